@@ -1148,7 +1148,7 @@ CREATE TABLE operations_unreportedsuccess (
     has_links boolean NOT NULL,  -- Some of its links are not sent yet.
     reason text NOT NULL,  -- The error of the last try.
     created_at timestamptz NOT NULL,
-    due_at timestamptz NOT NULL,  -- When the dispatcher tries next.
+    due_at timestamptz,  -- The next try. Empty once it is given up.
     expires_at timestamptz,  -- When the dispatcher gives up.
     PRIMARY KEY (operation_id)
 );

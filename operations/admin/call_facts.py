@@ -53,7 +53,7 @@ def call_facts(call: Call, *, attempts: int, sensitive: bool) -> dict[str, Any]:
         "Called": local_text(operation.created_at),
         "Run time": run_time(operation, last),
         "Attempts": attempts,
-        "Not reported yet": _unreported(operation),
+        **_unreported(operation),
         "Progress": history.progress_text(operation),
         "ETA": operation.run_after and local_text(operation.run_after),
         "Expires": stored.expires and local_text(stored.expires),
@@ -76,14 +76,23 @@ def call_facts(call: Call, *, attempts: int, sensitive: bool) -> dict[str, Any]:
     }
 
 
-def _unreported(operation: Operation) -> str:
+def _unreported(operation: Operation) -> dict[str, str]:
     if operation.state != State.DONE:
-        return ""
-    waiting = UnreportedSuccess.objects.filter(pk=operation.pk).defer("report").first()
-    if waiting is None:
-        return ""
-    what = "Its links wait" if waiting.has_links else "Its result waits"
-    return f"{what} for the result backend or the broker. {waiting.reason}"
+        return {}
+    row = UnreportedSuccess.objects.filter(pk=operation.pk).defer("report").first()
+    if row is None:
+        return {}
+    if row.due_at:
+        what = "Its links wait" if row.has_links else "Its result waits"
+        return {"Not reported yet": f"{what} for the result backend or the broker. {row.reason}"}
+    assert row.expires_at is not None
+    lost = "Its result never reached the result backend."
+    if row.has_links:
+        lost = "Some or all of its links were never sent. Call them by hand if they are needed."
+    return {
+        "Never reported": f"{lost} Sekali gave up at {local_text(row.expires_at)}, after "
+        f"{row.reason}. The task itself has succeeded, so don't run it again."
+    }
 
 
 def _traceback(operation: Operation, last: Attempt | None) -> str:

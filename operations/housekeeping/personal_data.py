@@ -31,7 +31,7 @@ _OPEN = f"""
 SELECT count(*) FROM operations_operation
 WHERE id IN {_THEIRS} AND (
     state IN ('pending', 'running', 'dead')
-    OR id IN (SELECT operation_id FROM operations_unreportedsuccess)
+    OR id IN (SELECT operation_id FROM operations_unreportedsuccess WHERE due_at IS NOT NULL)
 )
 """
 

@@ -23,7 +23,7 @@ from django.utils.module_loading import import_string
 from locks.leases.backends import postgres as leases
 from operations.housekeeping import further, ledger_totals
 from operations.kinds import registry
-from operations.states import removal
+from operations.states import removal, unreported
 from sekali.celery_kinds import CELERY_PREFIX, FOLLOW_UP_KEY
 from sekali.conf import conf
 from sekali.database import sql_cursor
@@ -221,6 +221,7 @@ def prune() -> dict[str, int]:
     _store_retentions()
     keys = _delete_keys(_RECORDS) + _delete_keys(_RESPONSES)
     operations = sum(_delete_operations(*search) for search in _searches())
+    unreported.prune()
     _repeat(lambda: _delete(_RUN_ITEMS))
     _delete(_RUN_KEYS)
     runs = _delete(_RUNS)

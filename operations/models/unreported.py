@@ -22,7 +22,7 @@ class UnreportedSuccess(PinnedModel):
     has_links = models.BooleanField(help_text="Some of its links are not sent yet.")
     reason = models.TextField(help_text="The error of the last try.")
     created_at = models.DateTimeField()
-    due_at = models.DateTimeField(help_text="When the dispatcher tries next.")
+    due_at = models.DateTimeField(null=True, help_text="The next try. Empty once it is given up.")
     expires_at = models.DateTimeField(null=True, help_text="When the dispatcher gives up.")
 
     class Meta(PinnedModel.Meta):

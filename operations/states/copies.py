@@ -23,7 +23,6 @@ _DELETE_CHORDS = """
 WITH parts AS (DELETE FROM operations_chordpart) DELETE FROM operations_chord
 """
 #: Reporting a success would send its links.
-_FORGET_SUCCESSES = "DELETE FROM operations_unreportedsuccess"
 _DELETE_UNREPORTED = "DELETE FROM operations_unreportedsuccess"
 _PAUSE_STORED = "UPDATE operations_storedschedule SET due_at = NULL WHERE due_at IS NOT NULL"
 _PAUSE_DECLARED = """
@@ -40,7 +39,6 @@ def cancel_all() -> int:
     execute(_ANNOUNCE, {})
     execute(_DELETE_CHORDS, {})
     execute(_DELETE_UNREPORTED, {})
-    execute(_FORGET_SUCCESSES, {})
     return len(rows)
 
 

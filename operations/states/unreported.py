@@ -3,6 +3,8 @@
 The statement that makes a call ``done`` inserts its row. One dispatcher at a time reserves the row,
 and deletes it when Celery has heard of the success. The reservation expires, in case that process
 dies. The call itself has ended, so nothing that happens to open calls concerns the row.
+
+A row that was given up has no ``due_at`` and no report. It stays to tell operators.
 """
 
 import uuid
@@ -31,7 +33,7 @@ def parameters(success: Unreported) -> dict[str, Any]:
 
 _HAS_EXPIRED = "(expires_at <= statement_timestamp()) IS TRUE"
 _DUE = f"""
-SELECT operation_id AS id, {_HAS_EXPIRED} AS has_expired
+SELECT operation_id AS id, {_HAS_EXPIRED} AS has_expired, has_links
 FROM operations_unreportedsuccess
 WHERE due_at <= statement_timestamp() AND ({_HAS_EXPIRED} OR (
     kind = ANY(%(kinds)s::text[]) AND {deployments.IS_OURS} AND (%(may_unpickle)s OR NOT is_pickled)
@@ -41,7 +43,7 @@ ORDER BY due_at LIMIT 1000
 
 
 def find_due(kinds: Sequence[str], *, may_unpickle: bool) -> list[Row]:
-    """Return ``id`` and ``has_expired`` of the rows that this process can report or give up."""
+    """Return ``id``, ``has_expired`` and ``has_links`` of what this process may deal with now."""
     return fetch_all(
         _DUE, {"kinds": kinds, "may_unpickle": may_unpickle, **deployments.parameters()}
     )
@@ -65,17 +67,28 @@ def reserve(id: uuid.UUID) -> Row | None:
 
 _UPDATE = """
 UPDATE operations_unreportedsuccess SET report = %(report)s, has_links = %(has_links)s
-WHERE operation_id = %(id)s
+WHERE operation_id = %(id)s AND due_at IS NOT NULL
 """
 _POSTPONE = """
 UPDATE operations_unreportedsuccess
 SET due_at = statement_timestamp() + make_interval(secs => %(delay)s), reason = %(reason)s
-WHERE operation_id = %(id)s
+WHERE operation_id = %(id)s AND due_at IS NOT NULL
 """
 _DELETE = "DELETE FROM operations_unreportedsuccess WHERE operation_id = %(id)s"
+#: Of the reason, only the error's type stays, so the row has nothing left to erase.
 _GIVE_UP = f"""
-DELETE FROM operations_unreportedsuccess WHERE operation_id = ANY(%(ids)s) AND {_HAS_EXPIRED}
+UPDATE operations_unreportedsuccess
+SET due_at = NULL, expires_at = statement_timestamp(), report = '', canvas = NULL,
+    reason = split_part(reason, ':', 1)
+WHERE operation_id = ANY(%(ids)s) AND due_at <= statement_timestamp() AND {_HAS_EXPIRED}
 RETURNING operation_id AS id, kind, has_links, reason
+"""
+#: For so many seconds, a success that was given up is news, even if its call has been pruned.
+NEWS_FOR = 24 * 3600
+_PRUNE = f"""
+DELETE FROM operations_unreportedsuccess AS u
+WHERE due_at IS NULL AND expires_at < statement_timestamp() - interval '{NEWS_FOR} seconds'
+  AND NOT EXISTS (SELECT FROM operations_operation WHERE id = u.operation_id)
 """
 
 
@@ -93,22 +106,34 @@ def finish(id: uuid.UUID) -> None:
 
 
 def give_up(ids: list[uuid.UUID]) -> list[Row]:
-    """Delete these expired rows, and return ``id``, ``kind``, ``has_links`` and ``reason``."""
+    """Empty these expired rows, and return ``id``, ``kind``, ``has_links`` and ``reason``."""
     return fetch_all(_GIVE_UP, {"ids": ids})
 
 
-_WAITING = f"""
-SELECT count(*) OVER () AS count, count(*) FILTER (WHERE has_links) OVER () AS with_links,
-    operation_id AS id, reason,
-    extract(epoch FROM statement_timestamp() - created_at)::float8 AS age,
-    extract(epoch FROM min(expires_at) OVER () - statement_timestamp())::float8 AS time_left
+def prune() -> None:
+    """Delete the rows that were given up, once their calls are gone."""
+    execute(_PRUNE, {})
+
+
+_SUMMARIES = f"""
+SELECT DISTINCT ON (is_given_up) is_given_up, id, kind, reason,
+    count(*) OVER alike AS count, count(*) FILTER (WHERE has_links) OVER alike AS with_links,
+    extract(epoch FROM statement_timestamp() - since)::float8 AS age,
+    extract(epoch FROM min(expires_at) OVER alike - statement_timestamp())::float8 AS time_left
 FROM (
-    SELECT operation_id, has_links, reason, created_at, expires_at
+    SELECT operation_id AS id, kind, has_links, reason, expires_at, due_at IS NULL AS is_given_up,
+        CASE WHEN due_at IS NULL THEN expires_at ELSE created_at END AS since
     FROM operations_unreportedsuccess WHERE {deployments.IS_OURS}
-) AS ours ORDER BY created_at LIMIT 1
+) AS ours WINDOW alike AS (PARTITION BY is_given_up)
+ORDER BY is_given_up, is_given_up AND has_links DESC, CASE WHEN is_given_up THEN since END DESC,
+    since
 """
 
 
-def waiting() -> Row | None:
-    """Return the counts of this deployment's rows with the oldest one, or None if it has none."""
-    return fetch_one(_WAITING, deployments.parameters())
+def summaries() -> list[Row]:
+    """Count this deployment's rows that wait, and those that were given up, if it has any.
+
+    Each count comes with an example: the oldest that waits, and the latest that was given up,
+    where those with unsent links come first.
+    """
+    return fetch_all(_SUMMARIES, deployments.parameters())

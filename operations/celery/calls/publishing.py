@@ -241,6 +241,15 @@ def check_backend(backend: Any) -> None:
         backend.client.ping()
 
 
+def check_broker(app: Any) -> None:
+    """Raise if the broker is Redis, and is down. Publishing would keep trying for seconds."""
+    with app.producer_or_acquire() as producer:
+        if producer.connection.transport.driver_type == "redis":
+            connect(producer)
+            with producer.channel.conn_or_acquire() as client:
+                client.ping()
+
+
 def is_backend_up(task: Any) -> bool:
     try:
         check_backend(task.backend)

@@ -1,4 +1,4 @@
-"""Sends a link that is a group, a chain or a chord, so that an outage leaves none of it stored.
+"""Sends a task's link so that an outage leaves none of it sent or stored.
 
 The rest of a chord would get another group id when it is sent again, and its body would never run.
 """
@@ -7,8 +7,37 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from celery.result import task_join_will_block
+
 from operations.celery.caller import call_path, groups
-from operations.celery.calls import publishing, report
+from operations.celery.calls import publishing, report, signatures
+from operations.celery.tasks import selection
+
+
+def check_servers(task: Any, link: Any) -> None:
+    """Raise at once if a Redis that the link needs is down, before Celery begins its retries.
+
+    Celery subscribes to the results of a group's members, even if they are ignored. Otherwise a
+    durable call needs neither server.
+    """
+    if _has_group(link):
+        publishing.check_backend(task.backend)
+        return
+    while tasks := signatures.tasks_of(link) if signatures.type_of(link) else None:
+        link = tasks[0]
+    called = task.app.tasks.get(link.get("task"))
+    if called is not None and selection.is_durable(called):
+        return
+    is_ignored = signatures.options_of(link).get("ignore_result", called and called.ignore_result)
+    if not (is_ignored or task_join_will_block()):
+        publishing.check_backend(task.backend)
+    publishing.check_broker(task.app)
+
+
+def _has_group(link: Any) -> bool:
+    if signatures.type_of(link) == "chain":
+        return any(map(_has_group, signatures.tasks_of(link)))
+    return signatures.type_of(link) in ("group", "chord")
 
 
 @contextmanager
@@ -19,7 +48,6 @@ def all_or_none(backend: Any, on_drop: Callable[[int], object] | None = None) ->
 
     :param on_drop: gets the number of dropped calls
     """
-    publishing.check_backend(backend)
     with call_path.as_group(None, is_lazy=False):
         try:
             yield

@@ -17,7 +17,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from kombu.exceptions import EncodeError
 
 from operations.celery.caller import database, hooks
-from operations.celery.calls import places, publishing, report, running, signatures
+from operations.celery.calls import places, report, running, signatures
 from operations.celery.calls.report import Report
 from operations.celery.calls.running import Run
 from operations.celery.canvas import chords, links
@@ -101,9 +101,8 @@ def _try_link(run: Run, send: Callable[[], Any], link: list[Any], value: Any) ->
 
     whole = links.all_or_none(run.task.backend, on_drop) if encoded else nullcontext()
     try:
-        if can_wait and not (is_canvas or _is_durable(run.task.app, link[0])):
-            # Redis is often the broker too, and Celery's retries would use up the time limit.
-            publishing.check_backend(run.task.backend)
+        if can_wait:
+            links.check_servers(run.task, link[0])
         with _under_way(run), whole:
             result = send()
     except Exception as error:
@@ -115,11 +114,6 @@ def _try_link(run: Run, send: Callable[[], Any], link: list[Any], value: Any) ->
         return None
     run.claim.links_sent = LinksSent.SOME
     return result
-
-
-def _is_durable(app: Any, signature: Any) -> bool:
-    task = app.tasks.get(signature.task)
-    return task is not None and selection.is_durable(task)
 
 
 def _has_own_sending(task: Any) -> bool:

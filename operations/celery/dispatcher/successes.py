@@ -36,14 +36,22 @@ ROUND = 2.0
 
 
 def report_due() -> None:
-    """Report the successes that wait, until one of them finds its server still unreachable."""
+    """Report the successes that wait."""
     kinds = [kind.name for kind in registry.kinds() if kind.task]
     # Only a worker of the project may unpickle.
     due = unreported.find_due(kinds, may_unpickle=bool(running.workers)) if kinds else []
     if expired := [row["id"] for row in due if row["has_expired"]]:
         _give_up(expired)
     until = time.monotonic() + ROUND
-    for id in (row["id"] for row in due if not row["has_expired"]):
+    waiting = [row for row in due if not row["has_expired"]]
+    # Links may need only the broker, so they don't queue behind the results.
+    _report_each([row["id"] for row in waiting if row["has_links"]], until)
+    _report_each([row["id"] for row in waiting if not row["has_links"]], until)
+
+
+def _report_each(ids: list[uuid.UUID], until: float) -> None:
+    """Stop when the time is up, or when one of them finds its server still unreachable."""
+    for id in ids:
         row = persistently(partial(unreported.reserve, id))
         if (row and not _try_to_report(row)) or time.monotonic() > until:
             return
@@ -56,11 +64,13 @@ def _give_up(ids: list[uuid.UUID]) -> None:
 
 
 def _try_to_report(row: Row) -> bool:
-    """Report one success, or postpone it. Return False if a server can't be reached."""
-    task = declaration.tasks[row["kind"]]
+    """Report one success, or postpone it. Return False if an outage will stop the next one too."""
+    task, has_sent_links = declaration.tasks[row["kind"]], False
     try:
-        publishing.check_backend(task.backend)
-        _report(task, row, Report.read(row["report"]))
+        left = Report.read(row["report"])
+        with _as_sender(task, row, left) as (sender, request):
+            has_sent_links = _send_links(task, row, left, sender, request)
+            _store_result(task, row, left, request)
     except Exception as error:
         if is_outage := report.is_unreachable(task.backend, error):
             delay, reason = 0.0, report.reason_of(error)
@@ -70,7 +80,7 @@ def _try_to_report(row: Row) -> bool:
             about = {"task": task.name, "operation_id": str(row["id"]), "reason": str(error)}
             log.exception("success_not_reported", extra=about)
         persistently(partial(unreported.postpone, row["id"], delay, reason))
-        return not is_outage
+        return has_sent_links or not is_outage
     persistently(partial(unreported.finish, row["id"]))
     return True
 
@@ -97,7 +107,8 @@ class _Child:
         return self.data
 
 
-def _report(task: Any, row: Row, left: Report) -> None:
+@contextmanager
+def _as_sender(task: Any, row: Row, left: Report) -> Iterator[tuple[_EndedTask, Any]]:
     sender = _EndedTask(
         left.canvas,
         keys=str(row["id"]),
@@ -111,17 +122,28 @@ def _report(task: Any, row: Row, left: Report) -> None:
         sender.entered(),
         _as_current_task(task, row, left) as request,
     ):
-        while left.links:
-            _send_link(task, left)
-            del left.links[0]
-            left.follow_ups = dict(sender.calls)
-            left.children = task.backend.current_task_children(request) or []
-            note = partial(unreported.note_progress, row["id"], left.text())
-            persistently(partial(note, has_links=bool(left.links)))
-        if left.result is not None:
-            value = report.decode_result(task.backend, left.result)
-            stores = left.stores_result and not row["is_forgotten"]
-            task.backend.mark_as_done(request.id, value, request, stores)
+        yield sender, request
+
+
+def _send_links(task: Any, row: Row, left: Report, sender: _EndedTask, request: Any) -> bool:
+    """Send the links that are left. Return whether there were any."""
+    had_links = bool(left.links)
+    while left.links:
+        _send_link(task, left)
+        del left.links[0]
+        left.follow_ups = dict(sender.calls)
+        left.children = task.backend.current_task_children(request) or []
+        note = partial(unreported.note_progress, row["id"], left.text())
+        persistently(partial(note, has_links=bool(left.links)))
+    return had_links
+
+
+def _store_result(task: Any, row: Row, left: Report, request: Any) -> None:
+    if left.result is not None:
+        publishing.check_backend(task.backend)
+        value = report.decode_result(task.backend, left.result)
+        stores = left.stores_result and not row["is_forgotten"]
+        task.backend.mark_as_done(request.id, value, request, stores)
 
 
 @contextmanager
@@ -150,5 +172,6 @@ def _send_link(task: Any, left: Report) -> None:
     assert left.argument is not None
     signature, options = report.decode(task, left.call, left.links[0])
     args = tuple(report.decode(task, left.call, left.argument))
+    links.check_servers(task, signature)
     with links.all_or_none(task.backend) if signatures.type_of(signature) else nullcontext():
         task.app.signature(signature).apply_async(args, **options)

@@ -4,15 +4,20 @@ from collections.abc import Iterator
 
 from django.template.defaultfilters import pluralize
 
+from operations.controls import kind_names
+from operations.database import Row
 from operations.diagnostics.doctor.finding import Finding
 from operations.observability.durations import duration
 from operations.states import unreported
 
 
 def check_unreported_results() -> Iterator[Finding]:
-    """No success waits for the result backend or the broker."""
-    if (oldest := unreported.waiting()) is None:
-        return
+    """No success waits for the result backend or the broker, and none was given up."""
+    for summary in unreported.summaries():
+        yield _given_up(summary) if summary["is_given_up"] else _waiting(summary)
+
+
+def _waiting(oldest: Row) -> Finding:
     count = oldest["count"]
     problem = (
         f"{count:,} task{pluralize(count, ' has,s have')} succeeded, and "
@@ -29,4 +34,27 @@ def check_unreported_results() -> Iterator[Finding]:
     if oldest["time_left"] is not None:
         problem += f" Sekali begins to give up in {duration(max(oldest['time_left'], 0))}."
     page = "operation", str(oldest["id"])
-    yield Finding(problem, action, "outage", subject="unreported results", page=page)
+    return Finding(problem, action, "outage", subject="unreported results", page=page)
+
+
+def _given_up(latest: Row) -> Finding:
+    """Unsent links are a problem for a day, so that people are notified, and advice after that."""
+    count, with_links = latest["count"], latest["with_links"]
+    problem = f"Sekali has given up reporting {count:,} task{pluralize(count)} that succeeded."
+    action = "Don't call such a task again."
+    if with_links:
+        problem += f" The links of {with_links:,} were never sent, so what follows has not run."
+        action += " Call its links by hand if they are still needed."
+    action += (
+        f" Call {latest['id']} of {kind_names.label(latest['kind'])} was given up "
+        f"{duration(latest['age'])} ago. The log names each as success_never_reported."
+    )
+    return Finding(
+        problem,
+        action,
+        "outage",
+        advice=not with_links or latest["age"] > unreported.NEWS_FOR,
+        needs_decision=True,
+        subject="results that were given up",
+        page=("operation", str(latest["id"])),
+    )

@@ -8,15 +8,15 @@ from unittest import mock
 
 import pytest
 import redis
-from celery import Celery, Task, chord, group
+from celery import Celery, Task, chain, chord, group
 from celery.exceptions import SoftTimeLimitExceeded
-from django.contrib.auth.models import Group
+from django.contrib.auth.models import Group, User
 from django.db.models.functions import Now
 from kombu.exceptions import OperationalError
 
 from operations import Handle, testing
 from operations.celery import DurableTask, make_durable
-from operations.celery.calls import report, running
+from operations.celery.calls import publishing, report, running
 from operations.celery.canvas import overdue
 from operations.celery.dispatcher import successes
 from operations.diagnostics.doctor.unreported import check_unreported_results
@@ -261,6 +261,40 @@ def test_a_link_that_is_not_durable_is_not_tried_while_redis_is_down(tasks):
     assert UnreportedSuccess.objects.get().has_links
 
 
+@contextmanager
+def broker_down():
+    with mock.patch.object(publishing, "connect", side_effect=OperationalError("It is down.")):
+        yield
+
+
+@pytest.mark.parametrize("way", ["ignored", "prefork", "chain", "durable chain"])
+def test_a_link_that_does_not_need_the_backend_goes_at_once(tasks, monkeypatch, way):
+    plain = declare(tasks.app, lambda: None, sekali=False, ignore_result=way != "prefork")
+    first = declare(tasks.app, lambda: None, name="first", ignore_result=True)
+    links = {"chain": chain(plain.si(), plain.si()), "durable chain": chain(tasks.parts("ab"))}
+    first.apply_async(link=links.get(way, plain.si()))
+    monkeypatch.setattr("celery._state._task_join_will_block", way == "prefork")
+    with down(tasks.app):
+        testing.drain()
+    assert not UnreportedSuccess.objects.filter(has_links=True).exists()
+    assert call_states() == {"done"}
+    assert tasks.runs == ({"a": 1, "b": 1} if way == "durable chain" else {})
+
+
+def test_links_go_when_the_broker_is_back_although_results_still_wait(tasks):
+    plain = declare(tasks.app, lambda: None, sekali=False, ignore_result=True)
+    tasks.part.delay("a")
+    for name in "bc":
+        tasks.part.apply_async([name], link=plain.si())
+    with down(tasks.app):
+        with broker_down():
+            testing.drain()
+            dispatch()
+        assert UnreportedSuccess.objects.filter(has_links=True).count() == 2
+        dispatch()
+    assert [row.has_links for row in UnreportedSuccess.objects.all()] == [False] * 3
+
+
 def test_a_link_that_has_gone_out_in_part_leaves_a_letter(tasks):
     plain = declare(tasks.app, lambda: None, sekali=False)
     tasks.part.apply_async(["a"], link=chord([plain.si(), plain.si()], tasks.body.s()))
@@ -316,6 +350,40 @@ def test_the_dispatcher_gives_up_after_result_expires(tasks, caplog):
         dispatch()
     assert "success_never_reported" in caplog.text
     assert (stored(tasks.app, result)["status"], call_states()) == ("PENDING", {"done"})
+    (finding,) = check_unreported_results()
+    assert finding.advice
+    assert "given up reporting 1 task" in finding.problem
+
+
+def test_links_that_were_given_up_are_reported_until_their_call_is_pruned(tasks, chief):
+    result = tasks.part.apply_async(["a"], link=group(tasks.parts("bc")), owner=User.objects.get())
+    id = Handle(result.id).id
+    with down(tasks.app):
+        testing.drain()
+    UnreportedSuccess.objects.update(expires_at=Now())
+    successes.report_due()
+    unreported.postpone(id, 0, "A dispatcher that was slow")
+    successes.report_due()
+    tasks.work()
+    row = UnreportedSuccess.objects.get()
+    assert (tasks.runs, row.report, row.reason) == ({"a": 1}, "", "ConnectionError")
+    assert personal_data.unsettled(User.objects.get().pk) == 0
+    assert "links were never sent" in read(chief, f"{LIST}{id}/change/")
+    assert "links of 1 were never sent" in read(chief, LIST.replace("operation/", "overview/"))
+
+    tasks.part.delay("d")
+    with down(tasks.app):
+        testing.drain()
+    waiting, given_up = check_unreported_results()
+    assert waiting.problem.startswith("1 task has succeeded, and waits")
+    assert (given_up.advice, given_up.page) == (False, ("operation", str(id)))
+    successes.report_due()
+    UnreportedSuccess.objects.update(expires_at=Now() - timedelta(hours=25))
+    unreported.prune()
+    assert [finding.advice for finding in check_unreported_results()] == [True]
+    Operation.objects.get(pk=id).history.all().delete()
+    Operation.objects.filter(pk=id).delete()
+    unreported.prune()
     assert not list(check_unreported_results())
 
 
