@@ -12,15 +12,15 @@ from django.shortcuts import redirect
 from django.urls import reverse
 
 from operations.admin.confirmation import author_of
-from operations.admin.pages import address, show
+from operations.admin.pages import show
 from operations.admin.reason_field import ReasonField
 from operations.admin.request_links import summary_of
 from operations.controls import unknown_outcomes
 from operations.controls.unknown_outcomes import CHECK, FREE, NotSettled
 from operations.dead_letters import access
 from operations.diagnostics.figures.request_log import entries
-from operations.models.requests import Requests
-from operations.selection.filter_fields import Instant
+from operations.models.requests import Requests, subject_of
+from operations.models.stored_response import has_public_id
 
 SETTLE = "operations.settle_request"
 
@@ -52,14 +52,17 @@ DECISIONS = {
 
 class DecisionForm(forms.Form):
     reason = ReasonField()
-    began = Instant(widget=forms.HiddenInput)
     force = forms.BooleanField(label="Do it anyway")
+
+
+def address(row: Requests) -> str:
+    return reverse("admin:operations_requests_change", args=[row.public_id])
 
 
 def buttons(request: HttpRequest, row: Requests) -> list[tuple[str, str]]:
     """The address and the label of each decision that this user can make on this request."""
     return [
-        (reverse(f"admin:operations_requests_{name}", args=[row.pk]), decision.label)
+        (reverse(f"admin:operations_requests_{name}", args=[row.public_id]), decision.label)
         for name, decision in DECISIONS.items()
         if request.user.has_perm(SETTLE) and not unknown_outcomes.obstacle(row, decision.action)
     ]
@@ -72,19 +75,19 @@ def page(request: HttpRequest, rows: QuerySet[Any], id: uuid.UUID, name: str) ->
     """
     decision, is_sent = DECISIONS[name], request.method == "POST"
     if is_sent:
-        access.require(request.user, SETTLE, decision.action, Requests(id=id).subject)
+        access.require(request.user, SETTLE, decision.action, subject_of(id))
     elif not request.user.has_perm(SETTLE):
         raise PermissionDenied
     listed = reverse("admin:operations_requests_changelist")
-    row = rows.filter(pk=id).first()
+    rows = rows.filter(has_public_id(id))
+    row = rows.first()
     if row is None:
         messages.error(request, unknown_outcomes.NO_SUCH_REQUEST)
         return redirect(listed)
     if obstacle := unknown_outcomes.obstacle(row, decision.action):
         messages.error(request, obstacle)
         return redirect(address(row))
-    initial = {"began": row.created_at.isoformat()}
-    form = DecisionForm(request.POST if is_sent else None, initial=initial)
+    form = DecisionForm(request.POST if is_sent else None)
     if not (risk := unknown_outcomes.risk(row)):
         del form.fields["force"]
     if form.is_valid():
@@ -94,7 +97,7 @@ def page(request: HttpRequest, rows: QuerySet[Any], id: uuid.UUID, name: str) ->
             messages.error(request, f"Nothing was changed. {error}")
         else:
             messages.success(request, decision.done)
-        return redirect(address(row) if rows.filter(pk=id).exists() else f"{listed}?only=unknown")
+        return redirect(address(row) if rows.exists() else f"{listed}?only=unknown")
     (entry,) = entries([row])
     return show(
         request,

@@ -48,7 +48,7 @@ def summary_of(entry: Entry) -> str:
 
 
 def _link_to(row: Requests) -> str:
-    return link("requests", row.pk, Truncator(row.line).chars(200))
+    return link("requests", row.public_id, Truncator(row.line).chars(200))
 
 
 def link_from(request: HttpRequest, call: Operation) -> str:

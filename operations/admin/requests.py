@@ -16,12 +16,13 @@ from django.views.generic import RedirectView
 from operations.admin import call_states, request_decisions
 from operations.admin.pages import badge, decisions, link, local_text, show, two_lines
 from operations.admin.period_end import PeriodEnd
-from operations.admin.read_only import ReadOnlyAdmin, SearchForm
+from operations.admin.read_only import ReadOnlyAdmin, SearchForm, StrictChangeList
 from operations.admin.request_links import status_of
 from operations.controls import kind_names, request_search, unknown_outcomes
 from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
 from operations.models import Operation
 from operations.models.requests import IS_UNKNOWN, Requests, RequestState
+from operations.models.stored_response import has_public_id
 from operations.observability.durations import duration, local
 from operations.selection.filter_fields import Instant, InvalidFilter
 
@@ -48,6 +49,11 @@ class RequestSearchForm(SearchForm):
     before = forms.UUIDField(required=False, widget=forms.HiddenInput)
 
 
+class RequestList(StrictChangeList):
+    def url_for_result(self, result: Any) -> str:
+        return request_decisions.address(result)
+
+
 @admin.register(Requests)
 class RequestAdmin(ReadOnlyAdmin):
     change_list_template = "operations/requests.html"
@@ -60,6 +66,16 @@ class RequestAdmin(ReadOnlyAdmin):
     def get_queryset(self, request: HttpRequest) -> Any:
         rows = super().get_queryset(request)
         return rows.none() if self._sees_only_some_calls(request) else rows
+
+    def get_object(self, request: HttpRequest, object_id: str, *_: Any, **__: Any) -> Any:
+        try:
+            id = uuid.UUID(object_id)
+        except ValueError:
+            return None
+        return self.get_queryset(request).filter(has_public_id(id)).first()
+
+    def get_changelist(self, request: HttpRequest, **_: Any) -> type[RequestList]:  # noqa: ARG002
+        return RequestList
 
     def _sees_only_some_calls(self, request: HttpRequest) -> bool:
         """Whether a project's subclass restricts the list of calls, for example to one tenant."""
@@ -208,5 +224,5 @@ def _facts(entry: Entry) -> dict[str, Any]:
         "Repeats": repeats,
         "Checked": row.checked_at and local_text(row.checked_at),
         "Kept until": local_text(row.expires_at),
-        "Id": row.pk,
+        "Id": row.public_id,
     }

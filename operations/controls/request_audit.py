@@ -12,10 +12,10 @@ from django.db.models import Q
 
 from operations.controls.users import users_named_in_any_case
 from operations.kinds import seals
-from operations.models.requests import Requests
+from operations.models.requests import Requests, subject_of
 
 #: A range lets PostgreSQL use the index of subjects, which a prefix would not.
-_ABOUT_A_REQUEST = Q(subject__range=[Requests(id=UUID(digit * 32)).subject for digit in "0f"])
+_ABOUT_A_REQUEST = Q(subject__range=[subject_of(UUID(digit * 32)) for digit in "0f"])
 
 
 def facts(request: Requests) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from operations.controls import bounded
 from operations.controls.users import users_named_in_any_case
 from operations.models import Operation
 from operations.models.requests import LONGEST_REQUEST, Requests
+from operations.models.stored_response import has_public_id, public_id_of
 from operations.observability.stored_text import storable
 from sekali.conf import conf
 
@@ -43,6 +44,10 @@ class Place(NamedTuple):
     created_at: datetime
     id: UUID
 
+    @property
+    def public_id(self) -> UUID:
+        return public_id_of(self.id, self.created_at)
+
 
 @dataclass
 class Found:
@@ -63,18 +68,18 @@ def find(
     """Find the requests with this id, key, user, caller or path. An empty text finds all.
 
     :param among: search only these requests
-    :param start: continue an earlier search at this request
+    :param start: continue an earlier search at the request with this public id
     :param seconds: instead of :data:`TIME_LIMIT`
     :raises Requests.DoesNotExist: ``start`` has been pruned or freed
     """
     rows = Requests.objects.all() if among is None else among
-    top = Place(*_places(Requests.objects.all()).get(pk=start)) if start else None
+    top = Place(*_places(Requests.objects.all()).get(has_public_id(start))) if start else None
     if top:
         rows = rows.filter(expires_at__lte=top.expires_at)
     deadline = time.monotonic() + (seconds or TIME_LIMIT)
     id = _as_id(text)
     # In the order of `expires_at`, PostgreSQL might walk that index instead of the one of keys.
-    of_key = rows.filter(Q(key=text) | Q(pk=id)).order_by("-created_at")
+    of_key = rows.filter(Q(key=text) | (has_public_id(id) if id else Q())).order_by("-created_at")
     found = _first(of_key, limit + 1) if text else []
     wanted = of_user_or_path(text)
     if text and not (found or id):

@@ -14,6 +14,7 @@ from django.db.models.functions import Now
 from operations.controls import audit, request_audit
 from operations.controls.audit import Author
 from operations.models.requests import IS_UNKNOWN, LONGEST_REQUEST, Requests, RequestState
+from operations.models.stored_response import has_public_id
 from operations.observability.durations import duration
 
 FREE, CHECK = "request.free", "request.check"
@@ -65,30 +66,19 @@ def risk(request: Requests) -> str:
     return ""
 
 
-def settle(
-    id: UUID,
-    action: str,
-    author: Author,
-    reason: str,
-    *,
-    force: bool = False,
-    began: datetime | None = None,
-) -> Requests:
+def settle(id: UUID, action: str, author: Author, reason: str, *, force: bool = False) -> Requests:
     """Free the key of a request or mark it as checked, and return the request as it was.
 
+    :param id: its public id
     :param action: :data:`FREE` or :data:`CHECK`
-    :param began: the time of the request that the operator has looked at. After its key was
-        freed, a repeat has the same id
     :raises NotSettled: nothing has changed
     """
-    row = Requests.objects.filter(pk=id)
+    row = Requests.objects.filter(has_public_id(id))
     with transaction.atomic():
         # A view that hangs in a transaction of its own may hold the row for any time.
         request = row.select_for_update(skip_locked=True).first()
         if request is None:
             raise NotSettled(_IS_LOCKED if row.exists() else NO_SUCH_REQUEST)
-        if began and began != request.created_at:
-            raise NotSettled("Its key was freed meanwhile, and a later request has taken it.")
         if why := obstacle(request, action):
             raise NotSettled(why)
         if (why := risk(request)) and not force:

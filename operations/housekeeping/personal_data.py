@@ -1,8 +1,11 @@
 """What operations know about a person: show it, or erase it."""
 
+import uuid
 from typing import Any
 
 from operations.database import fetch_all
+from operations.housekeeping.personal_text import ERASED
+from operations.models.stored_response import PUBLIC_ID
 from operations.states import removal
 from sekali.database import sql_cursor
 from sekali.routing import primary_users
@@ -33,6 +36,16 @@ WHERE id IN {_THEIRS} AND (
     state IN ('pending', 'running', 'dead')
     OR id IN (SELECT operation_id FROM operations_unreportedsuccess WHERE due_at IS NOT NULL)
 )
+"""
+
+#: A request without a transaction that is running, or whose outcome nobody has decided. Without its
+#: row, a repeat would run the view again. The rows of 0.10.0 have no method, and no ``non_atomic``.
+IS_OPEN_REQUEST = """(
+    (non_atomic OR method IS NULL) AND (status IS NULL OR status >= 500) AND checked_at IS NULL
+)"""
+_OPEN_REQUESTS = f"""
+SELECT {PUBLIC_ID} AS id FROM operations_storedresponse
+WHERE owner = %(owner)s AND {IS_OPEN_REQUEST} ORDER BY created_at
 """
 
 #: Each takes a subquery that selects the calls.
@@ -70,13 +83,19 @@ _ERASE = (
     WHERE filter ->> 'owner' = %(username)s
     """,
     "DELETE FROM operations_apitoken WHERE user_id = %(owner)s",
-    "DELETE FROM operations_storedresponse WHERE owner = %(owner_text)s",
+    f"""
+    UPDATE operations_storedresponse
+    SET path = '{ERASED}', scope = CASE WHEN scope <> '' THEN '{ERASED}' ELSE scope END
+    WHERE owner = %(owner_text)s AND {IS_OPEN_REQUEST}
+    """,
+    f"DELETE FROM operations_storedresponse WHERE owner = %(owner_text)s AND NOT {IS_OPEN_REQUEST}",
     "DELETE FROM operations_storedschedule WHERE owner_id = %(owner)s",
 )
 
 _COUNT = f"""
 SELECT (SELECT count(*) FROM {_THEIRS} AS theirs) AS call,
-    (SELECT count(*) FROM operations_storedresponse WHERE owner = %(owner)s::text) AS request,
+    (SELECT count(*) FROM operations_storedresponse
+     WHERE owner = %(owner)s::text AND NOT {IS_OPEN_REQUEST}) AS request,
     (SELECT count(*) FROM operations_storedschedule WHERE owner_id = %(owner)s) AS schedule,
     (SELECT count(*) FROM operations_apitoken WHERE user_id = %(owner)s) AS token,
     (SELECT count(*) FROM operations_operation WHERE owner_id IS NULL)
@@ -121,6 +140,11 @@ def unsettled(owner: int) -> int:
     with sql_cursor() as cursor:
         cursor.execute(_OPEN, _operations_of(owner))
         return int(cursor.fetchone()[0])
+
+
+def open_requests(owner: int) -> list[uuid.UUID]:
+    """The public ids of a user's requests that keep their keys through an erasure."""
+    return [row["id"] for row in fetch_all(_OPEN_REQUESTS, {"owner": str(owner)})]
 
 
 def erase(owner: int) -> None:

@@ -15,6 +15,7 @@ from operations.database import fetch_all
 from operations.housekeeping import personal_data
 from operations.housekeeping.personal_text import PersonalText
 from operations.housekeeping.text_search import Hit, Table, unlogged_cursor
+from operations.models.stored_response import PUBLIC_ID
 from operations.states import chords
 from sekali.routing import home_of
 
@@ -65,10 +66,10 @@ _RULES = {
     ),
     "storedresponse": _Rule(
         _KEY,
-        "'request ' || id",
-        _HAS_EXPIRED,
+        f"'request ' || {PUBLIC_ID}",
+        f"{_HAS_EXPIRED} AND NOT {personal_data.IS_OPEN_REQUEST}",
         f"DELETE FROM operations_storedresponse WHERE id = ANY(%(pks)s) AND {_HAS_EXPIRED}",
-        "owner = %(owner)s::text",
+        f"owner = %(owner)s::text AND NOT {personal_data.IS_OPEN_REQUEST}",
     ),
     "deadletter": _Rule(_DEAD, "'dead letter ' || id", "state IN ('replayed', 'discarded')"),
     "lettergroup": _Rule(_DEAD, "'cause ' || signature", "true"),
@@ -173,6 +174,10 @@ class TextErasure:
         self.similar = sum(
             not (hit.columns or (_is_part_of_call(hit) and hit.call in emptied)) for hit in hits
         )
+
+    @property
+    def leaves_open_calls(self) -> bool:
+        return _OPEN in self.left
 
     def apply(self) -> None:
         """Erase the text. Call this in the transaction in which the plan was made."""

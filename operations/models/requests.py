@@ -4,6 +4,7 @@ import re
 from datetime import timedelta
 from enum import StrEnum
 from typing import ClassVar, Self
+from uuid import UUID
 
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
@@ -70,4 +71,8 @@ class Requests(StoredResponse):
     @property
     def subject(self) -> str:
         """Its name in the audit log."""
-        return f"request:{self.pk}"
+        return subject_of(self.public_id)
+
+
+def subject_of(public_id: UUID) -> str:
+    return f"request:{public_id}"

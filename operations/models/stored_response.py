@@ -1,5 +1,6 @@
 """The responses of ``@idempotent`` views."""
 
+from datetime import UTC, datetime, timedelta
 from typing import ClassVar
 from uuid import UUID
 
@@ -8,6 +9,13 @@ from django.db import models
 from operations.models.array_field import ArrayField
 from operations.models.idempotency_record import IdempotencyRecord
 from sekali.pinned_model import PinnedModel
+
+_EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+#: :func:`public_id_of` in SQL.
+PUBLIC_ID = """encode(
+    substr(uuid_send(id), 1, 8) || int8send((extract(epoch FROM created_at) * 1000000)::bigint),
+    'hex'
+)::uuid"""
 
 
 class StoredResponse(PinnedModel):
@@ -60,6 +68,31 @@ class StoredResponse(PinnedModel):
 
     def __str__(self) -> str:
         return self.key
+
+    @property
+    def public_id(self) -> UUID:
+        return public_id_of(self.id, self.created_at)
+
+
+def public_id_of(id: UUID, created_at: datetime) -> UUID:
+    """Return the id by which operators name one request.
+
+    A later request with the same key has the same primary key. So this joins the first half of
+    that, which the index can find, with the request's time.
+    """
+    microseconds = (created_at.astimezone(UTC) - _EPOCH) // _MICROSECOND
+    return UUID(bytes=id.bytes[:8] + microseconds.to_bytes(8))
+
+
+def has_public_id(public_id: UUID) -> models.Q:
+    """Return the condition for the request with this public id."""
+    half, microseconds = public_id.bytes[:8], int.from_bytes(public_id.bytes[8:])
+    ids = UUID(bytes=half + bytes(8)), UUID(bytes=half + b"\xff" * 8)
+    try:
+        created_at = _EPOCH + microseconds * _MICROSECOND
+    except OverflowError:
+        return models.Q(pk__in=[])
+    return models.Q(pk__range=ids, created_at=created_at)
 
 
 def operations_of_key(key: str) -> list[UUID]:

@@ -52,7 +52,7 @@ def pages():
 
     oldest = Requests.objects.earliest("expires_at")
     quick = [
-        *("requests/", "requests/?p=200", f"requests/{oldest.pk}/change/"),
+        *("requests/", "requests/?p=200", f"requests/{oldest.public_id}/change/"),
         *(f"{page}/?q={oldest.key}" for page in ("requests", "operation")),
         f"requests/?q={uuid.uuid4()}",
     ]

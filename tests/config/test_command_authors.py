@@ -47,7 +47,7 @@ def test_every_command_finds_an_author(stack: Stack) -> None:
         ["operation", str(accept(publish=False)), "--cancel", "--reason=r"],
         ["sekali_tasks", "cancel", "shop.*", "--reason=r"],
         ["leases", "--release=forgotten", "--reason=r"],
-        ["sekali_requests", "checked", str(failed("payment").pk), "--reason=r"],
+        ["sekali_requests", "checked", str(failed("payment").public_id), "--reason=r"],
         ["sekali_neutralize", "staging", "--reason=r"],
     ]
     assert {command[0] for command in commands} == _commands_with_an_author()

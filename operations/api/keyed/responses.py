@@ -23,6 +23,7 @@ from operations.database import array, fetch_first
 from operations.http.problem import ApiProblem
 from operations.kinds import seals
 from operations.models import StoredResponse
+from operations.models.stored_response import PUBLIC_ID
 from operations.observability import logs
 from sekali.conf import conf
 from sekali.database import sql_cursor
@@ -46,11 +47,11 @@ SELECT %(id)s, %(key)s, %(owner)s, %(scope)s, %(caller)s, %(fingerprint)s, %(met
     statement_timestamp(), statement_timestamp() + make_interval(secs => %(retention)s)
 WHERE pg_try_advisory_xact_lock(%(lock)s) ON CONFLICT DO NOTHING RETURNING created_at::text
 """
-# The row stays for support, under another id.
-_SET_ASIDE = """
-UPDATE operations_storedresponse SET id = gen_random_uuid()
+# The row stays for support. As its primary key it gets its public id, which thus stays the same.
+_SET_ASIDE = f"""
+UPDATE operations_storedresponse SET id = {PUBLIC_ID}
 WHERE id = %s AND ended_at < statement_timestamp() - %s AND pg_try_advisory_xact_lock(%s)
-"""
+"""  # noqa: S608
 # An operator may have freed the key meanwhile, and then the id belongs to a later request.
 _OWN_ROW = "id = %s AND created_at = %s::timestamptz"
 _STORE = f"""

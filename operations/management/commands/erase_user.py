@@ -49,11 +49,14 @@ class Command(BaseCommand):
         is_dry = options.get("dry_run", False)
         # The search is slow, so it comes before any lock.
         hits = text_search.search(text) if text else []
+        most = None if options.get("verbosity", 1) > 1 else _NAMED
         with transaction.atomic():
             if user is not None:
                 _require_settled(user, takes_lock=not is_dry)
             erasure = TextErasure(text, hits, getattr(user, "pk", None)) if text else None
             lines = _about_user(user.pk, is_dry=is_dry, has_text=bool(text)) if user else []
+            if user is not None:
+                lines += _about_open_requests(user.pk, is_dry=is_dry, most=most)
             if not is_dry:
                 subject = f"user:{user.pk}" if user else "a person, found by a text"
                 if user is not None:
@@ -63,7 +66,6 @@ class Command(BaseCommand):
                 reason = text.hidden_in(reason) if text else reason
                 audit.record(author_of(None), "user.erase", subject, reason=reason)
         if erasure:
-            most = None if options.get("verbosity", 1) > 1 else _NAMED
             lines += _about_text(erasure, is_dry=is_dry, most=most)
         self.stdout.write("\n".join(lines))
 
@@ -120,18 +122,40 @@ def _about_user(owner: Any, *, is_dry: bool, has_text: bool) -> list[str]:
     return lines
 
 
+def _about_open_requests(owner: Any, *, is_dry: bool, most: int | None) -> list[str]:
+    names = [f"request {id}" for id in personal_data.open_requests(owner)]
+    if not names:
+        return []
+    heading = (
+        f"{'Would leave' if is_dry else 'Left'} the keys of requests that are running or have an "
+        "unknown outcome, so that a repeat doesn't run them again:"
+    )
+    advice = (
+        "Run this again when they have ended, or when you have decided on them with "
+        "manage.py sekali_requests. One that is running may still store its response."
+    )
+    return [heading, *_listed(names, most), advice]
+
+
+def _listed(names: list[str], most: int | None) -> list[str]:
+    lines = [f"  {one_line(name)}" for name in names[:most]]
+    if most and len(names) > most:
+        lines.append(f"  and {len(names) - most:,} more, which -v 2 lists")
+    return lines
+
+
 def _about_text(erasure: TextErasure, *, is_dry: bool, most: int | None) -> list[str]:
     """Say where the text is erased, and name what keeps it."""
     places = [_number(len(erasure.calls), "call")]
     places += [f"{_number(count, 'row')} of {table}" for table, count in erasure.rows.items()]
     erased, left = ("Would erase", "Would leave") if is_dry else ("Erased", "Left")
     lines = [f"{erased} the text in {', '.join(places)}."]
-    for reason, all_names in erasure.left.items():
-        names = list(dict.fromkeys(all_names))
-        lines.append(f"{left} {reason}:")
-        lines += [f"  {one_line(name)}" for name in names[:most]]
-        if most and len(names) > most:
-            lines.append(f"  and {len(names) - most:,} more, which -v 2 lists")
+    for reason, names in erasure.left.items():
+        lines += [f"{left} {reason}:", *_listed(list(dict.fromkeys(names)), most)]
+    if erasure.leaves_open_calls:
+        lines.append(
+            "Cancel such calls by their ids. A filter with the text would stay in the audit log."
+        )
     if erasure.similar:
         lines.append(
             f"The text is only a part of a longer word in {_number(erasure.similar, 'row')}. "

@@ -177,13 +177,13 @@ def _requests_of(calls: list[Operation], key: str) -> dict[UUID, Entry]:
 def _request_line(entry: Entry) -> str:
     row = entry.request
     sender = f" from {entry.sender}" if entry.sender else ""
-    return f"Request: {row.line}{sender}, id {row.pk}. It {outcome_of(row)}"
+    return f"Request: {row.line}{sender}, id {row.public_id}. It {outcome_of(row)}"
 
 
 def _request_report(entry: Entry) -> dict[str, Any]:
     """``sekali_requests find ID`` has the rest."""
     row = entry.request
-    return {"id": str(row.pk), "status": row.status, "state": row.state}
+    return {"id": str(row.public_id), "status": row.status, "state": row.state}
 
 
 def _fail_unless_stopped(has_stopped: bool, text: str) -> None:

@@ -89,7 +89,7 @@ class Command(ReportCommand):
         if found.rest:
             remark = (
                 f"Searched back to {local(found.rest.created_at):%Y-%m-%d %H:%M:%S %Z}. "
-                f"For older requests, add: --before {found.rest.id}"
+                f"For older requests, add: --before {found.rest.public_id}"
             )
             write_remarks(self, [remark])
 
@@ -141,7 +141,7 @@ def _cells(entry: Entry) -> list[str]:
         repeats = f"sent {request.repeats + 1:,} times, last at {local(last):%Y-%m-%d %H:%M:%S %Z}"
     return [
         f"{local(request.created_at):%Y-%m-%d %H:%M:%S %Z}",
-        str(request.pk),
+        str(request.public_id),
         request.line,
         " ".join(status),
         entry.sender or "-",
@@ -155,7 +155,7 @@ def _report(entry: Entry) -> dict[str, Any]:
     request = entry.request
     times = ("created_at", "ended_at", "repeated_at", "checked_at", "expires_at")
     return {
-        "id": str(request.pk),
+        "id": str(request.public_id),
         "key": request.key,
         "is_form": request.is_form,
         "user": entry.username or None,

@@ -185,7 +185,7 @@ def test_a_response_goes_and_its_key_still_prevents_a_repeat(site):
     hers.update(path="/to/erin%40example.com", scope=ERIN, messages=[[20, f"Sent to {ERIN}."]])
 
     said = erase("--text", ERIN)
-    assert f"repeat:\n  request {StoredResponse.objects.get(key=ERIN).pk}\n" in said
+    assert f"repeat:\n  request {StoredResponse.objects.get(key=ERIN).public_id}\n" in said
     columns = hers.values_list("body", "headers", "messages", "path", "scope").get()
     assert columns == (None, None, None, "(erased)", "(erased)")
     assert code_of(site.send(json.dumps({"to": ERIN}), key="hers")) == (409, "response_not_stored")

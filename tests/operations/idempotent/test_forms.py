@@ -23,6 +23,7 @@ from operations.api import idempotent
 from operations.api.keyed import forms, second_click
 from operations.kinds import seals
 from operations.models import StoredResponse
+from operations.models.stored_response import has_public_id
 from operations.testing import resend_requests
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.idempotent.browser import NAVIGATION, add
@@ -135,8 +136,10 @@ def test_the_time_that_a_click_has_waited_does_not_make_it_a_new_action(browser,
 def test_after_ten_seconds_it_runs_again_and_both_requests_stay(browser, either_mode):
     browser.serve(idempotent(add))
     browser.submit()
+    first = StoredResponse.objects.get().public_id
     let_pass(11)
     assert [is_replay(browser.submit()) for _ in range(2)] == [False, True]
+    assert StoredResponse.objects.get(has_public_id(first)).repeats == 0
     rows = StoredResponse.objects.order_by("created_at")
     assert [(row.is_form, row.repeats) for row in rows] == [(True, 0), (True, 1)]
 

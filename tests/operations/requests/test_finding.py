@@ -27,7 +27,7 @@ STILL_RUNNING = "still running in its transaction"
 
 
 def page_of(row):
-    return f"{REQUESTS}{row.pk}/change/"
+    return f"{REQUESTS}{row.public_id}/change/"
 
 
 def listed(client, query=""):
@@ -73,7 +73,7 @@ def test_a_request_is_found_by_its_key_user_caller_or_path():
     stored("marie", owner="not-a-number", minutes=3)
     expected = {
         "hers": ["hers"],
-        first.pk: ["hers"],
+        first.public_id: ["hers"],
         "marie": ["hers", "marie"],
         "Marie@example.com": ["hers"],
         marie.pk: ["hers"],
@@ -194,7 +194,7 @@ def test_only_those_who_may_see_all_calls_see_requests(staff, chief, monkeypatch
     assert REQUESTS in read(viewer, CALLS)
     outsider = staff("view_deadletter")
     assert [outsider.get(each).status_code for each in (REQUESTS, page_of(row))] == [403, 403]
-    assert chief.post(f"{REQUESTS}{row.pk}/delete/", {"post": "yes"}).status_code == 403
+    assert chief.post(f"{REQUESTS}{row.public_id}/delete/", {"post": "yes"}).status_code == 403
     monkeypatch.setattr(
         OperationAdmin, "get_queryset", lambda *_: Operation.objects.filter(pk=call)
     )

@@ -38,8 +38,8 @@ def test_the_command_operation_shows_each_request_of_a_key_beside_its_calls(lock
     failed("k", owner="987654")
     text, _ = operation("k")
     unknown = "It is running or was lost. Its outcome is unknown."
-    assert f"{hers}\nRequest: POST /act from ann, id {killed.pk}. {unknown}\n" in text
-    line = f"{his}\nRequest: POST /act from bob, id {paid.pk}. It got status 201.\n"
+    assert f"{hers}\nRequest: POST /act from ann, id {killed.public_id}. {unknown}\n" in text
+    line = f"{his}\nRequest: POST /act from bob, id {paid.public_id}. It got status 201.\n"
     assert line in text
     assert line in operation(his)[0]
     out, remarks = operation("k", "--json")
@@ -88,9 +88,9 @@ def test_a_freed_request_is_traced_without_its_key_or_path_in_the_log(chief, sta
     ann, call, other = User.objects.create(username="ann"), *(accept(publish=False) for _ in "12")
     row = failed("her-key", owner=str(ann.pk), path="/her-path", calls=[call])
     for each in (row, failed("another")):
-        run("free", each.pk, "--reason=Asked the bank")
+        run("free", each.public_id, "--reason=Asked the bank")
     entry = AuditEntry.objects.get(subject=row.subject)
-    for text in ("her-key", "Ann", call, row.pk):
+    for text in ("her-key", "Ann", call, row.public_id):
         assert found(text) == [entry]
     assert found("his-key") == found(other) == []
     link = f"{AUDIT}{entry.pk}/change/"
@@ -99,7 +99,7 @@ def test_a_freed_request_is_traced_without_its_key_or_path_in_the_log(chief, sta
     assert link not in read(chief, f"{CALLS}{other}/change/")
     assert link not in read(staff("view_operation"), f"{CALLS}{call}/change/")
     Requests.objects.filter(pk=stored("her-key").pk).update(id=row.pk)
-    assert "Asked the bank" not in read(chief, page_of(row))
+    assert "Asked the bank" not in read(chief, page_of(Requests.objects.get(pk=row.pk)))
     personal_data.erase(ann.pk)
     assert "her-" not in str(list(AuditEntry.objects.values()))
 

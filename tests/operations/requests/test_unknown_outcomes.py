@@ -6,7 +6,6 @@ import shlex
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from html import unescape
 from io import StringIO
 from threading import Event
 
@@ -21,7 +20,7 @@ from operations.admin.audit_text import sentence
 from operations.diagnostics.doctor import examination, examine
 from operations.diagnostics.exporter.fleet_metrics import late_work
 from operations.housekeeping import personal_data, prune
-from operations.management.commands import doctor
+from operations.management.commands import doctor, erase_user
 from operations.models import AuditEntry, Requests
 from operations.observability import metrics
 from tests.docs.runbook import PAGES, code_in, verify_blocks
@@ -45,9 +44,9 @@ def metric():
 
 def form_of(client, row, name):
     """Open the page of a decision, and return its address and what it would send."""
-    address = f"{REQUESTS}{row.pk}/{name}/"
-    began = re.search(r'name="began" value="([^"]+)"', read(client, address))[1]
-    return address, {"began": unescape(began), "reason": "Asked the bank"}
+    address = f"{REQUESTS}{row.public_id}/{name}/"
+    assert 'name="reason"' in read(client, address)
+    return address, {"reason": "Asked the bank"}
 
 
 def test_an_outcome_is_unknown_after_a_failure_or_15_minutes_without_a_status(locks):
@@ -56,7 +55,7 @@ def test_an_outcome_is_unknown_after_a_failure_or_15_minutes_without_a_status(lo
     failed("lost", status=None, minutes=16)
     failed("running", status=None, minutes=14)
     failed("succeeded", status=201, minutes=20)
-    run("checked", failed("checked", minutes=30).pk, "--reason=test")
+    run("checked", failed("checked", minutes=30).public_id, "--reason=test")
     assert (keys("unknown"), metric()) == (["failed", "lost"], 2)
     states = [each["state"] for each in reports("find", "/act")]
     assert states == ["unknown", "no_status", "unknown", "succeeded", "checked"]
@@ -146,23 +145,25 @@ def test_the_runbook_finds_the_session_of_a_request_in_its_transaction(site):
 def test_a_decision_needs_an_unknown_outcome_and_a_reason(name):
     running, unknown = failed("running", status=None, minutes=14), failed("unknown")
     for arguments, error in [
-        ([stored("done").pk, "--force", "--reason=test"], "has succeeded"),
-        ([running.pk, "--reason=test"], "still be running.*--force"),
+        ([stored("done").public_id, "--force", "--reason=test"], "has succeeded"),
+        ([running.public_id, "--reason=test"], "still be running.*--force"),
         ([uuid.uuid4(), "--reason=test"], "no request with this id"),
         (["unknown", "--reason=test"], "invalid UUID"),
-        ([unknown.pk, "--reason= "], "Give a --reason"),
-        ([unknown.pk, "--reason=\x00"], "Give a --reason"),
-        ([unknown.pk, "--reason=test", "--by=nobody"], "no user"),
+        ([unknown.public_id, "--reason= "], "Give a --reason"),
+        ([unknown.public_id, "--reason=\x00"], "Give a --reason"),
+        ([unknown.public_id, "--reason=test", "--by=nobody"], "no user"),
     ]:
         with pytest.raises(CommandError, match=error):
             run(name, *arguments)
     assert (Requests.objects.filter(checked_at=None).count(), AuditEntry.objects.count()) == (3, 0)
-    assert reports(name, running.pk, "--force", "--reason=test") == {"id": str(running.pk)}
+    assert reports(name, running.public_id, "--force", "--reason=test") == {
+        "id": str(running.public_id)
+    }
     assert not Requests.objects.filter(key="running", checked_at=None).exists()
 
 
 def test_a_checked_request_is_freed_only_with_force():
-    id = failed("k").pk
+    id = failed("k").public_id
     run("checked", id, "--reason=test")
     with pytest.raises(CommandError, match="already"):
         run("checked", id, "--force", "--reason=test")
@@ -173,7 +174,7 @@ def test_a_checked_request_is_freed_only_with_force():
 
 
 def test_a_decision_does_not_wait_for_a_transaction_that_holds_the_request():
-    id = failed("k", status=None, minutes=20).pk
+    id = failed("k", status=None, minutes=20).public_id
     with transaction.atomic():
         Requests.objects.update(calls=[])
         with pytest.raises(CommandError, match="Another transaction holds"):
@@ -183,10 +184,52 @@ def test_a_decision_does_not_wait_for_a_transaction_that_holds_the_request():
 
 def test_erasing_a_user_leaves_nothing_of_a_checked_request(site):
     row = failed("her-key", owner=str(site.user.pk), path="/her-path", scope="her-scope")
-    run("checked", row.pk, "--reason=test")
+    run("checked", row.public_id, "--reason=test")
     personal_data.erase(site.user.pk)
     assert not Requests.objects.exists()
     assert "her-" not in str(list(AuditEntry.objects.values()))
+
+
+@pytest.mark.parametrize("name", ["free", "checked"])
+def test_an_id_does_not_name_a_later_request_with_the_same_key(site, name):
+    site.serve(lambda _: Response(status=502), atomic=False)
+    site.send()
+    (first,) = reports("unknown")
+    run("free", first["id"], "--reason=test")
+    site.send()
+    with pytest.raises(CommandError, match="no request with this id"):
+        run(name, first["id"], "--reason=test")
+    (later,) = reports("unknown")
+    assert (reports("find", first["id"]), reports("find", later["id"])) == ([], [later])
+
+
+@pytest.mark.parametrize("text", [[], ["--text=her-key"]])
+def test_erasing_a_user_leaves_and_names_the_keys_of_open_requests(site, text):
+    def erase(*options):
+        arguments = site.user.username, "--reason=test", *text, *options
+        call_command(erase_user.Command(), *arguments, stdout=(out := StringIO()))
+        return out.getvalue()
+
+    site.serve(lambda _: Response(status=502), atomic=False)
+    site.send(key="her-key")
+    hers = {"owner": str(site.user.pk), "path": "/her-path", "scope": "her-scope"}
+    failed("running", status=None, **hers)
+    stored("of 0.10.0", status=None, method=None, **hers)
+    stored("success", non_atomic=True, **hers)
+    left = [row.public_id for row in Requests.objects.exclude(key="success")]
+    assert "0 calls, 1 request," in erase("--dry-run")
+    said = erase()
+    assert all(f"  request {id}\n" in said for id in left)
+    assert ("keys that still prevent a repeat" in said) == bool(text)
+    assert {row.public_id for row in Requests.objects.all()} == set(left)
+    assert "her-" not in str(list(Requests.objects.values("path", "scope")))
+    assert code_of(site.send(key="her-key")) == (409, "outcome_unknown")
+    assert keys("unknown") == ["her-key"]
+
+    for id in left:
+        run("checked", id, "--force", "--reason=test")
+    assert "Left" not in erase()
+    assert not Requests.objects.exists()
 
 
 @pytest.mark.slow
@@ -202,24 +245,26 @@ def test_the_overview_leads_an_operator_to_both_decisions(staff, locks, broker):
         (second, "checked", "Asked the bank"),
     ):
         address, values = form_of(operator, row, name)
-        assert address in read(operator, f"{REQUESTS}{row.pk}/change/")
+        assert address in read(operator, f"{REQUESTS}{row.public_id}/change/")
         assert "is required" in operator.post(address, values | {"reason": ""}).text
         assert answer in operator.post(address, values, follow=True).text
     assert "unknown outcome" not in read(operator, OVERVIEW)
     assert (keys("find", "first"), reports("find", "second")[0]["state"]) == ([], "checked")
     entries = AuditEntry.objects.exclude(author=None).order_by("pk")
     assert [entry.action for entry in entries] == ["request.free", "request.check"]
-    assert f"{REQUESTS}{second.pk}/change/" in read(operator, "/admin/operations/auditentry/")
+    assert f"{REQUESTS}{second.public_id}/change/" in read(
+        operator, "/admin/operations/auditentry/"
+    )
 
 
 @pytest.mark.slow
 def test_a_viewer_cannot_decide(staff):
     viewer, row = staff("view_operation"), failed("k")
     for name in ("free", "checked"):
-        address = f"{REQUESTS}{row.pk}/{name}/"
-        assert address not in read(viewer, f"{REQUESTS}{row.pk}/change/")
+        address = f"{REQUESTS}{row.public_id}/{name}/"
+        assert address not in read(viewer, f"{REQUESTS}{row.public_id}/change/")
         assert viewer.get(address).status_code == 403
-        assert viewer.post(address, {"reason": "x", "began": row.created_at}).status_code == 403
+        assert viewer.post(address, {"reason": "x"}).status_code == 403
     assert keys("unknown") == ["k"]
     assert ["was not allowed" in sentence(each) for each in AuditEntry.objects.all()] == [True] * 2
 
@@ -243,7 +288,7 @@ def test_a_page_that_was_left_open_does_not_free_a_later_request_or_a_success(ch
     row = failed("k", status=None, minutes=30)
     address, values = form_of(chief, row, "free")
     Requests.objects.update(created_at=row.created_at + timedelta(minutes=5))
-    assert "a later request has taken it" in chief.post(address, values, follow=True).text
+    assert "no request with this id" in chief.post(address, values, follow=True).text
     Requests.objects.update(created_at=row.created_at, status=201)
     assert "has succeeded" in chief.post(address, values, follow=True).text
     assert (Requests.objects.count(), AuditEntry.objects.count()) == (1, 0)
