@@ -58,7 +58,8 @@ def link_from(request: HttpRequest, call: Operation) -> str:
         return format_html("{} {}", _link_to(row), status_of(row))
     if not request.user.has_perm("operations.view_auditentry"):
         return ""
-    freed = AuditEntry.objects.filter(request_audit.of_calls([call.pk]), action=FREE).first()
+    decisions = AuditEntry.objects.filter(request_audit.of_calls([call.pk]), action=FREE)
+    freed = decisions.order_by("subject").first()  # the order of ids would read the whole log
     return link("auditentry", freed.pk, "An operator has freed its key") if freed else ""
 
 

@@ -19,7 +19,8 @@
      the cost of a query.
    - ``argument_search`` finds calls by the named arguments of ``argument_values``, or by any value
      through ``value_search``. ``filter_remarks`` says which calls such a filter leaves out.
-   - ``request_search`` finds the requests to ``@idempotent`` views.
+   - ``request_search`` finds the requests to ``@idempotent`` views, and ``request_audit``
+     their entries in the audit log.
    - ``kind_names``, ``users``, ``copied_text`` and ``interval_field`` read what they type or paste.
 
 4. They decide:

@@ -7,7 +7,7 @@ time is up, they say where the next search continues.
 
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -158,9 +158,11 @@ def _as_id(text: str) -> UUID | None:
 
 def request_of(call: Operation, among: QuerySet[Requests]) -> Requests | None:
     """Return the request that has made this call, if it began in the minutes before the call."""
+    if not (retentions := _retentions()):  # no request is stored
+        return None
     earliest, latest = call.created_at - LONGEST_REQUEST, call.created_at + _MARGIN
     with bounded.suppress_timeout(), bounded.within(CALL_TIME):
-        for retention in _retentions():
+        for retention in retentions:
             rows = among.filter(
                 expires_at__range=(earliest + retention, latest + retention),
                 calls__contains=[call.pk],
@@ -170,7 +172,7 @@ def request_of(call: Operation, among: QuerySet[Requests]) -> Requests | None:
     return None
 
 
-def _retentions() -> Iterable[timedelta]:
+def _retentions() -> Collection[timedelta]:
     """Return the present retention of keys, and any other that the first or the last row has.
 
     The setting may have changed, or may be another one in the web processes.
