@@ -174,7 +174,6 @@ class RequestAdmin(ReadOnlyAdmin):
             raise Http404(unknown_outcomes.NO_SUCH_REQUEST)
         (entry,) = entries([row])
         may_see_decisions = request.user.has_perm("operations.view_auditentry")
-        decided = decisions(row.subject) if may_see_decisions else []
         return show(
             request,
             self.admin_site,
@@ -190,8 +189,7 @@ class RequestAdmin(ReadOnlyAdmin):
                 for call in entry.calls[:SHOWN_CALLS]
             ],
             buttons=request_decisions.buttons(request, row),
-            # Earlier decisions were about a request whose key this one has taken.
-            decisions=[each for each in decided if each["at"] >= row.created_at],
+            decisions=decisions(row.subject) if may_see_decisions else [],
         )
 
 
