@@ -56,7 +56,7 @@ def reviewing() -> Iterator[None]:
     if _blocks:
         yield
         return
-    with _Patches() as patches, observing.messages(_note_call):
+    with _Patches() as patches:
         patches.wrap(ViewTransaction, "begin", _begin)
         patches.wrap(BaseDatabaseWrapper, "on_commit", _on_commit)
         patches.wrap(Submission, "__post_init__", _submit)
@@ -188,19 +188,14 @@ def _call_task(
     name: str, watch: _Watch, method: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
     """Note the call. What it does further, such as running an eager task, is not the view's."""
-    call = observing.call_of(args[0], name)
+    call = observing.call_of(name, args, kwargs)
     if call is None:
         return method(*args, **kwargs)
-    _note_call(call)
-    return _unwatched(watch, method, *args, **kwargs)
-
-
-def _note_call(call: observing.Call) -> None:
-    watch = _watch.get()
-    if watch and watch.is_in_hook:
+    if watch.is_in_hook:
         watch.note(_FROM_HOOK, call.name)
-    elif watch and watch.is_in_transaction and not call.waits_for_commit:
+    elif watch.is_in_transaction and not call.waits_for_commit:
         watch.note(_NOT_TRANSACTIONAL if call.is_durable else _NOT_DURABLE, call.name)
+    return _unwatched(watch, method, *args, **kwargs)
 
 
 def _submit(watch: _Watch, initialize: Callable[..., None], submission: Submission) -> None:

@@ -4,11 +4,9 @@ A call is judged by its task's options, because a test in eager mode or with the
 broker stores nothing.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from celery import Task, signals
+from celery import Celery, Task
 from celery.contrib.django.task import DjangoTask
 
 from operations.celery.tasks import selection
@@ -19,6 +17,7 @@ METHODS = (
     (Task, "apply"),
     (DjangoTask, "delay_on_commit"),
     (DjangoTask, "apply_async_on_commit"),
+    (Celery, "send_task"),
 )
 
 
@@ -29,28 +28,24 @@ class Call(NamedTuple):
     waits_for_commit: bool
 
 
-def call_of(task: Any, method: str) -> Call | None:
+def call_of(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call | None:
     """Describe what one of :data:`METHODS` sends, or return None if it only runs the function."""
+    if method == "send_task":
+        return _call_by_name(args[1] if len(args) > 1 else kwargs.get("name", ""))
+    task = args[0]
     # In eager mode, a group or a chain calls ``apply()`` where it would have sent a message.
     if method == "apply" and not task.app.conf.task_always_eager:
         return None
+    return _call_of_task(task, is_on_commit=method.endswith("_on_commit"))
+
+
+def _call_by_name(name: str) -> Call:
+    tasks = [app.tasks[name] for app in selection.applications if name in app.tasks]
+    durable = next(filter(selection.is_durable, tasks), None)
+    return _call_of_task(durable) if durable else Call(name, False, waits_for_commit=False)
+
+
+def _call_of_task(task: Any, *, is_on_commit: bool = False) -> Call:
     is_durable = selection.is_durable(task)
     is_transactional = is_durable and selection.is_switched_on(task, "transactional")
-    return Call(task.name, is_durable, is_transactional or method.endswith("_on_commit"))
-
-
-@contextmanager
-def messages(receive: Callable[[Call], None]) -> Iterator[None]:
-    """Report each message of this block. Only that shows a call of ``send_task()``."""
-
-    def on_publish(sender: str, **_: Any) -> None:
-        tasks = [app.tasks[sender] for app in selection.applications if sender in app.tasks]
-        durable = next(filter(selection.is_durable, tasks), None)
-        call = call_of(durable, "apply_async") if durable else None
-        receive(call or Call(sender, is_durable=False, waits_for_commit=False))
-
-    signals.before_task_publish.connect(on_publish)
-    try:
-        yield
-    finally:
-        signals.before_task_publish.disconnect(on_publish)
+    return Call(task.name, is_durable, is_transactional or is_on_commit)
