@@ -116,7 +116,7 @@ class PreviewRepresentation(serializers.Serializer[Any]):
         help_text="Of all that match, how many a replay would run again although they had finished."
     )
     warnings = serializers.ListField(
-        child=serializers.CharField(), help_text="What a replay may repeat or skip."
+        child=serializers.CharField(), help_text="What the run may repeat or skip."
     )
     remarks = serializers.ListField(
         child=serializers.CharField(), help_text="What a filter by an argument has passed over."

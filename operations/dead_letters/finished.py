@@ -1,6 +1,6 @@
-"""What operators are told about a dead letter whose function had finished."""
+"""What operators are told about a dead letter whose function had finished, and about its links."""
 
-from django.db.models import Count, QuerySet
+from django.db.models import Count, Q, QuerySet
 from django.template.defaultfilters import pluralize
 
 from operations.choices import LetterState, LinksSent
@@ -19,6 +19,17 @@ _LINKS: dict[str, str] = {
     LinksSent.SOME: " Some of the links may have been sent, and a replay sends all of them.",
     LinksSent.NONE: " The links were not sent.",
 }
+_GIVEN_UP = (
+    (
+        Q(operation__payload__celery__has_key="chord"),
+        "A chord needs the result of {}. After a discard, its body does not run.",
+    ),
+    (
+        Q(operation__payload__celery__has_any_keys=["callbacks", "chain"])
+        & ~Q(links_sent=LinksSent.ALL),
+        "Links or the rest of a chain follow {}. A discard does not send them.",
+    ),
+)
 
 
 def described(letter: DeadLetter) -> str:
@@ -40,12 +51,25 @@ def before_replay(letters: QuerySet[DeadLetter]) -> tuple[int, list[str]]:
     counts = dict(finished.order_by("links_sent").values_list("links_sent").annotate(Count("pk")))
     warnings = []
     for links, count in counts.items():
-        ids = finished.filter(links_sent=links).order_by("pk").values_list("pk", flat=True)
-        names = ", ".join(map(str, ids[:NAMED]))
-        if count > NAMED:
-            names += f" and {count - NAMED:,} more"
+        names = _named(finished.filter(links_sent=links), count)
         warnings.append(
-            f"The function had finished for letter{pluralize(count)} {names}, so a replay does "
+            f"The function had finished for {names}, so a replay does "
             f"the work a second time.{_LINKS[links]}"
         )
     return sum(counts.values()), warnings
+
+
+def before_discard(letters: QuerySet[DeadLetter]) -> list[str]:
+    """Return the warnings that name the open letters whose chord or links a discard gives up."""
+    warnings = []
+    for condition, text in _GIVEN_UP:
+        found = letters.filter(condition, state=LetterState.OPEN)
+        if count := found.count():
+            warnings.append(text.format(_named(found, count)))
+    return warnings
+
+
+def _named(letters: QuerySet[DeadLetter], count: int) -> str:
+    names = ", ".join(map(str, letters.order_by("pk").values_list("pk", flat=True)[:NAMED]))
+    more = f" and {count - NAMED:,} more" if count > NAMED else ""
+    return f"letter{pluralize(count)} {names}{more}"

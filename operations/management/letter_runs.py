@@ -39,9 +39,9 @@ def write_preview(
         command.stdout.write(f"{found.with_effects} have had effects")
     if found.unknown_effects:
         command.stdout.write(f"{found.unknown_effects} are not atomic, and may have had effects")
-    if action == RunAction.REPLAY:
-        for sentence in (*found.warnings, *prospects.after_replay(letters.letters())):
-            command.stdout.write(one_line(sentence))
+    expected = prospects.after_replay(letters.letters()) if action == RunAction.REPLAY else ()
+    for sentence in (*found.warnings, *expected):
+        command.stdout.write(one_line(sentence))
     for line in notes(found):
         command.stdout.write(line)
 
@@ -58,6 +58,8 @@ def start(
     if action == RunAction.REPLAY:
         _, warnings = finished.before_replay(letters.letters())
         write_remarks(command, warnings)
+    elif action == RunAction.DISCARD:
+        write_remarks(command, finished.before_discard(letters.letters()))
     run, is_new = runs.start(
         action,
         letters,

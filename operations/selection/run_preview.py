@@ -160,6 +160,8 @@ def preview(
             )
             if any(map(celery_kinds.is_task, found.kinds)):
                 found.warnings.append(finished.MAY_SKIP)
+        elif action == RunAction.DISCARD:
+            found.warnings = finished.before_discard(selection.letters.letters())
     elif calls.where and scan.is_complete:
         found.remarks = calls.remarks(planned.rows().filter(*within))
     elif calls.where:  # counting would take too long as well

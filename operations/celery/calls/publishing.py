@@ -235,9 +235,16 @@ def _is_at(connection: Any, url: str) -> bool:
     return node.hostname == connection.hostname and node.port in (None, connection.port)
 
 
-def check_backend(backend: Any) -> None:
-    """Raise if Redis is down. Subscribing to a result would keep trying for 20 seconds."""
-    if lazy.is_instance(backend, "celery.backends.redis:RedisBackend"):
+def check_backend(backend: Any, *, for_writing: bool = False) -> None:
+    """Raise if Redis is down. Subscribing to a result would keep trying for 20 seconds.
+
+    :param for_writing: also raise if it refuses writes, as a full server does
+    """
+    if not lazy.is_instance(backend, "celery.backends.redis:RedisBackend"):
+        return
+    if for_writing:  # the key doesn't exist, so this stores nothing
+        backend.client.set(backend.get_key_for_task("sekali-probe"), "", xx=True)
+    else:
         backend.client.ping()
 
 
@@ -252,7 +259,7 @@ def check_broker(app: Any) -> None:
 
 def is_backend_up(task: Any) -> bool:
     try:
-        check_backend(task.backend)
+        check_backend(task.backend, for_writing=True)
     except Exception as error:  # noqa: BLE001
         log.warning("result_backend_unavailable", extra={"task": task.name, "reason": str(error)})
         return False

@@ -5,6 +5,7 @@
 
 import base64
 import json
+import re
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from typing import Any, Self
@@ -24,6 +25,10 @@ from sekali.stored_call import Payload, StoredCall
 _OUTAGES = OSError, OperationalError, db.OperationalError, db.InterfaceError, DatabaseUnavailable
 #: A server that is read-only has become a replica in a failover.
 _OUTAGES_OF_REDIS = "ConnectionError", "TimeoutError", "ReadOnlyError"
+#: Redis is full, can't save its data, or lacks its replicas. The client has no classes for some.
+_REFUSES_WRITES = re.compile(r"'maxmemory'|\b(MISCONF|NOREPLICAS|MASTERDOWN) ")
+#: In the error of a pipeline, the client quotes the command, and so the task's value.
+_QUOTED_COMMAND = re.compile(r"Command # \d+ \(.*\) of pipeline caused error: ")
 
 
 @dataclass
@@ -106,11 +111,11 @@ def lifetime_of_results(task: Any) -> float | None:
 def reason_of(error: BaseException) -> str:
     """Describe for operators why a report waits."""
     text = " ".join(f"{type(error).__name__}: {text_of(error)}".split())
-    return storable(redact(text, MESSAGE_LIMIT))
+    return storable(redact(_QUOTED_COMMAND.sub("", text), MESSAGE_LIMIT))
 
 
 def is_unreachable(backend: Any, error: Any) -> bool:
-    """Whether the error says that the result backend or the broker can't be reached.
+    """Whether the error says that the result backend or the broker is down, or refuses all writes.
 
     Celery and kombu raise errors of their own for some outages, so the causes count too.
     """
@@ -124,5 +129,7 @@ def is_unreachable(backend: Any, error: Any) -> bool:
 def _is_outage_of_backend(backend: Any, error: BaseException) -> bool:
     if any(lazy.is_instance(error, f"redis.exceptions:{name}") for name in _OUTAGES_OF_REDIS):
         return True
+    if lazy.is_instance(error, "redis.exceptions:ResponseError"):
+        return bool(_REFUSES_WRITES.search(text_of(error)))
     # The list of the Redis backend has ``KeyError``, which any bug may raise.
     return not isinstance(error, KeyError) and bool(backend.exception_safe_to_retry(error))

@@ -20,8 +20,8 @@ def check_servers(task: Any, link: Any) -> None:
     Celery subscribes to the results of a group's members, even if they are ignored. Otherwise a
     durable call needs neither server.
     """
-    if _has_group(link):
-        publishing.check_backend(task.backend)
+    if (types := _types_in(link)) & {"group", "chord"}:
+        publishing.check_backend(task.backend, for_writing="chord" in types)
         return
     while tasks := signatures.tasks_of(link) if signatures.type_of(link) else None:
         link = tasks[0]
@@ -34,10 +34,11 @@ def check_servers(task: Any, link: Any) -> None:
     publishing.check_broker(task.app)
 
 
-def _has_group(link: Any) -> bool:
-    if signatures.type_of(link) == "chain":
-        return any(map(_has_group, signatures.tasks_of(link)))
-    return signatures.type_of(link) in ("group", "chord")
+def _types_in(link: Any) -> set[str]:
+    """Return the types of the canvases that a signature is made of."""
+    if (own := signatures.type_of(link)) is None:
+        return set()
+    return {own}.union(*map(_types_in, signatures.tasks_of(link)))
 
 
 @contextmanager

@@ -5,6 +5,7 @@ import json
 from unittest import mock
 
 import pytest
+from celery import chord
 from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db import transaction
@@ -133,3 +134,18 @@ def test_the_preview_names_a_letter_that_its_sample_has_missed(tasks):
     testing.drain()
     with mock.patch.object(run_preview, "EXAMINED", 1):
         assert f"had finished for letter {letter.pk}," in command("replay", "--all", "--dry-run")
+
+
+def test_the_preview_of_a_discard_names_what_will_not_go_on(tasks, chief):
+    tasks.broken = set("abc")
+    chord(tasks.parts("a"), tasks.body.s()).delay()
+    (tasks.part.si("b") | tasks.body.s()).delay()
+    tasks.part.apply_async(["c"], link_error=tasks.errback.s())
+    testing.drain(skip_waits=True)
+    part, step, single = DeadLetter.objects.order_by("operation__seq")
+    for letter, expected in ((part, [True, False]), (step, [False, True]), (single, [False] * 2)):
+        for text in (
+            command("discard", letter.pk, "--dry-run", "--reason=test"),
+            read(chief, f"{LETTERS}decide/?action=discard&id={letter.pk}"),
+        ):
+            assert ["body does not run" in text, "does not send them" in text] == expected

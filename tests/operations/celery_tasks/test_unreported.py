@@ -98,7 +98,8 @@ def test_the_call_is_done_and_its_result_follows(tasks, is_atomic):
         (redis.TimeoutError(), "done"),
         (SoftTimeLimitExceeded(), "done"),
         (KeyError("bug"), "dead"),
-        (redis.ResponseError("OOM"), "dead"),
+        (redis.ResponseError("MISCONF Redis is unable to persist to disk."), "done"),
+        (redis.ResponseError("WRONGTYPE Operation against a key"), "dead"),
     ],
 )
 def test_only_an_outage_lets_a_success_wait(tasks, error, state):
@@ -107,6 +108,33 @@ def test_only_an_outage_lets_a_success_wait(tasks, error, state):
         testing.drain()
     assert (call_states(), UnreportedSuccess.objects.count()) == ({state}, state == "done")
     assert all(letter.function_finished for letter in DeadLetter.objects.all())
+
+
+@contextmanager
+def configured(app, name, value):
+    client = app.backend.client
+    before = client.config_get(name)[name]
+    client.config_set(name, value)
+    try:
+        yield
+    finally:
+        client.config_set(name, before)
+
+
+@pytest.mark.parametrize("setting", ["maxmemory", "min-replicas-to-write"])
+def test_a_server_that_refuses_writes_is_an_outage(tasks, setting):
+    chord([tasks.part.si("secret")], tasks.body.s()).delay()
+    tasks.part.apply_async(["first"], link=chord(tasks.parts("ab"), tasks.body.s()))
+    with configured(tasks.app, setting, 1):
+        testing.drain()
+        reasons = [row.reason for row in UnreportedSuccess.objects.all()]
+        dispatch()
+        assert not publishing.is_backend_up(tasks.part)
+    assert (call_states(), len(reasons), "celery-task" in str(reasons)) == ({"done"}, 2, False)
+    dispatch()
+    tasks.work()
+    assert sorted(tasks.bodies) == [["a", "b"], ["secret"]]
+    assert set(tasks.runs.values()) == {1}
 
 
 def test_without_the_rule_the_call_is_a_dead_letter(tasks):
