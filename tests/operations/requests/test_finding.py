@@ -62,6 +62,7 @@ def test_a_repeated_request_is_shown_with_its_call_and_without_its_content(site,
     for page in pages:
         assert f"{CALLS}{call.pk}/change/" in page
         assert ">queued<" in page
+    assert page_of(row) in pages[0]
     assert page_of(row) in read(viewer, f"{CALLS}{call.pk}/change/")
 
 
