@@ -35,6 +35,14 @@ class _ProcessSlots:
         self._thread = threading.local()
 
     @contextmanager
+    def extra(self) -> Iterator[None]:
+        had_slot, self._thread.has_slot = self.has_own, True
+        try:
+            yield
+        finally:
+            self._thread.has_slot = had_slot
+
+    @contextmanager
     def one(self) -> Iterator[None]:
         if self.has_own:
             yield
@@ -43,11 +51,10 @@ class _ProcessSlots:
             if not self._changed.wait_for(self._is_free, timeout=_max_wait()):
                 raise Overloaded("All slots for loads in this process are taken.")
             self._taken += 1
-        self._thread.has_slot = True
         try:
-            yield
+            with self.extra():
+                yield
         finally:
-            self._thread.has_slot = False
             with self._changed:
                 self._taken -= 1
                 self._changed.notify()
@@ -75,6 +82,11 @@ def process_slot() -> AbstractContextManager[None]:
     :raises Overloaded: none became free within ``settings.CACHE_LOAD_WAIT`` seconds
     """
     return _process_slots.one()
+
+
+def extra_slot() -> AbstractContextManager[None]:
+    """Count as inside a load, without waiting for a slot and without taking one from others."""
+    return _process_slots.extra()
 
 
 @contextmanager

@@ -23,7 +23,7 @@ from locks.cache import counters, in_transactions, stored_value
 from locks.cache.definition import EntryDefinition
 from locks.cache.errors import CacheUnavailable, Overloaded
 from locks.cache.keys import MAX_LENGTH
-from locks.cache.load_limits import is_loading, process_slot, shared_slot
+from locks.cache.load_limits import extra_slot, is_loading, process_slot, shared_slot
 from locks.cache.server import AlreadyLoaded, CacheServer, Fill, LoadGranted, LoadRunning
 from locks.cache.stored_value import StoredValue
 from sekali.reporting import GuardedLogger
@@ -90,7 +90,8 @@ def _read(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
             found |= _load_or_wait(entry, server, missing, expired)
         else:  # nobody could use its values, so it must make nobody wait
             counters.add(entry.name, {"miss": len(missing)})
-            found |= _load(entry, server, missing)
+            with extra_slot():
+                found |= _load(entry, server, missing)
     return found
 
 

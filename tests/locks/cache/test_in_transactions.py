@@ -61,7 +61,7 @@ def test_a_writer_takes_neither_a_turn_nor_a_slot_from_other_readers(
 
     def load(name: str):
         with cache_server.client() as client:
-            seen.append((bool(client.keys(f"*{entry.name}*")), load_limits.is_loading()))
+            seen.append((bool(client.keys(f"*{entry.name}*")), load_limits._process_slots._taken))
 
     entry = CachedCounter(in_transactions=True, load=load, load_many=None).entry
     with transaction.atomic():
@@ -69,6 +69,17 @@ def test_a_writer_takes_neither_a_turn_nor_a_slot_from_other_readers(
             cached.put("a", 2)
         entry.get(name="a")
     assert seen == [(not is_writer, not is_writer)]
+
+
+def test_a_writers_loader_reads_other_entries_from_their_source(cached):
+    def load(name: str):
+        return cached.get(name)
+
+    outer = CachedCounter(in_transactions=True, load=load, load_many=None)
+    assert cached.get() == 1
+    with transaction.atomic():
+        cached.put("a", 2)
+        assert outer.entry.get(name="a") == 2
 
 
 def test_a_value_is_not_stored_if_its_loader_has_written(cached):

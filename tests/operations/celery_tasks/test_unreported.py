@@ -18,6 +18,7 @@ from operations import Handle, testing
 from operations.celery import DurableTask, make_durable
 from operations.celery.calls import publishing, report, running
 from operations.celery.canvas import overdue
+from operations.celery.child import reporting
 from operations.celery.dispatcher import successes
 from operations.diagnostics.doctor.unreported import check_unreported_results
 from operations.housekeeping import personal_data, text_search
@@ -37,6 +38,13 @@ pytestmark = pytest.mark.slow
 __all__ = ["chief", "staff", "tasks"]
 
 REFUSED = redis.ConnectionError("Connection refused.")
+
+
+@pytest.fixture(autouse=True)
+def _as_in_worker(monkeypatch):
+    """Let ``drain()`` ask the servers before it sends a link, as a worker does."""
+    in_worker = mock.Mock(wraps=running, current=running.current, is_in_worker=lambda: True)
+    monkeypatch.setattr(reporting, "running", in_worker)
 
 
 def down(app, error=REFUSED):
@@ -280,6 +288,15 @@ def test_only_the_links_that_failed_are_sent_later(tasks):
         tasks.work()
     assert (tasks.bodies, call_states(), len(sent)) == (["value"], {"done"}, 2)
     assert (list(sent[1][0]), sent[1][2]["chain"]) == (["value"], [])
+
+
+def test_drain_needs_no_server_for_a_link_that_a_test_has_mocked(tasks, monkeypatch):
+    monkeypatch.setattr(reporting, "running", running)
+    plain = declare(tasks.app, lambda _: None, sekali=False)
+    tasks.part.apply_async(["a"], link=plain.s())
+    with broker_down(), mock.patch.object(plain, "apply_async") as send:
+        testing.drain()
+    assert (send.call_count, UnreportedSuccess.objects.count()) == (1, 0)
 
 
 def test_a_link_that_is_not_durable_is_not_tried_while_redis_is_down(tasks):
