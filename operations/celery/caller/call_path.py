@@ -175,9 +175,11 @@ def _take(call: OutgoingCall, group: groups.Group | None, producer: Any, hold: H
 
 def _take_in_group(call: OutgoingCall, group: groups.Group, producer: Any) -> None:
     if not call.can_be_held():
+        group.check_backend()
         _store_group(group, producer)  # the calls keep their order
         _store([call], producer)
     elif group.hold(call):
+        group.check_backend()
         _store_group(group, producer)
 
 
@@ -187,15 +189,15 @@ def store_in_transaction(calls: Sequence[OutgoingCall]) -> None:
 
 
 @contextmanager
-def as_group(producer: Any, *, is_lazy: bool) -> Iterator[None]:
+def as_group(producer: Any, *, is_lazy: bool) -> Iterator[groups.Group]:
     """Store the calls of this block together, also after an error: Celery would have sent them."""
-    if groups.current():
-        yield
+    if outer := groups.current():
+        yield outer
         return
     group = groups.Group(is_lazy=is_lazy)
     try:
         with group.entered():
-            yield
+            yield group
     finally:
         _store_group(group, producer)
 

@@ -16,7 +16,7 @@ from django.db import connection
 
 from operations.celery.caller import database, inserting
 from operations.celery.caller.call import OutgoingCall
-from operations.celery.calls import publishing, refusals
+from operations.celery.calls import publishing, refusals, running
 from operations.database.dedicated import dedicated
 from operations.observability import logs
 
@@ -45,6 +45,10 @@ class Group:
         #: How many of the held calls the timer has stored.
         self._stored = 0
         self.answers: dict[tuple[Any, ...], Any] = {}
+        #: The result backend of a chord in this group, until :meth:`check_backend` has asked it.
+        self.backend_of_chord: Any = None
+        #: The error that :meth:`check_backend` has raised.
+        self.refusal: Exception | None = None
 
     @contextmanager
     def entered(self) -> Iterator[None]:
@@ -72,6 +76,29 @@ class Group:
             self._timer = threading.Timer(LONGEST_HOLD, self._send_overdue)
             self._timer.start()
         return False
+
+    def check_backend(self) -> None:
+        """Raise before the first parts of a chord are stored, if its backend refuses writes.
+
+        Celery writes there only before the last part, when it is too late to drop them.
+        """
+        backend, self.backend_of_chord = self.backend_of_chord, None
+        if backend is None:
+            return
+        try:
+            publishing.check_backend(backend, for_writing=True)
+        except Exception as error:
+            self.refusal = error
+            raise
+
+    def drop(self) -> int:
+        """Forget the held calls that are not stored, and return their number."""
+        with self.releasing() as (stored, dropped):
+            self._held, self._stored = stored, len(stored)
+        if run := running.current.get():
+            ids = {call.task_id for call in dropped}
+            run.children = [id for id in run.children if id not in ids]
+        return len(dropped)
 
     @contextmanager
     def releasing(self) -> Iterator[tuple[list[OutgoingCall], list[OutgoingCall]]]:

@@ -4,6 +4,7 @@ Each wrapper of a public method calls the original, and leaves other application
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial, wraps
 from typing import Any
 
@@ -14,8 +15,16 @@ from celery.result import AsyncResult
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from locks.transactions import commit_hooks, reopened
-from operations.celery.caller import call_path, left_out, many_calls, on_commit, results, rollbacks
-from operations.celery.calls import running
+from operations.celery.caller import (
+    call_path,
+    groups,
+    left_out,
+    many_calls,
+    on_commit,
+    results,
+    rollbacks,
+)
+from operations.celery.calls import publishing, report, running
 from operations.celery.tasks import outcomes
 
 
@@ -56,8 +65,30 @@ def _apply_group(original: Callable[[], Any], members: Any, _args: Any, options:
     if left_out.why_no_database():
         return original()
     is_lazy = not isinstance(members.tasks, tuple) and type(members.tasks) is not list
-    with call_path.as_group(options.get("producer"), is_lazy=is_lazy):
-        return original()
+    is_outermost = groups.current() is None
+    with call_path.as_group(options.get("producer"), is_lazy=is_lazy) as held:
+        if members.options.get("chord"):
+            held.backend_of_chord = members.app.backend
+        try:
+            return original()
+        except Exception as error:
+            # Celery would have sent nothing, so the caller may send the whole group again.
+            if is_outermost and _is_outage(members.app.backend, error, is_lazy=is_lazy):
+                held.drop()
+            if held.refusal and error.__cause__ is held.refusal:
+                raise held.refusal from None  # kombu has wrapped it as an error of the broker
+            raise
+
+
+def _is_outage(backend: Any, error: Exception, *, is_lazy: bool) -> bool:
+    """Whether a server of Celery has failed. A generator may raise such an error by itself."""
+    if not report.is_unreachable(backend, error):
+        return False
+    if is_lazy:
+        with suppress(Exception):
+            publishing.check_backend(backend, for_writing=True)
+            return False
+    return True
 
 
 def _forget(original: Callable[[], Any], result: Any, _args: Any, _options: Any) -> Any:

@@ -9,7 +9,7 @@ from typing import Any
 
 from celery.result import task_join_will_block
 
-from operations.celery.caller import call_path, groups
+from operations.celery.caller import call_path
 from operations.celery.calls import publishing, report, signatures
 from operations.celery.tasks import selection
 
@@ -49,12 +49,12 @@ def all_or_none(backend: Any, on_drop: Callable[[int], object] | None = None) ->
 
     :param on_drop: gets the number of dropped calls
     """
-    with call_path.as_group(None, is_lazy=False):
+    with call_path.as_group(None, is_lazy=False) as group:
         try:
             yield
         except Exception as error:
-            if (group := groups.current()) and report.is_unreachable(backend, error):
-                with group.releasing() as (_, dropped):
-                    if on_drop:
-                        on_drop(len(dropped))
+            if report.is_unreachable(backend, error):
+                dropped = group.drop()
+                if on_drop:
+                    on_drop(dropped)
             raise
