@@ -156,7 +156,7 @@ class FormRequest(PlainRequest):
     def _report_unprotected(self) -> None:
         if self.view_name not in _reported:
             _reported.add(self.view_name)
-            reason = "It changes the session or a cookie, so a second click runs it again."
+            reason = "It sets a cookie or changes the session, so a second click runs it again."
             log.warning("form_not_protected", extra={"view": self.view_name, "reason": reason})
 
     def _replay(self, first: StoredResponse) -> Any:

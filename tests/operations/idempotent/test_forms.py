@@ -24,6 +24,7 @@ from operations.api.keyed import forms, second_click
 from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.models.stored_response import has_public_id
+from operations.observability import logs
 from operations.testing import resend_requests
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.idempotent.browser import NAVIGATION, add
@@ -203,7 +204,9 @@ def test_only_a_redirect_without_new_state_is_stored(
     browser.serve(idempotent(lambda request: save() and respond(request)))
     assert [is_replay(browser.submit()) for _ in range(2)] == [False, False]
     assert (saved(), StoredResponse.objects.count()) == (2, 0)
-    assert [each.msg for each in caplog.records].count("form_not_protected") == warnings
+    records = [each for each in caplog.records if each.msg == "form_not_protected"]
+    lines = map(logs.TextFormatter().format, records)
+    assert ["so a second click runs it again" in line for line in lines] == [True] * warnings
 
 
 def test_a_change_of_the_session_before_the_view_is_kept_and_not_blamed_on_it(browser):
