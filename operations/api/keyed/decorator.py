@@ -50,7 +50,8 @@ def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
     :param key: a function of the request that replaces the header, and returns a string, an
         integer or None. Such a key names an event, so the content is not compared. It needs DRF
     :param atomic: with False, no transaction is opened, and the view runs at most once unless it
-        responds with 4xx. That is the default for a view marked ``non_atomic_requests``
+        responds with 4xx, or to a form with anything but a plain redirect. That is the default for
+        a view marked ``non_atomic_requests``
     :raises TypeError: it is a method, an async view or a ``SubmitView``, or the decorator is in the
         wrong place
     """
