@@ -12,11 +12,9 @@ from operations.models import Operation
 from operations.observability import setting_secrets
 from tests.docs.pages import read
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.conftest import durable_app
+from tests.operations.celery_tasks.conftest import _own_applications, durable_app
 
-__all__ = ["durable_app"]
-
-pytestmark = pytest.mark.usefixtures("own_kinds")
+__all__ = ["_own_applications", "durable_app"]
 
 
 def pay(account, card=""):
