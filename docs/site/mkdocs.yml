@@ -66,6 +66,7 @@ nav:
           - runbook/no-worker.md
           - runbook/outage.md
           - runbook/pause.md
+          - runbook/requests.md
           - runbook/restore.md
           - runbook/retry-storm.md
           - runbook/slow-tasks.md
