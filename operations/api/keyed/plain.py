@@ -1,7 +1,6 @@
 """A request with a key to a view without DRF: one of Django's, or an endpoint of Django Ninja."""
 
 from collections.abc import Callable
-from functools import partial, wraps
 from typing import Any
 
 from django.core.exceptions import BadRequest, PermissionDenied, SuspiciousOperation
@@ -30,17 +29,8 @@ class PlainRequest(KeyedRequest):
         super().__init__(view, request, options)
         self._api = api
         self._may_nest = api is not None or isinstance(view, View)
-        if not isinstance(view, View):
-            return
-        method = (request.method or "").lower()
-        handler = getattr(view, method)
-
-        @wraps(handler)
-        def handle(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-            setattr(view, method, handler)
-            return self.handle(request, partial(handler, request, *args, **kwargs))
-
-        setattr(view, method, handle)
+        if isinstance(view, View):
+            self._replace_handler()
 
     def respond(self, dispatch: Callable[[], Any]) -> Any:
         """A raised 403 or 404 ends the transaction as such a response does, and is raised then."""

@@ -13,7 +13,7 @@ The events come in this order:
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cached_property
+from functools import cached_property, partial, wraps
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -143,6 +143,18 @@ class KeyedRequest(ABC):
             raise
         finally:
             self._transaction.commit()
+
+    def _replace_handler(self) -> None:
+        """Let an instance of a view class call its handler through :meth:`handle`, once."""
+        view, method = self._view, (self._request.method or "").lower()
+        handler = getattr(view, method)
+
+        @wraps(handler)  # permission classes may read its attributes
+        def handle(request: Any, *args: Any, **kwargs: Any) -> Any:
+            setattr(view, method, handler)
+            return self.handle(request, partial(handler, request, *args, **kwargs))
+
+        setattr(view, method, handle)
 
     def handle(self, request: Any, handler: Callable[[], Any]) -> Any:
         """Take the key, and call the handler unless the request is a repeat.

@@ -7,12 +7,11 @@ replaced, because the user and the tenant are known once DRF calls the handler.
 import json
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
 from django.http import HttpRequest
 from rest_framework.exceptions import ErrorDetail
-from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.views import APIView
 
@@ -26,16 +25,9 @@ from operations.models import StoredResponse
 class RestRequest(KeyedRequest):
     def __init__(self, view: Any, request: HttpRequest, options: Options) -> None:
         super().__init__(view, request, options)
-        cls, method = type(view), (request.method or "").lower()
+        cls = type(view)
         self._may_nest = cls.dispatch is not APIView.dispatch or cls.initial is not APIView.initial
-        handler = getattr(view, method)
-
-        @wraps(handler)  # permission classes may read its attributes
-        def handle(request: Request, *args: Any, **kwargs: Any) -> Any:
-            setattr(view, method, handler)
-            return self.handle(request, partial(handler, request, *args, **kwargs))
-
-        setattr(view, method, handle)
+        self._replace_handler()
         view.handle_exception = partial(self._handle_exception, view.handle_exception)
 
     def _user(self) -> Any:
