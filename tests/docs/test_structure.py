@@ -57,3 +57,14 @@ def test_the_index_of_the_reference_lists_each_of_its_pages():
 def test_the_links_of_the_requirements_lead_to_files():
     targets = re.findall(r"\]\(([^)]+)", requirements.page())
     assert [target for target in targets if not (TREE / "tests" / target).exists()] == []
+
+
+@pytest.mark.req("H5")
+def test_the_checklists_link_to_files_and_tests_that_exist():
+    page = TREE / "tests" / "checklists.md"
+    links = re.findall(r"\[([^]]+)]\(([^)]+)\)", page.read_text())
+    assert [target for _, target in links if not (page.parent / target).exists()] == []
+    tests = [(words, target) for words, target in links if "/test_" in target]
+    assert tests
+    for words, target in tests:
+        assert f"def test_{words.replace(' ', '_')}(" in (page.parent / target).read_text()

@@ -122,7 +122,7 @@ CODE = {
     "H2": "operations/observability/logs.py",
     "H3": "deploy/prometheus/rules.yml",
     "H4": "docs/runbook",
-    "H5": "tests/lab/requirements.py",
+    "H5": "tests/checklists.md",
     "H6": "operations/admin",
     "I1": "tests/failure_lab",
     "I2": "tests/failure_lab",
