@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from operations.broker import BrokerUnavailable
 from operations.celery.calls import addresses, publishing, refusals
 from operations.states import deployments
+from sekali import lazy
 
 #: Seconds for which a broker may be silent.
 TIMEOUT = 10
@@ -155,13 +156,48 @@ def ping_all() -> None:
 
     :raises BrokerUnavailable: one does not respond
     """
-    for app in list(deployments.applications):
-        if app.conf.task_always_eager:
+    for app in _applications_with_broker():
+        with _asking(app) as producer:
+            if queues := producer.connection.transport_options.get("predefined_queues"):
+                state_of(app, producer, next(iter(queues)))
+
+
+def refusing_brokers() -> Iterator[tuple[str, str]]:
+    """Yield the address and the error of each broker that is a Redis and takes no writes.
+
+    :raises BrokerUnavailable: one does not respond
+    """
+    for app in _applications_with_broker():
+        if app.connection_for_write().transport.driver_type != "redis":
             continue
-        try:
-            with new_producer(app) as producer:
-                if queues := producer.connection.transport_options.get("predefined_queues"):
-                    state_of(app, producer, next(iter(queues)))
-        except Exception as error:
-            reason = f"{addresses.address_of(app)}: {refusals.reason(error)}"
-            raise BrokerUnavailable(reason) from error
+        with _asking(app) as producer, producer.channel.conn_or_acquire() as client:
+            reason = why_no_writes(client)
+        if reason:
+            yield addresses.address_of(app), reason
+
+
+def why_no_writes(client: Any) -> str:
+    """Return the error with which a Redis server refuses all writes, or an empty string."""
+    try:
+        client.set("sekali-probe", "", xx=True)  # the key doesn't exist, so this stores nothing
+    except Exception as error:
+        if refusals.refuses_writes(error):
+            return refusals.reason(error)
+        # An account may be allowed to write only its queues.
+        if not lazy.is_instance(error, "redis.exceptions:ResponseError"):
+            raise
+    return ""
+
+
+def _applications_with_broker() -> list[Any]:
+    return [app for app in list(deployments.applications) if not app.conf.task_always_eager]
+
+
+@contextmanager
+def _asking(app: Any) -> Iterator[Any]:
+    try:
+        with new_producer(app) as producer:
+            yield producer
+    except Exception as error:
+        reason = f"{addresses.address_of(app)}: {refusals.reason(error)}"
+        raise BrokerUnavailable(reason) from error

@@ -4,10 +4,14 @@ A full queue is no outage, and must not hold up the others. A message that the b
 take must not wait for ever.
 """
 
+import re
 from collections.abc import Callable, Iterator
 
 from amqp import exceptions as amqp
 from amqp import spec
+
+from operations.observability.stored_text import text_of
+from sekali import lazy
 
 #: kombu's errors for SQS and botocore's. They go by name, since boto3 may not be installed.
 _PERMANENT_TYPES = {"UndefinedQueueException", "ParamValidationError"}
@@ -23,6 +27,8 @@ _PERMANENT_CODES = {
 }
 #: The class of AMQP's methods that log in. An error there is about no queue and no message.
 _CONNECTION_CLASS = 10
+#: Redis is full, can't save its data, or lacks its replicas. The client has no classes for some.
+_REFUSES_WRITES = re.compile(r"'maxmemory'|\b(MISCONF|NOREPLICAS|MASTERDOWN) ")
 
 
 def despite_earlier(publish: Callable[[], object]) -> None:
@@ -60,6 +66,14 @@ def is_outage(error: BaseException) -> bool:
         or "WRONGTYPE" in str(each)  # Redis has another key of the queue's name
         for each in _causes(error)
     )
+
+
+def refuses_writes(error: BaseException) -> bool:
+    """Whether Redis responds, but takes no writes. A failover leaves a read-only replica."""
+    if lazy.is_instance(error, "redis.exceptions:ReadOnlyError"):
+        return True
+    is_response = lazy.is_instance(error, "redis.exceptions:ResponseError")
+    return is_response and bool(_REFUSES_WRITES.search(text_of(error)))
 
 
 def reason(error: BaseException) -> str:

@@ -23,10 +23,7 @@ from sekali import lazy
 from sekali.stored_call import Payload, StoredCall
 
 _OUTAGES = OSError, OperationalError, db.OperationalError, db.InterfaceError, DatabaseUnavailable
-#: A server that is read-only has become a replica in a failover.
-_OUTAGES_OF_REDIS = "ConnectionError", "TimeoutError", "ReadOnlyError"
-#: Redis is full, can't save its data, or lacks its replicas. The client has no classes for some.
-_REFUSES_WRITES = re.compile(r"'maxmemory'|\b(MISCONF|NOREPLICAS|MASTERDOWN) ")
+_OUTAGES_OF_REDIS = "ConnectionError", "TimeoutError"
 #: In the error of a pipeline, the client quotes the command, and so the task's value.
 _QUOTED_COMMAND = re.compile(r"Command # \d+ \(.*\) of pipeline caused error: ")
 
@@ -130,6 +127,6 @@ def _is_outage_of_backend(backend: Any, error: BaseException) -> bool:
     if any(lazy.is_instance(error, f"redis.exceptions:{name}") for name in _OUTAGES_OF_REDIS):
         return True
     if lazy.is_instance(error, "redis.exceptions:ResponseError"):
-        return bool(_REFUSES_WRITES.search(text_of(error)))
+        return refusals.refuses_writes(error)
     # The list of the Redis backend has ``KeyError``, which any bug may raise.
     return not isinstance(error, KeyError) and bool(backend.exception_safe_to_retry(error))

@@ -132,8 +132,10 @@ def check_role() -> Iterator[Finding]:
 
 
 def check_broker() -> Iterator[Finding]:
-    """The project's brokers answer. So does Sekali's own, and it does not evict messages."""
+    """The project's brokers take messages. So does Sekali's own, and it does not evict them."""
     connections.ping_all()
+    for address, reason in connections.refusing_brokers():
+        yield _refuses_writes(f"The broker {address}", reason)
     if not needs_own_broker():
         return
     get_broker().ping()
@@ -141,6 +143,9 @@ def check_broker() -> Iterator[Finding]:
         return
     with connect(conf.BROKER_URL) as client:
         policy = _memory(client).get("maxmemory_policy")
+        reason = connections.why_no_writes(client)
+    if reason:
+        yield _refuses_writes("Sekali's own broker", reason)
     if policy is None:
         yield Finding(
             "The broker does not allow INFO, so its eviction policy is unknown.",
@@ -169,6 +174,15 @@ def check_broker() -> Iterator[Finding]:
             f"The broker may evict messages (maxmemory-policy {policy}).",
             "Set maxmemory-policy noeviction, or point SEKALI_BROKER_URL at a separate server.",
         )
+
+
+def _refuses_writes(broker: str, reason: str) -> Finding:
+    return Finding(
+        f"{broker} responds, but takes no messages: {reason}",
+        "Let it take writes again, for example by raising maxmemory. Stored calls are sent then.",
+        "outage",
+        facts=(f"refusal {reason}",),
+    )
 
 
 def check_layout() -> Iterator[Finding]:
