@@ -291,7 +291,7 @@ class KeyedRequest(ABC):
 
     def _store(self, taken: TakenKey, response: Any) -> None:
         db, stored = self._transaction.db, len(taken.calls)
-        taken.store(response)
+        self._store_response(taken, response)
         self._count(metrics.SUBMISSIONS.name, "accepted")
 
         def store_later_calls() -> None:
@@ -301,6 +301,9 @@ class KeyedRequest(ABC):
         # A test case never commits, and may count the hooks.
         if commit_hooks(db) and not is_in_test_case(db):
             db.on_commit(store_later_calls, robust=True)
+
+    def _store_response(self, taken: TakenKey, response: Any) -> None:
+        taken.store(response)
 
     def _count(self, metric: str, label: str) -> None:
         match = self._request.resolver_match

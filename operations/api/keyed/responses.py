@@ -56,10 +56,11 @@ WHERE id = %s AND ended_at < statement_timestamp() - %s AND pg_try_advisory_xact
 _OWN_ROW = "id = %s AND created_at = %s::timestamptz"
 _STORE = f"""
 UPDATE operations_storedresponse
-SET status = %s, headers = %s, body = %b, messages = %s, calls = %s, ended_at = clock_timestamp(),
-    fingerprint = COALESCE(%s, fingerprint)
+SET status = %s, headers = %s, body = %b, messages = %s, calls = %s,
+    fingerprint = COALESCE(%s, fingerprint), ended_at = CASE WHEN %s THEN clock_timestamp() END
 WHERE {_OWN_ROW}
 """  # noqa: S608
+_SET_END = f"UPDATE operations_storedresponse SET ended_at = clock_timestamp() WHERE {_OWN_ROW}"  # noqa: S608
 _SET_CALLS = f"UPDATE operations_storedresponse SET calls = %s WHERE {_OWN_ROW}"  # noqa: S608
 _FREE = f"DELETE FROM operations_storedresponse WHERE {_OWN_ROW} AND checked_at IS NULL"  # noqa: S608
 # It waits neither for another repeat nor for the disk.
@@ -122,7 +123,8 @@ def take(incoming: Incoming) -> "TakenKey | StoredResponse":
     first = rows.annotate(age=Now() - F("ended_at")).first() if replay_for else rows.first()
     if first is None:
         raise StillRunning
-    if replay_for and first.body is not None and getattr(first, "age") > replay_for:  # noqa: B009
+    age = getattr(first, "age", None)  # None until its hooks have run
+    if replay_for and first.body is not None and age and age > replay_for:
         _execute(_SET_ASIDE, identity.id, replay_for, identity.lock)
         if taken := _insert(incoming):
             return taken
@@ -182,8 +184,11 @@ class TakenKey:
         #: What a form's view has told its user, which is stored with the response.
         self.messages: list[Any] = []
 
-    def store(self, response: Any) -> None:
-        """Store a rendered response, without its cookies."""
+    def store(self, response: Any, *, has_ended: bool = True) -> None:
+        """Store a rendered response, without its cookies.
+
+        :param has_ended: False if :meth:`store_end` follows
+        """
         incoming, fingerprint = self._incoming, None
         if incoming.final_fingerprint:
             fingerprint = incoming.stored_form_of(incoming.final_fingerprint())
@@ -196,7 +201,7 @@ class TakenKey:
         values = (
             *(response.status_code, json.dumps(headers), response.content),
             *(json.dumps(self.messages) if self.messages else None, array(self.calls), fingerprint),
-            *self._own_row,
+            *(has_ended, *self._own_row),
         )
         # Django's cursor would show the body to query logs and toolbars, and send it as text.
         with connection.wrap_database_errors, sql_cursor() as wrapper:
@@ -205,7 +210,11 @@ class TakenKey:
 
     def store_status(self, status: int, fingerprint: str | None = None) -> None:
         """Store how a request has ended whose response cannot be repeated."""
-        _execute(_STORE, status, None, None, None, array(self.calls), fingerprint, *self._own_row)
+        values = status, None, None, None, array(self.calls), fingerprint, True
+        _execute(_STORE, *values, *self._own_row)
+
+    def store_end(self) -> None:
+        _execute(_SET_END, *self._own_row)
 
     def store_calls(self) -> None:
         _execute(_SET_CALLS, array(list(self.calls)), *self._own_row)

@@ -5,12 +5,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
 from django.core.files.uploadedfile import SimpleUploadedFile
-from django.db import connection
+from django.db import DEFAULT_DB_ALIAS, connection, connections, transaction
 from django.db.models import F
 from django.http import FileResponse, Http404, HttpResponse
 from django.shortcuts import redirect
@@ -339,3 +340,49 @@ def test_the_fixture_names_a_form_that_is_not_protected(browser, client):
     browser.serve(idempotent(changing_session))
     with resend_requests(), pytest.warns(RuntimeWarning, match="a second click runs it again"):
         client.post("/act")
+
+
+def with_hook(hook):
+    def view(request):
+        transaction.on_commit(hook)
+        return add(request)
+
+    return idempotent(view)
+
+
+def test_the_ten_seconds_begin_after_the_hooks_of_the_view(browser, either_mode, monkeypatch):
+    """The user still waits while a hook sends a mail, and may click again."""
+    monkeypatch.setattr(forms, "REPLAY_FOR", timedelta(microseconds=1))
+    clicks = []
+
+    def click_again():
+        if not clicks:
+            with ThreadPoolExecutor(1) as pool:
+                clicks.append(pool.submit(closing, browser.dropping_responses().submit))
+
+    browser.serve(with_hook(click_again))
+    browser.dropping_responses().submit()
+    assert (is_replay(clicks[0].result()), saved()) == (True, 1)
+    assert not is_replay(browser.submit())
+
+
+def test_a_form_whose_hook_has_failed_stays_a_repeat(browser, either_mode):
+    browser.serve(with_hook(lambda: 1 / 0))
+    assert browser.submit().status_code == 500
+    let_pass(600)
+    assert (is_replay(browser.submit()), saved()) == (True, 1)
+
+
+@pytest.mark.parametrize(("quick_commit", "is_repeat"), [(0, True), (PATIENCE, False)])
+def test_a_slow_commit_uses_none_of_them(browser, monkeypatch, quick_commit, is_repeat):
+    commit = connections[DEFAULT_DB_ALIAS].commit
+
+    def slow_commit():
+        let_pass(60)
+        commit()
+
+    monkeypatch.setattr(forms, "_QUICK_COMMIT", quick_commit)
+    browser.serve(idempotent(add))
+    with mock.patch.object(connections[DEFAULT_DB_ALIAS], "commit", slow_commit):
+        browser.submit()
+    assert is_replay(browser.submit()) == is_repeat
