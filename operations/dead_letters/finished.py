@@ -1,10 +1,15 @@
-"""What operators are told about a dead letter whose function had finished, and about its links."""
+"""What operators are told about a dead letter whose function had finished, and about its links.
+
+An atomic task commits its value with its writes, so its replay doesn't run the function again.
+Its letter says "committed" instead of "finished", because it needs the opposite decision.
+"""
 
 from django.db.models import Count, Q, QuerySet
 from django.template.defaultfilters import pluralize
 
 from operations.choices import LetterState, LinksSent
 from operations.models import DeadLetter
+from sekali.stored_call import StoredCall
 
 #: How many letters a warning names.
 NAMED = 20
@@ -19,7 +24,19 @@ _LINKS: dict[str, str] = {
     LinksSent.SOME: " Some of the links may have been sent, and a replay sends all of them.",
     LinksSent.NONE: " The links were not sent.",
 }
+_COMMITTED = (
+    "Its transaction had committed before the error, so its writes have stayed. A replay doesn't "
+    "run the function again, and only stores its result and sends its links. Its on_commit hooks "
+    "may not have run."
+)
 _GIVEN_UP = (
+    (
+        Q(operation__payload__celery__sekali_returned__startswith="["),
+        (
+            "The transaction had committed for {}. Its writes stay after a discard, and running "
+            "the call again would repeat them. A replay only completes it."
+        ),
+    ),
     (
         Q(operation__payload__celery__has_key="chord"),
         "A chord needs the result of {}. After a discard, its body does not run.",
@@ -35,11 +52,17 @@ _GIVEN_UP = (
 def described(letter: DeadLetter) -> str:
     """Return the sentences for a letter's page; empty unless its function had finished."""
     if not letter.function_finished:
-        return ""
+        return _COMMITTED if _has_committed(letter) else ""
     return (
         "Its function had finished before the error, and its writes have stayed. A replay runs it "
         f"again.{_LINKS[letter.links_sent]}"
     )
+
+
+def _has_committed(letter: DeadLetter) -> bool:
+    """Only an open letter is described, because its call may have gone on since."""
+    call = letter.operation if letter.state == LetterState.OPEN else None
+    return call is not None and StoredCall(call.payload).has_committed
 
 
 def before_replay(letters: QuerySet[DeadLetter]) -> tuple[int, list[str]]:
@@ -60,7 +83,7 @@ def before_replay(letters: QuerySet[DeadLetter]) -> tuple[int, list[str]]:
 
 
 def before_discard(letters: QuerySet[DeadLetter]) -> list[str]:
-    """Return the warnings that name the open letters whose chord or links a discard gives up."""
+    """Return the warnings that name the open letters whose discard may do harm."""
     warnings = []
     for condition, text in _GIVEN_UP:
         found = letters.filter(condition, state=LetterState.OPEN)

@@ -12,7 +12,7 @@ from celery import states
 from celery.app import trace
 from celery.exceptions import Ignore, Reject
 from celery.utils.nodenames import gethostname
-from django.db import transaction
+from django.db import Error, transaction
 
 from locks.leases.marks import ends_with_lease
 from operations.attempts.claim import Claim
@@ -36,7 +36,7 @@ from operations.celery.calls.running import (
 from operations.celery.child import reporting
 from operations.celery.child.run_endings import ending_of_run, reported_failure
 from operations.celery.child.task_claim import Abandoned
-from operations.celery.tasks import outcomes, unawaited
+from operations.celery.tasks import autoretry, outcomes, unawaited
 from operations.celery.tasks.selection import options_of
 from operations.dependencies import calling_attempt
 from operations.errors import Cancelled, ClaimLost
@@ -225,17 +225,26 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
         if not returned:
             raise Ignore
         return returned[0]
-    ignored = None
-    with this.claim.fenced():
-        try:
-            returned = [function()]
-        except Ignore as error:  # as raised by ``replace()``, which is no failure
-            returned, ignored = [], error
-        is_unfinished = this.will_run_again or any(map(unawaited.is_unawaited, returned))
-        if not (is_unfinished or transaction.get_rollback()):
-            while this.postponed:
-                this.postponed.pop(0)()
-            keep_returned(this, returned)
+    ignored, is_in_function = None, False
+    try:
+        with this.claim.fenced():
+            is_in_function = True
+            try:
+                returned = [function()]
+            except Ignore as error:  # as raised by ``replace()``, which is no failure
+                returned, ignored = [], error
+            is_in_function = False
+            is_unfinished = this.will_run_again or any(map(unawaited.is_unawaited, returned))
+            if not (is_unfinished or transaction.get_rollback()):
+                while this.postponed:
+                    this.postponed.pop(0)()
+                keep_returned(this, returned)
+    except Error as error:
+        # An error after the commit comes from a hook, which a retry would not run again.
+        if is_in_function or this.claim.effects_began or this.will_run_again:
+            raise
+        # If the COMMIT has only lost its response, the retry finds the kept value.
+        autoretry.retry_if_listed(this.task, error)
     if ignored:
         raise ignored
     return returned[0]

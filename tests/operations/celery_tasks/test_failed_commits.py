@@ -1,0 +1,120 @@
+"""An atomic task whose transaction fails outside its function, or that fails after its commit."""
+
+import psycopg
+import pytest
+from django.contrib.auth.models import Group
+from django.db import IntegrityError, OperationalError, connection, transaction
+
+from operations.celery.child.session import ProjectSession
+from operations.dead_letters import finished
+from operations.models import DeadLetter, Operation
+from operations.states import dead_letters
+from tests.operations.admin.conftest import chief, staff
+from tests.operations.celery_tasks.test_finished_letters import command
+from tests.operations.celery_tasks.test_outcomes import attempts, child
+from tests.operations.dead_letters.pages import LETTERS, read
+
+pytestmark = pytest.mark.slow
+
+__all__ = ["chief", "child", "staff"]
+
+RETRYING = {
+    "autoretry_for": (OperationalError, IntegrityError),
+    "retry_kwargs": {"countdown": 0, "max_retries": 2},
+}
+
+
+def break_foreign_key():
+    """Django defers the check of a foreign key until the commit."""
+    Group.permissions.through.objects.create(group_id=0, permission_id=0)
+
+
+def lose_session():
+    with psycopg.connect(**connection.get_connection_params()) as other:
+        pid = connection.connection.info.backend_pid
+        other.execute("SELECT pg_terminate_backend(%s, 10000)", [pid])
+
+
+def run(child, fault=None, *, times=1, **options):
+    """Run an atomic task that writes a row, and ends with the fault. Return its runs."""
+    runs = []
+
+    @child.app.task(name="write", shared=False, lazy=False, sekali={"atomic": True}, **options)
+    def write():
+        runs.append(Group.objects.create(name=f"run {len(runs)}"))
+        if fault and len(runs) <= times:
+            fault()
+
+    child.call(write)
+    for _ in range(4):
+        child.work()
+    return runs
+
+
+def rows():
+    return Group.objects.filter(name__startswith="run ").count()
+
+
+def outcomes():
+    return [outcome for outcome, _ in attempts()]
+
+
+@pytest.mark.parametrize("fault", [break_foreign_key, lose_session])
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_autoretry_for_covers_the_commit(child, fault, is_listed):
+    run(child, fault, **RETRYING if is_listed else {"autoretry_for": (KeyError,)})
+    assert outcomes() == (["retry", "done"] if is_listed else ["dead"])
+    assert rows() == is_listed
+
+
+def test_the_limit_of_retries_holds(child):
+    assert len(run(child, break_foreign_key, times=9, **RETRYING)) == 3
+    assert attempts()[-1] == ("dead", "IntegrityError")
+    assert finished.described(DeadLetter.objects.get()) == ""
+    assert "had committed" not in command("discard", "--all", "--dry-run", "--reason=test")
+
+
+def test_autoretry_for_covers_the_beginning(child, monkeypatch):
+    begin, errors = ProjectSession.transaction, [OperationalError("too many connections")]
+
+    def fail_once(session, step):
+        if errors:
+            raise errors.pop()
+        return begin(session, step)
+
+    monkeypatch.setattr(ProjectSession, "transaction", fail_once)
+    assert len(run(child, **RETRYING)) == 1
+    assert outcomes() == ["retry", "done"]
+
+
+def test_a_commit_that_has_lost_its_response_is_not_repeated(child, monkeypatch):
+    commit = psycopg.Connection.commit
+
+    def lose_response(session):
+        commit(session)
+        monkeypatch.setattr(psycopg.Connection, "commit", commit)
+        session.close()
+        raise psycopg.OperationalError("the connection is lost")
+
+    arm = lambda: monkeypatch.setattr(psycopg.Connection, "commit", lose_response)  # noqa: E731
+    assert len(run(child, arm, **RETRYING)) == rows() == 1
+    assert outcomes() == ["retry", "done"]
+
+
+def test_an_error_of_a_hook_leaves_a_letter_that_says_what_has_committed(child, chief):
+    def fail():
+        raise OperationalError
+
+    runs = run(child, lambda: transaction.on_commit(fail), **RETRYING)
+    letter = DeadLetter.objects.get()
+    for text in (
+        command("show", letter.pk),
+        command("discard", letter.pk, "--dry-run", "--reason=test"),
+        read(chief, f"{LETTERS}{letter.pk}/change/"),
+        read(chief, f"{LETTERS}decide/?action=discard&id={letter.pk}"),
+    ):
+        assert "transaction had committed" in text
+        assert "had finished" not in text  # for that, the runbook advises a discard
+    assert dead_letters.replay(letter.pk, by=None, reason="It only completes the call.")
+    child.work()
+    assert (Operation.objects.get().state, len(runs), rows()) == ("done", 1, 1)
