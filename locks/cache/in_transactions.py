@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Collection
 from typing import Any
 
-from django.db import connections
+from django.db import Error, connections
 
 from locks.cache.definition import EntryDefinition
 from locks.cache.invalidation import is_collecting, pending_keys
@@ -44,12 +44,18 @@ def bypassed(entry: EntryDefinition[Any], keys: Collection[str]) -> Collection[s
 
 
 def may_store() -> bool:
-    """Whether other readers may get what this one loads. In a transaction, that costs a query."""
+    """Whether other readers may get what this one loads. In a transaction, that costs a query.
+
+    A broken transaction can't be asked, but its loader may not need the database.
+    """
     if not is_open():
         return True
-    with sql_cursor(connections[database_alias()]) as cursor:
-        cursor.execute(_SEES_WHAT_OTHERS_SEE)
-        return bool(cursor.fetchone()[0])
+    try:
+        with sql_cursor(connections[database_alias()]) as cursor:
+            cursor.execute(_SEES_WHAT_OTHERS_SEE)
+            return bool(cursor.fetchone()[0])
+    except Error:
+        return False
 
 
 def may_still_store() -> bool:

@@ -123,7 +123,7 @@ def leased(
                     if if_held == "skip" and _skip(full_key, run, job, str(error)):
                         return None
                     raise
-                held.ttl = held._state.claim.ttl  # a shared lease has its own
+                lease.ttl = lease._state.claim.ttl  # a shared lease has its own
                 if job is not None:
                     job.leased_function_began(run, held)
                     args, kwargs = job.with_fresh_rows(args, kwargs)

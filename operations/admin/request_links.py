@@ -31,7 +31,7 @@ _BADGES = {
 
 
 def status_of(row: Requests) -> str:
-    style, words = _BADGES[row.state]
+    style, words = ("cancelled", "redirect") if row.is_redirect else _BADGES[row.state]
     text = f"{row.status or ''} {words}".strip()
     return format_html('<span class="state state-{}">{}</span>', style, text)
 

@@ -5,6 +5,7 @@ from typing import Any
 
 from django import forms
 from django.contrib import admin
+from django.contrib.messages.utils import get_level_tags
 from django.core.exceptions import PermissionDenied
 from django.db.models import Q
 from django.http import Http404, HttpRequest, HttpResponse
@@ -198,6 +199,12 @@ def _task_and_state(call: Operation) -> tuple[str, str]:
     return task, badge(call_states.state_of(call))
 
 
+def _levels_of_messages(row: Requests) -> str:
+    """Name only their levels, such as "error", because their texts may have personal data."""
+    tags = get_level_tags()
+    return ", ".join(tags.get(each["level"]) or str(each["level"]) for each in row.messages or ())
+
+
 def _facts(entry: Entry) -> dict[str, Any]:
     row = entry.request
     repeats = f"{row.repeats:,}"
@@ -214,6 +221,7 @@ def _facts(entry: Entry) -> dict[str, Any]:
         sender = format_html('<a href="{}">{}</a>', others, sender)
     return {
         "Sent as": row.is_form and "A browser's form",
+        "Messages to the user": row.is_form and _levels_of_messages(row),
         "Idempotency key": row.key,
         "User": sender,
         "Scope": row.scope,

@@ -59,6 +59,11 @@ class Requests(StoredResponse):
         return RequestState.UNKNOWN
 
     @property
+    def is_redirect(self) -> bool:
+        """A redirect says only that the view has ended, and not whether it has done the work."""
+        return self.status is not None and 300 <= self.status < 400
+
+    @property
     def sent_key(self) -> str:
         """The key that its client knows. Empty for a form without one in its ``field``."""
         return "" if self.is_form and _DERIVED_KEY.fullmatch(self.key) else self.key

@@ -143,6 +143,7 @@ _WITHDRAW = """
 WITH withdrawn AS (
     DELETE FROM operations_operation
     WHERE id = ANY(%(ids)s::uuid[]) AND (state = 'pending' AND epoch IS NULL) IS TRUE
+      AND (sent_at IS NULL OR NOT %(if_unsent)s)
     RETURNING id
 ), record AS (
     DELETE FROM operations_idempotencyrecord WHERE operation_id IN (SELECT id FROM withdrawn)
@@ -151,6 +152,10 @@ SELECT id FROM withdrawn
 """
 
 
-def withdraw(ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
-    """Undo the acceptance of calls whose caller gets an error. Return those not yet begun."""
-    return {row["id"] for row in fetch_all(_WITHDRAW, {"ids": array(ids)})}
+def withdraw(ids: Sequence[uuid.UUID], *, if_unsent: bool = False) -> set[uuid.UUID]:
+    """Undo the acceptance of calls whose caller gets an error. Return those not yet begun.
+
+    :param if_unsent: keep those that the dispatcher has sent, whose messages would still run
+    """
+    rows = fetch_all(_WITHDRAW, {"ids": array(ids), "if_unsent": if_unsent})
+    return {row["id"] for row in rows}

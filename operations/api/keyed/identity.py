@@ -2,6 +2,8 @@
 
 import hashlib
 import json
+from contextlib import suppress
+from operator import attrgetter, methodcaller
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -100,22 +102,30 @@ def _type_and_pk(user: Any) -> tuple[str, str]:
 def _caller_without_pk(request: Any, user: Any, options: Options) -> Caller:
     if user is None or not getattr(user, "is_authenticated", True):
         return Caller()
-    username = user.get_username() if hasattr(user, "get_username") else None
-    for name in (username, getattr(user, "username", None), getattr(user, "id", None)):
-        if name and isinstance(name, str | int | UUID):
-            return Caller(storable(str(name)))
+    if name := _name_of(user):
+        return Caller(name)
+    if options.scope:  # the view names its callers, whose tokens may then change
+        return Caller()
     # What is left may be a secret, such as a token that stands for its caller.
-    has_text = any("__str__" in vars(cls) for cls in type(user).__mro__[:-1])
+    # A lazy object has the ``__class__`` of the caller that it wraps.
+    has_text = any("__str__" in vars(cls) for cls in user.__class__.__mro__[:-1])
+    auth = getattr(request, "auth", None)
     texts = [str(user)] if has_text else []
-    if not options.scope:  # otherwise the view names its callers, whose tokens may then change
-        auth = getattr(request, "auth", None)
-        texts += [request.META.get("HTTP_AUTHORIZATION", ""), *_type_and_pk(auth)]
-        texts += [auth] if isinstance(auth, str) else []
+    texts += [request.META.get("HTTP_AUTHORIZATION", ""), *_type_and_pk(auth)]
+    texts += [auth] if isinstance(auth, str) else []
     if not any(texts):
         return Caller()
     hashes = (seals.keyed_hash(json.dumps(texts), secret) for secret in seals.known_secrets())
     name, *former_names = (_CREDENTIALS + hash[:16] for hash in hashes)
     return Caller(name, tuple(former_names))
+
+
+def _name_of(user: Any) -> str:
+    for read in (methodcaller("get_username"), attrgetter("username"), attrgetter("id")):
+        with suppress(AttributeError, KeyError):  # a token's claims may raise either
+            if (name := read(user)) and isinstance(name, str | int | UUID):
+                return storable(str(name))
+    return ""
 
 
 def _scope_of(request: Any, options: Options) -> str:

@@ -263,8 +263,8 @@ class _CallOnCommit(PublishingHook):
         if call and self._may_be_joined(call):
             write(partial(plain_calls.close_unique_key, call.id))
             transaction.on_commit(Uncommitted([call]))
-        elif call and not write(partial(plain_calls.withdraw, [call.id])):
-            reason = "Its arguments changed after it had begun or ended, or during an outage."
+        elif call and not write(partial(_withdraw, call)):
+            reason = "Its arguments changed after it was sent or had ended, or during an outage."
             log.warning("task_not_corrected", extra={"task": self._task.name, "reason": reason})
             return True
         self._forget()
@@ -325,6 +325,12 @@ class _CallOnCommit(PublishingHook):
                 stack.callback(self._parent.pop_request)
             result = self._task.apply_async(*self._given, **self._options | more)
             self._task_id = getattr(result, "id", None)  # a test's stub may return None
+
+
+def _withdraw(call: OutgoingCall) -> bool:
+    """Delete a call's row. Without a ticket, its message is left to the dispatcher."""
+    is_dispatched = call.kind.runs_on_celery_worker and not call.ticket
+    return bool(plain_calls.withdraw([call.id], if_unsent=is_dispatched))
 
 
 def _can_precede_commit(task: Any, options: dict[str, Any]) -> bool:

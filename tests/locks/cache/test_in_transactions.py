@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 import pytest
-from django.db import connection, transaction
+from django.db import DataError, connection, transaction
 
 from locks.cache import in_transactions, load_limits
 from locks.cache.invalidation import collecting
@@ -151,3 +151,19 @@ def test_doctor_names_the_option_where_it_would_help(cached, settings, monkeypat
     assert (plain.entry.name in names, cached.entry.name in names) == (True, False)
     assert finding.advice
     assert "in_transactions=True" in finding.action
+
+
+@pytest.mark.parametrize("statement", ["", "SELECT 1 / 0"])
+def test_a_broken_transaction_can_use_a_loader_that_needs_no_database(cached, statement):
+    """DRF marks the transaction of a request that it refuses, and the view then goes on."""
+
+    def load(name: str):
+        return name
+
+    entry = CachedCounter(in_transactions=True, load=load, load_many=None).entry
+    with transaction.atomic():
+        with suppress(DataError), connection.cursor() as cursor:
+            cursor.execute(statement or "SELECT 1")
+        transaction.set_rollback(not statement)
+        assert entry.get(name="cold") == "cold"
+        transaction.set_rollback(True)

@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Iterator
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from celery.utils.functional import head_from_fun
@@ -118,3 +118,9 @@ def test_an_outage_is_no_reason_to_skip():
 def test_if_held_is_checked():
     with pytest.raises(ValueError, match="'raise' or 'skip', not 'wait'"):
         leased("a", ttl=600, if_held="wait")
+
+
+def test_a_projects_test_may_replace_the_taking_of_the_lease() -> None:
+    nothing = Mock(return_value=None)
+    with patch.multiple(Lease, __enter__=nothing, __exit__=nothing):
+        assert leased("report", ttl=5)(lambda: "built")() == "built"

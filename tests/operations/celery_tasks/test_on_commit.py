@@ -392,6 +392,20 @@ def test_a_change_that_comes_too_late_is_logged(echo, caplog):
     assert "task_not_corrected" in caplog.text
 
 
+def test_a_call_that_the_dispatcher_has_sent_meanwhile_is_not_made_again(echo, caplog):
+    def slow_hook():
+        Operation.objects.update(due_at=timezone.now(), not_before=timezone.now(), asleep=False)
+        dispatching.step()
+        ids.append(2)
+
+    with transaction.atomic():
+        transaction.on_commit(slow_hook)
+        echo.apply_async_on_commit([ids := [1]], countdown=60)
+    assert sent(echo.app) == [[1]]
+    assert Operation.objects.get().payload["args"] == [[1]]
+    assert "task_not_corrected" in caplog.text
+
+
 class Basket(SimpleNamespace):
     """Only its total is sent, and its ``repr()`` shows nothing."""
 

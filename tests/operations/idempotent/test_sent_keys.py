@@ -7,6 +7,7 @@ import pytest
 from django.contrib.auth.models import AnonymousUser, User
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.test.client import BOUNDARY, MULTIPART_CONTENT, encode_multipart
+from django.utils.functional import SimpleLazyObject
 from rest_framework.response import Response
 
 from operations.api import idempotent
@@ -148,6 +149,30 @@ def test_a_named_caller_may_renew_its_token(site):
     for token in "ab":
         last = site.send(key=LONG, user=User(username="ann"), HTTP_AUTHORIZATION=token)
     assert is_replay(last)
+
+
+class Claims(dict):
+    """The claims of a token. Its text has all of them, and a missing one raises ``KeyError``."""
+
+    pk, is_authenticated = None, True
+    __getattr__ = dict.__getitem__
+
+    def __str__(self):
+        return json.dumps(self)
+
+
+def test_a_scope_lets_a_caller_without_a_name_renew_its_token(site):
+    site.serve(scope=lambda request: request.user.sub)
+    for token in "ab":
+        last = site.send(key=LONG, user=Claims(sub="acme", exp=token), HTTP_AUTHORIZATION=token)
+    assert is_replay(last)
+
+
+def test_the_address_of_a_lazy_caller_does_not_count_as_its_credentials(site):
+    site.serve()
+    callers = [SimpleLazyObject(lambda: SimpleNamespace(pk=None, secret=object())) for _ in "ab"]
+    responses = [site.send(key=LONG, user=each, HTTP_AUTHORIZATION="same") for each in callers]
+    assert is_replay(responses[1])
 
 
 def test_a_row_without_a_name_is_replayed_as_in_the_release_that_stored_it(site):

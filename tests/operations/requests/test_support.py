@@ -145,3 +145,15 @@ def test_a_form_shows_the_key_of_its_field(site, chief):
     assert listed(chief) == ["form-7", "Form"]
     assert re.findall(r"\(form\)|form-\w+", run("find", "/act")[0]) == ["form-7", "(form)"]
     assert "key form-7" in read(chief, f"{CALLS}?q=/act")
+
+
+def test_a_redirect_is_not_called_a_success(chief):
+    """A view may refuse a form with a message and a redirect."""
+    said = [{"level": 40, "text": "Ann, that is no amount.", "tags": "", "safe": False}]
+    refused, created = stored("form", status=302, is_form=True, messages=said), stored("api")
+    text = read(chief, page_of(refused))
+    assert "responded with a redirect" in text
+    assert re.search(r"Messages to the user</dt><dd>error", text)
+    assert "has succeeded" not in text
+    assert "no amount" not in text
+    assert "has succeeded" in read(chief, page_of(created))
