@@ -20,11 +20,6 @@ def commit_hooks(connection: Any) -> list[Any]:
     return hooks
 
 
-def is_of_project(hook: object) -> bool:
-    """Whether a hook may take long or change data. Those of the ``operations`` package do not."""
-    return not str(getattr(hook, "__module__", "")).startswith("operations.")
-
-
 def run_commit_hooks(connection: Any, hooks: list[Any]) -> None:
     """Run the hooks of a transaction that has committed, although Django saw an error."""
     connection.run_on_commit = hooks

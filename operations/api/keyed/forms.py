@@ -17,7 +17,7 @@ from django.middleware.csrf import CSRF_TOKEN_LENGTH
 from django.template import TemplateDoesNotExist, loader
 from django.utils.html import format_html
 
-from locks.transactions import commit_hooks, is_in_test_case, is_of_project
+from locks.transactions import is_in_test_case
 from operations.api.keyed import form_messages, second_click, sent_key
 from operations.api.keyed.content import CSRF_FIELD, BodyTooLarge, Content, is_form
 from operations.api.keyed.identity import Identity
@@ -37,8 +37,6 @@ TEMPLATE = "operations/form_not_run.html"
 
 #: Seconds for which a cookie marks a form whose user has seen only that page, and no result.
 _UNANSWERED_FOR = 3600
-#: Seconds of :data:`REPLAY_FOR` that the commit may use up.
-_QUICK_COMMIT = 0.5
 _REDIRECTS = (301, 302, 303)
 _PAGE = (
     '<!DOCTYPE html><html lang="en"><meta name="viewport" content="width=device-width">'
@@ -159,20 +157,13 @@ class FormRequest(PlainRequest):
     def _store_response(self, taken: TakenKey, response: Any) -> None:
         """Begin :data:`REPLAY_FOR` after the commit and its hooks, for which the user still waits.
 
-        That takes another statement, so it is left out if the commit is quick and only Sekali's
-        hooks follow it. If a hook fails, the user gets no redirect, and the form stays a repeat.
+        If a hook fails or the process dies, the user gets no redirect, and the form stays a repeat.
         """
-        db, stored_at = self._transaction.db, time.monotonic()
-        can_wait = db.in_atomic_block and not is_in_test_case(db)  # a test case never commits
-        has_hooks = can_wait and any(is_of_project(hook) for _, hook, _ in commit_hooks(db))
-        taken.store(response, has_ended=not has_hooks)
-
-        def store_end() -> None:
-            if has_hooks or time.monotonic() > stored_at + _QUICK_COMMIT:
-                taken.store_end()
-
-        if can_wait:
-            db.on_commit(store_end, robust=True)
+        db = self._transaction.db
+        has_ended = not db.in_atomic_block or is_in_test_case(db)  # a test case never commits
+        taken.store(response, has_ended=has_ended)
+        if not has_ended:
+            db.on_commit(taken.store_end, robust=True)
 
     def _report_unprotected(self) -> None:
         if self.view_name not in _reported:

@@ -60,7 +60,11 @@ SET status = %s, headers = %s, body = %b, messages = %s, calls = %s,
     fingerprint = COALESCE(%s, fingerprint), ended_at = CASE WHEN %s THEN clock_timestamp() END
 WHERE {_OWN_ROW}
 """  # noqa: S608
-_SET_END = f"UPDATE operations_storedresponse SET ended_at = clock_timestamp() WHERE {_OWN_ROW}"  # noqa: S608
+# It doesn't wait for the disk, because a form without an end only stays a repeat.
+_SET_END = f"""
+UPDATE operations_storedresponse SET ended_at = clock_timestamp()
+FROM set_config('synchronous_commit', 'off', true) WHERE {_OWN_ROW}
+"""  # noqa: S608
 _SET_CALLS = f"UPDATE operations_storedresponse SET calls = %s WHERE {_OWN_ROW}"  # noqa: S608
 _FREE = f"DELETE FROM operations_storedresponse WHERE {_OWN_ROW} AND checked_at IS NULL"  # noqa: S608
 # It waits neither for another repeat nor for the disk.

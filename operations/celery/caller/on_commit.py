@@ -14,7 +14,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from kombu import serialization
 
-from locks.transactions import commit_hooks, is_in_test_case, is_of_project
+from locks.transactions import commit_hooks, is_in_test_case
 from operations.celery.caller import (
     admitting,
     after_commit,
@@ -122,11 +122,14 @@ def _calls_on_commit(db: Any) -> list["_CallOnCommit"]:
 
 
 def _hooks_in_order(db: Any) -> Iterator[tuple[Any, bool]]:
-    """Yield each ``on_commit`` hook, and whether a hook of the project runs before it."""
+    """Yield each ``on_commit`` hook, and whether a hook of the project runs before it.
+
+    Sekali's own hooks are quick, and change no arguments.
+    """
     is_behind = False
     for _, hook, _ in commit_hooks(db):
         yield hook, is_behind
-        if is_of_project(hook):
+        if not str(getattr(hook, "__module__", "")).startswith("operations."):
             is_behind = True
 
 

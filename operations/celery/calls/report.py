@@ -6,6 +6,8 @@
 import base64
 import json
 import re
+import socket
+import ssl
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from typing import Any, Self
@@ -23,6 +25,7 @@ from sekali import lazy
 from sekali.stored_call import Payload, StoredCall
 
 _OUTAGES = OSError, OperationalError, db.OperationalError, db.InterfaceError, DatabaseUnavailable
+_OF_SOCKETS = ConnectionError, TimeoutError, socket.gaierror, ssl.SSLError
 _OUTAGES_OF_REDIS = "ConnectionError", "TimeoutError"
 #: In the error of a pipeline, the client quotes the command, and so the task's value.
 _QUOTED_COMMAND = re.compile(r"Command # \d+ \(.*\) of pipeline caused error: ")
@@ -118,9 +121,21 @@ def is_unreachable(backend: Any, error: Any) -> bool:
     """
     if isinstance(error, EncodeError) or refusals.is_permanent(error):
         return False
-    if isinstance(error, _OUTAGES) or _is_outage_of_backend(backend, error):
+    if _may_be_outage(error) and (
+        isinstance(error, _OUTAGES) or _is_outage_of_backend(backend, error)
+    ):
         return True
     return error.__cause__ is not None and is_unreachable(backend, error.__cause__)
+
+
+def _may_be_outage(error: BaseException) -> bool:
+    """Rule out what Celery's lists have, although the project's own code raises it too.
+
+    Examples are the ``KeyError`` of a bug, a missing file, and the errors of ``requests``.
+    """
+    if isinstance(error, OSError):
+        return type(error) is OSError or isinstance(error, _OF_SOCKETS)
+    return not isinstance(error, KeyError)
 
 
 def _is_outage_of_backend(backend: Any, error: BaseException) -> bool:
@@ -128,5 +143,4 @@ def _is_outage_of_backend(backend: Any, error: BaseException) -> bool:
         return True
     if lazy.is_instance(error, "redis.exceptions:ResponseError"):
         return refusals.refuses_writes(error)
-    # The list of the Redis backend has ``KeyError``, which any bug may raise.
-    return not isinstance(error, KeyError) and bool(backend.exception_safe_to_retry(error))
+    return bool(backend.exception_safe_to_retry(error))

@@ -2,11 +2,13 @@
 
 from contextlib import contextmanager, nullcontext
 from unittest import mock
+from urllib.error import URLError
 
 import pytest
 import redis
 from celery import chain, chord, group
 
+from operations import testing
 from operations.celery.caller import groups
 from operations.celery.calls import publishing, report
 from operations.models import Operation
@@ -106,3 +108,23 @@ def test_only_a_chord_that_is_stored_in_batches_probes_its_backend(tasks, canvas
     with mock.patch.object(publishing, "check_backend", wraps=publishing.check_backend) as check:
         CANVASES[canvas](tasks).delay()
     assert [bool(call.kwargs) for call in check.call_args_list].count(True) == probes
+
+
+@pytest.mark.parametrize(
+    ("error", "is_outage"),
+    [
+        (ConnectionRefusedError(), True),
+        (OSError("Server unexpectedly closed connection"), True),
+        (FileNotFoundError(), False),
+        (URLError("the project's own service"), False),
+    ],
+)
+def test_an_error_of_the_projects_own_sending_is_no_outage(tasks, error, is_outage):
+    """An overridden ``apply_async()`` may raise it, in a group or for a link."""
+    with mock.patch.object(tasks.body, "apply_async", side_effect=error):
+        with pytest.raises(OSError):  # noqa: PT011
+            group(*tasks.parts("ab"), tasks.body.s()).delay()
+        assert Operation.objects.count() == (0 if is_outage else 2)
+        call = tasks.part.apply_async(["c"], link=tasks.body.s())
+        testing.drain()
+    assert Operation.objects.get(pk=call.id).state == ("done" if is_outage else "dead")

@@ -373,16 +373,14 @@ def test_a_form_whose_hook_has_failed_stays_a_repeat(browser, either_mode):
     assert (is_replay(browser.submit()), saved()) == (True, 1)
 
 
-@pytest.mark.parametrize(("quick_commit", "is_repeat"), [(0, True), (PATIENCE, False)])
-def test_a_slow_commit_uses_none_of_them(browser, monkeypatch, quick_commit, is_repeat):
+def test_a_slow_commit_uses_none_of_them(browser, either_mode):
     commit = connections[DEFAULT_DB_ALIAS].commit
 
     def slow_commit():
         let_pass(60)
         commit()
 
-    monkeypatch.setattr(forms, "_QUICK_COMMIT", quick_commit)
     browser.serve(idempotent(add))
     with mock.patch.object(connections[DEFAULT_DB_ALIAS], "commit", slow_commit):
         browser.submit()
-    assert is_replay(browser.submit()) == is_repeat
+    assert is_replay(browser.submit())
