@@ -4,10 +4,15 @@ from typing import Any
 
 import psycopg
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, InterfaceError, OperationalError, connections
+from django.db import DEFAULT_DB_ALIAS, Error, InterfaceError, OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from psycopg.errors import ProgramLimitExceeded, ReadOnlySqlTransaction
+
+#: The classes of SQLSTATE with which the server refuses a commit: an error in the data, a
+#: constraint, a conflict between transactions, and an exception in a deferred trigger.
+_REFUSALS = ("22", "23", "40", "P0")
+_COMPLETION_UNKNOWN = "40003"
 
 
 class DatabaseUnavailable(Exception):
@@ -29,6 +34,12 @@ def is_outage(error: BaseException) -> bool:
 def is_read_only(error: BaseException) -> bool:
     """Whether the server refused a change because it is a standby, or under maintenance."""
     return isinstance(error.__cause__, ReadOnlySqlTransaction)
+
+
+def refuses_commit(error: BaseException) -> bool:
+    """Whether this error of a COMMIT proves a rollback. After a lost connection nobody knows."""
+    code = getattr(error.__cause__, "sqlstate", None) if isinstance(error, Error) else None
+    return code is not None and code.startswith(_REFUSALS) and code != _COMPLETION_UNKNOWN
 
 
 def is_postgres(alias: str = DEFAULT_DB_ALIAS) -> bool:

@@ -11,7 +11,7 @@ is rendered. Such a view gets an outer transaction first, which is kept only if 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from psycopg.pq import TransactionStatus
 
 from locks.leases.errors import LeaseLost
@@ -23,11 +23,7 @@ from locks.transactions import (
     rollback_requests,
     run_last_hook_first,
 )
-
-#: The classes of SQLSTATE with which the server refuses a commit: an error in the data, a
-#: constraint, a conflict between transactions, and an exception in a deferred trigger.
-_REFUSALS = ("22", "23", "40", "P0")
-_COMPLETION_UNKNOWN = "40003"
+from sekali.database import refuses_commit
 
 
 class ViewTransaction:
@@ -137,9 +133,7 @@ class ViewTransaction:
         """
         if self._has_committed:
             return False
-        code = getattr(error.__cause__, "sqlstate", None) if isinstance(error, Error) else None
-        is_refusal = code is not None and code.startswith(_REFUSALS) and code != _COMPLETION_UNKNOWN
-        return is_refusal or isinstance(error, LeaseLost)
+        return refuses_commit(error) or isinstance(error, LeaseLost)
 
     def _close_handlers(self) -> None:
         block, self._handlers = self._handlers, None

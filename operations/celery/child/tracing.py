@@ -15,6 +15,7 @@ from celery.utils.nodenames import gethostname
 from django.db import Error, transaction
 
 from locks.leases.marks import ends_with_lease
+from locks.transactions import commit_hooks
 from operations.attempts.claim import Claim
 from operations.attempts.running_job import RunningJob
 from operations.attempts.unseen_commits import invalidate_early
@@ -45,6 +46,7 @@ from operations.observability.stored_text import MESSAGE_LIMIT
 from operations.states import task_payloads
 from operations.states.ending_types import Done
 from sekali.annotations import signature_of
+from sekali.database import refuses_commit
 from sekali.stored_call import StoredCall
 
 
@@ -225,7 +227,7 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
         if not returned:
             raise Ignore
         return returned[0]
-    ignored, is_in_function = None, False
+    ignored, is_in_function, has_hooks = None, False, False
     try:
         with this.claim.fenced():
             is_in_function = True
@@ -239,11 +241,13 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
                 while this.postponed:
                     this.postponed.pop(0)()
                 keep_returned(this, returned)
+            has_hooks = len(commit_hooks(this.claim.session.db)) > 1  # the fence has one
     except Error as error:
-        # An error after the commit comes from a hook, which a retry would not run again.
-        if is_in_function or this.claim.effects_began or this.will_run_again:
+        # If the COMMIT has succeeded, a retry only finds the kept value. It would not run the
+        # ``on_commit`` hooks, and nobody would notice.
+        may_lose_hooks = this.claim.effects_began or (has_hooks and not refuses_commit(error))
+        if is_in_function or may_lose_hooks or this.will_run_again:
             raise
-        # If the COMMIT has only lost its response, the retry finds the kept value.
         autoretry.retry_if_listed(this.task, error)
     if ignored:
         raise ignored

@@ -87,7 +87,9 @@ def test_autoretry_for_covers_the_beginning(child, monkeypatch):
     assert outcomes() == ["retry", "done"]
 
 
-def test_a_commit_that_has_lost_its_response_is_not_repeated(child, monkeypatch):
+@pytest.mark.parametrize("has_hook", [False, True])
+def test_a_commit_that_has_lost_its_response_is_not_repeated(child, monkeypatch, has_hook):
+    """A retry would skip the hook, so an operator must see that call."""
     commit = psycopg.Connection.commit
 
     def lose_response(session):
@@ -96,9 +98,21 @@ def test_a_commit_that_has_lost_its_response_is_not_repeated(child, monkeypatch)
         session.close()
         raise psycopg.OperationalError("the connection is lost")
 
-    arm = lambda: monkeypatch.setattr(psycopg.Connection, "commit", lose_response)  # noqa: E731
-    assert len(run(child, arm, **RETRYING)) == rows() == 1
-    assert outcomes() == ["retry", "done"]
+    def fault():
+        monkeypatch.setattr(psycopg.Connection, "commit", lose_response)
+        if has_hook:
+            transaction.on_commit(print)
+
+    assert len(run(child, fault, **RETRYING)) == rows() == 1
+    assert outcomes() == (["dead"] if has_hook else ["retry", "done"])
+    if has_hook:
+        assert "hooks may not have run" in finished.described(DeadLetter.objects.get())
+
+
+@pytest.mark.parametrize("fault", [break_foreign_key, lose_session])
+def test_a_task_with_a_hook_is_retried_if_its_rollback_is_certain(child, fault):
+    run(child, lambda: transaction.on_commit(print) or fault(), **RETRYING)
+    assert (outcomes(), rows()) == (["retry", "done"], 1)
 
 
 def test_an_error_of_a_hook_leaves_a_letter_that_says_what_has_committed(child, chief):
