@@ -147,7 +147,8 @@ def test_a_call_links_back_after_the_retention_has_changed(chief, settings):
 @pytest.mark.slow
 def test_the_list_has_filters_forms_and_the_rows_of_release_0_10(chief):
     stored("repeated", repeats=2, minutes=1)
-    form = stored("form-" + "f" * 32, is_form=True, messages=["private"], minutes=2)
+    said = [{"level": 25, "text": "private", "tags": "", "safe": False}]
+    form = stored("form-" + "f" * 32, is_form=True, messages=said, minutes=2)
     failed("<i>failed", path="/<i>", minutes=3)
     old = stored("old", method=None, path=None, calls=[uuid.uuid4()], minutes=120)
     assert listed(chief) == ["repeated", "Form", "&lt;i&gt;failed", "old"]
