@@ -54,14 +54,14 @@ class Evidence:
     """
     :param runs: the journal
     :param committed: the ids of the runs whose write is in the database
-    :param deaths: the times at which the drill has ended a worker
+    :param deaths: the periods in which the drill has ended a worker. It may begin jobs meanwhile
     :param attempts_total: that metric, by kind and outcome
     :param letters_total: that metric, by kind
     """
 
     runs: list
     committed: set[str]
-    deaths: list[float]
+    deaths: list[tuple[float, float]]
     calls: list[Call]
     attempts_total: Counter
     letters_total: Counter
@@ -81,7 +81,7 @@ class Evidence:
         """Whether the run's worker was ended before it could store how the run had ended."""
         attempt = self.attempt_of(run)
         return bool(attempt and attempt.outcome in UNFINISHED) and any(
-            attempt.began_at - 1 <= death <= attempt.ended_at for death in self.deaths
+            attempt.began_at <= end and start <= attempt.ended_at for start, end in self.deaths
         )
 
     def calls_of(self, run):

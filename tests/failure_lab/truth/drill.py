@@ -29,7 +29,7 @@ class Drill(Project):
         self.pool, self.redis, self.journal = pool, lab.broker, Journal(directory)
         #: The names of all jobs that were sent, or that follow one that was.
         self.jobs = []
-        #: The times at which a worker was ended in the middle of its work.
+        #: For each worker that was ended in the middle of its work: when that began and ended.
         self.deaths = []
         #: When Redis last came back without its data.
         self.emptied_at = 0.0
@@ -79,10 +79,11 @@ class Drill(Project):
 
         Celery waits for threads, and it can hang on the half-written result of a stopped child.
         """
-        self.deaths.append(time.time())
+        began_at = time.time()
         self.signal_cold_shutdown()
         poll(lambda: not self.worker.is_running, 0 if self.pool == "threads" else GRACE)
         self.worker.kill()
+        self.deaths.append((began_at, time.time()))
 
     def wait_for_endings(self):
         """Return when no call is running."""
