@@ -8,7 +8,7 @@ import json
 import os
 import random
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from urllib.parse import urlsplit
 
 import psycopg
@@ -84,6 +84,14 @@ def locked(shop):
         yield
 
 
+@contextmanager
+def failing_claim(worker):
+    """End the block only when the worker has failed to claim one more call."""
+    before = worker.output().count("attempt_interrupted")
+    yield
+    wait_until(lambda: worker.output().count("attempt_interrupted") > before)
+
+
 def send(shop, groups):
     shop.call(f"from {SERVICE}.workload import send", f"send({groups})")
 
@@ -106,7 +114,7 @@ def endings_of(shop, names, results):
 def compare(request, new_service, locks):
     """Runs both sides, checks their endings, and returns the calls that start out of place."""
 
-    def run(server, seed, **env):
+    def run(server, seed, *, until_a_claim_fails=False, **env):
         chance, url = random.Random(seed), request.getfixturevalue(server).url
         priorities = [0, 3, 6] if server == "broker" else [6, 3, 0]  # from the most urgent
         outages = chance.sample([refused, hanging, locked], 3)
@@ -122,11 +130,11 @@ def compare(request, new_service, locks):
             shop.allow(port)
             for side in (plain, shop):
                 send(side, backlog)
-                side.worker("-c 1")
+                worker = side.worker("-c 1")
                 send(side, later)
             for number, outage in enumerate(outages):
                 gates = wait_until(lambda: gates_of(shop)[number:])  # noqa: B023
-                with outage(shop):
+                with outage(shop), failing_claim(worker) if until_a_claim_fails else nullcontext():
                     (shop.path.parent / gates[0]).touch()
                     time.sleep(chance.uniform(1, 3))
             # RabbitMQ itself drops an expired message of plain Celery, so no worker reports it.
@@ -166,5 +174,5 @@ def test_each_call_ends_the_same_way_and_starts_near_its_place(compare, server, 
 
 @pytest.mark.release
 def test_a_worker_that_does_not_wait_for_the_database_changes_the_order(compare):
-    """The negative control."""
-    assert compare("broker", SEED, PATIENCE="0")
+    """The negative control. On a busy machine, a short outage may end before the next claim."""
+    assert compare("broker", SEED, until_a_claim_fails=True, PATIENCE="0")
