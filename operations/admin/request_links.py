@@ -24,6 +24,7 @@ SEARCH_TIME = 1.0
 #: By state: the class that gives its badge a colour, and the badge's text.
 _BADGES = {
     RequestState.SUCCEEDED: ("done", ""),
+    RequestState.REDIRECT: ("cancelled", "redirect"),
     RequestState.NO_STATUS: ("running", "no status yet"),
     RequestState.UNKNOWN: ("dead", "unknown outcome"),
     RequestState.CHECKED: ("cancelled", "checked"),
@@ -31,7 +32,7 @@ _BADGES = {
 
 
 def status_of(row: Requests) -> str:
-    style, words = ("cancelled", "redirect") if row.is_redirect else _BADGES[row.state]
+    style, words = _BADGES[row.state]
     text = f"{row.status or ''} {words}".strip()
     return format_html('<span class="state state-{}">{}</span>', style, text)
 

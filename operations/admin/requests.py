@@ -22,7 +22,7 @@ from operations.admin.request_links import status_of
 from operations.controls import kind_names, request_search, unknown_outcomes
 from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
 from operations.models import Operation
-from operations.models.requests import IS_UNKNOWN, Requests, RequestState
+from operations.models.requests import IS_UNKNOWN, Requests
 from operations.models.stored_response import has_public_id
 from operations.observability.durations import duration, local
 from operations.selection.filter_fields import Instant, InvalidFilter
@@ -212,7 +212,7 @@ def _facts(entry: Entry) -> dict[str, Any]:
         repeats += f", the last at {local_text(row.repeated_at)}"
     elif not row.method:
         repeats = "Not recorded"
-    elif row.state != RequestState.SUCCEEDED:
+    elif not row.has_response:
         repeats = "They are refused, and recorded only in the log"
     sender = entry.sender or "None"
     if row.caller or row.owner:

@@ -49,8 +49,8 @@ def summary() -> Summary:
 
 def obstacle(request: Requests, action: str) -> str:
     """Return why the action is impossible, or an empty text."""
-    if request.state == RequestState.SUCCEEDED:
-        return f"Its outcome is known: it has succeeded with status {request.status}."
+    if request.has_response:
+        return f"Its outcome is known: it has responded with status {request.status}."
     if request.state == RequestState.CHECKED and action == CHECK:
         return "It has been marked as checked already."
     return ""

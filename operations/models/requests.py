@@ -25,6 +25,8 @@ _DERIVED_KEY = re.compile("form-[0-9a-f]{32}")
 
 class RequestState(StrEnum):
     SUCCEEDED = "succeeded"
+    #: Its view has ended, which doesn't show whether it has done the work or refused it.
+    REDIRECT = "redirect"
     #: It is running, or it was killed, which leaves no trace.
     NO_STATUS = "no_status"
     UNKNOWN = "unknown"
@@ -51,7 +53,7 @@ class Requests(StoredResponse):
     @property
     def state(self) -> RequestState:
         if self.status is not None and self.status < 500:
-            return RequestState.SUCCEEDED
+            return RequestState.REDIRECT if 300 <= self.status < 400 else RequestState.SUCCEEDED
         if self.checked_at:
             return RequestState.CHECKED
         if self.status is None and timezone.now() - self.created_at < LONGEST_REQUEST:
@@ -59,9 +61,9 @@ class Requests(StoredResponse):
         return RequestState.UNKNOWN
 
     @property
-    def is_redirect(self) -> bool:
-        """A redirect says only that the view has ended, and not whether it has done the work."""
-        return self.status is not None and 300 <= self.status < 400
+    def has_response(self) -> bool:
+        """Whether its view has ended without a server error, so that nothing is left to decide."""
+        return self.state in (RequestState.SUCCEEDED, RequestState.REDIRECT)
 
     @property
     def sent_key(self) -> str:

@@ -8,7 +8,7 @@ from io import StringIO
 
 import pytest
 from django.contrib.auth.models import User
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.test import override_settings
 
 from operations.api import idempotent
@@ -17,7 +17,7 @@ from operations.models import AuditEntry, Requests
 from tests.lab.accepting import accept
 from tests.operations.dead_letters.pages import read
 from tests.operations.idempotent.browser import MIDDLEWARE, Browser, add
-from tests.operations.requests.rows import CALLS, REQUESTS, failed, keys, run, stored
+from tests.operations.requests.rows import CALLS, REQUESTS, failed, keys, reports, run, stored
 from tests.operations.requests.test_finding import listed, page_of
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -157,3 +157,10 @@ def test_a_redirect_is_not_called_a_success(chief):
     assert "has succeeded" not in text
     assert "no amount" not in text
     assert "has succeeded" in read(chief, page_of(created))
+    assert "\t302 redirect\t" in run("find", "form")[0]
+    assert [reports("find", key)[0]["state"] for key in ("form", "api")] == [
+        "redirect",
+        "succeeded",
+    ]
+    with pytest.raises(CommandError, match="responded with status 302"):
+        run("free", refused.public_id, "--force", "--reason=test")
