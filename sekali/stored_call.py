@@ -185,11 +185,6 @@ class StoredCall:
         return self.request.get("sekali_returned")
 
     @property
-    def has_committed(self) -> bool:
-        """Whether that outcome is a list, as after a return. A reported failure is an object."""
-        return (self.returned or "").startswith("[")
-
-    @property
     def quoted(self) -> list[Any]:
         """The places where its result quotes a hidden argument; see ``Done.quoted``."""
         places = self.request.get("sekali_quoted")

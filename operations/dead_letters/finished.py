@@ -9,7 +9,6 @@ from django.template.defaultfilters import pluralize
 
 from operations.choices import LetterState, LinksSent
 from operations.models import DeadLetter
-from sekali.stored_call import StoredCall
 
 #: How many letters a warning names.
 NAMED = 20
@@ -29,9 +28,11 @@ _COMMITTED = (
     "run the function again, and only stores its result and sends its links. Its on_commit hooks "
     "may not have run."
 )
+#: The value that an atomic task commits is a list. A failure that it has reported is an object.
+_HAS_COMMITTED = Q(operation__payload__celery__sekali_returned__startswith="[")
 _GIVEN_UP = (
     (
-        Q(operation__payload__celery__sekali_returned__startswith="["),
+        _HAS_COMMITTED,
         (
             "The transaction had committed for {}. Its writes stay after a discard, and running "
             "the call again would repeat them. A replay only completes it."
@@ -61,8 +62,7 @@ def described(letter: DeadLetter) -> str:
 
 def _has_committed(letter: DeadLetter) -> bool:
     """Only an open letter is described, because its call may have gone on since."""
-    call = letter.operation if letter.state == LetterState.OPEN else None
-    return call is not None and StoredCall(call.payload).has_committed
+    return DeadLetter.objects.filter(_HAS_COMMITTED, pk=letter.pk, state=LetterState.OPEN).exists()
 
 
 def before_replay(letters: QuerySet[DeadLetter]) -> tuple[int, list[str]]:
