@@ -152,26 +152,26 @@ def last_priority(app: Any, producer: Any, queue: str, priority: int) -> int:
 
 
 def ping_all() -> None:
-    """Ask the broker of each application. On SQS, connecting alone may make no request.
+    """Ask the broker of each application.
+
+    :raises BrokerUnavailable: one does not respond
+    """
+    for app in _applications_with_broker():
+        with _asking(app):
+            pass
+
+
+def refusing_brokers() -> Iterator[tuple[str, str]]:
+    """Ask each broker, and yield the address and the error of a Redis that takes no writes.
 
     :raises BrokerUnavailable: one does not respond
     """
     for app in _applications_with_broker():
         with _asking(app) as producer:
-            if queues := producer.connection.transport_options.get("predefined_queues"):
-                state_of(app, producer, next(iter(queues)))
-
-
-def refusing_brokers() -> Iterator[tuple[str, str]]:
-    """Yield the address and the error of each broker that is a Redis and takes no writes.
-
-    :raises BrokerUnavailable: one does not respond
-    """
-    for app in _applications_with_broker():
-        if app.connection_for_write().transport.driver_type != "redis":
-            continue
-        with _asking(app) as producer, producer.channel.conn_or_acquire() as client:
-            reason = why_no_writes(client)
+            if producer.connection.transport.driver_type != "redis":
+                continue
+            with producer.channel.conn_or_acquire() as client:
+                reason = why_no_writes(client)
         if reason:
             yield addresses.address_of(app), reason
 
@@ -179,7 +179,7 @@ def refusing_brokers() -> Iterator[tuple[str, str]]:
 def why_no_writes(client: Any) -> str:
     """Return the error with which a Redis server refuses all writes, or an empty string."""
     try:
-        client.set("sekali-probe", "", xx=True)  # the key doesn't exist, so this stores nothing
+        publishing.check_writing(client)
     except Exception as error:
         if refusals.refuses_writes(error):
             return refusals.reason(error)
@@ -195,8 +195,11 @@ def _applications_with_broker() -> list[Any]:
 
 @contextmanager
 def _asking(app: Any) -> Iterator[Any]:
+    """A producer whose broker has responded. On SQS, connecting alone may make no request."""
     try:
         with new_producer(app) as producer:
+            if queues := producer.connection.transport_options.get("predefined_queues"):
+                state_of(app, producer, next(iter(queues)))
             yield producer
     except Exception as error:
         reason = f"{addresses.address_of(app)}: {refusals.reason(error)}"

@@ -29,6 +29,8 @@ _AT_ONCE = {"interval_start": 0, "interval_step": 0, "interval_max": 0}
 _DELAYED, _DELAY = "celery_delayed_27", re.compile(r"^(?:[01]\.){28}")
 #: The name of a ticket's route in its header. Workers of earlier releases need this spelling.
 _ROUTE_KEY = "line"
+#: A key that is never stored.
+_PROBE = "sekali-probe"
 
 _paused_until: WeakKeyDictionary[Any, dict[str, float]] = WeakKeyDictionary()
 
@@ -242,10 +244,15 @@ def check_backend(backend: Any, *, for_writing: bool = False) -> None:
     """
     if not lazy.is_instance(backend, "celery.backends.redis:RedisBackend"):
         return
-    if for_writing:  # the key doesn't exist, so this stores nothing
-        backend.client.set(backend.get_key_for_task("sekali-probe"), "", xx=True)
+    if for_writing:
+        check_writing(backend.client, backend.get_key_for_task(_PROBE))
     else:
         backend.client.ping()
+
+
+def check_writing(client: Any, key: str | bytes = _PROBE) -> None:
+    """Raise if a Redis server refuses writes. The key doesn't exist, so this stores nothing."""
+    client.set(key, "", xx=True)
 
 
 def check_broker(app: Any) -> None:

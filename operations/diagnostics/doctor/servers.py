@@ -133,7 +133,6 @@ def check_role() -> Iterator[Finding]:
 
 def check_broker() -> Iterator[Finding]:
     """The project's brokers take messages. So does Sekali's own, and it does not evict them."""
-    connections.ping_all()
     for address, reason in connections.refusing_brokers():
         yield _refuses_writes(f"The broker {address}", reason)
     if not needs_own_broker():
