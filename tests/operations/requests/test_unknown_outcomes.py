@@ -145,7 +145,7 @@ def test_the_runbook_finds_the_session_of_a_request_in_its_transaction(site):
 def test_a_decision_needs_an_unknown_outcome_and_a_reason(name):
     running, unknown = failed("running", status=None, minutes=14), failed("unknown")
     for arguments, error in [
-        ([stored("done").public_id, "--force", "--reason=test"], "outcome is known"),
+        ([stored("done").public_id, "--force", "--reason=test"], "responded with status 201"),
         ([running.public_id, "--reason=test"], "still be running.*--force"),
         ([uuid.uuid4(), "--reason=test"], "no request with this id"),
         (["unknown", "--reason=test"], "invalid UUID"),
@@ -290,5 +290,5 @@ def test_a_page_that_was_left_open_does_not_free_a_later_request_or_a_success(ch
     Requests.objects.update(created_at=row.created_at + timedelta(minutes=5))
     assert "no request with this id" in chief.post(address, values, follow=True).text
     Requests.objects.update(created_at=row.created_at, status=201)
-    assert "outcome is known" in chief.post(address, values, follow=True).text
+    assert "responded with status 201" in chief.post(address, values, follow=True).text
     assert (Requests.objects.count(), AuditEntry.objects.count()) == (1, 0)
