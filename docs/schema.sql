@@ -1042,7 +1042,7 @@ CREATE INDEX operations_step_parents
     WHERE finished_at IS NULL AND (type = ANY (ARRAY['children', 'compensation']));
 
 
--- A request's key and its response. `operations.api.keyed.responses` writes these rows.
+-- A request's key and its response. `operations.idempotency.responses` writes these rows.
 CREATE TABLE operations_storedresponse (
     id uuid NOT NULL,  -- A hash of the user, the scope and the key.
     key text NOT NULL,

@@ -77,7 +77,7 @@ def resend_requests(*, review: bool = False) -> Iterator[list[str]]:
     :returns: a list that receives the method and path of each request that was sent twice
     :raises AssertionError: a repeat counted as another request
     """
-    with lazy.function("operations.api.keyed.resending:resending")(review=review) as resent:
+    with lazy.function("operations.idempotency.resending:resending")(review=review) as resent:
         yield resent
 
 

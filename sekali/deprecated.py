@@ -15,6 +15,8 @@ from typing import Any
 
 #: Modules and packages that moved whole. The old path gives the same module, without a warning.
 MOVED = {
+    "operations.api.idempotency_key": "operations.http.idempotency_key",
+    "operations.api.keyed": "operations.idempotency",
     "operations.attempts.borrower": "operations.worker.threads.borrower",
     "operations.attempts.connection_pool": "operations.worker.threads.connection_pool",
     "operations.attempts.pooled_session": "operations.worker.threads.pooled_session",

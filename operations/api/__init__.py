@@ -4,16 +4,16 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from operations.api.keyed.decorator import idempotent
     from operations.api.submit import SubmitView
+    from operations.idempotency.decorator import idempotent
 
 __all__ = ["SubmitView", "idempotent"]
 
-_HOMES = {"SubmitView": "submit", "idempotent": "keyed.decorator"}
+_HOMES = {"SubmitView": "operations.api.submit", "idempotent": "operations.idempotency.decorator"}
 
 
 def __getattr__(name: str) -> Any:
     # Older settings name classes in this package, which ``rest_framework.views`` imports early.
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+    return getattr(import_module(_HOMES[name]), name)

@@ -18,8 +18,8 @@ from django.urls import URLPattern, URLResolver, get_resolver
 from django.utils import functional
 
 from operations import api
-from operations.api.keyed import checks as keyed_checks
 from operations.errors import UnknownKind
+from operations.idempotency import checks as keyed_checks
 from operations.kinds import drf
 from operations.kinds.serializer_fields import declared_fields
 from sekali import lazy

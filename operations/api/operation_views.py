@@ -9,7 +9,6 @@ from rest_framework.exceptions import ErrorDetail, Throttled, ValidationError
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from operations.api import idempotency_key
 from operations.api.operation_filter import listed
 from operations.api.operation_representation import (
     OperationPage,
@@ -25,7 +24,7 @@ from operations.broker.after_commit import publish_on_commit
 from operations.choices import OPEN, State
 from operations.database import persistently
 from operations.database.stale_reads import confirming_absence
-from operations.http import rate_limits, schema
+from operations.http import idempotency_key, rate_limits, schema
 from operations.http.api_view import ApiView
 from operations.http.authentication import owner_of
 from operations.http.etags import etag, respond

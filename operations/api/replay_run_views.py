@@ -10,7 +10,6 @@ from rest_framework.exceptions import ErrorDetail, ValidationError
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from operations.api import idempotency_key
 from operations.api.dead_letter_views import (
     FILTER_PARAMETERS,
     FilterField,
@@ -23,7 +22,7 @@ from operations.choices import LetterState, RunAction
 from operations.dead_letters import access, payload_edit
 from operations.dead_letters.obstacles import CannotReplay
 from operations.errors import InvalidKey
-from operations.http import schema
+from operations.http import idempotency_key, schema
 from operations.http.api_view import ApiView
 from operations.http.problem import ApiProblem
 from operations.kinds import Payload

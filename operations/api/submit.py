@@ -11,13 +11,12 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.serializers import Serializer
 
-from operations.api import idempotency_key
 from operations.api.operation_representation import accepted_response, location
 from operations.api.preconditions import ExpectedVersion, precondition_of
 from operations.api.request_validation import body_of, refuse_query, validate
 from operations.api.submit_schema import SubmitSchema
 from operations.errors import KeyReused, NotAccepting, QuotaUsedUp
-from operations.http import rate_limits
+from operations.http import idempotency_key, rate_limits
 from operations.http.api_view import ApiView
 from operations.http.client_address import client_address
 from operations.http.middleware import add_log_fields

@@ -19,7 +19,7 @@ PUBLIC_ID = """encode(
 
 
 class StoredResponse(PinnedModel):
-    """A request's key and its response. ``operations.api.keyed.responses`` writes these rows.
+    """A request's key and its response. ``operations.idempotency.responses`` writes these rows.
 
     A key is known as long as its row exists: ``expires_at`` only tells when the row may be pruned.
     """

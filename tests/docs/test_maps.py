@@ -10,7 +10,7 @@ from deploy.local import TREE
 
 MAPPED = [
     "locks/leases",
-    "operations/api/keyed",
+    "operations/idempotency",
     "operations/attempts",
     "operations/celery/caller",
     "operations/celery/calls",

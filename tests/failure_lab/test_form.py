@@ -20,7 +20,7 @@ import pytest
 from deploy.local import platform_commands
 from deploy.local.ports import HOST
 from inventory.models import Product, Review
-from operations.api.keyed.second_click import PLACES
+from operations.idempotency.second_click import PLACES
 from operations.models import Operation, StoredResponse
 from tests.failure_lab.forms.gate import closed_gate
 from tests.failure_lab.test_failure_lab import SEED

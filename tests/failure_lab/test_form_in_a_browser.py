@@ -8,7 +8,7 @@ from django.contrib.auth.models import User
 from playwright.sync_api import expect
 
 from inventory.models import Product, Review
-from operations.api.keyed.second_click import PLACES
+from operations.idempotency.second_click import PLACES
 from operations.models import Operation, Requests
 from tests.failure_lab.forms.gate import closed_gate
 from tests.lab.chromium import browser, picture

@@ -141,7 +141,7 @@ def _supplier_key() -> None:
 
 def _view_key() -> None:
     """Run an ``@idempotent`` view for each request, as if its key were new."""
-    from operations.api.keyed import request
+    from operations.idempotency import request
 
     identify = request.identify
     _replace(request, "identify", lambda *given: identify(*given)._replace(id=uuid4()))

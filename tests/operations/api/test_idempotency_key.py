@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from operations.api.idempotency_key import InvalidKey, parse
+from operations.http.idempotency_key import InvalidKey, parse
 from operations.submission import MAX_KEY_LENGTH
 
 pytestmark = pytest.mark.slow

@@ -21,7 +21,7 @@ from django.utils.translation import gettext_lazy
 from django.views.decorators.csrf import csrf_exempt
 
 from operations.api import idempotent
-from operations.api.keyed import forms, second_click
+from operations.idempotency import forms, second_click
 from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.models.stored_response import has_public_id

@@ -10,8 +10,8 @@ import pytest
 from django.test import RequestFactory
 from rest_framework.response import Response
 
-from operations.api.keyed import canonical_json
-from operations.api.keyed.content import Content, fingerprint
+from operations.idempotency import canonical_json
+from operations.idempotency.content import Content, fingerprint
 from operations.models import StoredResponse
 from tests.operations.idempotent.site import JSON, is_replay
 

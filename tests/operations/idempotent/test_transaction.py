@@ -12,7 +12,7 @@ from rest_framework.response import Response
 from rest_framework.throttling import UserRateThrottle
 
 from locks import Lease, LeaseHeld
-from operations.api.keyed import request as keyed
+from operations.idempotency import request as keyed
 from operations.models import Operation, StoredResponse
 from tests.operations.idempotent.site import (
     Open,

@@ -9,7 +9,7 @@ from asgiref.sync import iscoroutinefunction
 from django.views import View
 from rest_framework.views import APIView
 
-from operations.api.keyed.options import INSIDE_DRF, ON_DISPATCH, Options
+from operations.idempotency.options import INSIDE_DRF, ON_DISPATCH, Options
 
 IS_ASYNC = (
     "@idempotent cannot protect the async view {}, because Django has no async transactions. "

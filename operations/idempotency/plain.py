@@ -8,11 +8,11 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.http.multipartparser import MultiPartParserError
 from django.views import View
 
-from operations.api.keyed import responses
-from operations.api.keyed.options import Options
-from operations.api.keyed.request import KeyedRequest
 from operations.http import problem as problems
 from operations.http.problem import ApiProblem
+from operations.idempotency import responses
+from operations.idempotency.options import Options
+from operations.idempotency.request import KeyedRequest
 from operations.models import StoredResponse
 
 #: Django turns these into a 4xx response, once they have left the view.

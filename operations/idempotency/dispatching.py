@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 from django.http import HttpRequest
 from rest_framework.views import APIView
 
-from operations.api.keyed import forms, sent_key
-from operations.api.keyed.misuse import IS_ASYNC
-from operations.api.keyed.options import UNSAFE_METHODS, Options, options_for
-from operations.api.keyed.plain import PlainRequest
-from operations.api.keyed.request import IS_RUNNING, KeyedRequest
-from operations.api.keyed.rest import RestRequest
+from operations.idempotency import forms, sent_key
+from operations.idempotency.misuse import IS_ASYNC
+from operations.idempotency.options import UNSAFE_METHODS, Options, options_for
+from operations.idempotency.plain import PlainRequest
+from operations.idempotency.request import IS_RUNNING, KeyedRequest
+from operations.idempotency.rest import RestRequest
 
 #: The attribute of a request that waits for its function to be called.
 _PENDING = "sekali_pending"

@@ -10,10 +10,10 @@ from uuid import UUID
 from django.contrib.auth import get_user_model
 from django.db.models import Model
 
-from operations.api import idempotency_key
-from operations.api.keyed.options import Options
 from operations.errors import InvalidKey
+from operations.http import idempotency_key
 from operations.http.problem import ApiProblem
+from operations.idempotency.options import Options
 from operations.kinds import seals
 from operations.observability.stored_text import storable
 

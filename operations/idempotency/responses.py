@@ -17,10 +17,10 @@ from django.db.models.functions import Now
 from psycopg.errors import SerializationFailure
 
 from locks.transactions import commit_hooks, is_in_test_case, run_last_hook_first
-from operations.api import idempotency_key
-from operations.api.keyed.identity import Identity
 from operations.database import array, fetch_first
+from operations.http import idempotency_key
 from operations.http.problem import ApiProblem
+from operations.idempotency.identity import Identity
 from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.models.stored_response import PUBLIC_ID
@@ -28,7 +28,8 @@ from operations.observability import logs
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
-log = logs.get_logger(__name__)
+# A project's ``LOGGING`` may name this logger, or ``operations.api``.
+log = logs.get_logger("operations.api.keyed.responses")
 
 #: The bytes of the largest body that is stored.
 BODY_LIMIT = 2**20

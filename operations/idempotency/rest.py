@@ -15,10 +15,10 @@ from rest_framework.exceptions import ErrorDetail
 from rest_framework.response import Response
 from rest_framework.views import APIView
 
-from operations.api.keyed import responses
-from operations.api.keyed.options import Options
-from operations.api.keyed.request import KeyedRequest
 from operations.http.problem import ApiProblem
+from operations.idempotency import responses
+from operations.idempotency.options import Options
+from operations.idempotency.request import KeyedRequest
 from operations.models import StoredResponse
 
 

@@ -5,10 +5,10 @@ from uuid import UUID
 
 from django.http import HttpRequest
 
-from operations.api import idempotency_key
-from operations.api.keyed.content import BodyTooLarge, Content, has_fields
-from operations.api.keyed.options import Options
 from operations.errors import InvalidKey
+from operations.http import idempotency_key
+from operations.idempotency.content import BodyTooLarge, Content, has_fields
+from operations.idempotency.options import Options
 
 
 def may_be_in(request: HttpRequest, options: Options) -> bool:

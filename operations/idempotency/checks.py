@@ -8,7 +8,7 @@ from typing import Any
 from django.core import checks
 from django.db import connection
 
-from operations.api.keyed.options import (
+from operations.idempotency.options import (
     ATTRIBUTE,
     INSIDE_DRF,
     NEEDS_MARK,

@@ -14,7 +14,7 @@ from typing import Any
 from django.http import HttpRequest
 from django.utils.encoding import force_bytes
 
-from operations.api.keyed import dispatching
+from operations.idempotency import dispatching
 
 
 def prepare(wrapper: Any, function: dispatching.Function) -> None:

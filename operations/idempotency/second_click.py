@@ -8,7 +8,7 @@ import time
 
 from django.db import transaction
 
-from operations.api.keyed.identity import Identity
+from operations.idempotency.identity import Identity
 from sekali.database import sql_cursor
 
 #: Seconds from its arrival for which a click waits.

@@ -20,14 +20,14 @@ from django.utils.datastructures import MultiValueDict
 from rest_framework.views import APIView
 
 from locks.transactions import is_in_own_block
-from operations.api.idempotency_key import HEADER
-from operations.api.keyed import dispatching, forms, misuse, responses, sent_key
-from operations.api.keyed.content import Content, is_form
-from operations.api.keyed.options import Options, options_for
-from operations.api.keyed.request import IS_RUNNING
-from operations.api.keyed.responses import REPLAYED
-from operations.api.keyed.review import reviewing, watching
+from operations.http.idempotency_key import HEADER
 from operations.http.problem import ApiProblem
+from operations.idempotency import dispatching, forms, misuse, responses, sent_key
+from operations.idempotency.content import Content, is_form
+from operations.idempotency.options import Options, options_for
+from operations.idempotency.request import IS_RUNNING
+from operations.idempotency.responses import REPLAYED
+from operations.idempotency.review import reviewing, watching
 from operations.models import StoredResponse
 
 _dispatch, _run = dispatching.dispatch, dispatching.run

@@ -8,9 +8,9 @@ from typing import Any, TypedDict, TypeVar, Unpack, overload
 from django.http import HttpRequest
 from rest_framework.views import APIView
 
-from operations.api.keyed import dispatching, misuse, ninja
-from operations.api.keyed.options import ATTRIBUTE, INSIDE_DRF, Options
-from operations.api.keyed.schema import SchemaWithKey
+from operations.idempotency import dispatching, misuse, ninja
+from operations.idempotency.options import ATTRIBUTE, INSIDE_DRF, Options
+from operations.idempotency.schema import SchemaWithKey
 from sekali import lazy
 
 View = TypeVar("View", bound=Callable[..., Any])

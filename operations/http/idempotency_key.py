@@ -13,7 +13,8 @@ from operations.middleware import chain
 from operations.observability import logs
 from operations.submission import check_key, check_scope
 
-log = logs.get_logger(__name__)
+# A project's ``LOGGING`` may name this logger, or ``operations.api``.
+log = logs.get_logger("operations.api.idempotency_key")
 
 HEADER = "HTTP_IDEMPOTENCY_KEY"
 MISSING = "Send the header Idempotency-Key, with a new key for each new request."

@@ -18,8 +18,8 @@ from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.module_loading import import_string
 
-from operations.api.keyed.transaction import ViewTransaction
 from operations.celery.caller import observing
+from operations.idempotency.transaction import ViewTransaction
 from operations.python_api.enqueueing import Enqueuer
 from operations.submission import Submission
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from rest_framework.schemas.inspectors import ViewInspector
 
-from operations.api.keyed.options import options_for
+from operations.idempotency.options import options_for
 from sekali import lazy
 
 _INHERITED = object()

@@ -29,9 +29,9 @@ from django.core.files.uploadhandler import FileUploadHandler
 from django.http import QueryDict
 from django.http.multipartparser import MultiPartParser, MultiPartParserError
 
-from operations.api.keyed import canonical_json
 from operations.http.problem import ApiProblem
 from operations.http.request_body import LimitedRequest
+from operations.idempotency import canonical_json
 
 #: Larger JSON and URL-encoded forms are compared by their bytes, since parsing needs memory.
 PARSE_LIMIT = 8 * 2**20

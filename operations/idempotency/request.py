@@ -27,21 +27,22 @@ from rest_framework.exceptions import APIException
 
 from locks.leases.requests import keyed_request
 from locks.transactions import commit_hooks, is_in_own_block, is_in_test_case
-from operations.api import idempotency_key
-from operations.api.keyed import responses, sent_key
-from operations.api.keyed.content import Content, fingerprint
-from operations.api.keyed.identity import Identity, identify
-from operations.api.keyed.options import NEEDS_MARK, Options, is_marked_non_atomic
-from operations.api.keyed.responses import Incoming, TakenKey
-from operations.api.keyed.shown_path import shown_path
-from operations.api.keyed.transaction import ViewTransaction
+from operations.http import idempotency_key
 from operations.http.middleware import add_log_fields
 from operations.http.problem import ApiProblem
+from operations.idempotency import responses, sent_key
+from operations.idempotency.content import Content, fingerprint
+from operations.idempotency.identity import Identity, identify
+from operations.idempotency.options import NEEDS_MARK, Options, is_marked_non_atomic
+from operations.idempotency.responses import Incoming, TakenKey
+from operations.idempotency.shown_path import shown_path
+from operations.idempotency.transaction import ViewTransaction
 from operations.models import StoredResponse
 from operations.observability import logs, metrics, process_counts
 from operations.submission import calls_of_request
 
-log = logs.get_logger(__name__)
+# A project's ``LOGGING`` may name this logger, or ``operations.api``.
+log = logs.get_logger("operations.api.keyed.request")
 
 #: This is in ``request.META`` while the view runs under its key.
 IS_RUNNING = "sekali.keyed_request"

@@ -18,17 +18,18 @@ from django.template import TemplateDoesNotExist, loader
 from django.utils.html import format_html
 
 from locks.transactions import is_in_test_case
-from operations.api.keyed import form_messages, second_click, sent_key
-from operations.api.keyed.content import CSRF_FIELD, BodyTooLarge, Content, is_form
-from operations.api.keyed.identity import Identity
-from operations.api.keyed.plain import PlainRequest
-from operations.api.keyed.responses import Incoming, StillRunning, TakenKey
 from operations.http.problem import ApiProblem
+from operations.idempotency import form_messages, second_click, sent_key
+from operations.idempotency.content import CSRF_FIELD, BodyTooLarge, Content, is_form
+from operations.idempotency.identity import Identity
+from operations.idempotency.plain import PlainRequest
+from operations.idempotency.responses import Incoming, StillRunning, TakenKey
 from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.observability import logs
 
-log = logs.get_logger(__name__)
+# A project's ``LOGGING`` may name this logger, or ``operations.api``.
+log = logs.get_logger("operations.api.keyed.forms")
 
 #: After its response, the same form from the same page is a repeat for this long.
 REPLAY_FOR = timedelta(seconds=10)
