@@ -9,6 +9,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from psycopg.errors import ProgramLimitExceeded, ReadOnlySqlTransaction
 
+from sekali.error_causes import causes_of
+
 #: The classes of SQLSTATE with which the server refuses a commit: an error in the data, a
 #: constraint, a conflict between transactions, and an exception in a deferred trigger.
 _REFUSALS = ("22", "23", "40", "P0")
@@ -24,11 +26,12 @@ def is_outage(error: BaseException) -> bool:
 
     Unless the server itself has refused the statement, nobody knows whether it has committed.
     """
-    if isinstance(error, DatabaseUnavailable):
-        return error.__cause__ is None or is_outage(error.__cause__)
-    if isinstance(error, OperationalError | InterfaceError):
-        return not isinstance(error.__cause__, ProgramLimitExceeded)
-    return is_read_only(error)
+    for each in causes_of(error):
+        if isinstance(each, OperationalError | InterfaceError):
+            return not isinstance(each.__cause__, ProgramLimitExceeded)
+        if not isinstance(each, DatabaseUnavailable):
+            return is_read_only(each)
+    return True
 
 
 def is_read_only(error: BaseException) -> bool:

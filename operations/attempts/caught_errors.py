@@ -13,6 +13,7 @@ from billiard.exceptions import SoftTimeLimitExceeded
 
 from operations.states import stored_errors
 from operations.states.steps import Checkpoint
+from sekali.error_causes import Errors, causes_of
 
 
 class CaughtErrors:
@@ -57,7 +58,7 @@ class CaughtErrors:
 
     def behind(self, ending: BaseException) -> list[str]:
         """Return the stored errors that the handler has raised again, or was handling."""
-        causes = {id(cause) for cause in self._causes(ending, set(), is_own=True)}
+        causes = {id(cause) for cause in self._causes(ending)}
         return [row for row, error in self.stored.items() if id(error) in causes]
 
     def drop_tracebacks(self, *more: BaseException | None) -> None:
@@ -65,32 +66,35 @@ class CaughtErrors:
 
         Those frames refer to their errors again, and an idle worker collects no garbage.
         """
-        errors, seen = [*more, *self.raised, *self._not_the_handlers], set()
-        while errors:
-            if (error := errors.pop()) is not None and id(error) not in seen:
-                seen.add(id(error))
-                BaseException.with_traceback(error, None)  # a frozen dataclass refuses assignment
-                errors += [error.__cause__, error.__context__]
-                errors += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        for error in causes_of(*more, *self.raised, *self._not_the_handlers, behind=_all_behind):
+            BaseException.with_traceback(error, None)  # a frozen dataclass refuses assignment
 
-    def _causes(
-        self, error: BaseException | None, seen: set[int], *, is_own: bool
-    ) -> Iterator[BaseException]:
-        if error is None or id(error) in seen:
-            return
-        seen.add(id(error))
-        yield error
-        # Every error of a fallback has the first error as its context, and must not retry that.
-        is_own = is_own and not isinstance(error, SoftTimeLimitExceeded)
-        is_own = is_own and all(error is not other for other in self._not_the_handlers)
-        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-        for cause in (error.__cause__, *members):
-            yield from self._causes(cause, seen, is_own=is_own)
-        if is_own and not members:  # a group only passes on the errors of its members
-            yield from self._causes(error.__context__, seen, is_own=True)
+    def _causes(self, ending: BaseException) -> Iterator[BaseException]:
+        """Yield its causes, and what the handler was handling when it raised one of them."""
+        foreign = set(map(id, self._not_the_handlers))
+
+        def behind(error: BaseException) -> Errors:
+            members = _members(error)
+            causes = [error.__cause__, *members]
+            # Every error of a fallback has the first error as its context, and must not retry that.
+            if id(error) in foreign or isinstance(error, SoftTimeLimitExceeded):
+                foreign.update(map(id, causes))
+                return causes
+            # A group only passes on the errors of its members.
+            return causes if members else [*causes, error.__context__]
+
+        return causes_of(ending, behind=behind)
 
     def _next_row(self, step: str) -> str:
         short = step
         if len(step) > 180:
             short = f"{step[:150]} {hashlib.sha256(step.encode()).hexdigest()[:24]}"
         return f"({short}, try {self._failures[step] + 1})"
+
+
+def _members(error: BaseException) -> Errors:
+    return error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+
+
+def _all_behind(error: BaseException) -> Errors:
+    return [error.__cause__, error.__context__, *_members(error)]

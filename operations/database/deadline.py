@@ -25,6 +25,7 @@ from psycopg.errors import ConnectionTimeout
 from psycopg.pq import TransactionStatus
 
 from operations.database import poolers
+from sekali.error_causes import causes_of
 
 #: Seconds of silence after which the server is asked, and for which it may then take to respond.
 USUAL, TO_RESPOND = 10.0, 3.0
@@ -103,9 +104,7 @@ def time_to_connect() -> float:
 
 def has_expired(error: BaseException | None) -> bool:
     """Whether a deadline is the cause of this error."""
-    while error is not None and not isinstance(error, NoResponse | ConnectionTimeout):
-        error = error.__cause__
-    return error is not None
+    return any(isinstance(each, NoResponse | ConnectionTimeout) for each in causes_of(error))
 
 
 class _Limited:

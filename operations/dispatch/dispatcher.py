@@ -37,6 +37,7 @@ from operations.states import expiry, next_up, outbox, rates, rescue, unknown_ki
 from operations.states.steps import deliver_signals, wake_parents
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
+from sekali.error_causes import causes_of
 
 log = logs.get_logger(__name__)
 
@@ -254,7 +255,8 @@ def _errors_logged(
 
 def _is_only_the_statement(error: BaseException) -> bool:
     """Whether the server has refused it, and is neither shutting down nor a standby."""
-    while error.__cause__ and not is_read_only(error):
-        error = error.__cause__
-    code = getattr(error, "sqlstate", None)
+    causes = list(causes_of(error))
+    if any(map(is_read_only, causes)):
+        return False
+    code = getattr(causes[-1], "sqlstate", None)
     return bool(code and not code.startswith(("08", "57P")))

@@ -10,6 +10,7 @@ from django.conf import settings
 
 from operations.observability.redaction import redact
 from operations.observability.stored_text import storable, text_of
+from sekali.error_causes import causes_of
 
 # Parts of a message that differ between failures of one cause. The first alternative that matches
 # counts. ``keep`` matches numbers that tell causes apart, such as a status.
@@ -72,7 +73,7 @@ def signature_of(category: str, error: BaseException, dependency: str = "") -> s
     So it stays the same if the error is wrapped once more (``raise X from Y``). Of the wrappers
     only statuses and error codes count, which the cause may lack.
     """
-    causes = _causes(error)
+    causes = list(causes_of(error))
     texts = [redact(text_of(cause), 4_000) for cause in causes]
     codes = {code for text in texts for code in _codes(text)}
     traces = (cause.__traceback__ for cause in reversed(causes))
@@ -83,14 +84,6 @@ def signature_of(category: str, error: BaseException, dependency: str = "") -> s
     line = _innermost(trace)[1] if message != text else ""
     place = " ".join(filter(None, (innermost_own_frame(trace), line, dependency, *sorted(codes))))
     return signature(category, type(causes[-1]).__qualname__, message, place)
-
-
-def _causes(error: BaseException) -> list[BaseException]:
-    """The error, its cause, the cause of that, and so on."""
-    causes = [error]
-    while (cause := causes[-1].__cause__) is not None and cause not in causes:
-        causes.append(cause)
-    return causes
 
 
 def _codes(text: str) -> Iterator[str]:

@@ -13,6 +13,7 @@ from operations.celery.caller import database
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.tasks import selection
 from operations.database import execute
+from sekali.error_causes import causes_of
 
 #: Other calls hold a lock for milliseconds, while the caller would hold its own for ever.
 #: PostgreSQL cannot detect that deadlock. The owner is checked at once, and not at the commit.
@@ -60,9 +61,7 @@ def without_waiting() -> Iterator[None]:
             execute(_LIMITS, {})
             yield
     except (OperationalError, ValueError) as error:
-        cause: BaseException = error
-        while cause.__cause__:
-            cause = cause.__cause__
+        *_, cause = causes_of(error)
         if isinstance(cause, LockNotAvailable):
             why = "An open transaction has locked a row that it needs, such as its owner or key."
         elif isinstance(cause, ForeignKeyViolation):

@@ -1,17 +1,19 @@
 """What an error while publishing says: about the broker, one queue, or one message.
 
 A full queue is no outage, and must not hold up the others. A message that the broker will never
-take must not wait for ever.
+take must not wait for ever. The causes of an error count too, since kombu wraps some errors of a
+client in its own.
 """
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from amqp import exceptions as amqp
 from amqp import spec
 
 from operations.observability.stored_text import text_of
 from sekali import lazy
+from sekali.error_causes import causes_of
 
 #: kombu's errors for SQS and botocore's. They go by name, since boto3 may not be installed.
 _PERMANENT_TYPES = {"UndefinedQueueException", "ParamValidationError"}
@@ -40,7 +42,7 @@ def despite_earlier(publish: Callable[[], object]) -> None:
     try:
         publish()
     except Exception as error:
-        methods = [getattr(each, "method_sig", None) for each in _causes(error)]
+        methods = [getattr(each, "method_sig", None) for each in causes_of(error)]
         if spec.Basic.Publish not in methods:
             raise
         publish()
@@ -53,7 +55,7 @@ def is_permanent(error: BaseException) -> bool:
         or (_is_of_sqs_queue(each) and _code_of(each) in _PERMANENT_CODES)
         or (_is_of_channel(each) and isinstance(each, amqp.PreconditionFailed | amqp.AccessRefused))
         or isinstance(each, amqp.FrameSyntaxError)  # a header that AMQP cannot carry
-        for each in _causes(error)
+        for each in causes_of(error)
     )
 
 
@@ -63,8 +65,8 @@ def is_outage(error: BaseException) -> bool:
         isinstance(each, amqp.MessageNacked)
         or _is_of_channel(each)
         or _is_of_sqs_queue(each)
-        or "WRONGTYPE" in str(each)  # Redis has another key of the queue's name
-        for each in _causes(error)
+        or "WRONGTYPE" in text_of(each)  # Redis has another key of the queue's name
+        for each in causes_of(error)
     )
 
 
@@ -80,13 +82,6 @@ def reason(error: BaseException) -> str:
     if isinstance(error, amqp.MessageNacked):
         return "The broker has rejected the message. Its queue may be full."
     return str(error) or type(error).__name__
-
-
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield the error and its causes, since kombu wraps some errors of a client in its own."""
-    while error is not None:
-        yield error
-        error = error.__cause__
 
 
 def _is_of_channel(error: BaseException) -> bool:

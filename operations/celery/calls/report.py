@@ -22,6 +22,7 @@ from operations.database import DatabaseUnavailable
 from operations.observability.redaction import redact
 from operations.observability.stored_text import MESSAGE_LIMIT, storable, text_of
 from sekali import lazy
+from sekali.error_causes import causes_of
 from sekali.stored_call import Payload, StoredCall
 
 _OUTAGES = OSError, OperationalError, db.OperationalError, db.InterfaceError, DatabaseUnavailable
@@ -119,13 +120,16 @@ def is_unreachable(backend: Any, error: Any) -> bool:
 
     Celery and kombu raise errors of their own for some outages, so the causes count too.
     """
-    if isinstance(error, EncodeError) or refusals.is_permanent(error):
+    if refusals.is_permanent(error):
         return False
-    if _may_be_outage(error) and (
-        isinstance(error, _OUTAGES) or _is_outage_of_backend(backend, error)
-    ):
-        return True
-    return error.__cause__ is not None and is_unreachable(backend, error.__cause__)
+    for each in causes_of(error):
+        if isinstance(each, EncodeError):
+            return False
+        if _may_be_outage(each) and (
+            isinstance(each, _OUTAGES) or _is_outage_of_backend(backend, each)
+        ):
+            return True
+    return False
 
 
 def _may_be_outage(error: BaseException) -> bool:

@@ -1,0 +1,28 @@
+"""The one walk along the causes of an error.
+
+A project's errors may form a circle, as after ``raise error from error``, and their chain may be
+longer than Python's stack. Their own ``==`` and ``bool()`` may do anything.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+
+Errors = Sequence[BaseException | None]
+
+
+def _direct_cause(error: BaseException) -> Errors:
+    return [error.__cause__]
+
+
+def causes_of(
+    *errors: BaseException | None, behind: Callable[[BaseException], Errors] = _direct_cause
+) -> Iterator[BaseException]:
+    """Yield each error, its cause, the cause of that and so on, but none of them twice.
+
+    :param behind: returns the errors that follow an error, if that is more than its ``__cause__``
+    """
+    left, seen = list(reversed(errors)), set()
+    while left:
+        if (error := left.pop()) is not None and id(error) not in seen:
+            seen.add(id(error))
+            yield error
+            left += reversed(behind(error))
