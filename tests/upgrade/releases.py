@@ -16,6 +16,7 @@ COMMITS = {
     "0.8.0": "91e4cc3",
     "0.9.0": "b689e6f5",
     "0.10.0": "f2ec4162",
+    "0.11.0": "df199d44",
 }
 OLDEST, *BETWEEN, PREVIOUS = COMMITS.values()
 #: Apps that were written for them.
