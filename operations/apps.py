@@ -10,6 +10,7 @@ from locks.leases.forced_release import register_guard, register_recorder
 from operations.database import forks  # noqa: F401  (it must be loaded before any fork)
 from operations.diagnostics import checks
 from operations.dispatch import duties
+from operations.kinds import task
 from sekali import lazy, project_checks, query_caches, redis_use, unmigrated
 from sekali.conf import conf
 from sekali.discovery import discover
@@ -29,6 +30,7 @@ class OperationsApp(AppConfig):
         register(lazy.function("operations.api.checks:check_views"), Tags.urls)
         register_guard(lazy.function("operations.attempts.release:operation_is_running"))
         register_recorder(lazy.function("operations.controls.forced_releases:record"))
+        task.claim_of = lazy.function("operations.celery.child.task_claim:claim_of")
         redis_use.decide_by(
             needed=lazy.function("operations.controls.needed_servers:needs_redis"),
             used=lazy.function("operations.controls.needed_servers:uses_redis"),

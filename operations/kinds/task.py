@@ -8,6 +8,10 @@ from typing import Any
 
 Payload = dict[str, Any]
 
+#: Returns what ``current_claim()`` gives to a running job. ``operations.apps`` sets it, because
+#: only Celery knows whether the caller is a task that the job has called directly.
+claim_of: Callable[[Any], Any]
+
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Task:

@@ -4,12 +4,10 @@ from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
 from locks.leases import jobs
-from sekali import lazy
+from operations.kinds import task
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-_claim_of = lazy.function("operations.celery.child.task_claim:claim_of")
 
 _NOT_STORED = (
     "Steps need a stored call, but this task is called directly, eagerly or by a message that "
@@ -70,5 +68,5 @@ def current_claim() -> CurrentClaim:
     raise ``RuntimeError`` unless the task declares ``steps`` and its call is stored.
     """
     job = jobs.current.get()
-    claim: CurrentClaim = CurrentClaim(_NOT_STORED) if job is None else _claim_of(job)
+    claim: CurrentClaim = CurrentClaim(_NOT_STORED) if job is None else task.claim_of(job)
     return claim
