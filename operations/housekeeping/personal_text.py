@@ -2,12 +2,13 @@
 
 import base64
 import html
-import json
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 from urllib.parse import unquote
+
+from operations.housekeeping import own_structure
 
 #: A shorter text would match the data of many people.
 SHORTEST = 6
@@ -62,29 +63,32 @@ class PersonalText:
 
 
 def _readings(value: Any) -> Iterator[str]:
-    """Yield each string in the value, and each text that those strings may encode."""
+    """Yield each string in the value, and each text that those strings may encode.
+
+    Sekali's own structure is left out.
+    """
     waiting = [value]
     while waiting:
         match value := waiting.pop():
             case dict():
-                waiting += [*value, *value.values()]
+                waiting.append(own_structure.data_in_object(value))
             case list():
                 waiting += value
             case bytes() | memoryview():
                 waiting.append(bytes(value).decode(errors="replace"))
             case int():
                 yield str(value)
+            case str() if (data := own_structure.parsed(value)) is not None:
+                waiting.append(data)
             case str():
-                yield value
-                yield html.unescape(unquote(_unescaped(value)))
-                waiting += _nested(value)
+                yield (text := own_structure.data_in_text(value))
+                yield html.unescape(unquote(_unescaped(text)))
+                waiting += _from_base64(value)
 
 
-def _nested(text: str) -> list[Any]:
-    """Return what a JSON text or Base64 contains. Pickled arguments are stored in Base64."""
-    with suppress(ValueError, RecursionError):
-        if text.startswith(("{", "[", '"')):
-            return [json.loads(text)]
+def _from_base64(text: str) -> list[bytes]:
+    """Return what the text contains if it is Base64, in which pickled arguments are stored."""
+    with suppress(ValueError):
         if _BASE64.fullmatch(text):
             return [base64.b64decode(text)]
     return []

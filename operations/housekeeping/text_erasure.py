@@ -124,7 +124,7 @@ _RESPONSE_COLUMNS = frozenset({"body", "headers", "messages"})
 #: A parent reads its children on every run, and a compensation reads the call that it undoes. The
 #: error callback and the chord of a cancelled call are in its payload until they have been told.
 _CALLS = f"""
-SELECT id, letter, state IN ('pending', 'running') AS is_open, (
+SELECT id, kind, letter, state IN ('pending', 'running') AS is_open, (
     SELECT state NOT IN ('done', 'failed', 'cancelled') FROM operations_operation
     WHERE id = (SELECT operation_id FROM operations_step WHERE id = o.parent_step)
 ) OR id::text IN (
@@ -153,6 +153,9 @@ class TextErasure:
         self._text = text
         #: The calls to empty.
         self.calls: list[uuid.UUID] = []
+        #: How many calls of each kind are emptied, and how many keep the text.
+        self.emptied_kinds: Counter[str] = Counter()
+        self.left_kinds: Counter[str] = Counter()
         #: How many other rows lose the text, by the name of their table.
         self.rows: Counter[str] = Counter()
         #: The names of what keeps the text, by the reason.
@@ -162,18 +165,11 @@ class TextErasure:
 
         whole = [hit for hit in hits if hit.columns]
         self._plan_calls([hit for hit in whole if _is_part_of_call(hit)])
-        by_table = defaultdict(list)
-        for hit in whole:
-            if not _is_part_of_call(hit):
-                by_table[hit.table].append(hit)
-        for table, found in by_table.items():
+        for table, found in _other_rows(whole).items():
             self._plan_rows(table, found, owner)
 
-        emptied = set(self.calls)
-        #: How many rows stay because they have the text only as a part of a longer word.
-        self.similar = sum(
-            not (hit.columns or (_is_part_of_call(hit) and hit.call in emptied)) for hit in hits
-        )
+        #: The names of what stays because it has the text only as a part of a longer word.
+        self.similar = self._name_similar([hit for hit in hits if not hit.columns], owner)
 
     @property
     def leaves_open_calls(self) -> bool:
@@ -196,6 +192,9 @@ class TextErasure:
                 self._leave(_OPEN if row["is_open"] else _NEEDED, f"call {row['id']}")
             else:
                 self.calls.append(row["id"])
+                self.emptied_kinds[row["kind"]] += 1
+                continue
+            self.left_kinds[row["kind"]] += 1
         # An emptied call keeps some columns, such as its scope.
         emptied = set(self.calls)
         self._to_change += [hit for hit in hits if hit.call in emptied]
@@ -203,13 +202,7 @@ class TextErasure:
     def _plan_rows(self, table: Table, hits: list[Hit], owner: Any) -> None:
         rule, meta = _rule_of(table), table._meta
         by_pk = {hit.pk: hit for hit in hits}
-        sql = f"""
-        SELECT "{meta.pk.column}", {rule.name}, {rule.is_free} FROM {meta.db_table} AS c
-        WHERE "{meta.pk.column}" = ANY(%(pks)s) AND ({rule.is_users}) IS NOT TRUE ORDER BY 1
-        """
-        with unlogged_cursor(table) as cursor:
-            rows = cursor.execute(sql, {"pks": list(by_pk), "owner": owner}).fetchall()
-        for pk, name, is_free in rows:
+        for pk, name, is_free in _read_rows(table, hits, owner):
             hit = by_pk[pk]
             if is_free:
                 kept: frozenset[str] = frozenset()
@@ -225,6 +218,14 @@ class TextErasure:
                 self._to_delete[table].append(pk)
             elif kept != hit.columns:
                 self._to_change.append(replace(hit, columns=hit.columns - kept))
+
+    def _name_similar(self, hits: list[Hit], owner: Any) -> list[str]:
+        calls = {hit.call for hit in hits if _is_part_of_call(hit)} - set(self.calls)
+        names = sorted(f"call {id}" for id in calls)
+        for table, found in _other_rows(hits).items():
+            rows = _read_rows(table, found, owner)
+            names += [f"{name} in {table._meta.db_table}" for _, name, _ in rows]
+        return [self._text.hidden_in(name) for name in dict.fromkeys(names)]
 
     def _leave(self, reason: str, name: str) -> None:
         """Note what stays. A name such as that of a schedule may have the text itself."""
@@ -242,6 +243,26 @@ class TextErasure:
 
 def _is_part_of_call(hit: Hit) -> bool:
     return hit.call is not None and hit.table._meta.model_name in _PARTS_OF_CALL
+
+
+def _other_rows(hits: list[Hit]) -> dict[Table, list[Hit]]:
+    """Return the hits that are no part of a call, by their table."""
+    by_table = defaultdict(list)
+    for hit in hits:
+        if not _is_part_of_call(hit):
+            by_table[hit.table].append(hit)
+    return by_table
+
+
+def _read_rows(table: Table, hits: list[Hit], owner: Any) -> list[tuple[Any, str, bool]]:
+    """Return the key and the name of each row that outlasts its owner, and whether it is free."""
+    rule, meta = _rule_of(table), table._meta
+    sql = f"""
+    SELECT "{meta.pk.column}", {rule.name}, {rule.is_free} FROM {meta.db_table} AS c
+    WHERE "{meta.pk.column}" = ANY(%(pks)s) AND ({rule.is_users}) IS NOT TRUE ORDER BY 1
+    """
+    with unlogged_cursor(table) as cursor:
+        return list(cursor.execute(sql, {"pks": [hit.pk for hit in hits], "owner": owner}))
 
 
 def _rule_of(table: Table) -> _Rule:

@@ -13,6 +13,7 @@ import psycopg
 from django.apps import apps
 from django.db import connections, models, transaction
 
+from operations.housekeeping.own_structure import data_in_column
 from operations.housekeeping.personal_text import PersonalText
 from operations.models import Operation
 from sekali.routing import home_of
@@ -77,7 +78,7 @@ def _fields(table: Table) -> list[Any]:
 def _search_table(table: Table, text: PersonalText) -> Iterator[Hit]:
     """PostgreSQL picks the rows that may have the text, and ``text`` decides."""
     fields = _fields(table)
-    names = [field.name for field in fields]
+    model, names = str(table._meta.model_name), [field.name for field in fields]
     has_call = any(field.attname == "operation_id" for field in table._meta.concrete_fields)
     call = "id" if table is Operation else "operation_id" if has_call else "NULL"
     columns = ", ".join(f'"{field.column}"' for field in fields)
@@ -92,9 +93,10 @@ def _search_table(table: Table, text: PersonalText) -> Iterator[Hit]:
     with unlogged_cursor(table, streams=True) as cursor:
         cursor.connection.execute("SET LOCAL statement_timeout = 0", prepare=False)
         for pk, call_id, *values in cursor.execute(sql, [*patterns, _HINTS]):
-            if text.is_part_of(values):
-                row = zip(names, values, strict=True)
-                found = frozenset(name for name, value in row if text.is_in(value))
+            row = zip(names, values, strict=True)
+            data = {name: data_in_column(model, name, value) for name, value in row}
+            if text.is_part_of(list(data.values())):
+                found = frozenset(name for name, value in data.items() if text.is_in(value))
                 yield Hit(table, pk, found, call_id)
 
 

@@ -8,7 +8,7 @@ from django.db import transaction
 from django.db.models import QuerySet
 from django.template.defaultfilters import pluralize
 
-from operations.controls import audit
+from operations.controls import audit, kind_names
 from operations.controls.users import find_user
 from operations.housekeeping import personal_data, text_search
 from operations.housekeeping.personal_text import PersonalText
@@ -38,7 +38,7 @@ class Command(BaseCommand):
             metavar="TEXT",
             help="Also erase what has this word, such as an address. May be repeated.",
         )
-        parser.add_argument("--dry-run", action="store_true", help="Only count.")
+        parser.add_argument("--dry-run", action="store_true", help="Only say what it would erase.")
 
     def handle(self, *_: Any, username: str | None, reason: str, **options: Any) -> None:
         text, user = _text_of(options.get("texts")), _user_named(username)
@@ -150,6 +150,8 @@ def _about_text(erasure: TextErasure, *, is_dry: bool, most: int | None) -> list
     places += [f"{_number(count, 'row')} of {table}" for table, count in erasure.rows.items()]
     erased, left = ("Would erase", "Would leave") if is_dry else ("Erased", "Left")
     lines = [f"{erased} the text in {', '.join(places)}."]
+    if is_dry and (kinds := _about_kinds(erasure)):
+        lines += ["Calls that match:", *_listed(kinds, most)]
     for reason, names in erasure.left.items():
         lines += [f"{left} {reason}:", *_listed(list(dict.fromkeys(names)), most)]
     if erasure.leaves_open_calls:
@@ -157,10 +159,21 @@ def _about_text(erasure: TextErasure, *, is_dry: bool, most: int | None) -> list
             "Cancel such calls by their ids. A filter with the text would stay in the audit log."
         )
     if erasure.similar:
-        lines.append(
-            f"The text is only a part of a longer word in {_number(erasure.similar, 'row')}. "
-            "If such a word is this person's too, give it as another --text."
-        )
+        lines += [
+            "These stay, because the text is only a part of a longer word there:",
+            *_listed(erasure.similar, most),
+            "If such a word is this person's too, give it as another --text.",
+        ]
+    return lines
+
+
+def _about_kinds(erasure: TextErasure) -> list[str]:
+    """Name each task and operation that matches, so that too common a text is noticed in time."""
+    lines = []
+    for kind, _ in (erasure.emptied_kinds + erasure.left_kinds).most_common():
+        counts = {"empty": erasure.emptied_kinds[kind], "leave": erasure.left_kinds[kind]}
+        parts = (f"{count:,} to {verb}" for verb, count in counts.items() if count)
+        lines.append(f"{kind_names.label(kind)}: {', '.join(parts)}")
     return lines
 
 

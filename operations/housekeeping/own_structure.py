@@ -1,0 +1,126 @@
+"""Tells the structure that Sekali and Celery store from the data that users have put into it.
+
+Without that, an erasure of the text ``Celery`` or ``retries`` would empty every call. Only what is
+listed here is left out, so the value of an unknown column or member is still searched.
+"""
+
+import json
+import re
+from contextlib import suppress
+from typing import Any
+
+from sekali.celery_kinds import CELERY_PREFIX
+from sekali.stored_call import MEMBERS, REQUEST
+from sekali.type_markers import is_marker
+
+#: Describes a value. ``None`` means that all of it is ours. A dictionary stands for an object whose
+#: keys are ours, and has the shapes of its members. A member that it doesn't list is users' data.
+Shape = dict[str, "Shape"] | None
+
+
+def _ours(*names: str) -> dict[str, Shape]:
+    return dict.fromkeys(names)
+
+
+#: Celery's headers and options. The ids are not listed, because a caller may choose them.
+_OPTIONS: dict[str, Shape] = {
+    **_ours("task", "lang", "origin", "reply_to", "delivery_info", "properties"),
+    **_ours("queue", "exchange", "exchange_type", "routing_key", "serializer", "compression"),
+    **_ours("sekali_quoted", "stamped_headers"),
+    "sekali": {
+        **_ours("queue", "app", "format", "loops_over", "order", "chosen"),
+        **_ours("kind", "line", "deployment"),
+        "options": _ours("exchange_type", "compression"),
+        "packed": {},
+    },
+}
+_SIGNATURE: dict[str, Shape] = {**_ours("task", "subtask_type"), "options": _OPTIONS}
+#: The ``kwargs`` of a group, a chain or a chord have Celery's keys, such as ``header``.
+_CANVAS = _SIGNATURE | {"kwargs": {}}
+_PAYLOAD: dict[str, Shape] = {REQUEST: _OPTIONS}
+_SELECTION = _ours("kind", "kinds", "queue", "state", "category", "dependency")
+_AUDITED: dict[str, Shape] = {
+    **_SELECTION,
+    **_ours("action", "deployment"),
+    "filter": _SELECTION,
+    "selection": _SELECTION,
+}
+
+_COLUMNS: dict[str, dict[str, Shape]] = {
+    "operation": {
+        "error": _ours("type", "title", "category", "code"),
+        "canvas": _ours("body"),
+        "progress": {REQUEST: {}},
+        "captured": {"(failure)": {"error": _ours("type", "title", "category", "code")}},
+        "waiting": _ours("for", "type"),
+        "validated": _ours("of", "given"),
+        "precondition": {},
+    },
+    "attempt": {
+        "category": None,
+        "details": {REQUEST: {"state": None, "error": _ours("exc_type", "exc_module")}},
+    },
+    "step": _ours("type"),
+    "deadletter": {"headers": {"headers": _OPTIONS, "properties": _OPTIONS}},
+    "lettergroup": _ours("category"),
+    "replayrun": {"filter": _SELECTION, "selection": _SELECTION},
+    "auditentry": {"action": None, "before": _AUDITED, "after": _AUDITED},
+    "chord": {"state": None, "context": {}},
+    "unreportedsuccess": {"report": _ours("hostname", "encoding", "follow_ups")},
+    "storedschedule": {"overlap": None, "validated": _ours("of", "given"), "captured": {}},
+    "notice": _ours("source"),
+    "node": _ours("name", "queues", "pool", "abilities", "tasks"),
+    "receipt": _ours("receiver", "line"),
+    "ledgertotal": _ours("name", "labels"),
+    "ledgerposition": _ours("ledger"),
+}
+
+#: The prefix of a task's kind, and the heading and the frames of a traceback, with their code.
+_IN_TEXT = re.compile(
+    rf"(?<![\w.+-]){CELERY_PREFIX}(?=[\w*])"
+    r"|Traceback \(most recent call last\):"
+    r'|^([ |]+)File "[^"\n]+", line \d+, in \S+(?:\n\1  .*)*',
+    re.MULTILINE,
+)
+
+
+def data_in_column(table: str, column: str, value: Any) -> Any:
+    """Return what users may have put into a column of the model with this name."""
+    shapes = _COLUMNS.get(table, {})
+    return _data_in(value, shapes[column]) if column in shapes else value
+
+
+def data_in_object(members: dict[str, Any]) -> Any:
+    """Return the keys and values of an object, without those of a call, a signature or a type tag.
+
+    These may be anywhere, such as in the arguments of another call.
+    """
+    if members.keys() >= set(MEMBERS):
+        return _data_in(members, _PAYLOAD)
+    if members.keys() >= {"task", "args", "kwargs", "options"}:
+        return _data_in(members, _CANVAS if members.get("subtask_type") else _SIGNATURE)
+    if is_marker(members):
+        return members["__value__"]
+    return [*(key for key in members if not re.fullmatch(r"\$[a-z]+", key)), *members.values()]
+
+
+def data_in_text(text: str) -> str:
+    """Return a text without the parts that Sekali or Python has added to it."""
+    return _IN_TEXT.sub(" ", text)
+
+
+def parsed(text: str) -> Any:
+    """Return the data in a JSON text, or None for any other text. Fractions stay as written."""
+    with suppress(ValueError, RecursionError):
+        if text.startswith(("{", "[", '"')):
+            return json.loads(text, parse_float=str)
+    return None
+
+
+def _data_in(value: Any, shape: Shape) -> Any:
+    if shape is None:
+        return None
+    members = parsed(value) if isinstance(value, str) else value
+    if not isinstance(members, dict):
+        return value
+    return [_data_in(each, shape[key]) if key in shape else each for key, each in members.items()]
