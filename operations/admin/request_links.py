@@ -90,6 +90,8 @@ def remarks(request: HttpRequest, changelist: Any) -> list[str]:
     lines: list[str] = [format_html("Request: {}", summary_of(entry)) for entry in named]
     if named and not changelist.result_count:
         lines.append("The calls of a request are on its page.")
+    if not (named or changelist.result_count):
+        lines += request_search.about_hidden_parts(text)
     if found.rest:
         lines.append(format_html('<a href="{}">Search older requests too</a>', address))
     return lines

@@ -128,6 +128,8 @@ class RequestAdmin(ReadOnlyAdmin):
         values, changelist.remarks = changelist.form.cleaned_data, []
         if sender := values["caller"] or (values["owner"] and f"user {values['owner']}"):
             changelist.remarks.append(f"Only the requests of {sender} are listed.")
+        if not changelist.result_count:
+            changelist.remarks += request_search.about_hidden_parts(values["q"])
         if self._sees_only_some_calls(request) and not changelist.result_count:
             changelist.remarks.append(RESTRICTED)
         elif values["only"] != "unknown":

@@ -22,6 +22,7 @@ from operations.controls.users import users_named_in_any_case
 from operations.models import Operation
 from operations.models.requests import LONGEST_REQUEST, Requests
 from operations.models.stored_response import has_public_id, public_id_of
+from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
 from sekali.conf import conf
 
@@ -111,6 +112,16 @@ def of_user_or_path(text: str) -> Q:
         else:
             wanted |= method & Q(path__in=[path.rstrip("/"), path.rstrip("/") + "/"])
     return wanted
+
+
+def about_hidden_parts(text: str) -> list[str]:
+    """Return the remark for a search that has found nothing, if its text is a path."""
+    remark = (
+        f"Parts of a path may be stored as {HIDDEN}: each parameter that is neither an integer nor "
+        "named like an id or a slug, and each code or key. Search for the beginning of the path, "
+        "followed by *."
+    )
+    return [remark] if _PATH.fullmatch(text) else []
 
 
 def _walk(

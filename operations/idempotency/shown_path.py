@@ -1,25 +1,56 @@
 """The path of a request as support may see it."""
 
+import re
+
 from django.http import HttpRequest
+from django.urls import get_resolver
 
 from operations.observability.redaction import redact
-from operations.observability.secret_patterns import HIDDEN, is_secret
+from operations.observability.secret_patterns import Place, is_secret, without
 from operations.observability.stored_text import storable
 
 #: Characters that are kept.
 LIMIT = 500
+_ID = re.compile(r"(.*_)?(pk|id|slug)")
+_CODE_OR_KEY = re.compile(r"(.*code|.*key|otp|pin)s?")
 
 
 def shown_path(request: HttpRequest) -> str:
-    """Hide each parameter of the route that a task's argument of that name would hide.
+    """Hide each parameter of the route, unless it is an integer or is named like an id.
 
-    The path of ``invitations/<token>/accept`` is stored as ``/invitations/[hidden]/accept``.
+    The path of ``invitations/<code>/accept`` is stored as ``/invitations/[hidden]/accept``.
     """
     path, match = request.path, request.resolver_match
-    for name, value in (getattr(match, "captured_kwargs", None) or {}).items():
-        if not is_secret(name, value):
-            continue
-        if match and str(value) not in request.path:  # a converter has made it into another object
-            return storable(f"/{match.route}")[:LIMIT]
-        path = path.replace(str(value), HIDDEN)
+    if match:
+        places = _hidden_places(request)
+        path = f"/{match.route}" if places is None else without(path, places)
     return storable(redact(path, LIMIT))[:LIMIT]
+
+
+def _hidden_places(request: HttpRequest) -> list[Place] | None:
+    """Match the path again, since Django keeps neither unnamed groups nor any group's place.
+
+    :returns: None if the patterns no longer fit, as after a change of the language
+    """
+    tried = getattr(request.resolver_match, "tried", None)
+    if not (tried and request.path.endswith(request.path_info)):
+        return None
+    places, start = [], len(request.path) - len(request.path_info)
+    for level in (get_resolver(getattr(request, "urlconf", None)), *tried[-1]):
+        found = level.pattern.regex.search(request.path[start:])
+        if found is None:
+            return None
+        names = {number: name for name, number in found.re.groupindex.items()}
+        for number, value in enumerate(found.groups(), 1):
+            if value and not _is_shown(names.get(number, ""), value):
+                places.append((start + found.start(number), start + found.end(number)))
+        start += found.end()
+    return places
+
+
+def _is_shown(name: str, value: str) -> bool:
+    name = re.sub("(?<=[a-z])(?=[A-Z])", "_", name).lower()
+    if any(is_secret(word, value) or _CODE_OR_KEY.fullmatch(word) for word in name.split("_")):
+        return False
+    is_id = _ID.fullmatch(name) or re.fullmatch("[0-9]+", value)
+    return bool(is_id) and not is_secret(name, value)

@@ -85,7 +85,8 @@ class Command(ReportCommand):
         requests = Requests.objects.filter(pk__in=found.ids).order_by("-created_at")
         self._list(requests, options, "No request was found.")
         if not options["json"]:
-            write_remarks(self, [NOT_FOUND])
+            hidden = [] if found.ids else request_search.about_hidden_parts(value)
+            write_remarks(self, [*hidden, NOT_FOUND])
         if found.rest:
             remark = (
                 f"Searched back to {local(found.rest.created_at):%Y-%m-%d %H:%M:%S %Z}. "

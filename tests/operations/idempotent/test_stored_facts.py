@@ -64,7 +64,7 @@ def test_a_first_request_has_two_statements_and_a_hot_update(site):
     [
         ("invitations/<token>/accept", "/invitations/a1b2/accept", "/invitations/[hidden]/accept"),
         ("orders/<int:pk>/pay", "/orders/7/pay", "/orders/7/pay"),
-        ("notes/<name>", "/notes/a%00b", "/notes/a\\x00b"),
+        ("notes/<slug>", "/notes/a%00b", "/notes/a\\x00b"),
     ],
 )
 def test_the_stored_path_has_no_secret(site, route, sent, stored):

@@ -66,6 +66,15 @@ def test_a_repeated_request_is_shown_with_its_call_and_without_its_content(site,
     assert page_of(row) in read(viewer, f"{CALLS}{call.pk}/change/")
 
 
+def test_a_search_for_a_path_that_finds_nothing_says_that_parts_are_hidden(staff):
+    stored("k-1", path="/invite/[hidden]")
+    viewer = staff("view_operation")
+    for text, is_said in {"/invite/Zk3v": True, "/invite/*": False, "k-2": False}.items():
+        pages = [read(viewer, f"{address}?q={text}") for address in (REQUESTS, CALLS)]
+        for answer in (*pages, "".join(run("find", text))):
+            assert ("may be stored as [hidden]" in answer) == is_said
+
+
 def test_a_request_is_found_by_its_key_user_caller_or_path():
     marie = User.objects.create(username="marie", email="marie@example.com")
     first = stored("hers", owner=str(marie.pk), path="/orders/7/pay/", minutes=1)
