@@ -1,4 +1,4 @@
-"""One Redis is the broker and the result backend, and it is down when the tasks return."""
+"""The Redis that is the result backend, and mostly the broker too, is down when tasks return."""
 
 from contextlib import ExitStack
 
@@ -70,3 +70,18 @@ def test_everything_runs_once_and_gets_its_result(new_shop, broker, wires, pool,
     assert {state for _, state in shop.stored_calls()} == {"done"}
     expected = {name: name for name in RUNS} | FOLLOW_UPS
     assert shop.evaluate("shop.returned", f"results({list(expected)})") == expected
+
+
+def test_endless_retries_of_the_backend_leave_no_letter_at_the_time_limit(new_shop, locks):
+    settings = {"DJANGO_SETTINGS_MODULE": "mysite.chord_settings", "TASKS": "shop.returned"}
+    shop = new_shop("durable", RESULTS=locks.url, LONG_PAUSES="1", **settings)
+    shop.worker("-c 1")
+    shop.evaluate("shop.returned", "plain.apply_async(['plain'], task_id='plain').id")
+    wait_until(lambda: shop.notes("run"))
+    locks.kill()
+    shop.open("down")
+    shop.wait_until_settled()
+    assert list(shop.stored_calls()) == [("shop.returned.plain", "done")]
+    locks.start()
+    wait_until(lambda: shop.evaluate("shop.returned", "results(['plain'])") == {"plain": "plain"})
+    assert shop.notes("run") == shop.notes("on_success") == [["plain"]]

@@ -29,6 +29,8 @@ _PERMANENT_CODES = {
 }
 #: The class of AMQP's methods that log in. An error there is about no queue and no message.
 _CONNECTION_CLASS = 10
+#: redis-py's errors for a replica, and for one without its master. Their texts lack the code.
+_OF_REPLICAS = "ReadOnlyError", "MasterDownError"
 #: Redis is full, can't save its data, or lacks its replicas. The client has no classes for some.
 _REFUSES_WRITES = re.compile(r"'maxmemory'|\b(MISCONF|NOREPLICAS|MASTERDOWN) ")
 
@@ -72,7 +74,7 @@ def is_outage(error: BaseException) -> bool:
 
 def refuses_writes(error: BaseException) -> bool:
     """Whether Redis responds, but takes no writes. A failover leaves a read-only replica."""
-    if lazy.is_instance(error, "redis.exceptions:ReadOnlyError"):
+    if any(lazy.is_instance(error, f"redis.exceptions:{name}") for name in _OF_REPLICAS):
         return True
     is_response = lazy.is_instance(error, "redis.exceptions:ResponseError")
     return is_response and bool(_REFUSES_WRITES.search(text_of(error)))

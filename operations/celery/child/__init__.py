@@ -12,6 +12,7 @@ Start with ``executor``, which is one attempt from its claim to its ending.
    - ``tracing`` calls Celery's tracer, and gives an atomic task its transaction.
    - ``task_claim`` is what ``current_claim()`` gives to the task.
    - ``reporting`` follows the tracer while it sends the links and stores the result.
+   - ``backend_retries`` keeps the result backend from using up the time limit meanwhile.
 
 3. The attempt ends:
 

@@ -21,6 +21,7 @@ from operations.celery.calls import places, report, running, signatures
 from operations.celery.calls.report import Report
 from operations.celery.calls.running import Run
 from operations.celery.canvas import chords, links
+from operations.celery.child import backend_retries
 from operations.celery.tasks import selection, unawaited
 from operations.choices import LinksSent
 from operations.observability import logs
@@ -100,10 +101,11 @@ def _try_link(run: Run, send: Callable[[], Any], link: list[Any], value: Any) ->
         state.calls_made -= count
 
     whole = links.all_or_none(run.task.backend, on_drop) if encoded else nullcontext()
+    in_time = backend_retries.limited(run.task.backend) if can_wait else nullcontext()
     try:
         if can_wait and running.is_in_worker():  # a project's test may have only a mock
             links.check_servers(run.task, link[0])
-        with _under_way(run), whole:
+        with _under_way(run), in_time, whole:
             result = send()
     except Exception as error:
         if state.calls_made or not (can_wait and _is_outage(run, error)):
@@ -144,7 +146,7 @@ def _mark_as_done(mark: Callable[[], Any], backend: Any, args: Any, _options: An
     if not state.report:
         claim.links_sent = LinksSent.ALL if state.has_links else ""
         try:
-            with _under_way(run):
+            with _under_way(run), backend_retries.limited(backend):
                 return mark()
         except Exception as error:
             if not _is_outage(run, error):

@@ -1,6 +1,8 @@
 """A task returns while its result backend or its broker is away. The test plays the dispatcher."""
 
 import logging
+import math
+import time
 from contextlib import contextmanager
 from datetime import date, timedelta
 from fractions import Fraction
@@ -16,7 +18,7 @@ from kombu.exceptions import OperationalError
 
 from operations import Handle, testing
 from operations.celery import DurableTask, make_durable
-from operations.celery.calls import publishing, report, running
+from operations.celery.calls import own_connection, publishing, report, running
 from operations.celery.canvas import overdue
 from operations.celery.child import reporting
 from operations.celery.dispatcher import successes
@@ -26,6 +28,7 @@ from operations.housekeeping.personal_text import PersonalText
 from operations.housekeeping.text_erasure import TextErasure
 from operations.models import Chord, DeadLetter, Operation, UnreportedSuccess
 from operations.states import copies, deployments, unreported
+from tests.lab.closed_port import CLOSED_PORT
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks import declare
@@ -143,6 +146,70 @@ def test_a_server_that_refuses_writes_is_an_outage(tasks, setting):
     tasks.work()
     assert sorted(tasks.bodies) == [["a", "b"], ["secret"]]
     assert set(tasks.runs.values()) == {1}
+
+
+@contextmanager
+def without_its_master(app):
+    client = app.backend.client
+    with configured(app, "replica-serve-stale-data", "no"):
+        client.replicaof("127.0.0.1", CLOSED_PORT)
+        try:
+            yield
+        finally:
+            client.replicaof("NO", "ONE")
+
+
+def test_a_replica_without_its_master_is_an_outage(tasks):
+    result = tasks.part.delay("a")
+    tasks.part.apply_async(["first"], link=chord(tasks.parts("bc"), tasks.body.s()))
+    with without_its_master(tasks.app):
+        testing.drain()
+        dispatch()
+    assert (call_states(), UnreportedSuccess.objects.count()) == ({"done"}, 2)
+    dispatch()
+    tasks.work()
+    assert (stored(tasks.app, result)["result"], tasks.bodies) == ("a", [["b", "c"]])
+
+
+@pytest.mark.parametrize("method", ["get", "_set"])  # they have different retries
+@pytest.mark.parametrize(
+    ("seconds_left", "pause", "is_left_to_report"),
+    [(math.inf, 3000, False), (6000, 1000, False), (6000, 3000, True)],
+)
+def test_the_backend_retries_within_a_share_of_the_time_limit(
+    tasks, monkeypatch, method, seconds_left, pause, is_left_to_report
+):
+    backend = tasks.app.backend
+    backend.always_retry = True
+    backend.retry_policy = {"max_retries": 1, "interval_start": pause, "interval_max": pause}
+    result = tasks.part.delay("a")
+    monkeypatch.setattr(
+        "celery.backends.base.get_exponential_backoff_interval", lambda *_: pause * 1000
+    )
+    monkeypatch.setattr("celery.backends.base.time", mock.Mock(wraps=time, sleep=mock.Mock()))
+    monkeypatch.setattr("kombu.utils.functional.sleep", mock.Mock())
+    monkeypatch.setattr(own_connection, "seconds_left", lambda: seconds_left)
+    fails_once = {"wraps": getattr(backend, method), "side_effect": [REFUSED, mock.DEFAULT]}
+    with mock.patch.object(backend, method, **fails_once):
+        testing.drain()
+    assert (call_states(), UnreportedSuccess.objects.exists()) == ({"done"}, is_left_to_report)
+    dispatch()
+    assert stored(tasks.app, result)["result"] == "a"
+
+
+def test_the_task_itself_keeps_the_retries_of_the_backend(tasks, monkeypatch):
+    backend = tasks.app.backend
+    backend.always_retry = True
+    monkeypatch.setattr(own_connection, "seconds_left", lambda: 0)
+
+    def read_a_result():
+        with mock.patch.object(backend, "get", side_effect=[REFUSED, None]):
+            return backend.get_state("other")
+
+    tasks.part.delay("installs the wrappers")
+    result = declare(tasks.app, read_a_result).delay()
+    testing.drain()
+    assert stored(tasks.app, result)["result"] == "PENDING"
 
 
 def test_without_the_rule_the_call_is_a_dead_letter(tasks):
