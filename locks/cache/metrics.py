@@ -1,7 +1,7 @@
 """The totals of the cache counters, for an exporter of metrics."""
 
 from collections import Counter, defaultdict
-from contextlib import suppress
+from collections.abc import Mapping
 
 from locks.cache import counters
 from locks.cache.errors import CacheUnavailable
@@ -16,11 +16,30 @@ def totals() -> dict[str, dict[str, int]]:
     alone. For the number of waiting invalidations see
     :func:`locks.cache.invalidation_records.pending`.
     """
+    try:
+        return shared_totals()
+    except CacheUnavailable:
+        return process_totals()
+
+
+def shared_totals() -> dict[str, dict[str, int]]:
+    """Like :func:`totals`, for a caller that must know whether the cache has answered.
+
+    :raises CacheUnavailable: it has not
+    """
     summed = Counter(counters.unsent())
-    with suppress(CacheUnavailable):
-        summed.update(CacheServer().totals())
+    summed.update(CacheServer().totals())
+    return _by_entry(summed)
+
+
+def process_totals() -> dict[str, dict[str, int]]:
+    """The counters that this process has not sent yet."""
+    return _by_entry(counters.unsent())
+
+
+def _by_entry(counts: Mapping[str, int]) -> dict[str, dict[str, int]]:
     by_entry: defaultdict[str, dict[str, int]] = defaultdict(dict)
-    for field, amount in summed.items():
+    for field, amount in counts.items():
         entry, _, name = field.partition(":")
         by_entry[entry][name] = amount
     return dict(by_entry)

@@ -13,7 +13,7 @@ from locks.cache import CacheEntry, entries, invalidation_records
 from locks.cache.consistency_audit import Comparison
 from locks.cache.errors import CacheUnavailable
 from locks.cache.full_comparison import RATE, FullComparison
-from locks.cache.metrics import totals
+from locks.cache.metrics import process_totals, shared_totals
 from locks.cache.server import CacheServer
 from locks.management.base import ReportCommand
 from locks.management.table import aligned
@@ -149,8 +149,10 @@ class Command(ReportCommand):
         self.stderr.write(text, style_func=str)
 
     def _show_state(self, chosen: Sequence[CacheEntry[Any]], *, as_json: bool) -> None:
-        counts = totals()
-        answers = not CacheServer().breaker_is_open
+        try:
+            counts, answers = shared_totals(), True
+        except CacheUnavailable:
+            counts, answers = process_totals(), False
         try:
             pending = invalidation_records.pending()
         except DatabaseError as error:

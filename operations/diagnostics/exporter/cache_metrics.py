@@ -3,8 +3,7 @@
 from collections import defaultdict
 
 from locks.cache import entries, invalidation_records
-from locks.cache.metrics import totals
-from locks.cache.server import CacheServer
+from locks.cache.metrics import shared_totals
 from operations.diagnostics.exporter.sample import Sample, Samples, Summary
 from operations.observability import metrics
 
@@ -33,8 +32,7 @@ def values() -> Samples:
 
     :raises CacheUnavailable: the cache does not answer
     """
-    CacheServer().totals()  # ``totals`` hides that the cache is down, and counters would fall
-    counts = totals()
+    counts = shared_totals()
     for name in {entry.name for entry in entries()} | counts.keys():
         of_entry = defaultdict(int, counts.get(name, {}))
         for metric, (count, microseconds) in _SUMMARIES.items():

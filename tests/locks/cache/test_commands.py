@@ -96,8 +96,12 @@ def test_caches_fails_when_invalidations_wait_too_long(
     assert "no dispatcher runs" in why
 
 
-def test_caches_says_when_the_cache_does_not_answer(cached: CachedCounter, wire: Proxy) -> None:
-    """The number of waiting records is printed nevertheless."""
+@pytest.mark.parametrize("rest", [0.2, 1e-9])
+def test_caches_says_when_the_cache_does_not_answer(
+    cached: CachedCounter, wire: Proxy, settings: Settings, rest: float
+) -> None:
+    """Also if the breaker's rest is over at once. The waiting records are counted nevertheless."""
+    settings.CACHE_REST = rest
     cached.put()
     cached.count_up()
     wire.black_hole()
