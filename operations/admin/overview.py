@@ -17,7 +17,7 @@ from operations.admin.kind_controls import in_use
 from operations.admin.pages import capped, refuse, show, with_context
 from operations.admin.read_only import bounded_count, bounded_queries
 from operations.admin.search import listed
-from operations.admin.task_health import examine, examine_tasks
+from operations.admin.task_health import examine_tasks
 from operations.admin.worker_time import ORDERS, compared
 from operations.choices import State
 from operations.controls import backlog, pauses, workers
@@ -27,15 +27,14 @@ from operations.diagnostics.figures import cancelled_messages, hanging, queues
 from operations.models import Operation, Overview, Queue, Worker
 from sekali import lazy
 
-leases_are_quick_to_check = lazy.function(
-    "operations.diagnostics.doctor.work:leases_are_quick_to_check"
-)
+examine_for_page = lazy.function("operations.diagnostics.doctor.for_pages:examine_for_page")
 MarkdownIt = lazy.function("markdown_it:MarkdownIt")
 
 #: Operations that the overview counts in each state.
 COUNTED = 100_000
-#: The checks that are quick enough for a page, each with the list that shows the details.
-_CHECKS = {
+#: The checks that have a list with their details. Only their advice is shown, because nearly every
+#: project gets some from the others, and would never see that nothing needs attention.
+_LISTS = {
     "workers": "worker",
     "unserved queues": "queue",
     "paused queues": "queue",
@@ -88,10 +87,10 @@ class OverviewAdmin(PageAdmin):
             return refuse(request, "period: Choose hour, day or week.")
         if (order := request.GET.get("sort", "health")) not in ORDERS:
             return refuse(request, f"sort: Choose one of {', '.join(ORDERS)}.")
-        checks = [name for name in _CHECKS if name != "leases" or leases_are_quick_to_check()]
         with backlog.Snapshot().shared():
-            report = dict(examine(checks))
-            kinds, groups = examine_tasks(report), backlog.count()
+            found, left_out = examine_for_page(besides="operations")
+            kinds, groups = examine_tasks(found), backlog.count()
+        report = {name: [one for one in found[name] if _is_shown(one, name)] for name in found}
         report["operations"] = [one for kind in kinds for one in kind.findings() if not one.is_over]
         report["causes"] = report.pop("causes")  # last, since there may be more than the page shows
         findings = [(one, _page_of(request, one, name)) for name, one in merged(report)]
@@ -105,6 +104,7 @@ class OverviewAdmin(PageAdmin):
             "overview",
             "Overview",
             findings=findings,
+            left_out=left_out,
             counts=counts,
             period=period,
             periods=PERIODS,
@@ -130,8 +130,12 @@ def _with_anchor(heading: re.Match[str]) -> str:
     return f'<a id="{slugify(heading[1])}"></a>{heading[0]}'
 
 
-def _page_of(request: HttpRequest, finding: Finding, check: str) -> str:
-    """Where its button or its details are, relative to the app's index."""
+def _is_shown(finding: Finding, check: str) -> bool:
+    return not finding.advice or check in _LISTS
+
+
+def _page_of(request: HttpRequest, finding: Finding, check: str) -> str | None:
+    """Where its button or its details are, relative to the app's index, if any page has them."""
     is_pause = any(fact.startswith("pause ") for fact in finding.facts)
     if is_pause and request.user.has_perm(access.CONTROL):
         return "kindcontrol/pause"
@@ -140,7 +144,7 @@ def _page_of(request: HttpRequest, finding: Finding, check: str) -> str:
             return f"{model}/{quote(pk)}/change"
         case [model] if model != "overview":
             return model
-    return _CHECKS[check]
+    return _LISTS.get(check)
 
 
 def _count(state: str, period: str, count: int | None) -> dict[str, str]:

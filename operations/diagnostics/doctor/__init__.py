@@ -2,6 +2,7 @@
 
 ================  ==================================================================
 ``examination``   runs all checks
+``for_pages``     runs those that a page can wait for
 ``finding``       what a check reports
 ``servers``       settings, connections, clocks, permissions, migrations
 ``kinds``         the health of each kind

@@ -59,11 +59,16 @@ CHECKS: dict[str, tuple[str, Check]] = {
     "dependencies": ("the lease server", work.check_dependencies),
     "connections": ("PostgreSQL", servers.check_worker_connections),
 }
+#: The checks that ask other servers after their first one.
+ALSO_ASKS = {"clocks": ("the lease server", "the broker"), "connections": ("the lease server",)}
 #: A server that lets a check fail after so many seconds is not asked again.
 SLOW = 1.0
 #: The result of a check that needs what an unapplied migration creates.
 UNMIGRATED = Finding(
-    "Skipped: the database has unapplied migrations.", "Run manage.py migrate.", hides_others=True
+    "Skipped: the database has unapplied migrations.",
+    "Run manage.py migrate.",
+    hides_others=True,
+    facts=("unmigrated",),
 )
 _UNDEFINED = (errors.UndefinedTable, errors.UndefinedColumn, errors.UndefinedFunction)
 
@@ -90,15 +95,27 @@ def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]
                 continue
             if time.monotonic() - started > SLOW:
                 silent.add(server)
-            reason = " ".join(str(error).split()) or type(error).__name__
-            found = [
-                Finding(
-                    f"Cannot check {name}: {reason}",
-                    "Check that the server is running and that its URL is correct.",
-                    "outage",
-                    hides_others=True,
-                    facts=(f"failure {reason}",),
-                    addition=f"The check of {name} failed for the same reason.",
-                )
-            ]
+            found = [failure(name, error)]
         yield name, found
+
+
+def failure(name: str, error: Exception) -> Finding:
+    """The result of a check that has raised this error."""
+    reason = " ".join(str(error).split()) or type(error).__name__
+    return Finding(
+        f"Cannot check {name}: {reason}",
+        "Check that the server is running and that its URL is correct.",
+        "outage",
+        hides_others=True,
+        facts=(f"failure {reason}",),
+        addition=f"The check of {name} failed for the same reason.",
+    )
+
+
+def needing_only(servers: set[str]) -> list[str]:
+    """The names of the checks that ask no other servers than these."""
+    return [
+        name
+        for name, (first, _) in CHECKS.items()
+        if servers.issuperset((first, *ALSO_ASKS.get(name, ())))
+    ]

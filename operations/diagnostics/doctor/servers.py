@@ -90,7 +90,9 @@ def check_migrations() -> Iterator[Finding]:
     executor = MigrationExecutor(connection)
     missing = len(executor.migration_plan(executor.loader.graph.leaf_nodes()))
     if missing:
-        yield Finding(f"Unapplied migrations: {missing}.", "Run manage.py migrate.")
+        yield Finding(
+            f"Unapplied migrations: {missing}.", "Run manage.py migrate.", facts=("unmigrated",)
+        )
 
 
 _ROLE = """

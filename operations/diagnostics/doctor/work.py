@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from django.template.defaultfilters import pluralize
 from django.utils import timezone
 
-from locks import LeaseUnavailable
 from locks.cache import invalidation_records
 from locks.leases.backends.valkey.server import server_for
 from locks.leases.held_leases import held_leases, is_old
@@ -195,13 +194,12 @@ def leases_are_quick_to_check() -> bool:
     """Whether a page can wait for :func:`check_leases`, which on Redis scans every key.
 
     The leases may share their database with millions of results or cached values.
+
+    :raises LeaseUnavailable: that Redis does not respond
     """
-    if conf.LOCKS_BACKEND == "postgres":
+    if conf.LOCKS_BACKEND == "postgres" or not needs_redis():
         return True
-    try:
-        return needs_redis() and server_for().call("DBSIZE") <= SCANNED_KEYS
-    except LeaseUnavailable:
-        return False
+    return bool(server_for().call("DBSIZE") <= SCANNED_KEYS)
 
 
 def check_invalidations() -> Iterator[Finding]:
