@@ -151,6 +151,12 @@ BEAT_STOPPED = _metric(
 STRANDED = _metric(
     "sekali_calls_stranded", "gauge", "Calls that wait for a deployment that is not running."
 )
+PROBLEMS = _metric(
+    "sekali_problems",
+    "gauge",
+    "Problems that this check of doctor found when it last ran, without advice.",
+    "check",
+)
 UNKNOWN_OUTCOMES = _metric(
     "sekali_requests_outcome_unknown",
     "gauge",

@@ -3,6 +3,7 @@
 import json
 import shutil
 import subprocess
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -10,6 +11,7 @@ import pytest
 import yaml
 
 from deploy.local import TREE
+from operations.diagnostics.doctor.examination import CHECKS
 from tests.lab import promql
 
 RULES = TREE / "deploy" / "prometheus" / "rules.yml"
@@ -62,6 +64,7 @@ OVERDUE = "sekali_schedules_overdue"
 STRANDED = "sekali_calls_stranded"
 UNKNOWN = "sekali_requests_outcome_unknown"
 HANGING = 'sekali_attempts_hanging{kind="k"}'
+UNKNOWN_KINDS = 'sekali_problems{check="unknown kinds"}'
 
 STUCK = {
     READY: "5x60",
@@ -140,6 +143,7 @@ CASES = {
     "SekaliServerErrors": Case(
         {GOOD: "0+100x60", BAD: "0+5x60"}, {GOOD: "0+1000x60", BAD: "0+5x60"}
     ),
+    "SekaliProblemFound": Case({UNKNOWN_KINDS: "0x43 1x17"}, {UNKNOWN_KINDS: "0x46 1x14"}),
     "SekaliMetricsAbsent": Case({UP: "1x50 0x10"}, {UP: "1x60"}),
 }
 
@@ -151,6 +155,36 @@ STORM_OF_A_TASK = (
         {'sekali_attempts_total{kind="t",outcome="retry"}': "0+120x60"},
     ),
 )
+
+#: The checks of ``doctor`` that have an alert of their own. "operations" also reports pauses.
+OWN_ALERTS = {
+    "workers": "SekaliNoConsumers",
+    "unserved queues": "SekaliNoConsumers",
+    "dispatcher": "SekaliDispatcherSilent",
+    "schedules": "SekaliScheduleOverdue",
+    "deployments": "SekaliCallsStranded",
+    "operations": "SekaliOldestOperation",
+    "hanging tasks": "SekaliTaskHanging",
+    "dead letters": "SekaliDeadLetterUnreviewed",
+    "causes": "SekaliDeadLettersGrowing",
+    "replay runs": "SekaliReplayRunPaused",
+    "unknown outcomes": "SekaliOutcomeUnknown",
+    "leases": "SekaliLeaseOld",
+    "invalidations": "SekaliInvalidationsLate",
+    "dependencies": "SekaliBreakerOpen",
+}
+NOT_ALERTED_TWICE = {*OWN_ALERTS, "paused queues"}
+
+
+def _problems(checks: Iterable[str]) -> dict[str, str]:
+    return {f'sekali_problems{{check="{check}"}}': "2x60" for check in checks}
+
+
+#: Each other check raises the alert, and all of them together raise only one.
+PROBLEMS = [
+    ("SekaliProblemFound", Case(_problems(checks), _problems(NOT_ALERTED_TWICE)))
+    for checks in (CHECKS, *([check] for check in CHECKS if check not in NOT_ALERTED_TWICE))
+]
 
 
 def alerts() -> dict[str, dict[str, Any]]:
@@ -167,6 +201,11 @@ def test_each_alert_tells_how_urgent_it_is_and_what_to_do() -> None:
         start, _, page = rule["annotations"]["runbook_url"].rpartition("/")
         assert start == "{{ $externalLabels.runbook }}"
         assert (TREE / "docs" / "runbook" / page).is_file(), name
+
+
+def test_the_checks_that_are_left_to_other_alerts_exist_and_so_do_those() -> None:
+    assert CHECKS.keys() >= NOT_ALERTED_TWICE
+    assert alerts().keys() >= set(OWN_ALERTS.values())
 
 
 @pytest.mark.slow
@@ -197,7 +236,7 @@ def test_each_alert_fires_when_it_should_and_only_then(tmp_path: Path) -> None:
                 }
             ],
         }
-        for name, case in [*CASES.items(), *NOT_STUCK, STORM_OF_A_TASK]
+        for name, case in [*CASES.items(), *NOT_STUCK, STORM_OF_A_TASK, *PROBLEMS]
         for fires in (True, False)
     ]
     files = []

@@ -9,6 +9,7 @@
 ``lease_metrics``        held leases, and the counters of ``locks.leases``
 ``cache_metrics``        the counters of ``locks.cache``, and pending invalidations
 ``process_metrics``      what processes have counted, and which workers run
+``problem_metrics``      what ``doctor`` finds, from a thread that runs its checks
 ``sample``               what a source yields
 =======================  =============================================================
 

@@ -27,6 +27,7 @@ from operations.diagnostics.exporter import (
     fleet_metrics,
     lease_metrics,
     operation_metrics,
+    problem_metrics,
     process_metrics,
     queue_metrics,
 )
@@ -49,6 +50,7 @@ SOURCES: dict[str, tuple[str, Callable[[], Samples]]] = {
     "workers": ("postgresql", fleet_metrics.consumers),
     "late_work": ("postgresql", fleet_metrics.late_work),
     "cache": ("cache", cache_metrics.values),
+    "problems": ("exporter", problem_metrics.problems),
 }
 #: A server that lets a source fail after so many seconds is not asked again in the same scrape.
 SLOW = 1.0

@@ -4,6 +4,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from operations.choices import Category, Outcome
+from operations.controls.backlog import Group, Snapshot
+from operations.controls.backlog import count as count_backlog
 from operations.diagnostics.exporter.sample import Distribution, Sample, Samples
 from operations.diagnostics.figures import kind_status
 from operations.housekeeping import ledger_totals
@@ -36,7 +38,10 @@ SELECT extract(epoch FROM statement_timestamp() - COALESCE(
 
 def backlog() -> Samples:
     """What waits and runs now, and what operators have set."""
-    for kind in kind_status.list_kinds():
+    with Snapshot().shared():
+        known, groups = kind_status.list_kinds(), count_backlog()
+    yield from _unknown_kinds(groups, {kind.kind for kind in known})
+    for kind in known:
         labels = (kind.kind,)
         yield Sample(metrics.PENDING, kind.pending, labels)
         declared = registry.find(kind.kind)  # None if only the workers import the task
@@ -59,6 +64,20 @@ def backlog() -> Samples:
         cursor.execute(_DISPATCHER)
         (silent,) = cursor.fetchone() or (0.0,)
     yield Sample(metrics.DISPATCHER_SILENT, max(0.0, silent))
+
+
+def _unknown_kinds(groups: list[Group], known: set[str]) -> Samples:
+    """This deployment's waiting calls of other kinds, such as a task that was removed."""
+    by_kind = defaultdict(list)
+    for group in groups:
+        if group.kind not in known and group.reason != "deployment":
+            by_kind[group.kind].append(group)
+    for kind, of_kind in by_kind.items():
+        yield Sample(metrics.PENDING, sum(group.number for group in of_kind), (kind,))
+        yield Sample(metrics.OLDEST, max(group.oldest for group in of_kind), (kind,))
+        # Autoscalers read these, and more workers would not start such a call.
+        for metric in (metrics.READY, metrics.STARTABLE, metrics.WORKER_WAIT):
+            yield Sample(metric, 0, (kind,))
 
 
 def attempts() -> Samples:

@@ -226,6 +226,20 @@ groups:
         annotations:
           summary: "{{ $value }} requests may have had effects, and their keys wait for a decision."
           runbook_url: "{{ $externalLabels.runbook }}/requests.md"
+      # One alert for all checks, since an outage makes many of them fail. It leaves out those that
+      # have an alert above, and pauses, which "paused queues" and "operations" report.
+      - alert: SekaliProblemFound
+        expr: |
+          count(max by (check) (sekali_problems{
+            check!~"workers|unserved queues|dispatcher|schedules|deployments|hanging tasks",
+            check!~"dead letters|causes|replay runs|unknown outcomes",
+            check!~"leases|invalidations|dependencies|operations|paused queues"
+          }) > 0)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} checks of manage.py doctor report a problem."
+          runbook_url: "{{ $externalLabels.runbook }}/README.md"
       - alert: SekaliMetricsAbsent
         expr: absent(sekali_source_up) or sekali_source_up == 0
         for: 5m

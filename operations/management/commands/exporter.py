@@ -9,6 +9,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from locks.management.base import ReportCommand
 from operations.diagnostics.checks import TAGS
+from operations.diagnostics.exporter import problem_metrics
 from operations.diagnostics.exporter.server import make_exporter
 from operations.observability import traces
 from operations.observability.metrics import METRICS
@@ -44,7 +45,7 @@ class Command(ReportCommand):
             # From another thread, since it waits until the server has stopped.
             signal.signal(number, lambda *_: threading.Thread(target=server.shutdown).start())
         tell_ready()
-        with server, traces.unrecorded():
+        with server, traces.unrecorded(), problem_metrics.examining():
             server.serve_forever()
 
 
