@@ -245,8 +245,9 @@ def _store_on_connection(
 ) -> None:
     """Do the work of :func:`_store` on the thread's default connection."""
     if database.is_doomed():
-        for call in calls:  # an error here would hide the one that has broken the transaction
-            rollbacks.report(call.task.name, call.task_id)
+        # An error here would hide the one that has broken the transaction.
+        doomed = [(call.task.name, call.task_id) for call in calls]
+        rollbacks.note_doomed(connections[DEFAULT_DB_ALIAS], doomed)
         return
 
     def insert() -> list[OutgoingCall]:
@@ -303,4 +304,4 @@ def _add_hooks(db: Any, calls: Sequence[OutgoingCall], new: list[OutgoingCall]) 
     if is_in_test_case(db):  # it always rolls back
         watched = []
     if new or watched:
-        db.on_commit(Uncommitted(new, watched))
+        rollbacks.watch(db, Uncommitted(new, watched))

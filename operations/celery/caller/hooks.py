@@ -19,7 +19,6 @@ from operations.celery.caller import (
     call_path,
     groups,
     left_out,
-    many_calls,
     on_commit,
     results,
     rollbacks,
@@ -39,6 +38,8 @@ def install() -> None:
     wrap(DjangoTask, "apply_async_on_commit", on_commit.apply_async)
     wrap(BaseDatabaseWrapper, "commit", _commit)  # Django has no hook before a commit
     wrap(BaseDatabaseWrapper, "rollback", _roll_back)
+    wrap(BaseDatabaseWrapper, "savepoint", _make_savepoint)
+    wrap(BaseDatabaseWrapper, "savepoint_commit", _release_savepoint)
     wrap(BaseDatabaseWrapper, "savepoint_rollback", _roll_back_savepoint)
 
 
@@ -114,19 +115,27 @@ def _delay_on_commit(original: Callable[[], Any], task: Any, args: Any, kwargs: 
 
 
 def _roll_back(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> None:
-    many_calls.forget(db)
-    with rollbacks.telling_hooks(db):
-        original()
+    rollbacks.roll_back(db, original)
 
 
-def _roll_back_savepoint(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> None:
-    with rollbacks.telling_hooks(db):
-        original()
+def _make_savepoint(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> Any:
+    savepoint = original()
+    rollbacks.note_savepoint(db, savepoint)
+    return savepoint
+
+
+def _release_savepoint(original: Callable[[], Any], db: Any, args: Any, kwargs: Any) -> None:
+    original()
+    rollbacks.forget_savepoint(db, args[0] if args else kwargs.get("sid"))
+
+
+def _roll_back_savepoint(original: Callable[[], Any], db: Any, args: Any, kwargs: Any) -> None:
+    rollbacks.roll_back_savepoint(db, args[0] if args else kwargs.get("sid"), original)
 
 
 def _commit(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> None:
     if commit_hooks(db) and not db.in_atomic_block:
         with reopened(db):
             on_commit.prepare_commit(db)
-    many_calls.forget(db)
+    rollbacks.note_commit(db)
     original()

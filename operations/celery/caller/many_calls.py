@@ -1,4 +1,4 @@
-"""What a transaction remembers of its calls, so that a loop of them needs fewer round trips.
+"""What a transaction remembers of its calls, mainly so that a loop needs fewer round trips.
 
 The first ten calls of a transaction run the same statements as a single one does, because a
 project's tests may count those.
@@ -9,6 +9,9 @@ from typing import Any
 
 #: After so many calls, a transaction counts as a loop.
 FEW = 10
+
+#: By the name of a task, the task id of its first call and the number of its calls.
+Tally = dict[str, tuple[str, int]]
 
 _ATTRIBUTE = "sekali_calls"
 
@@ -21,6 +24,11 @@ class Memory:
     questions: int = 0
     #: By kind and owner, the latest admission and the monotonic time until which it holds.
     admissions: dict[tuple[str, Any], tuple[Any, float]] = field(default_factory=dict)
+    #: The numbers that ``rollbacks`` has given to the open savepoints, and to the latest hook.
+    savepoints: dict[str, int] = field(default_factory=dict)
+    last_hook: int = 0
+    #: The calls that were made after the transaction had failed, and are not logged yet.
+    doomed: Tally = field(default_factory=dict)
 
 
 def memory_of(db: Any) -> Memory:
@@ -31,6 +39,6 @@ def memory_of(db: Any) -> Memory:
     return memory
 
 
-def forget(db: Any) -> None:
-    """Call this when the transaction ends."""
-    vars(db).pop(_ATTRIBUTE, None)
+def forget(db: Any) -> Memory | None:
+    """End the transaction's memory, and return it. Django lets nothing end an open ``atomic()``."""
+    return None if db.in_atomic_block else vars(db).pop(_ATTRIBUTE, None)

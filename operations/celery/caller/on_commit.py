@@ -22,6 +22,7 @@ from operations.celery.caller import (
     database,
     left_out,
     many_calls,
+    rollbacks,
     uncommitted,
 )
 from operations.celery.caller.call import OutgoingCall
@@ -169,8 +170,8 @@ class _CallOnCommit(PublishingHook):
         #: Whether the project's code may still run, and change the arguments, before this hook.
         self.may_change = True
         self._admission: admitting.Admission | None = None
-        #: If the call was stored early, a hook that Django discards when that is rolled back.
-        self._savepoint_mark: Hook | None = None
+        #: If the call was stored early, a hook that is removed when that is rolled back.
+        self._savepoint_mark: rollbacks.WatchedHook | None = None
 
     def ask_for_admission(self, memory: many_calls.Memory) -> admitting.Admission | None:
         self._admission = admitting.ask(self._task, self._options, memory)
@@ -191,8 +192,8 @@ class _CallOnCommit(PublishingHook):
         """Make the call before the commit, possibly in a savepoint that began after the call."""
         if self._made_with is None:
             self.store()
-            self._savepoint_mark = lambda: None
-            db.on_commit(self._savepoint_mark)
+            self._savepoint_mark = rollbacks.WatchedHook()
+            rollbacks.watch(db, self._savepoint_mark)
 
     def forget_if_rolled_back(self, hooks: list[Any]) -> None:
         """Let the call be made again if a savepoint has taken its row along."""
@@ -265,7 +266,7 @@ class _CallOnCommit(PublishingHook):
         call = next(self.stored(), None)
         if call and self._may_be_joined(call):
             write(partial(plain_calls.close_unique_key, call.id))
-            transaction.on_commit(Uncommitted([call]))
+            rollbacks.watch(connections[DEFAULT_DB_ALIAS], Uncommitted([call]))
         elif call and not write(partial(_withdraw, call)):
             reason = "Its arguments changed after it was sent or had ended, or during an outage."
             log.warning("task_not_corrected", extra={"task": self._task.name, "reason": reason})

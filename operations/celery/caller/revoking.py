@@ -1,11 +1,12 @@
 """Makes ``app.control.revoke()`` cancel operations. A worker forgets revocations at a restart."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from celery.utils.imports import symbol_by_name
-from django.db import connection
+from django.db import connection, transaction
 
 from locks.transactions import is_in_test_case
 from operations.celery.caller import blocking, database, left_out, on_commit, results, rollbacks
@@ -39,8 +40,9 @@ class _Revocation(rollbacks.WatchedHook):
 
     task_id: str
 
-    def rolled_back(self) -> None:
+    def rolled_back(self, since: int) -> Iterable[rollbacks.Watched]:  # noqa: ARG002
         log.warning("revoke_rolled_back", extra={"task_id": self.task_id, "reason": _ROLLED_BACK})
+        return ()
 
 
 def cancel(task_id: Any, *, spare_replays: bool = False) -> bool:
@@ -61,7 +63,7 @@ def _cancel_all(app: Any, task_ids: Any) -> None:
     def cancel_each() -> None:
         for id in task_ids:
             if cancel(id) and connection.in_atomic_block and not is_in_test_case(connection):
-                connection.on_commit(_Revocation(str(id)))
+                rollbacks.watch(transaction.get_connection(), _Revocation(str(id)))
 
     def warn(error: DatabaseUnavailable) -> None:
         log.warning("database_unavailable", extra={"reason": str(error)})

@@ -1,10 +1,16 @@
-"""Logs each ``delay()`` that a rollback drops, because plain Celery would have sent it."""
+"""Drops and logs each ``delay()`` that a rollback undoes, because plain Celery would have sent it.
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+Django discards the hooks of an ``atomic()`` block that rolls back, but keeps those that follow a
+savepoint which the project has made by hand. So Sekali numbers its own hooks and all savepoints,
+and a rollback undoes the hooks with a higher number than its savepoint.
+"""
+
+from collections.abc import Callable, Iterable
+from itertools import count
 from typing import Any
 
-from locks.transactions import commit_hooks
+from locks.transactions import commit_hooks, is_in_test_case
+from operations.celery.caller import many_calls
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -14,34 +20,105 @@ _REASON = (
     "it sekali={'transactional': False}. If this is intended, call it with delay_on_commit()."
 )
 
+#: The name of a call's task, and its task id.
+Watched = tuple[str, str]
+
+_numbers = count(1)
+
 
 class WatchedHook:
-    """An ``on_commit`` hook that learns of the rollback at which Django discards it."""
+    """An ``on_commit`` hook that is removed, and told so, when a rollback undoes its work."""
+
+    #: Its number, from :func:`watch`. They differ only if it has replaced several hooks.
+    first = last = 0
 
     def __call__(self) -> None:
         """Do nothing, since the transaction has committed."""
 
-    def rolled_back(self) -> None:
-        raise NotImplementedError
+    def rolled_back(self, since: int) -> Iterable[Watched]:  # noqa: ARG002
+        """Undo what has a number above ``since``, and return the calls to log."""
+        return ()
 
 
-@contextmanager
-def telling_hooks(db: Any) -> Iterator[None]:
-    """Tell each :class:`WatchedHook` that the rollback in this block discards.
+def watch(db: Any, hook: WatchedHook) -> None:
+    """Register the hook with ``on_commit()``."""
+    hook.first = hook.last = many_calls.memory_of(db).last_hook = next(_numbers)
+    db.on_commit(hook)
+
+
+def note_savepoint(db: Any, savepoint: str | None) -> None:
+    if savepoint:
+        many_calls.memory_of(db).savepoints[savepoint] = next(_numbers)
+
+
+def forget_savepoint(db: Any, savepoint: str) -> None:
+    many_calls.memory_of(db).savepoints.pop(savepoint, None)
+
+
+def roll_back(db: Any, original: Callable[[], object]) -> None:
+    """Roll the transaction back, and tell its hooks.
 
     A rollback that raises tells none, because it may follow a commit whose response was lost.
     """
-    before = commit_hooks(db)  # Django replaces this list
-    yield
-    remaining = commit_hooks(db)
-    # An import may roll back a savepoint for each bad row, so only the end of the list is read.
-    # That includes a few remaining hooks if the savepoint has moved some of its own to the front.
-    last = before[len(remaining) :]
-    spared = {id(hook) for _, hook, _ in remaining[-len(last) :]} if last else ()
-    for _, hook, _ in last:
-        if isinstance(hook, WatchedHook) and id(hook) not in spared:
-            hook.rolled_back()
+    hooks, memory = commit_hooks(db), many_calls.forget(db)  # Django replaces this list
+    undone: list[WatchedHook] = []
+    try:
+        original()
+        undone = [hook for _, hook, _ in hooks if isinstance(hook, WatchedHook)]
+    finally:
+        _report(memory.doomed if memory else {}, undone)
 
 
-def report(name: str, task_id: str) -> None:
-    log.warning("task_rolled_back", extra={"task": name, "task_id": task_id, "reason": _REASON})
+def roll_back_savepoint(db: Any, savepoint: str, original: Callable[[], object]) -> None:
+    """Roll back to the savepoint, and remove and tell the hooks that have followed it."""
+    hooks, memory = commit_hooks(db), many_calls.memory_of(db)
+    original()
+    since = memory.savepoints.get(savepoint, memory.last_hook)
+    undone: list[WatchedHook] = []
+    if since < memory.last_hook:
+        # An import may roll back a savepoint for each bad row, so only the end of the list is read.
+        length = 0
+        for _, hook, _ in reversed(hooks):
+            if isinstance(hook, WatchedHook):
+                if hook.last < since:
+                    break
+                undone.append(hook)
+            length += 1
+        gone = {id(hook) for hook in undone if hook.first > since}
+        remaining = commit_hooks(db)
+        start = max(len(remaining) - length, 0)
+        remaining[start:] = [entry for entry in remaining[start:] if id(entry[1]) not in gone]
+    _report(memory.doomed, reversed(undone), since)
+
+
+def note_commit(db: Any) -> None:
+    """Forget the transaction. Django also calls ``commit()`` if it doesn't know of a failure."""
+    if (memory := many_calls.forget(db)) and memory.doomed:
+        _report(memory.doomed)
+
+
+def note_doomed(db: Any, calls: Iterable[Watched]) -> None:
+    """Drop calls that are made in a failed transaction. Its rollback logs them, with the others."""
+    doomed = many_calls.memory_of(db).doomed
+    _add(doomed, calls)
+    if not db.in_atomic_block or db.connection.closed or is_in_test_case(db):
+        _report(doomed)  # no rollback may follow
+
+
+def _add(tally: many_calls.Tally, calls: Iterable[Watched], each: int = 1) -> None:
+    for name, task_id in calls:
+        first, earlier = tally.get(name, (task_id, 0))
+        tally[name] = first, earlier + each
+
+
+def _report(doomed: many_calls.Tally, hooks: Iterable[WatchedHook] = (), since: int = 0) -> None:
+    """Tell the hooks, and log a warning for each task among their calls and the doomed ones."""
+    dropped: many_calls.Tally = {}
+    for hook in hooks:
+        _add(dropped, hook.rolled_back(since))
+    for name, (task_id, number) in doomed.items():
+        _add(dropped, [(name, task_id)], number)
+    doomed.clear()
+    for name, (task_id, number) in dropped.items():
+        about = {"task": name, "task_id": task_id, "count": number, "reason": _REASON}
+        log.warning("task_rolled_back", extra=about)

@@ -50,7 +50,7 @@ class Uncommitted(PublishingHook, rollbacks.WatchedHook):
     """
 
     def __init__(
-        self, calls: Sequence[OutgoingCall], watched: Sequence[tuple[str, str]] = ()
+        self, calls: Sequence[OutgoingCall], watched: Sequence[rollbacks.Watched] = ()
     ) -> None:
         self.calls, self._watched = calls, watched
         if calls:
@@ -64,6 +64,5 @@ class Uncommitted(PublishingHook, rollbacks.WatchedHook):
         if not self.is_done:
             self.publish_with_following(self.calls)
 
-    def rolled_back(self) -> None:
-        for name, task_id in self._watched:
-            rollbacks.report(name, task_id)
+    def rolled_back(self, since: int) -> Iterable[rollbacks.Watched]:  # noqa: ARG002
+        return self._watched
