@@ -46,6 +46,8 @@ CELERY_WORKER = (
     *_names("celery.app.trace:TraceInfo.", "handle_error_state"),
     *_names("celery.backends.base:Backend.", "on_task_call mark_as_done chord_error_from_stack"),
     *_names("celery.backends.base:Backend.", "apply_chord set_chord_size on_chord_part_return"),
+    *_names("celery.backends.asynchronous:AsyncBackendMixin.", "wait_for_pending iter_native"),
+    *_names("celery.backends.base:SyncBackendMixin.", "wait_for_pending iter_native"),
     *_names("celery.backends.base:Backend.", "add_to_chord mark_as_failure"),
     *_names("celery.beat:Scheduler.", "reserve apply_async"),
     *_names("celery.canvas:", "group.apply_async Signature.delay Signature.TYPES"),

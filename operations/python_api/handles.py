@@ -13,6 +13,7 @@ from django.db import connection
 from operations.broker.after_commit import publish_on_commit
 from operations.choices import OPEN, State
 from operations.database import fetch_one, forks, persistently
+from operations.database.own_writes import IS_UNCOMMITTED
 from operations.database.stale_reads import confirming_absence
 from operations.errors import OperationFailed, OperationNotFound
 from operations.kinds import invocation, registry
@@ -28,17 +29,11 @@ SELECT kind, state, result, returned, error, progress, created_at
 FROM operations_operation WHERE id = %(id)s
 """
 
-#: A visible row whose transaction is still in progress was written by this one, or by one of its
-#: savepoints, which have slightly higher ids. ``xmin`` is the low 32 bits of that id.
-_CANNOT_SEE_THE_END = """
+_CANNOT_SEE_THE_END = f"""
 SELECT current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
-    OR CASE WHEN ahead < 1000000
-       THEN pg_xact_status((own + ahead)::text::xid8) = 'in progress' END AS blind
-FROM operations_operation AS o,
-    LATERAL (SELECT pg_current_xact_id_if_assigned()::text::bigint AS own) AS transaction,
-    LATERAL (SELECT (o.xmin::text::bigint - own) & 4294967295 AS ahead) AS distance
-WHERE o.id = %(id)s
-"""
+    OR {IS_UNCOMMITTED} AS blind
+FROM operations_operation AS o WHERE o.id = %(id)s
+"""  # noqa: S608
 
 
 class Progress(NamedTuple):

@@ -32,7 +32,8 @@ task. Start with ``call_path``, which leads from ``delay()`` to the row and the 
    - ``uncommitted`` has its ``on_commit`` hook, and ``after_commit`` publishes the message.
    - ``rollbacks`` drops and logs a call that a rollback undoes.
 
-6. Later, ``results`` reads its result, and ``revoking`` cancels it.
+6. Later, ``results`` reads its result, and ``revoking`` cancels it. ``waiting`` notices a ``get()``
+   that comes before the commit.
 
 ``observing`` shows a project's tests which tasks their code calls.
 """

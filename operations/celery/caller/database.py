@@ -119,7 +119,7 @@ def _check_and_insert(db: Any, statements: Callable[[], T]) -> T:
             result = statements()
     else:
         result = _checked(statements)
-    memory.inserts = inserts + 1
+    memory.inserts, memory.has_calls = inserts + 1, True
     return result
 
 

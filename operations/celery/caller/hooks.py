@@ -9,7 +9,8 @@ from functools import cache, partial, wraps
 from typing import Any
 
 from celery import Task, group
-from celery.backends.base import Backend
+from celery.backends.asynchronous import AsyncBackendMixin
+from celery.backends.base import Backend, SyncBackendMixin
 from celery.contrib.django.task import DjangoTask
 from celery.result import AsyncResult
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -22,6 +23,7 @@ from operations.celery.caller import (
     on_commit,
     results,
     rollbacks,
+    waiting,
 )
 from operations.celery.calls import publishing, report, running
 from operations.celery.tasks import outcomes
@@ -34,6 +36,9 @@ def install() -> None:
     wrap(Task, "update_state", _update_state)
     wrap(Task, "apply", _apply_eagerly)
     wrap(AsyncResult, "forget", _forget)
+    for backends in (SyncBackendMixin, AsyncBackendMixin):
+        wrap(backends, "wait_for_pending", _wait)
+        wrap(backends, "iter_native", _wait)
     wrap(DjangoTask, "delay_on_commit", _delay_on_commit)
     wrap(DjangoTask, "apply_async_on_commit", on_commit.apply_async)
     wrap(BaseDatabaseWrapper, "commit", _commit)  # Django has no hook before a commit
@@ -94,6 +99,13 @@ def _is_outage(backend: Any, error: Exception, *, is_lazy: bool) -> bool:
 
 def _forget(original: Callable[[], Any], result: Any, _args: Any, _options: Any) -> Any:
     results.erase_copies(result)
+    return original()
+
+
+def _wait(original: Callable[[], Any], _backend: Any, args: Any, options: Any) -> Any:
+    """Every ``get()`` that has to wait comes here, and passes its time-out by name."""
+    if len(args) == 1:
+        waiting.check(args[0], options.get("timeout"))
     return original()
 
 

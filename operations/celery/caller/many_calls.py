@@ -18,6 +18,8 @@ _ATTRIBUTE = "sekali_calls"
 
 @dataclass
 class Memory:
+    #: A ``delay()`` has been stored in it, although a savepoint may have taken that back.
+    has_calls: bool = False
     #: For how many calls in a row the transaction was able to insert a row.
     inserts: int = 0
     #: How many calls of ``delay_on_commit()`` have asked whether they are refused.

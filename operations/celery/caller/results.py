@@ -43,12 +43,12 @@ FROM operations_operation AS o WHERE {OF_TASK} ORDER BY seq DESC LIMIT 1
 
 def about_task(sql: str, task_id: Any) -> list[Row]:
     """Run a query that contains ``OF_TASK``."""
-    if not _can_be_stored(task_id):
+    if not can_be_stored(task_id):
         return []
     return blocking.query(lambda: confirming_absence(partial(fetch_all, sql, ids_of(str(task_id)))))
 
 
-def _can_be_stored(task_id: Any) -> bool:
+def can_be_stored(task_id: Any) -> bool:
     return "\0" not in str(task_id) and apps.models_ready and connection.vendor == "postgresql"
 
 
@@ -60,7 +60,7 @@ def erase_copies(result: Any) -> None:
     ):
         return  # ``Operations`` erases the only copy itself
     is_ours = app in selection.applications or any(map(selection.is_durable, app._tasks.values()))
-    if is_ours and _can_be_stored(result.id) and not left_out.why_without_store(app):
+    if is_ours and can_be_stored(result.id) and not left_out.why_without_store(app):
         blocking.query(partial(_erase_copies, app, str(result.id)))
 
 
@@ -145,7 +145,7 @@ class Operations(DisabledBackend):
             time.sleep(min(interval or 0.1, 0.1))
 
     def forget(self, task_id: str) -> None:
-        if _can_be_stored(task_id):
+        if can_be_stored(task_id):
             erase = partial(task_results.forget, ids_of(str(task_id)), also_running=False)
             blocking.query(partial(persistently, erase))
 
