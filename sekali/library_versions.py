@@ -9,7 +9,6 @@ from importlib import metadata
 from typing import Any, NamedTuple
 
 from django.core import checks
-from packaging.requirements import Requirement
 from packaging.version import InvalidVersion, Version
 
 
@@ -19,7 +18,7 @@ class Library(NamedTuple):
     oldest: str = "0"
     #: From this version on, the private names may have changed.
     untested: str = ""
-    #: The row applies only if this is installed too, such as ``kombu>=5.7``.
+    #: The row applies only if this is installed too. It has the form ``kombu>=5.7``.
     beside: str = ""
     #: What to install instead, for a project that must keep its version.
     instead: str = ""
@@ -49,7 +48,7 @@ def check_versions(**_: Any) -> list[checks.CheckMessage]:
 
 def _objections(library: Library) -> Iterator[checks.CheckMessage]:
     version = _installed(library.name)
-    if version is None or (library.beside and not _is_met(Requirement(library.beside))):
+    if version is None or (library.beside and not _is_met(library.beside)):
         return
     if version < Version(library.oldest):
         beside = f" beside {library.beside}" if library.beside else ""
@@ -69,9 +68,10 @@ def _objections(library: Library) -> Iterator[checks.CheckMessage]:
         )
 
 
-def _is_met(requirement: Requirement) -> bool:
-    version = _installed(requirement.name)
-    return version is not None and version in requirement.specifier
+def _is_met(requirement: str) -> bool:
+    name, oldest = requirement.split(">=")
+    version = _installed(name)
+    return version is not None and version >= Version(oldest)
 
 
 def _installed(name: str) -> Version | None:

@@ -8,12 +8,12 @@ from django.conf import settings
 from django.core import checks
 from django.core.cache import caches
 from django.utils.module_loading import import_string
-from django_redis.cache import RedisCache
-from django_redis.serializers.pickle import PickleSerializer
 
-from locks.cache.entry import entries
+from locks.cache.definition import definitions
+from sekali import lazy
 from sekali.conf import conf
 
+_BACKEND = "django_redis.cache:RedisCache"
 #: The default of django-redis.
 _PICKLE = "django_redis.serializers.pickle.PickleSerializer"
 
@@ -23,9 +23,9 @@ def check_cache(
     **_kwargs: Any,
 ) -> list[checks.CheckMessage]:
     alias = conf.CACHE_ALIAS
-    if not alias or not any(entries()):
+    if not alias or not definitions:
         return []
-    if alias not in settings.CACHES or not isinstance(caches[alias], RedisCache):
+    if alias not in settings.CACHES or not lazy.is_instance(caches[alias], _BACKEND):
         return [
             checks.Error(
                 f"The cache {alias!r} is not django_redis.cache.RedisCache.",
@@ -45,7 +45,7 @@ def check_cache(
             )
         )
     serializer = import_string(options.get("SERIALIZER", _PICKLE))
-    if issubclass(serializer, PickleSerializer):
+    if issubclass(serializer, import_string(_PICKLE)):
         found.append(
             checks.Error(
                 f"The cache {alias!r} stores pickles: anyone who can write to it can run code.",

@@ -12,12 +12,14 @@ from django.apps import AppConfig
 from django.conf import settings
 from django.core import checks
 
-from locks.leases.backends.selection import backend_for
-from locks.leases.backends.valkey.backend import ValkeyBackend
-from locks.leases.backends.valkey.server import server_for
 from locks.leases.errors import LeaseUnavailable
-from sekali import redis_use
+from sekali import lazy, redis_use
 from sekali.conf import conf
+
+# These import the client of Redis, which most projects' commands don't need.
+backend_for = lazy.function("locks.leases.backends.selection:backend_for")
+server_for = lazy.function("locks.leases.backends.valkey.server:server_for")
+_VALKEY = "locks.leases.backends.valkey.backend:ValkeyBackend"
 
 #: The scripts ask INFO for two sections at once, which older servers do not support.
 _OLDEST_REDIS = 7
@@ -27,12 +29,16 @@ def check_lease_server(
     app_configs: Sequence[AppConfig] | None,  # noqa: ARG001
     **_kwargs: Any,
 ) -> list[checks.CheckMessage]:
+    if conf.LOCKS_BACKEND == "postgres" or (
+        conf.LOCKS_BACKEND == "valkey" and not redis_use.is_used()
+    ):
+        return []
     try:
         backend = backend_for(None)
     except ValueError as error:
         hint = "Set SEKALI_LOCKS_BACKEND to 'valkey' or 'postgres'."
         return [checks.Error(str(error), hint=hint, id="locks.E001")]
-    if not (isinstance(backend, ValkeyBackend) and redis_use.is_used()):
+    if not (lazy.is_instance(backend, _VALKEY) and redis_use.is_used()):
         return []
     if not conf.LOCKS_URL:
         return [checks.Error("SEKALI_LOCKS_URL is not set.", id="locks.E002")]

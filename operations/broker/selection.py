@@ -33,12 +33,20 @@ def broker_class(url: str) -> type[Broker]:
 
     :raises ImproperlyConfigured: the scheme is unknown
     """
+    found: type[Broker] = resolve_name(class_path(url))
+    return found
+
+
+def class_path(url: str) -> str:
+    """Where that class is. A system check asks this, because the class imports its client.
+
+    :raises ImproperlyConfigured: the scheme is unknown
+    """
     scheme = urlsplit(url).scheme
     try:
-        found: type[Broker] = resolve_name(_BROKERS[scheme])
+        return _BROKERS[scheme]
     except KeyError:
         known = ", ".join(f"{name}://" for name in _BROKERS)
         raise ImproperlyConfigured(
             f"SEKALI_BROKER_URL has the scheme {scheme!r}. Choose from: {known}."
         ) from None
-    return found

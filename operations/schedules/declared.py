@@ -15,7 +15,6 @@ from django.db import connections, transaction
 from operations.database import Row, execute, fetch_all, fetch_one
 from operations.database.dedicated import without_pool
 from operations.errors import UnknownKind
-from operations.housekeeping.prune import prune
 from operations.kinds import registry
 from operations.kinds.timetable import Timetable
 from operations.middleware import chain
@@ -25,6 +24,7 @@ from operations.submission import Submission
 from sekali import lazy
 from sekali.conf import conf
 
+prune = lazy.function("operations.housekeeping.prune:prune")
 audit = lazy.function("locks.cache.consistency_audit:audit")
 
 log = logs.get_logger(__name__)

@@ -71,7 +71,7 @@ _PACKAGES = (
     "kombu.transport.pyamqp",
     "kombu.transport.redis",
     "markdown_it",
-    "packaging.requirements",
+    "packaging.version",
     "prometheus_client",
     "redis.asyncio",
     "requests",

@@ -128,7 +128,7 @@ def _check_below(
 def check_broker(**_: Any) -> list[CheckMessage]:
     """The address of the broker must be valid."""
     try:
-        lazy.function("operations.broker.selection:broker_class")(conf.BROKER_URL)
+        lazy.function("operations.broker.selection:class_path")(conf.BROKER_URL)
     except ImproperlyConfigured as error:
         return [Error(str(error), id="operations.E010")]
     return []
