@@ -1,4 +1,4 @@
-"""A package whose docstring is a map names each of its modules there."""
+"""A package whose docstring is a map names each of its modules. The walks name real files."""
 
 import ast
 import pkgutil
@@ -7,6 +7,7 @@ import re
 import pytest
 
 from deploy.local import TREE
+from tests.docs.pages import read
 
 MAPPED = [
     "locks/leases",
@@ -42,3 +43,11 @@ def test_a_module_that_is_missing_from_its_map_is_noticed(tmp_path):
     (tmp_path / "old.py").touch()
     (tmp_path / "new.py").touch()
     assert missing_from_map(tmp_path) == ["new"]
+
+
+@pytest.mark.parametrize("subject", ["`delay()`", "task", "form"])
+def test_a_walk_through_the_code_names_a_few_files_that_exist(subject):
+    walk = read("architecture").partition(f"## One {subject}\n\n")[2].partition("\n\n")[0]
+    paths = set(re.findall(r"`([\w/]+\.py)`", walk))
+    assert 6 <= len(paths) <= 8
+    assert [path for path in paths if not (TREE / "operations" / path).exists()] == []
