@@ -12,9 +12,9 @@ from tests.lab import requirements
 FIRST_PAGES = re.findall(r"(?m)^\d\. \[.*\]\((.*)\.md\)", read("README"))
 
 
-def test_the_manual_has_at_most_82700_words():
+def test_the_manual_has_at_most_82655_words():
     """To add something, leave something else out."""
-    assert sum(len(path.read_text().split()) for path in TREE.glob("docs/**/*.md")) <= 82_700
+    assert sum(len(path.read_text().split()) for path in TREE.glob("docs/**/*.md")) <= 82_655
 
 
 def test_the_first_pages_and_both_readmes_have_at_most_8000_words():
