@@ -1,6 +1,8 @@
 """Publishing for callers, who must not notice a broker's failure: their work is committed."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 
 from django.db import transaction
 
@@ -9,6 +11,8 @@ from operations.observability import logs
 from operations.states.messages import Envelope
 
 log = logs.get_logger(__name__)
+
+_collected: ContextVar[list[Envelope] | None] = ContextVar("collected_wake_ups", default=None)
 
 
 def publish_on_commit(envelopes: Sequence[Envelope]) -> None:
@@ -19,7 +23,19 @@ def publish_on_commit(envelopes: Sequence[Envelope]) -> None:
 def publish(*envelopes: Envelope) -> None:
     """The same for operations that are committed."""
     try:
-        if envelopes:
+        if (collected := _collected.get()) is not None:
+            collected += envelopes
+        elif envelopes:
             get_broker().wake(envelopes)
     except Exception:
         log.exception("message_not_published", extra={"operation_id": str(envelopes[0].id)})
+
+
+@contextmanager
+def collecting() -> Iterator[list[Envelope]]:
+    """Put what this block would publish into a list, for code that must not wait for the broker."""
+    token = _collected.set(envelopes := list[Envelope]())
+    try:
+        yield envelopes
+    finally:
+        _collected.reset(token)

@@ -7,15 +7,16 @@ it that few do.
 
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 
 from django.db import connection
 
 from locks.cache import invalidation_records
 from operations.attempts import complete_rescue
-from operations.broker import Broker, BrokerUnavailable
+from operations.broker import Broker, BrokerUnavailable, after_commit
 from operations.controls import backlog
 from operations.controls.load_shedding import LoadShedding
 from operations.controls.needed_servers import needs_redis
@@ -23,7 +24,7 @@ from operations.database import Row, execute, is_outage, is_read_only, polling
 from operations.database.dedicated import accepts_connections
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
-from operations.dispatch import duties, stranded_calls
+from operations.dispatch import duties, helper_threads, stranded_calls
 from operations.dispatch.presence import Presence
 from operations.dispatch.wake_ups import Waker
 from operations.housekeeping import ledger_totals
@@ -32,7 +33,7 @@ from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import ROUNDS
 from operations.schedules import Scheduler
-from operations.selection.progress import advance_runs
+from operations.selection.progress import advance_runs, has_active_runs
 from operations.states import expiry, next_up, outbox, rates, rescue, unknown_kinds
 from operations.states.steps import deliver_signals, wake_parents
 from sekali.conf import conf
@@ -49,6 +50,8 @@ EXPIRY_INTERVAL, TIDY_INTERVAL = 1.0, 10.0
 TASKS_INTERVAL = 60.0
 #: Seconds between two pings of the broker.
 PING_INTERVAL = 1.0
+#: The server of ``SEKALI_BROKER_URL``, for ``helper_threads``.
+_OWN_BROKER = "Sekali's broker"
 
 _NOTE_PING = """
 INSERT INTO operations_brokermark (id, number, server, confirmed_at)
@@ -73,11 +76,21 @@ class Dispatcher:
         self._scheduler = Scheduler()
         self._stranded_calls = stranded_calls.StrandedCalls()
         self._next_run: dict[Callable[[], object], float] = {}
+        #: The rescued operations whose leases and cache entries are yet to be dealt with.
+        self._rescued: deque[rescue.Rescued] = deque()
         self._swept_to: Row | None = None
         self._next_sweep = self._next_ping = 0.0
         self._has_more_sleepers = False
         #: When a throttled key has room, on the monotonic clock.
         self._unthrottle_at = math.inf
+
+    def with_helper_threads(self) -> AbstractContextManager[None]:
+        """Return a context in which the rounds go on beside a server that has fallen silent.
+
+        That server may be silent only for this node, so the next node then gets its turn.
+        """
+        step_back = self._presence.step_back if self._presence else lambda: None
+        return helper_threads.enabled(self._errors_logged, on_stall=step_back)
 
     @polling()
     def run(self, stopping: Callable[[float], bool]) -> None:
@@ -90,26 +103,25 @@ class Dispatcher:
             pause = min(LONGEST_PAUSE, conf.SEKALI_DISPATCH_INTERVAL * 2**failed)
             failed = min(failed + 1, 10)
             # Steps outside the round also run while the broker is down or full.
-            self._every(0, self._scheduler.tick)
+            self._every(0, self._fire_schedules)
             self._every(0, analyze_outgrown_tables)
             self._every(EXPIRY_INTERVAL, self._expire)
             self._every(TIDY_INTERVAL, rates.tidy)
-            self._every(backlog.INTERVAL, backlog.record_held_kinds)
+            self._every(backlog.INTERVAL, self._record_held_kinds)
             if self._presence:
                 self._every(TIDY_INTERVAL, self._presence.forget_others)
                 self._every(TASKS_INTERVAL, self._presence.record_tasks)
             # Before the round, which then sends at once what a run has started.
             next_step = math.inf
             with self._errors_logged():
-                next_step = advance_runs()
+                next_step = self._advance_runs()
             with self._errors_logged():
                 full = self.round() >= conf.SEKALI_DISPATCH_BATCH or self._has_more_sleepers
                 full = full or self._scheduler.has_more
                 pause, failed = 0 if full else min(conf.SEKALI_DISPATCH_INTERVAL, next_step), 0
             if self._presence and failed > 1:
                 self._presence.step_back()  # the cause may lie in this process
-            if self._dead_letter_recorder:
-                self._every(0, self._dead_letter_recorder.record_if_due)
+            self._every(0, self._record_dead_letters)
             self._every(0, groups.count_changes)
             self._every(ledger_totals.INTERVAL, ledger_totals.add_newest)
             interval = min(unknown_kinds.INTERVAL, conf.SEKALI_DEFER_LIMIT / 4)
@@ -141,8 +153,10 @@ class Dispatcher:
         """
         is_elsewhere = connection.alias != conf.LOCKS_DATABASE
         if is_elsewhere or execute(invalidation_records.ANY_DUE, {}, indexed=True):
-            invalidation_records.apply_due()
+            helper_threads.run("the cache", invalidation_records.apply_due)
         self._rescue()
+        if self._rescued:
+            helper_threads.run("the lease server and the cache", self._complete_rescues)
         wake_parents()
         deliver_signals()
         self._load_shedding.update()
@@ -152,8 +166,11 @@ class Dispatcher:
         self._every(conf.SEKALI_LOST_MESSAGE_INTERVAL, self._unmark_overdue)
         for seconds, duty in duties.load():
             self._every(seconds, duty)
-        self._ping()
-        sent = self._waker.wake() if self._waker else 0
+        sent = 0
+        if self._broker:
+            sent = helper_threads.run(_OWN_BROKER, self._ping_and_wake) or 0
+        else:
+            self._ping()
         if needs_redis():
             process_counts.add({(ROUNDS.name,): 1})
         return sent
@@ -164,6 +181,12 @@ class Dispatcher:
             self._next_run[step] = time.monotonic() + seconds
             with self._errors_logged():
                 step()
+
+    def _fire_schedules(self) -> None:
+        with after_commit.collecting() as wake_ups:
+            self._scheduler.tick()
+        if wake_ups:
+            helper_threads.run(_OWN_BROKER, partial(after_commit.publish, *wake_ups))
 
     def _rescue(self) -> None:
         """Rescue the operations whose claims have expired.
@@ -178,7 +201,25 @@ class Dispatcher:
             # The heartbeat of ``sekali_worker`` connects when it is first needed.
             self._presence.note_outage()
             return
-        complete_rescue(*rescue.rescue_expired(until), lambda _: None)  # this round wakes workers
+        self._rescued += rescue.rescue_expired(until)[0]  # this round wakes workers
+
+    def _complete_rescues(self) -> None:
+        while self._rescued:
+            complete_rescue([self._rescued.popleft()], [], lambda _: None)
+
+    def _advance_runs(self) -> float:
+        """Return the seconds after which a run needs its next step."""
+        if not has_active_runs():
+            return math.inf
+        return helper_threads.run("the servers of bulk actions", advance_runs) or math.inf
+
+    def _record_held_kinds(self) -> None:
+        # That server has the circuit breakers of dependencies.
+        helper_threads.run("the lease server", backlog.record_held_kinds)
+
+    def _record_dead_letters(self) -> None:
+        if self._dead_letter_recorder:
+            helper_threads.run(_OWN_BROKER, self._dead_letter_recorder.record_if_due)
 
     def _end_delays(self) -> None:
         rows = outbox.end_delays(conf.SEKALI_DISPATCH_BATCH)
@@ -205,7 +246,7 @@ class Dispatcher:
             self._waker.again_at = math.inf
         self._unthrottle()
         if self._waker:
-            self._waker.wake(only_limited=True)
+            helper_threads.run(_OWN_BROKER, partial(self._waker.wake, only_limited=True))
 
     def _sweep(self) -> None:
         """Wake resources that have parked operations, if a sweep is due.
@@ -216,6 +257,10 @@ class Dispatcher:
             self._swept_to = next_up.sweep(self._swept_to)
             pause = min(30, 100 * (time.monotonic() - started))
             self._next_sweep = started + max(conf.SEKALI_PARK_DELAY, pause)
+
+    def _ping_and_wake(self) -> int:
+        self._ping()
+        return self._waker.wake() if self._waker else 0
 
     def _ping(self) -> None:
         """Note for ``doctor`` that a dispatcher runs, and that its broker responds."""

@@ -10,9 +10,9 @@ _intervals: dict[str, float] = {}
 def add(path: str, *, every: float = 0) -> None:
     """Have a function called while this process dispatches.
 
-    It runs in the dispatcher's thread and outside any transaction, so it must be quick. Other
-    processes may run it at the same time. An exception is logged, and after ``BrokerUnavailable``
-    another process gets its turn to dispatch.
+    It runs in the dispatcher's thread and outside any transaction, so it must be quick, and leave
+    any server but PostgreSQL to ``helper_threads``. Other processes may run it at the same time. An
+    exception is logged, and after ``BrokerUnavailable`` another process gets its turn to dispatch.
 
     :param path: the function's dotted name, so that only a dispatcher has to import it
     :param every: the seconds between two calls. By default, it is called in each round

@@ -55,7 +55,11 @@ def take_turns(
         if not wait_for_migrations(stopping, needs_database=True):
             return
         dispatcher = Dispatcher(broker, presence)
-        with presence.able_to_dispatch(lambda: [*_abilities(presence, broker)]), listed(presence):
+        with (
+            presence.able_to_dispatch(lambda: [*_abilities(presence, broker)]),
+            listed(presence),
+            dispatcher.with_helper_threads(),
+        ):
             while not stopping(0):
                 if has_turn := presence.dispatches:
                     dispatcher.run(turn_changes)

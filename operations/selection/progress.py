@@ -69,8 +69,6 @@ def advance_runs() -> float:
     A step that fails is made again in the next round. If the cause is not the database, the run
     pauses.
     """
-    if not finds_any(_active_runs):
-        return math.inf
     deadline, wait = time.monotonic() + SECONDS, math.inf
     for id, action in _active_runs().order_by("advanced_at").values_list("pk", "action")[:100]:
         if time.monotonic() > deadline:
@@ -78,6 +76,11 @@ def advance_runs() -> float:
         if advance_run(id, action):
             wait = HURRIED
     return wait
+
+
+def has_active_runs() -> bool:
+    """Whether :func:`advance_runs` has anything to do. Asking costs far less."""
+    return finds_any(_active_runs)
 
 
 def _active_runs() -> QuerySet[ReplayRun]:

@@ -30,16 +30,17 @@ announced IS NULL AND kind LIKE '{CELERY_PREFIX}%%' AND state IN ('dead', 'cance
 AND (sent_at > statement_timestamp()) IS NOT TRUE
 """
 _UNANNOUNCED = f"""
-SELECT id FROM operations_operation
+SELECT id, kind FROM operations_operation
 WHERE {_IS_UNANNOUNCED} AND kind = ANY(%(kinds)s::text[]) AND {deployments.IS_OURS}
   AND (%(may_unpickle)s OR payload #> '{{celery,sekali,opaque}}' IS NULL)
 ORDER BY finished_at LIMIT 200
 """
 
 
-def find_unannounced(kinds: Sequence[str], *, may_unpickle: bool) -> list[uuid.UUID]:
+def find_unannounced(kinds: Sequence[str], *, may_unpickle: bool) -> list[Row]:
+    """Return ``id`` and ``kind`` of the endings that this process may announce now."""
     parameters = {"kinds": kinds, "may_unpickle": may_unpickle, **deployments.parameters()}
-    return [row["id"] for row in fetch_all(_UNANNOUNCED, parameters, indexed=True)]
+    return fetch_all(_UNANNOUNCED, parameters, indexed=True)
 
 
 #: The second try is the last, because an error callback may be what has ended the first. Nobody

@@ -33,7 +33,7 @@ def parameters(success: Unreported) -> dict[str, Any]:
 
 _HAS_EXPIRED = "(expires_at <= statement_timestamp()) IS TRUE"
 _DUE = f"""
-SELECT operation_id AS id, {_HAS_EXPIRED} AS has_expired, has_links
+SELECT operation_id AS id, kind, {_HAS_EXPIRED} AS has_expired, has_links
 FROM operations_unreportedsuccess
 WHERE due_at <= statement_timestamp() AND ({_HAS_EXPIRED} OR (
     kind = ANY(%(kinds)s::text[]) AND {deployments.IS_OURS} AND (%(may_unpickle)s OR NOT is_pickled)
@@ -43,7 +43,7 @@ ORDER BY due_at LIMIT 1000
 
 
 def find_due(kinds: Sequence[str], *, may_unpickle: bool) -> list[Row]:
-    """Return ``id``, ``has_expired`` and ``has_links`` of what this process may deal with now."""
+    """Return ``id``, ``kind``, ``has_expired`` and ``has_links`` of what we may deal with now."""
     return fetch_all(
         _DUE, {"kinds": kinds, "may_unpickle": may_unpickle, **deployments.parameters()}
     )

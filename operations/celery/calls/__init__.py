@@ -10,4 +10,5 @@ package imports no other part of ``operations.celery``.
   ``refusals`` and ``receipts``.
 - Its attempt: ``running``, and ``own_connection`` for Sekali's statements during it.
 - Its success: ``report`` is what Celery has yet to hear of that.
+- Its broker and result backend, as the dispatcher uses them: ``servers``.
 """

@@ -2,12 +2,13 @@
 
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from celery.exceptions import ChordError
 from kombu import serialization
 
-from operations.celery.calls import codec, publishing, running, signatures
+from operations.celery.calls import codec, publishing, running, servers, signatures
 from operations.celery.canvas.body import Body
 from operations.celery.tasks import declaration, selection
 from operations.database import Row
@@ -36,7 +37,13 @@ def finish() -> None:
         and selection.runs_on_celery_worker(task)
         and (may_unpickle or task.backend.serializer != "pickle")
     }
-    for found in chords.find_overdue(list(tasks), may_unpickle=may_unpickle) if tasks else ():
+    rows = chords.find_overdue(list(tasks), may_unpickle=may_unpickle) if tasks else []
+    work = ((tasks[row["task"]], row) for row in rows)
+    servers.run_by_app(servers.BOTH, partial(_finish_each, tasks), work)
+
+
+def _finish_each(tasks: dict[str, Any], rows: list[Row]) -> None:
+    for found in rows:
         task = tasks[found["task"]]
         if not publishing.is_backend_up(task):
             return

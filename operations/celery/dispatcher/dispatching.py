@@ -10,9 +10,10 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from operations.broker import BrokerUnavailable
-from operations.celery.calls import addresses, connections, publishing
+from operations.celery.calls import addresses, connections, publishing, servers
 from operations.celery.dispatcher import endings, lost_calls, stored_calls
 from operations.celery.tasks import declaration, selection
 from operations.dispatch.dependency_pacing import DependencyPacing
@@ -58,23 +59,30 @@ def step() -> None:
     if not known:
         return
     if kinds := {kind.name for kind in known if kind.runs_on_celery_worker}:
-        _send_due(kinds)
+        due = sorted(kinds.intersection(outbox.due_tasks()))
+        send = partial(_send_due, until=time.monotonic() + ROUND)
+        servers.run_by_app(servers.BROKER, send, ((declaration.tasks[kind], kind) for kind in due))
     has_been_away = _memory.has_been_away()
     if time.monotonic() >= _memory.next_search:
         _memory.next_search = time.monotonic() + conf.SEKALI_LOST_MESSAGE_INTERVAL
         deployments.refresh()
-        connections.close_kept(idle_for=connections.KEPT_FOR)
         task_results.erase_expired()
-        if kinds and not has_been_away and resend_lost(sorted(kinds)) >= BATCH:
-            _memory.next_search = 0
+        searched = [] if has_been_away else sorted(kinds)
+        servers.run("the brokers of all applications", partial(_look_after_brokers, searched))
     endings.announce([kind.name for kind in known])
     for app in list(selection.applications):
         if publishing.breaker_of(app).is_open:
             raise BrokerUnavailable(f"{addresses.address_of(app)} takes no messages.")
 
 
-def _send_due(kinds: set[str]) -> None:
-    due, until = sorted(kinds.intersection(outbox.due_tasks())), time.monotonic() + ROUND
+def _look_after_brokers(kinds: list[str]) -> None:
+    """Close the connections that are no longer used, and send the lost calls of these kinds."""
+    connections.close_kept(idle_for=connections.KEPT_FOR)
+    if kinds and resend_lost(kinds) >= BATCH:
+        _memory.next_search = 0
+
+
+def _send_due(due: list[str], until: float) -> None:
     while due:
         for kind in due.copy():
             app = selection.app_of(declaration.tasks[kind])

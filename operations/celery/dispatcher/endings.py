@@ -17,7 +17,7 @@ from celery.app.task import Context
 from celery.utils.nodenames import gethostname
 
 from operations.celery.caller import results
-from operations.celery.calls import publishing, running
+from operations.celery.calls import publishing, running, servers
 from operations.celery.calls.message import Message
 from operations.celery.calls.places import Origin
 from operations.celery.dispatcher import events
@@ -35,7 +35,13 @@ log = logs.get_logger(__name__)
 
 def announce(kinds: list[str]) -> None:
     # Only a worker of the project may unpickle.
-    for id in announcements.find_unannounced(kinds, may_unpickle=bool(running.workers)):
+    found = announcements.find_unannounced(kinds, may_unpickle=bool(running.workers))
+    work = ((declaration.tasks[row["kind"]], row["id"]) for row in found)
+    servers.run_by_app(servers.BOTH, _announce_each, work)
+
+
+def _announce_each(ids: list[uuid.UUID]) -> None:
+    for id in ids:
         if (row := persistently(partial(announcements.reserve, id))) is None:
             continue
         if not _is_news(row):

@@ -16,7 +16,7 @@ from typing import Any
 from celery._state import pop_current_task, push_current_task
 
 from operations.celery.caller import causes
-from operations.celery.calls import publishing, report, running, signatures
+from operations.celery.calls import publishing, report, running, servers, signatures
 from operations.celery.calls.message import Message
 from operations.celery.calls.places import Origin
 from operations.celery.calls.report import Report
@@ -42,11 +42,13 @@ def report_due() -> None:
     due = unreported.find_due(kinds, may_unpickle=bool(running.workers)) if kinds else []
     if expired := [row["id"] for row in due if row["has_expired"]]:
         _give_up(expired)
-    until = time.monotonic() + ROUND
+    report_each = partial(_report_each, until=time.monotonic() + ROUND)
     waiting = [row for row in due if not row["has_expired"]]
     # Links may need only the broker, so they don't queue behind the results.
-    _report_each([row["id"] for row in waiting if row["has_links"]], until)
-    _report_each([row["id"] for row in waiting if not row["has_links"]], until)
+    for needed, has_links in ((servers.BOTH, True), (servers.BACKEND, False)):
+        rows = [row for row in waiting if row["has_links"] == has_links]
+        work = ((declaration.tasks[row["kind"]], row["id"]) for row in rows)
+        servers.run_by_app(needed, report_each, work)
 
 
 def _report_each(ids: list[uuid.UUID], until: float) -> None:

@@ -1,0 +1,40 @@
+"""Runs the dispatcher's steps that need an application's broker or its result backend."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, TypeVar
+
+from celery import current_app
+
+from operations.celery.calls import addresses
+from operations.dispatch import helper_threads
+
+T = TypeVar("T")
+
+BROKER, BACKEND, BOTH = "the broker", "the result backend", "the broker and the result backend"
+
+
+def run(servers: str, step: Callable[[], T]) -> T | None:
+    """Like ``helper_threads.run()``. The step gets this thread's current application too."""
+    set_current = current_app.set_current
+
+    def with_current_app() -> T:
+        set_current()
+        return step()
+
+    return helper_threads.run(servers, with_current_app)
+
+
+def run_by_app(
+    servers: str, step: Callable[[list[T]], object], work: Iterable[tuple[Any, T]]
+) -> None:
+    """Call the step with the items of each application, since each may have servers of its own.
+
+    :param work: pairs of a task and an item
+    """
+    items = defaultdict(list)
+    for task, item in work:
+        items[task.app].append(item)
+    for app, own in items.items():
+        run(f"{servers} of {app.main} ({addresses.address_of(app)})", partial(step, own))

@@ -1,0 +1,151 @@
+"""Keeps a server that has fallen silent from holding up the dispatcher's other duties.
+
+A time-out can't do that, because those of a result backend or a broker belong to the project, and
+its clients may retry for ever. So a step that needs a server other than PostgreSQL runs in a helper
+thread, on the dispatcher's own database connection, while the dispatcher waits for it. If the step
+takes too long, it keeps that connection, and the dispatcher goes on with a new one. Until the step
+has ended, all others that need the same servers are left out.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import AbstractContextManager, closing, contextmanager
+from contextvars import ContextVar, copy_context
+from functools import partial
+from queue import Queue
+from typing import Any, TypeVar
+
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
+
+from operations.database.swapping import as_default, make_default
+from operations.observability import logs
+
+log = logs.get_logger(__name__)
+
+T = TypeVar("T")
+
+#: Seconds for which the dispatcher waits for a step. It is longer than a step's share of a round.
+PATIENCE = 3.0
+#: The same once a server has been slow. Several may be silent at once, and their waits add up.
+SHORT_PATIENCE = 1.0
+
+
+class _Helper:
+    """The thread for one set of servers. It stays, since Celery connects anew in each thread."""
+
+    def __init__(self) -> None:
+        self._jobs: Queue[Callable[[], None] | None] = Queue()
+        self.is_busy = self.was_slow = False
+        threading.Thread(target=self._serve, name="sekali-dispatcher-helper", daemon=True).start()
+
+    def start(self, step: Callable[[], T], db: Any) -> Future[T]:
+        outcome: Future[T] = Future()
+        self.is_busy = True
+        self._jobs.put(partial(copy_context().run, self._run, step, db, outcome))
+        return outcome
+
+    def stop(self) -> None:
+        self._jobs.put(None)
+
+    def _serve(self) -> None:
+        for job in iter(self._jobs.get, None):
+            job()
+        connections.close_all()
+
+    def _run(self, step: Callable[[], T], db: Any, outcome: Future[T]) -> None:
+        began = time.monotonic()
+        try:
+            with as_default(db):
+                finish = partial(outcome.set_result, step())
+        except BaseException as error:  # noqa: BLE001  (whoever reads the outcome gets it)
+            finish = partial(outcome.set_exception, error)
+        self.was_slow, self.is_busy = time.monotonic() - began > PATIENCE, False
+        finish()
+
+
+class _Helpers:
+    def __init__(
+        self, guard: Callable[[], AbstractContextManager[None]], on_stall: Callable[[], None]
+    ) -> None:
+        self._guard, self._on_stall = guard, on_stall
+        self._by_servers: dict[str, _Helper] = {}
+
+    def run(self, servers: str, step: Callable[[], T]) -> T | None:
+        if servers not in self._by_servers:
+            self._by_servers[servers] = _Helper()
+        helper, db = self._by_servers[servers], connections[DEFAULT_DB_ALIAS]
+        if helper.is_busy:
+            return None
+        is_wary = helper.was_slow or any(each.is_busy for each in self._by_servers.values())
+        outcome = helper.start(step, db)
+        while not wait([outcome], SHORT_PATIENCE if is_wary else PATIENCE).done:
+            if _replace(db):
+                log.warning("dispatcher_step_stalled", extra={"reason": f"It needs {servers}."})
+                outcome.add_done_callback(partial(self._finish_late, db))
+                self._on_stall()
+                return None
+        return outcome.result()
+
+    def stop(self) -> None:
+        for helper in self._by_servers.values():
+            helper.stop()
+
+    def _finish_late(self, db: Any, outcome: Future[Any]) -> None:
+        with closing(db), as_default(db), self._guard():
+            outcome.result()
+
+
+_current: ContextVar[_Helpers | None] = ContextVar("helper_threads", default=None)
+
+
+@contextmanager
+def enabled(
+    guard: Callable[[], AbstractContextManager[None]], on_stall: Callable[[], None]
+) -> Iterator[None]:
+    """Let :func:`run` use threads in this block, which gets a connection that it can give away.
+
+    :param guard: deals with the error of a step for which the dispatcher no longer waits
+    :param on_stall: is called when the dispatcher stops waiting for a step
+    """
+    helpers = _Helpers(guard, on_stall)
+    token = _current.set(helpers)
+    with as_default(_copy_of(connections[DEFAULT_DB_ALIAS])):
+        try:
+            yield
+        finally:
+            _current.reset(token)
+            helpers.stop()
+            connections[DEFAULT_DB_ALIAS].close()
+
+
+def run(servers: str, step: Callable[[], T]) -> T | None:
+    """Run a step that needs other servers than PostgreSQL. Call it outside any transaction.
+
+    :param servers: names them for the log, such as "the cache". Steps that name the same servers
+        run one at a time
+    :returns: the step's result; or None if it has stalled, or was left out because another has
+    """
+    helpers = _current.get()
+    return helpers.run(servers, step) if helpers else step()
+
+
+def _copy_of(db: Any) -> Any:
+    """Return a connection with the same settings, which any thread may use."""
+    copy = type(db)(db.settings_dict, db.alias)
+    copy.inc_thread_sharing()
+    copy.is_sekalis = True
+    return copy
+
+
+def _replace(db: Any) -> bool:
+    """Give this thread a new connection. Without one, it can only wait for the one that it has."""
+    new = _copy_of(db)
+    try:
+        new.ensure_connection()
+    except OperationalError:
+        new.close()
+        return False
+    make_default(new)
+    return True
