@@ -4,6 +4,7 @@ from operations.choices import State
 from operations.dead_letters import finished
 from operations.kinds import UnknownKind, registry
 from operations.models import Operation
+from sekali import celery_kinds
 
 
 def are_unknown(operation: Operation) -> bool:
@@ -36,6 +37,8 @@ def on_discard(kind_name: str) -> str:
     try:
         kind = registry.get(kind_name)
     except UnknownKind:
+        if celery_kinds.is_task(kind_name):
+            return "A discard leaves them in place, because a task has no compensation."
         return "This version does not know the kind, and cannot discard it."
     if kind.compensates:
         return "A compensation cannot be discarded."

@@ -1,6 +1,6 @@
 """Why a replay run skips a dead letter, in a sentence that tells the operator what to do."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from django.utils import timezone
 
@@ -11,6 +11,8 @@ from operations.errors import BadPayload
 from operations.kinds import UnknownKind, registry
 from operations.kinds.payload import load
 from operations.models import DeadLetter, IdempotencyRecord
+from operations.states import deployments
+from sekali import celery_kinds
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
@@ -44,18 +46,19 @@ WHERE o.id = ANY(%(operations)s::uuid[]) AND o.resource <> '' AND o.owner_id IS 
 def find_obstacles(
     letters: Sequence[DeadLetter], action: str, *, force: bool = False
 ) -> dict[int, str]:
-    """Find which open dead letters cannot be replayed or discarded, and why. One statement.
+    """Find which open dead letters cannot be replayed or discarded, and why.
 
     :param letters: with ``operation`` and ``operation__record`` selected
     :param action: a :class:`RunAction`
     :param force: replay also what is outdated
     :returns: a sentence for each letter that has an obstacle, by primary key
     """
+    if action == RunAction.DISCARD:
+        free = of_unknown_own_tasks({letter.pk: letter.kind for letter in letters})
+        return _known((each.pk, _discard_obstacle(each)) for each in letters if each.pk not in free)
     kinds = {letter.kind for letter in letters if letter.operation_id}
     of_workers = set(filter(worker_tasks.is_only_on_workers, kinds))
     elsewhere = {letter.pk: _ONLY_ON_WORKERS for letter in letters if letter.kind in of_workers}
-    if action == RunAction.DISCARD:
-        return _known((letter.pk, _discard_obstacle(letter)) for letter in letters) | elsewhere
     outdated = set() if force else _outdated(letters)
 
     def obstacle(letter: DeadLetter) -> str:
@@ -66,6 +69,24 @@ def find_obstacles(
         return _replay_obstacle(letter)
 
     return _known((letter.pk, obstacle(letter)) for letter in letters) | elsewhere
+
+
+def of_unknown_own_tasks(kinds: Mapping[int, str]) -> set[int]:
+    """Return the letters of this deployment's Celery tasks that this process doesn't know.
+
+    A task has no compensation, so these can be discarded without its code. Another deployment
+    may still have its task.
+
+    :param kinds: the kind of each letter, by primary key
+    """
+    unknown = [
+        pk for pk, kind in kinds.items() if celery_kinds.is_task(kind) and not registry.find(kind)
+    ]
+    if not unknown:
+        return set()
+    deployments.refresh()
+    rows = DeadLetter.objects.filter(pk__in=unknown).values_list("pk", "operation__deployment")
+    return {pk for pk, deployment in rows if deployments.is_ours(deployment)}
 
 
 def _replay_obstacle(letter: DeadLetter) -> str:
@@ -88,11 +109,16 @@ def _replay_obstacle(letter: DeadLetter) -> str:
 
 def _discard_obstacle(letter: DeadLetter) -> str:
     """Why a discard would leave effects that nobody undoes; empty: it would not."""
-    if letter.operation_id is None:
+    if letter.operation is None:
         return ""
     try:
         kind = registry.get(letter.kind)
     except UnknownKind:
+        if celery_kinds.is_task(letter.kind):
+            return (
+                f"This call belongs to the deployment {letter.operation.deployment!r}, which may "
+                "still have its task. Discard it there, or adopt that deployment's calls first."
+            )
         return (
             f"This version does not know the kind {letter.kind}, so it cannot undo its effects. "
             "Discard it in the version that has the kind."

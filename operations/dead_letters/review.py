@@ -6,9 +6,11 @@ whether a dead letter can be decided; here nothing is checked again but what may
 
 import json
 import uuid
+from datetime import timedelta
 from typing import Any
 
 from django.db import transaction
+from django.utils import timezone
 from uuid_utils.compat import uuid7
 
 from operations.choices import LetterState
@@ -21,9 +23,11 @@ from operations.errors import NotAccepting
 from operations.kinds import drf, registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.payload import derived_columns
-from operations.models import DeadLetter, Operation
+from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.states import dead_letters
 from operations.submission import submit
+from sekali import celery_kinds
+from sekali.conf import conf
 from sekali.stored_call import StoredCall
 
 
@@ -118,15 +122,22 @@ def _replay_edited(letter: DeadLetter, payload: dict[str, Any], by: Author, reas
 def _discard_operation(
     letter: DeadLetter, compensation: uuid.UUID, by: Author, reason: str
 ) -> str | None:
-    kind = registry.get(letter.kind)
+    kind = (registry.find if celery_kinds.is_task(letter.kind) else registry.get)(letter.kind)
     return dead_letters.discard(
         letter.pk,
-        compensation=kind.name + COMPENSATION_SUFFIX if kind.compensate else None,
+        compensation=kind.name + COMPENSATION_SUFFIX if kind and kind.compensate else None,
         compensation_id=compensation,
-        retention=kind.key_retention,
+        retention=kind.key_retention if kind else _key_retention_without_task(letter),
         by=by.user,
         reason=reason,
     )
+
+
+def _key_retention_without_task(letter: DeadLetter) -> timedelta:
+    """Return the default retention, or what is left of a longer one that the task has declared."""
+    now, default = timezone.now(), timedelta(seconds=conf.SEKALI_KEY_RETENTION)
+    keys = IdempotencyRecord.objects.filter(operation=letter.operation_id)
+    return max([default, *(end - now for end in keys.values_list("expires_at", flat=True))])
 
 
 def _recheck(letter: DeadLetter, by: Author, reason: str) -> bool:

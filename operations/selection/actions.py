@@ -21,7 +21,7 @@ from operations.controls import bounded
 from operations.controls.audit import Author
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.dead_letters import drift, review
-from operations.dead_letters.obstacles import CannotReplay, find_obstacles
+from operations.dead_letters.obstacles import CannotReplay, find_obstacles, of_unknown_own_tasks
 from operations.errors import NotAccepting
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import DeadLetter, Operation
@@ -98,6 +98,10 @@ class Action(ABC):
 
         A preview asks this, and a run asks again just before :meth:`apply`.
         """
+
+    def needing_their_kind(self, items: Sequence[Item]) -> Sequence[Item]:
+        """Return the items on which only a process that knows their kind can act."""
+        return items
 
     def started_kinds(self, _items: Sequence[Item], /) -> list[str]:
         """The kind of each operation that the action starts for these items."""
@@ -313,6 +317,10 @@ class Discard(_OnLetters):
     name = RunAction.DISCARD
     failures = "discards have failed: the compensations are dead"
     needs_reason = "A discard needs a reason. It is recorded in the audit log."
+
+    def needing_their_kind(self, items: Sequence[Item]) -> Sequence[Item]:
+        free = of_unknown_own_tasks({item.id: item.kind for item in items})
+        return [item for item in items if item.id not in free]
 
     def _started_kind(self, letter: DeadLetter) -> str:
         if letter.operation and letter.operation.effects_began:

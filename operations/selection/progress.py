@@ -265,7 +265,7 @@ def _apply_at_pace(run: ReplayRun, action: Action, queue: int, *, is_fresh: bool
             _pause(run, hold)
         if hold or not limit:
             break
-        newer = _newer_kind(items)
+        newer = _newer_kind(action.needing_their_kind(items))
         if newer and is_fresh:
             if run.waiting == waiting:
                 raise _NeedsNewerVersion(newer)

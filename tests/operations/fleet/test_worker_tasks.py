@@ -75,9 +75,9 @@ def test_their_pages_work_and_an_operator_can_pause_them(calls, admin_client):
 
     waiting = admin_client.get(f"/admin/operations/operation/{calls[0].pk}/change/").text
     assert "only the workers import its task" in waiting
-    for action in ("replay", "discard"):
-        (obstacle,) = find_obstacles(list(DeadLetter.objects.all()), action).values()
-        assert "Use manage.py dead_letters" in obstacle
+    (obstacle,) = find_obstacles(list(DeadLetter.objects.all()), "replay").values()
+    assert "Use manage.py dead_letters" in obstacle
+    assert find_obstacles(list(DeadLetter.objects.all()), "discard") == {}
 
 
 def test_a_task_is_forgotten_once_newer_nodes_lack_it(calls):
