@@ -1,20 +1,29 @@
 """``manage.py sekali_neutralize DEPLOYMENT [--reason REASON]``."""
 
 import argparse
+from datetime import timedelta
 from typing import Any
 
 from django.core.management.base import CommandError
-from django.db import transaction
+from django.db import connection, transaction
+from django.db.models.functions import Now
+from django.utils import timezone
 
 from locks.management.base import ReportCommand
 from operations.controls import audit, workers
+from operations.controls.operation_conditions import first_id
 from operations.management.author import add_author_arguments, author_of
-from operations.models import ReplayRun
+from operations.models import Node, Operation, ReplayRun
 from operations.schedules.declared import CHORES
 from operations.selection import runs
 from operations.selection.unfinished_runs import OPEN
 from operations.states import copies
 from sekali.conf import conf
+
+#: A database in which somebody else has stored a call within this time is no copy.
+_RECENT = timedelta(minutes=2)
+#: Ids have the time of their caller's clock, which may be behind.
+_CLOCK_ALLOWANCE = timedelta(minutes=10)
 
 
 class Command(ReportCommand):
@@ -29,6 +38,7 @@ class Command(ReportCommand):
         is_preview = options["reason"] is None
         if not (is_preview or options["reason"].strip()):
             raise CommandError("--reason is empty. Give a reason for the audit log.")
+        self.stderr.write(_about_database(), str)
         _check_that_it_is_a_copy(options["deployment"])
         with transaction.atomic():
             counts = _neutralize(author_of(options["by"]), options["reason"] or "A preview")
@@ -37,6 +47,13 @@ class Command(ReportCommand):
             self.stdout.write(f"{label}: {number:,}.")
         if is_preview:
             self.stdout.write("Nothing was changed. To go ahead, add a --reason for the audit log.")
+
+
+def _about_database() -> str:
+    """Ask the connection, since the settings may leave the host to ``PGHOST`` or to a service."""
+    connection.ensure_connection()
+    info = connection.connection.info
+    return f"This is the database {info.dbname} on {info.host}, port {info.port}."
 
 
 def _check_that_it_is_a_copy(deployment: str) -> None:
@@ -52,6 +69,27 @@ def _check_that_it_is_a_copy(deployment: str) -> None:
             f"Processes use this database, such as {names[0]}. If it is a copy, stop its own "
             "processes. Those of the original drop out within a minute or two."
         )
+    if caller := _other_recent_caller():
+        raise CommandError(
+            f"{caller} has stored a call in this database in the last two minutes. If it is a "
+            "copy that was made just now, try again in two minutes."
+        )
+
+
+def _other_recent_caller() -> str:
+    """Name who else stores calls here, as production does while its workers are stopped.
+
+    PostgreSQL's sessions would prove nothing, because a pooler shares and keeps them. Names are
+    compared as they are, since two deployments on one broker count as the same elsewhere.
+    """
+    earliest = first_id((timezone.now() - _RECENT - _CLOCK_ALLOWANCE).timestamp())
+    recent = Operation.objects.filter(pk__gte=earliest, created_at__gt=Now() - _RECENT)
+    names = set(recent.order_by().values_list("deployment", flat=True).distinct())
+    if others := sorted(name for name in names if name and name != conf.SEKALI_DEPLOYMENT):
+        return f"The deployment {others[0]!r}"
+    # An operation names no deployment. It may be that of any whose workers have been here.
+    strangers = Node.objects.exclude(deployment=conf.SEKALI_DEPLOYMENT)
+    return "Some process" if None in names and strangers.exists() else ""
 
 
 def _neutralize(author: audit.Author, reason: str) -> dict[str, int]:

@@ -27,6 +27,7 @@ export.delay(8)
 _A_WEEK_LATER = """
 UPDATE operations_operation SET not_before = now(), due_at = now()
 WHERE state = 'running' OR state = 'pending' AND waiting IS NULL;
+UPDATE operations_operation SET created_at = created_at - interval '7 days';
 UPDATE operations_storedschedule SET next_at = now(), due_at = now();
 UPDATE operations_schedule SET next_at = now();
 UPDATE operations_node SET seen_at = now() - interval '7 days';

@@ -1,10 +1,12 @@
 """``sekali_neutralize``. ``tests/incidents/drills`` starts workers on such a copy."""
 
 import uuid
+from datetime import timedelta
 from io import StringIO
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import connection
 from django.db.models.functions import Now
 
 from operations.dispatch.presence import Presence
@@ -55,3 +57,30 @@ def test_it_refuses_the_settings_and_the_database_of_production(echo, settings):
     with pytest.raises(CommandError, match="such as celery@production"):
         neutralize("--reason=A copy")
     assert Operation.objects.get().state == "pending"
+
+
+@pytest.mark.parametrize("caller", ["The deployment 'production'", "Some process"])
+def test_it_refuses_a_database_in_which_production_still_stores_calls(echo, settings, caller):
+    settings.SEKALI_DEPLOYMENT = "production"
+    if caller == "Some process":
+        Presence(Node.Role.DISPATCHER, "production").renew()
+        Node.objects.update(stopped=True)
+        accept(publish=False)
+    else:
+        echo.delay()
+    settings.SEKALI_DEPLOYMENT = "staging"
+    with pytest.raises(CommandError, match=f"{caller} has stored a call"):
+        call_command("sekali_neutralize", "staging", "--reason=A copy", stderr=(err := StringIO()))
+    about = connection.settings_dict
+    assert f"the database {about['NAME']} on {about['HOST']}," in err.getvalue()
+    assert Operation.objects.get().state == "pending"
+
+    Operation.objects.update(created_at=Now() - timedelta(seconds=121))
+    assert "cancelled: 1." in neutralize("--reason=A copy")
+
+
+def test_a_later_call_of_the_copy_does_not_hide_one_of_production(echo, settings):
+    for settings.SEKALI_DEPLOYMENT in ("production", "staging"):
+        echo.delay()
+    with pytest.raises(CommandError, match="'production' has stored a call"):
+        neutralize("--reason=A copy")
