@@ -31,6 +31,11 @@ from sekali.task_ids import timestamp_of
 
 log = logs.get_logger(__name__)
 
+_STORED = "Its row was not in this database, so the worker has stored it."
+_FROM_ELSEWHERE = (
+    " The deployment {!r} has sent it. If that is another environment, the call may run in both, "
+    "so give each a broker of its own."
+)
 _TOO_OLD = (
     "It has no row, and its message is older than the task's retention. It has probably run and "
     "been pruned. If the database has lost rows, such as in a failover, call the task again."
@@ -55,8 +60,11 @@ def store(task: Any, received: Any, ticket: Ticket, *, is_sent: bool) -> None:
     sent = timestamp_of(ticket.id) if ticket.is_resent else ticket.sent
     about = {"task": task.name, "operation_id": str(ticket.id)}
     if delivery.insert_missing(call, is_sent=is_sent, sent=sent, retention=retention):
-        reason = "Its row was not in this database, so the worker has stored it."
-        log.warning("task_without_operation", extra=about | {"reason": reason})
+        reason = _STORED
+        if ticket.deployment not in ("", call["deployment"]):
+            reason += _FROM_ELSEWHERE.format(ticket.deployment)
+        sender = {"sender": ticket.deployment, "reason": reason}
+        log.warning("task_without_operation", extra=about | sender)
     elif delivery.find(ticket.id) is None:
         log.warning("old_message_dropped", extra=about | {"reason": _TOO_OLD})
 

@@ -445,6 +445,23 @@ def test_a_message_without_a_row_runs_unless_it_is_old_which_is_logged(
     assert ("old_message_dropped" in caplog.text) is is_old
 
 
+@pytest.mark.parametrize("receiver", ["production", "staging"])
+def test_the_warning_about_a_missing_row_names_the_senders_deployment(
+    app, echo, caplog, monkeypatch, settings, receiver
+):
+    monkeypatch.setattr(own_connection, "BRIEF", PATIENCE)
+    settings.SEKALI_DEPLOYMENT = "staging"
+    echo.delay(1)
+    (message,) = take(app)
+    Operation.objects.all().delete()
+    message.delivery_info["redelivered"] = True
+    settings.SEKALI_DEPLOYMENT = receiver
+    verdicts.judge(echo, message)
+    (warning,) = (each for each in caplog.records if "task_without_operation" in each.getMessage())
+    assert warning.sender == "staging"
+    assert ("The deployment 'staging' has sent it" in warning.reason) is (receiver == "production")
+
+
 def test_only_the_dispatchers_message_starts_a_later_attempt(app):
     """After ``Reject`` or a lost worker, the broker may also deliver the first one again."""
     polls = celery_tasks.declare(app, lambda self: self.retry(countdown=0), name="polls", bind=True)
