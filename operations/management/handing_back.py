@@ -85,8 +85,7 @@ def _send(call: Row, producers: stored_calls.Producers) -> None:
     """Publish the call's next message without a ticket, so that any worker runs it."""
     task = declaration.tasks[call["kind"]]
     message = stored_calls.next_message(task, call)
-    message.headers["eta"] = call["not_before"].isoformat()
     app = stored_calls.app_of(task, message.app, call["deployment"])
     if (producer := producers.of(app)) is None:
         raise ConnectionError("The broker does not respond.")
-    publishing.send_message(app, producer, message)
+    publishing.send_for_later(app, producer, message, call["not_before"])

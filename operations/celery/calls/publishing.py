@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from celery.utils.quorum_queues import detect_quorum_queues
 from kombu.exceptions import OperationalError
 from kombu.utils.url import url_to_parts
 
@@ -27,6 +28,7 @@ log = logs.get_logger(__name__)
 _AT_ONCE = {"interval_start": 0, "interval_step": 0, "interval_max": 0}
 #: With quorum queues, Celery sends a delayed message there. Its routing key begins with the delay.
 _DELAYED, _DELAY = "celery_delayed_27", re.compile(r"^(?:[01]\.){28}")
+_LONGEST_DELAY = 2**28 - 1
 #: The name of a ticket's route in its header. Workers of earlier releases need this spelling.
 _ROUTE_KEY = "line"
 #: A key that is never stored.
@@ -159,11 +161,40 @@ def count(kind: str) -> None:
     process_counts.add({(PUBLISHED.name, kind): 1})
 
 
-def send_message(app: Any, producer: Any, message: Message, **options: Any) -> None:
-    """Publish a message without Celery's delay. The options replace the message's own."""
+def send_for_later(app: Any, producer: Any, message: Message, eta: datetime) -> None:
+    """Publish a plain message for this time, as Celery does.
+
+    With quorum queues, the broker must keep it until then. In a worker, it would take the place
+    of a call that is due.
+    """
+    options: dict[str, Any] = {"headers": message.headers | {"eta": eta.isoformat()}}
+    if message.options.get("exchange") != _DELAYED:
+        options |= _delayed_route(app, producer, message.queue)
+    seconds = int((eta - datetime.now(UTC)).total_seconds())
+    send_message(app, producer, message, delay=max(0, min(seconds, _LONGEST_DELAY)), **options)
+
+
+def _delayed_route(app: Any, producer: Any, name: str) -> dict[str, str]:
+    """Return the route of a delayed message to this queue, if Celery would let the broker wait."""
+    queue = app.amqp.queues.get(name)
+    has_quorum_queues, _ = detect_quorum_queues(app, producer.connection.transport.driver_type)
+    if not has_quorum_queues or queue is None or queue.exchange.type == "direct":
+        return {}
+    return {"exchange": _DELAYED, "routing_key": queue.routing_key}
+
+
+def send_message(
+    app: Any, producer: Any, message: Message, *, delay: int = 0, **options: Any
+) -> None:
+    """Publish a message. The options replace the message's own.
+
+    :param delay: the seconds that replace Celery's delay, if its route has one
+    """
     options = message.options | {"headers": message.headers, "declare": message.declare} | options
     if options.get("exchange") == _DELAYED:
-        options["routing_key"] = _DELAY.sub("0." * 28, options["routing_key"])
+        options["routing_key"] = ".".join(
+            [*f"{delay:028b}", _DELAY.sub("", options["routing_key"])]
+        )
     if not message.declare and message.queue in app.amqp.queues:
         options["declare"] = [app.amqp.queues[message.queue]]
     options |= {"content_type": message.content_type, "content_encoding": message.encoding}
