@@ -1,9 +1,11 @@
 """The messages of cancelled Celery calls, which stay in the broker until a worker drops them."""
 
+import shlex
 from contextlib import suppress
 
 from operations.celery.calls import connections
 from operations.celery.tasks import declaration, selection
+from operations.controls import workers
 from operations.database import Row, fetch_all
 from operations.kinds import registry
 from operations.states import deployments
@@ -41,8 +43,12 @@ def by_queue() -> list[Row]:
         for row in rows:
             if (length := _length(row["queue"], row["kind"])) <= row["number"]:
                 row.update(number=length, may_be_more=False)
-        return [row for row in rows if row["number"]]
+        return [row | {"purge": _purge_command(row["queue"])} for row in rows if row["number"]]
     return []
+
+
+def _purge_command(queue: str) -> str:
+    return workers.celery_command(f"purge --queues {shlex.quote(queue)}")
 
 
 def _length(queue: str, kind: str) -> int:

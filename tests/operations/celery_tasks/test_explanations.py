@@ -59,6 +59,7 @@ def test_queues_count_cancelled_messages_until_they_have_left(divide, chief, bro
     assert "still holds" not in read(chief, f"{ADMIN}queue/")
     command("sekali_tasks", "cancel", "shop.divide", "--reason=A test")
     assert "still holds about 5 messages" in read(chief, f"{ADMIN}queue/")
+    assert "purge --queues celery" in read(chief, f"{ADMIN}queue/")
     call = Operation.objects.get(pk=ids[1])
     taken = receipts.Received(call.pk, call.deployment, "celery 3", call.created_at.timestamp())
     receipts.write(call.deployment, [taken])
