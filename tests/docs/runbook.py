@@ -1,6 +1,7 @@
 """The runbook's pages, for the tests that do what they say."""
 
 import re
+from textwrap import dedent
 
 from deploy.local import TREE
 
@@ -15,8 +16,9 @@ def section(page, heading):
 
 
 def code_in(text, language):
-    """The blocks of code in this language."""
-    return re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    """The blocks of code in this language, also those in a list."""
+    found = re.findall(rf"^ *```{language}\n(.*?)^ *```", text, re.MULTILINE | re.DOTALL)
+    return [dedent(code) for code in found]
 
 
 def verify_blocks(page, language):

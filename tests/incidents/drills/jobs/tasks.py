@@ -54,6 +54,11 @@ def export(number):
     wait_while("stall")
 
 
+@shared_task(sekali={"critical": True})
+def capture(number):
+    note(f"capture {number}")
+
+
 @shared_task(bind=True)
 def poll(self, page):
     if not self.request.retries:

@@ -1,0 +1,134 @@
+"""Last night's dump is restored. Work that was open in it has succeeded since."""
+
+import pytest
+from django.db import connection
+
+from operations.models import Operation
+from tests.docs.runbook import PAGES, code_in, section
+from tests.incidents.drills.site import query, wait_for_calls
+from tests.lab.waiting import wait_until
+from tests.purchases.backups import Dump
+from tests.purchases.test_restore import _same_server_afterwards, use_server
+
+__all__ = ["_same_server_afterwards"]
+
+pytestmark = [pytest.mark.slow, pytest.mark.new_database]
+
+HOLD, CANCEL, RESUME = code_in(section("restore.md", "Act"), "shell")
+(OPEN,) = code_in(PAGES["restore.md"], "sql")
+
+_BEFORE = """
+from shop.operations import pay
+export.delay(1)
+pay.enqueue(2)
+pay.enqueue(3)
+"""
+_WAITING = """
+from celery import chord
+from shop.operations import remind
+charge.apply_async(["order-4"], link=mail.si("receipt"))
+chord([capture.s(5)], mail.si("total").on_error(mail.si("failure"))).delay()
+remind.enqueue(6)
+mail.delay("wanted")
+"""
+#: No process of that night is alive.
+_NEXT_MORNING = """
+UPDATE operations_operation SET due_at = now() WHERE state = 'running';
+UPDATE operations_node SET seen_at = now() - interval '8 hours';
+DELETE FROM operations_heartbeat
+"""
+#: What has happened between the dump and the restore.
+DONE_SINCE = {"export 1", "charge order-4", "capture 5", "remind 6"}
+
+
+@pytest.fixture
+def restored(site, lab, database, broker, locks, _same_server_afterwards):
+    """The dump has a running call, waiting ones, a critical one, and operations that have begun."""
+    site.add_operations()
+    site.env |= {"SEKALI_DEPLOYMENT": "production", "SEKALI_BROKER_URL": locks.url}
+    site.env |= {"SEKALI_LOST_MESSAGE_AGE": "1"}
+    site.switch("stall", on=True)
+    workers = site.worker(), site.sekali_worker()
+    site.do(_BEFORE)
+    wait_until(lambda: "export 1" in site.effects())
+    wait_for_calls(2, waiting__isnull=False)
+    for worker in workers:
+        worker.kill()
+    site.do(_WAITING)
+
+    backup = Dump(lab)
+    backup.begin(database)
+    backup.back_up()
+    try:
+        use_server(backup.restore(""))
+        about = connection.settings_dict
+        for name in ("HOST", "PORT", "USER", "PASSWORD"):
+            site.env[f"PG{name}"] = about[name]
+        site.env["PGDATABASE"] = about["NAME"]
+        query(_NEXT_MORNING)
+        for server in (broker, locks):
+            server.flush()
+        for name in ("stall", "effects"):
+            site.switch(name, on=False)
+        yield site
+    finally:
+        backup.close()
+
+
+def listed():
+    """The ids that the page's query lists, by the last part of their kind."""
+    found = {}
+    for row in query(OPEN):
+        found.setdefault(row["kind"].rpartition(".")[2], []).append(str(row["id"]))
+    return found
+
+
+def start_workers(site):
+    site.worker()
+    site.sekali_worker()
+
+
+def test_nothing_runs_twice_after_the_steps_of_the_page(restored):
+    restored.type(HOLD)
+    calls = listed()
+    assert calls.keys() == {"export", "pay", "charge", "capture", "remind", "mail"}
+    assert "order-4" in restored.type("manage.py operation OPERATION", OPERATION=calls["charge"][0])
+    for name in ("export", "pay", "charge", "capture", "remind"):
+        restored.type(CANCEL, OPERATION=calls[name][0])
+
+    start_workers(restored)
+    restored.do("capture.delay('new')")
+    wait_for_calls(0, state="running")
+    # Celery calls this ``link_error`` as a function, so no pause holds it.
+    assert wait_until(restored.effects) == ["mail failure"]
+
+    restored.type(RESUME)
+    wait_for_calls(1, finished_at=None)
+    assert listed() == {"pay": calls["pay"][1:]}
+    assert sorted(restored.effects()) == ["capture new", "mail failure", "mail wanted", "refund"]
+
+
+@pytest.mark.release
+def test_a_compensation_stays_held_by_a_pause_of_its_own(restored):
+    restored.type(HOLD)
+    restored.type(CANCEL, OPERATION=listed()["pay"][0])
+    restored.type("manage.py kinds pause shop.pay.compensate --reason Refunded")
+    start_workers(restored)
+    restored.type(RESUME)
+    wait_until(lambda: "compensate" in listed())
+    restored.do("from shop.operations import remind; remind.enqueue(7)")
+    wait_until(lambda: "remind 7" in restored.effects())
+    assert Operation.objects.get(kind="shop.pay.compensate").epoch is None
+
+
+@pytest.mark.release
+def test_without_those_steps_all_of_it_runs_again(restored):
+    start_workers(restored)
+    wait_until(lambda: set(restored.effects()) >= DONE_SINCE)
+
+
+@pytest.mark.release
+def test_a_pause_of_all_would_spare_the_critical_task(restored):
+    restored.type(HOLD.replace('"*"', "--all"))
+    start_workers(restored)
+    wait_until(lambda: restored.effects() == ["capture 5"])
