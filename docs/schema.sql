@@ -1065,6 +1065,10 @@ CREATE TABLE operations_storedresponse (
     messages jsonb,  -- What a form's view has told its user.
     non_atomic boolean NOT NULL DEFAULT false,  -- The key has committed first.
     checked_at timestamptz,  -- An operator has checked the outcome.
+    encrypted bytea,  -- The result of a form.
+    is_page boolean NOT NULL DEFAULT false,  -- That result may list errors.
+    content_expires_at timestamptz,  -- When a page may be deleted.
+    busy_until timestamptz,  -- A repeat waits for the first click.
     PRIMARY KEY (id)
 );
 
@@ -1078,6 +1082,11 @@ CREATE INDEX operations_response_key ON operations_storedresponse (key);
 CREATE INDEX operations_response_non_atomic
     ON operations_storedresponse (created_at)
     WHERE non_atomic;
+
+-- Finds the pages of forms whose content may be deleted.
+CREATE INDEX operations_response_pages
+    ON operations_storedresponse (content_expires_at)
+    WHERE content_expires_at IS NOT NULL;
 
 
 -- A timetable, and the input of its operations. `operations.schedules` writes these.

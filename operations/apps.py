@@ -28,6 +28,7 @@ class OperationsApp(AppConfig):
         for check in project_checks.ALL:
             register(check, Tags.compatibility)
         register(lazy.function("operations.api.checks:check_views"), Tags.urls)
+        register(lazy.function("operations.idempotency.checks:check_encryption"), checks.TAG)
         register_guard(lazy.function("operations.attempts.release:operation_is_running"))
         register_recorder(lazy.function("operations.controls.forced_releases:record"))
         task.claim_of = lazy.function("operations.celery.child.task_claim:claim_of")

@@ -25,6 +25,7 @@ SEARCH_TIME = 1.0
 _BADGES = {
     RequestState.SUCCEEDED: ("done", ""),
     RequestState.REDIRECT: ("cancelled", "redirect"),
+    RequestState.PAGE: ("cancelled", "page"),
     RequestState.NO_STATUS: ("running", "no status yet"),
     RequestState.UNKNOWN: ("dead", "unknown outcome"),
     RequestState.CHECKED: ("cancelled", "checked"),

@@ -9,6 +9,7 @@ import re
 from contextlib import suppress
 from typing import Any
 
+from operations.models.stored_response import RECEIVED_PAGE
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.stored_call import MEMBERS, REQUEST
 from sekali.type_markers import is_marker
@@ -61,6 +62,7 @@ _COLUMNS: dict[str, dict[str, Shape]] = {
         "details": {REQUEST: {"state": None, "error": _ours("exc_type", "exc_module")}},
     },
     "step": _ours("type"),
+    "storedresponse": _ours("encrypted"),
     "deadletter": {"headers": {"headers": _OPTIONS, "properties": _OPTIONS}},
     "lettergroup": _ours("category"),
     "replayrun": {"filter": _SELECTION, "selection": _SELECTION},
@@ -86,6 +88,8 @@ _IN_TEXT = re.compile(
 
 def data_in_column(table: str, column: str, value: Any) -> Any:
     """Return what users may have put into a column of the model with this name."""
+    if isinstance(value, bytes) and value == RECEIVED_PAGE:
+        return None
     shapes = _COLUMNS.get(table, {})
     return _data_in(value, shapes[column]) if column in shapes else value
 

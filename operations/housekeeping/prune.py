@@ -53,6 +53,14 @@ WITH deleted AS (
 )
 SELECT count(*), max(expires_at) FROM deleted
 """
+# The row stays for support, and keeps a repeat from running while its first click has no end.
+_PAGES = """
+UPDATE operations_storedresponse SET encrypted = NULL, content_expires_at = NULL
+WHERE id = ANY(ARRAY(
+    SELECT id FROM operations_storedresponse WHERE content_expires_at < statement_timestamp()
+    ORDER BY content_expires_at LIMIT %(batch)s FOR UPDATE SKIP LOCKED
+))
+"""
 
 # A parent reads its children again on every run, until it has ended for good.
 _NO_PARENT_NEEDS_IT = """(o.parent_step IS NULL OR (
@@ -220,6 +228,7 @@ def prune() -> dict[str, int]:
     ledger_totals.update()
     _store_retentions()
     keys = _delete_keys(_RECORDS) + _delete_keys(_RESPONSES)
+    _repeat(partial(_delete, _PAGES))
     operations = sum(_delete_operations(*search) for search in _searches())
     unreported.prune()
     _repeat(lambda: _delete(_RUN_ITEMS))

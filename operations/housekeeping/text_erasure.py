@@ -236,7 +236,7 @@ class TextErasure:
         old = rows.select_for_update(no_key=True).values(*hit.columns).first() or {}
         new = {name: self._text.removed_from(value) for name, value in old.items()}
         if hit.table._meta.model_name == "storedresponse" and hit.columns & _RESPONSE_COLUMNS:
-            new |= dict.fromkeys(_RESPONSE_COLUMNS)
+            new |= dict.fromkeys([*_RESPONSE_COLUMNS, "encrypted"])
         if changed := {name: value for name, value in new.items() if value != old.get(name, ...)}:
             rows.update(**changed)
 

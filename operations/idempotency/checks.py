@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from importlib.util import find_spec
 from types import FunctionType
 from typing import Any
 
@@ -53,6 +54,15 @@ def check(callbacks: Iterable[Any]) -> Iterator[checks.CheckMessage]:
             )
 
 
+def check_encryption(**_: Any) -> list[checks.CheckMessage]:
+    """Report that the library is missing, without loading it into every command."""
+    with suppress(ImportError):
+        if find_spec("cryptography"):
+            return []
+    message = "The package cryptography is missing, so each form of an @idempotent view fails."
+    return [checks.Warning(message, hint="Install cryptography.", id="operations.W053")]
+
+
 def _unsafe_actions(callback: Any, cls: Any) -> list[str]:
     if actions := getattr(callback, "actions", None):
         return [actions[method] for method in UNSAFE_METHODS if method in actions]
@@ -72,7 +82,8 @@ def _wrong_place(cls: Any) -> str:
         if hasattr(methods.get(method), "login_url"):
             return (
                 f"A repeat would skip the access check on {method}(). "
-                'Move it to name="dispatch", or use a mixin.'
+                "Take @idempotent from the class, and put it after that check: "
+                f'@method_decorator([login_required, idempotent], name="{method}").'
             )
     return ""
 

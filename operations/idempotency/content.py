@@ -15,7 +15,7 @@ import json
 import shutil
 import tempfile
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from operator import itemgetter
@@ -84,7 +84,7 @@ def fingerprint(request: Any, content: Digest) -> str:
 
 
 def _target_of(request: Any) -> list[Any]:
-    query = _fields(request.META.get("QUERY_STRING", ""))
+    query = _fields(request.META.get("QUERY_STRING", ""), [CSRF_FIELD])
     return [request.method, request.get_host().lower(), request.path, query]
 
 
@@ -108,10 +108,15 @@ def _hash_of_list(target: list[Any], pieces: Iterable[str]) -> str:
 
 
 class Content:
-    """The body of Django's request. Make it before authentication, which may read that body."""
+    """The body of Django's request. Make it before authentication, which may read that body.
 
-    def __init__(self, request: Any) -> None:
-        self._request = request
+    :param ignore: the fields of a form that are not compared
+    """
+
+    def __init__(self, request: Any, ignore: Collection[str] = ()) -> None:
+        self._request, self._ignored = request, {CSRF_FIELD, *ignore}
+        #: Whether :meth:`digest` has met a form with a file.
+        self.has_file = False
         #: Computes the fingerprint to keep, if :meth:`digest` has left a large body unparsed.
         self.final_fingerprint: Callable[[], str] | None = None
         stream = getattr(request, "_stream", None)
@@ -129,12 +134,36 @@ class Content:
             if file is None:  # middleware has parsed the form
                 if _was_cut_off(getattr(request, "_stream", None)):
                     raise _incomplete()
-                return _of_form(request.POST, request.FILES)
-            digest = _of_body(request, file, size) if size else ""
+                return self._of_form(request.POST, request.FILES)
+            digest = self._of_body(file, size) if size else ""
         if isinstance(digest, str) or not _is_above_limit(size):
             return digest
         self.final_fingerprint = cache(partial(_fingerprint, _target_of(request), digest))
         return digest.by_bytes()
+
+    def _of_body(self, file: Any, size: int) -> Digest:
+        request = self._request
+        disposition = request.META.get("HTTP_CONTENT_DISPOSITION", "")
+        if size <= PARSE_LIMIT and request.content_type == _URLENCODED:
+            return _Parsable(file.read(), partial(_pieces_of_fields, self._ignored), disposition)
+        if size <= PARSE_LIMIT and _is_json(request):
+            return _Parsable(file.read(), _pieces_of_json, disposition)
+        if request.content_type == _MULTIPART:
+            # What cannot be parsed is compared by its bytes, and is left for the view to refuse.
+            with suppress(*_UNPARSABLE):
+                return self._of_form(*_parse_multipart(request, file))
+            file.seek(0)
+        return _of_bytes(file, disposition)
+
+    def _of_form(self, fields: Any, files: Any) -> str:
+        self.has_file = bool(files)
+        hashes = {
+            name: [(file.name, _hash_of_upload(file)) for file in uploads]
+            for name, uploads in files.lists()
+            if name not in self._ignored
+        }
+        texts = {name: values for name, values in fields.lists() if name not in self._ignored}
+        return f"form {json.dumps([texts, hashes], sort_keys=True)}"
 
     def values_of(self, name: str, drf_request: object) -> list[Any]:
         """Return the values of a form's field, or of a member of the JSON object.
@@ -276,20 +305,6 @@ def _file_closed_with(request: Any) -> IO[bytes]:
     return file
 
 
-def _of_body(request: Any, file: Any, size: int) -> Digest:
-    disposition = request.META.get("HTTP_CONTENT_DISPOSITION", "")
-    if size <= PARSE_LIMIT and request.content_type == _URLENCODED:
-        return _Parsable(file.read(), _pieces_of_fields, disposition)
-    if size <= PARSE_LIMIT and _is_json(request):
-        return _Parsable(file.read(), _pieces_of_json, disposition)
-    if request.content_type == _MULTIPART:
-        # What cannot be parsed is compared by its bytes, and is left for the view to refuse.
-        with suppress(*_UNPARSABLE):
-            return _of_form(*_parse_multipart(request, file))
-        file.seek(0)
-    return _of_bytes(file, disposition)
-
-
 def _parse_multipart(request: Any, file: Any) -> tuple[Any, Any]:
     return MultiPartParser(request.META, file, [_Hashing()], request.encoding).parse()
 
@@ -304,24 +319,15 @@ def _pieces_of_json(body: bytes) -> Iterator[str]:
     yield from canonical_json.pieces(body)
 
 
-def _pieces_of_fields(body: bytes) -> Iterator[str]:
+def _pieces_of_fields(ignored: Collection[str], body: bytes) -> Iterator[str]:
     yield "fields "
-    yield json.dumps(_fields(body.decode(), settings.DATA_UPLOAD_MAX_NUMBER_FIELDS))
+    yield json.dumps(_fields(body.decode(), ignored, settings.DATA_UPLOAD_MAX_NUMBER_FIELDS))
 
 
-def _fields(text: str, limit: int | None = None) -> list[tuple[str, str]]:
+def _fields(text: str, ignored: Collection[str], limit: int | None = None) -> list[tuple[str, str]]:
     """Sort the fields by name. The values of one name keep their order."""
     pairs = parse_qsl(text, keep_blank_values=True, errors="surrogateescape", max_num_fields=limit)
-    return sorted((pair for pair in pairs if pair[0] != CSRF_FIELD), key=itemgetter(0))
-
-
-def _of_form(fields: Any, files: Any) -> str:
-    hashes = {
-        name: [(file.name, _hash_of_upload(file)) for file in uploads]
-        for name, uploads in files.lists()
-    }
-    texts = {name: values for name, values in fields.lists() if name != CSRF_FIELD}
-    return f"form {json.dumps([texts, hashes], sort_keys=True)}"
+    return sorted((pair for pair in pairs if pair[0] not in ignored), key=itemgetter(0))
 
 
 def _hash_of_upload(file: Any) -> str:

@@ -11,11 +11,8 @@ from rest_framework.views import APIView
 from operations.idempotency import dispatching, misuse, ninja
 from operations.idempotency.options import ATTRIBUTE, INSIDE_DRF, Options
 from operations.idempotency.schema import SchemaWithKey
-from sekali import lazy
 
 View = TypeVar("View", bound=Callable[..., Any])
-
-_SUBMIT_VIEW = "operations.api.submit:SubmitView"
 
 
 class _Given(TypedDict, total=False):
@@ -26,6 +23,7 @@ class _Given(TypedDict, total=False):
     atomic: bool
     header: str | None
     field: str | None
+    ignore: Collection[str]
 
 
 @overload
@@ -47,11 +45,12 @@ def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
         ``SEKALI_MIDDLEWARE`` names it
     :param header: the name of a further header that may have the key
     :param field: the name of a member of the JSON object, or of a form's field, that may have it
+    :param ignore: the names of a form's fields that may differ in a repeat, such as a captcha
     :param key: a function of the request that replaces the header, and returns a string, an
         integer or None. Such a key names an event, so the content is not compared. It needs DRF
     :param atomic: with False, no transaction is opened, and the view runs at most once unless it
-        responds with 4xx, or to a form with anything but a plain redirect. That is the default for
-        a view marked ``non_atomic_requests``
+        responds with 4xx, or its form is a new action. That is the default for a view marked
+        ``non_atomic_requests``
     :raises TypeError: it is a method, an async view or a ``SubmitView``, or the decorator is in the
         wrong place
     """
@@ -108,7 +107,7 @@ def _intercept_dispatch(cls: Any) -> None:
     def new(subclass: Any, *args: Any, **kwargs: Any) -> Any:
         make = own_new or super(cls, subclass).__new__
         view = make(subclass) if make is object.__new__ else make(subclass, *args, **kwargs)
-        if not lazy.is_instance(view, _SUBMIT_VIEW):
+        if not misuse.is_submit_view(subclass):
             view.dispatch = partial(dispatching.dispatch, view)
         return view
 

@@ -5,15 +5,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponseBase
 from rest_framework.views import APIView
 
-from operations.idempotency import forms, sent_key
+from operations.idempotency import form_protection, forms, sent_key
+from operations.idempotency.content import is_form
 from operations.idempotency.misuse import IS_ASYNC
-from operations.idempotency.options import UNSAFE_METHODS, Options, options_for
+from operations.idempotency.options import ATTRIBUTE, UNSAFE_METHODS, Options, options_for
 from operations.idempotency.plain import PlainRequest
 from operations.idempotency.request import IS_RUNNING, KeyedRequest
 from operations.idempotency.rest import RestRequest
+from operations.idempotency.senders import Sender, sender_of
 
 #: The attribute of a request that waits for its function to be called.
 _PENDING = "sekali_pending"
@@ -31,16 +33,24 @@ class Function(NamedTuple):
 
 
 def dispatch(view: Any, /, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-    """Call a view class's own ``dispatch()``, under the request's key if it may have one."""
+    """Call a view class's own ``dispatch()``, under the request's key if it may have one.
+
+    With ``IS_RUNNING``, another view has passed its request on, and holds the key.
+    """
     call = partial(type(view).dispatch, view, request, *args, **kwargs)
     method = (request.method or "").lower()
     options = options_for(view, method)
-    adapter = options and _adapter_for(view, request, options)
-    if not (options and adapter):
+    if IS_RUNNING in request.META:
         return call()
+    if not options:
+        lacks_handler = method in UNSAFE_METHODS and not hasattr(view, method)
+        is_covered = lacks_handler and getattr(view, ATTRIBUTE).covers(method)
+        return _reported(view, request, call(), has_reached_handler=False) if is_covered else call()
+    if not (adapter := _adapter_for(view, request, options)):
+        return _reported(view, request, call())
     if inspect.iscoroutinefunction(getattr(view, method)):
         raise TypeError(IS_ASYNC.format(type(view).__name__))
-    return adapter(view, request, options).respond(call)
+    return _respond(view, request, adapter(view, request, options), call)
 
 
 def run(
@@ -48,13 +58,16 @@ def run(
 ) -> Any:
     """The same for a function. ``call`` makes the response, and reaches :func:`handle`."""
     options = function.options_for((request.method or "").lower())
-    adapter: Any = options and _adapter_for(function.view, request, options)
+    view, respond = function.view, partial(call, request, *args, **kwargs)
+    if not options or IS_RUNNING in request.META:
+        return respond()
+    adapter: Any = _adapter_for(view, request, options, function.api)
     if not adapter:
-        return call(request, *args, **kwargs)
-    keyed = adapter(function.view, request, options, function.api)
-    vars(request)[_PENDING] = function.view, keyed
+        return _reported(view, request, respond())
+    keyed = adapter(view, request, options, function.api)
+    vars(request)[_PENDING] = view, keyed
     try:
-        return keyed.respond(partial(call, request, *args, **kwargs))
+        return _respond(view, request, keyed, respond)
     finally:
         vars(request).pop(_PENDING, None)
 
@@ -72,11 +85,36 @@ def handle(view: Callable[..., Any], /, request: HttpRequest, *args: Any, **kwar
     return keyed.handle(request, call)
 
 
-def _adapter_for(view: Any, request: HttpRequest, options: Options) -> type[KeyedRequest] | None:
-    if IS_RUNNING in request.META:  # another view has passed its request on, and holds the key
-        return None
+def _adapter_for(
+    view: Any, request: HttpRequest, options: Options, ninja_api: Any = None
+) -> type[KeyedRequest] | None:
+    may_have_key = sent_key.may_be_in(request, options)
     if isinstance(view, APIView):
-        return RestRequest if sent_key.may_be_in(request, options) else None
-    if forms.is_submitted(request) and not sent_key.is_in_header(request, options):
-        return forms.FormRequest
-    return PlainRequest if sent_key.may_be_in(request, options) else None
+        return RestRequest if may_have_key else None
+    if is_form(request) and not sent_key.is_in_header(request, options):
+        sender = sender_of(request)
+        if sender is Sender.NAVIGATION:
+            return forms.FormRequest
+        if sender is Sender.SCRIPT and may_have_key and ninja_api is None:
+            return forms.ScriptsFormRequest
+    return PlainRequest if may_have_key else None
+
+
+def _respond(view: Any, request: HttpRequest, keyed: KeyedRequest, call: Callable[[], Any]) -> Any:
+    """A form with a key reports itself, because it must know the decision before its commit."""
+    response = keyed.respond(call)
+    if keyed.has_found_key:
+        return response
+    return _reported(view, request, response, has_reached_handler=keyed.has_reached_handler)
+
+
+def _reported(
+    view: Any, request: HttpRequest, response: Any, *, has_reached_handler: bool = True
+) -> Any:
+    """Return the response, after reporting it if a browser's form has run without a key."""
+    if isinstance(response, HttpResponseBase):  # Ninja's functions return data
+        ending = form_protection.decide(
+            view, request, response, has_key=False, has_reached_handler=has_reached_handler
+        )
+        form_protection.report(view, request, ending)
+    return response

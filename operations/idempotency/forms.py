@@ -2,188 +2,284 @@
 
 A browser sends no header with a key. But Django masks the CSRF token anew for each page, so the
 token, the URL and the content name one submission, and no template has to change.
+
+:class:`FormRequest` finds the form's key, and tells a repeat from a new action. ``first_click``
+stores the result, if ``form_protection`` decides so, and ``form_result`` repeats it.
 """
 
 import hashlib
+import html
 import time
+import uuid
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from django.conf import settings
 from django.http import HttpRequest, HttpResponse
-from django.middleware.csrf import CSRF_TOKEN_LENGTH
-from django.template import TemplateDoesNotExist, loader
-from django.utils.html import format_html
 
-from locks.transactions import is_in_test_case
 from operations.http.problem import ApiProblem
-from operations.idempotency import form_messages, second_click, sent_key
-from operations.idempotency.content import CSRF_FIELD, BodyTooLarge, Content, is_form
+from operations.idempotency import (
+    form_messages,
+    form_pages,
+    form_protection,
+    form_tokens,
+    responses,
+    second_click,
+    sent_key,
+)
+from operations.idempotency.content import CSRF_FIELD, BodyTooLarge, Content
+from operations.idempotency.first_click import FirstClick, Form
+from operations.idempotency.form_protection import Ending, Unprotected
+from operations.idempotency.form_result import Before, FormResult
 from operations.idempotency.identity import Identity
 from operations.idempotency.plain import PlainRequest
 from operations.idempotency.responses import Incoming, StillRunning, TakenKey
 from operations.kinds import seals
 from operations.models import StoredResponse
-from operations.observability import logs
+from operations.models.stored_response import RECEIVED_PAGE
+from sekali import lazy
 
-# A project's ``LOGGING`` may name this logger, or ``operations.api``.
-log = logs.get_logger("operations.api.keyed.forms")
+if TYPE_CHECKING:
+    from operations.idempotency.encryption import Cipher
 
 #: After its response, the same form from the same page is a repeat for this long.
 REPLAY_FOR = timedelta(seconds=10)
 #: A project may have this template, for the page of a click that has not run the view.
 TEMPLATE = "operations/form_not_run.html"
 
-#: Seconds for which a cookie marks a form whose user has seen only that page, and no result.
-_UNANSWERED_FOR = 3600
-_REDIRECTS = (301, 302, 303)
-_PAGE = (
-    '<!DOCTYPE html><html lang="en"><meta name="viewport" content="width=device-width">'
-    "<title>{0}</title><h1>{0}</h1><p>{1}</p></html>"
-)
-#: The title and the text of that page, by the code of the problem.
-_TEXTS = {
-    "request_in_progress": (
-        "Your form is still being processed",
-        "Wait a moment, and check whether it has gone through before you send it again.",
-    ),
-    "outcome_unknown": (
-        "Your form may have been processed",
-        "An error has interrupted it. Check whether it has gone through before you send it again.",
-    ),
-}
-#: The views that this process has reported as not protected.
-_reported: set[str] = set()
-
-
-def is_submitted(request: HttpRequest) -> bool:
-    """Whether a browser is leaving its page. A script may send one token many times on purpose."""
-    meta = request.META
-    # On plain HTTP a browser sends no Sec-Fetch headers, and only a navigation asks for HTTPS.
-    without_fetch_mode = "navigate" if "HTTP_UPGRADE_INSECURE_REQUESTS" in meta else ""
-    is_navigation = meta.get("HTTP_SEC_FETCH_MODE", without_fetch_mode) == "navigate"
-    return is_navigation and is_form(request) and not is_from_script(request)
-
-
-def is_from_script(request: HttpRequest) -> bool:
-    return "HTTP_HX_REQUEST" in request.META or "HTTP_X_REQUESTED_WITH" in request.META
+#: A proxy hides how long an upload has taken. So a form with a file gets this time instead, and a
+#: second for each ``_SLOW_UPLOAD`` bytes.
+_REPLAY_UPLOAD_FOR, _SLOW_UPLOAD = timedelta(minutes=1), 20_000
+#: For so long, a user who has seen no result may come back for it.
+_UNANSWERED_FOR = timedelta(hours=1)
+_new_cipher = lazy.function("operations.idempotency.encryption:Cipher")
 
 
 def token_of(request: HttpRequest, content: Content) -> str | None:
-    """Return the page's own CSRF token. One that is copied from the cookie is on every page."""
+    """Return the CSRF token of the form's page, if it differs from that of other pages."""
     try:
         *_, token = None, *content.values_of(CSRF_FIELD, request)
     except BodyTooLarge:  # Django refuses it
         return None
-    cookie = request.COOKIES.get(settings.CSRF_COOKIE_NAME)
-    return token if token and len(token) == CSRF_TOKEN_LENGTH and token != cookie else None
+    return token if token and form_tokens.is_of_one_page(token, request) else None
 
 
 class FormRequest(PlainRequest):
-    #: None if the key lasts as long as its row, as that of the view's ``field`` does.
-    _replay_for: timedelta | None = None
+    """A form with which the browser leaves its page."""
+
+    _renders_in_transaction = False
+    _is_navigation = True
+
+    _before: Before
+    _cipher: "Cipher"
+    _arrived: float
+    #: The key in the view's ``field``, and the page's CSRF token. Either may be empty.
+    _key = _token = ""
+    #: False for a guest who may share them with others.
+    _is_own_key = True
     #: The name of the cookie that marks this submission as unanswered.
     _cookie = ""
+    #: What a repeat has found in its row. A row of 0.11.0 has its response without encryption.
+    _result: FormResult | None = None
+    _ending: Ending | Unprotected | None = None
 
     def respond(self, dispatch: Callable[[], Any]) -> Any:
-        """A user who is told to wait may reload minutes later, which must still be a repeat."""
+        """A user who has got no result may reload minutes later, which must still be a repeat."""
+        self._is_guest()  # loading the user may end her session, which is not the view's doing
+        self._before = Before(self._request)
         response = super().respond(dispatch)
-        if isinstance(self._problem, StillRunning):
+        code = self._problem and self._problem.default_code
+        if code:
+            self._before.session.restore()
+        if self._is_navigation and code in ("request_in_progress", "response_not_stored"):
             response.set_cookie(self._cookie, "1", _UNANSWERED_FOR, httponly=True, samesite="Lax")
-        elif self._request.COOKIES.get(self._cookie):
+        elif self._is_unanswered:
             response.delete_cookie(self._cookie, samesite="Lax")
         return response
 
-    def _identify(self) -> Identity | None:
-        """The content belongs to the key, because a form that was edited is a new action."""
-        if key := sent_key.of(self._handlers_request, self._options, self._content):
-            return self._identity_of_field(key)
-        if token := token_of(self._request, self._content):
-            self._replay_for = REPLAY_FOR
-            key = f"form-{hashlib.sha256(token.encode()).hexdigest()[:32]}"
-            # The token is not stored, so nobody can recompute a password from the id.
-            return self._identity_of(key, ["form", token, self._fingerprint])
-        return None
+    @property
+    def _is_unanswered(self) -> bool:
+        return bool(self._cookie and self._request.COOKIES.get(self._cookie))
 
-    def _identity_of_field(self, key: str) -> Identity:
-        """This key is stored, so a secret must hide the content. That may be an earlier secret."""
+    def _is_guest(self) -> bool:
+        user = self._user()
+        return not getattr(user, "is_authenticated", user is not None)
+
+    def _identify(self) -> Identity | None:
+        self._key = sent_key.of(self._handlers_request, self._options, self._content) or ""
+        self._token = token_of(self._request, self._content) or ""
+        if not (self._key or (self._token and self._is_navigation)):
+            return None
+        self._cipher = _new_cipher(f"{self._key or self._token} {self._fingerprint}")
+        return self._identity_of_form(self._guest())
+
+    def _guest(self) -> list[str]:
+        """Return what tells this guest from others who have got the same page from a cache.
+
+        That is nothing if the page was rendered for her, and for a user, who has her own keys.
+        """
+        if not self._is_guest():
+            return []
+        secret, is_from_tag = self._before.csrf_secret, form_tokens.is_rendered(self._key)
+        if not secret:
+            self._is_own_key = bool(self._key) and not is_from_tag
+            return [] if self._is_own_key else [uuid.uuid4().hex]
+        if is_from_tag:
+            return [] if form_tokens.is_rendered_for(secret, self._key) else [secret]
+        return [secret] if self._token and form_tokens.secret_in(self._token) != secret else []
+
+    def _identity_of_form(self, guest: list[str]) -> Identity:
+        """The content belongs to the key, because a form that was edited is a new action."""
+        if not self._key:
+            key = f"form-{hashlib.sha256(self._token.encode()).hexdigest()[:32]}"
+            # The token is not stored, so nobody can recompute a password from the id.
+            return self._identity_of(key, ["form", self._token, self._fingerprint, *guest])
+        # This key is stored, so a secret must hide the content. That may be an earlier secret.
+        hashes = (seals.keyed_hash(self._fingerprint, each) for each in seals.known_secrets())
         current, *earlier = (
-            self._identity_of(key, ["form", seals.keyed_hash(self._fingerprint, secret)])
-            for secret in seals.known_secrets()
+            self._identity_of(self._key, ["form", hash, *guest]) for hash in hashes
         )
         stored = StoredResponse.objects.filter(pk__in=[each.id for each in earlier])
         known = set(stored.values_list("pk", flat=True)) if earlier else ()
         return next((each for each in earlier if each.id in known), current)
 
     def _take(self, incoming: Incoming) -> TakenKey | StoredResponse:
-        """Wait for the first click. The time of that wait doesn't use up :data:`REPLAY_FOR`."""
-        arrived = time.monotonic()
-        self._cookie = f"sekali_form_{incoming.identity.id.hex[:12]}"
-        if self._request.COOKIES.get(self._cookie):
-            self._replay_for = None
+        self._arrived = time.monotonic()
+        if self._is_navigation:
+            self._cookie = f"sekali_form_{incoming.identity.id.hex[:12]}"
+        incoming = replace(incoming, is_form=self._is_navigation, is_over=self._is_over, waits=True)
+        found = self._take_after_first(incoming)
+        if isinstance(found, StoredResponse) and (found.encrypted is not None or found.is_page):
+            self._result = self._result_in(found)
+            if self._result is None or self._result.body is None:
+                raise StillRunning() if responses.is_busy(found) else responses.not_stored(found)
+        return found
+
+    def _take_after_first(self, incoming: Incoming) -> TakenKey | StoredResponse:
+        """Wait for the first click. If that takes too long, take its result as it is by then."""
         while True:
-            waited = timedelta(seconds=time.monotonic() - arrived)
-            replay_for = self._replay_for and self._replay_for + waited
             try:
-                found = super()._take(replace(incoming, is_form=True, replay_for=replay_for))
+                return super()._take(incoming)
             except StillRunning:
                 self._transaction.roll_back_handler()
-                if not second_click.wait_for_first(incoming.identity, arrived):
+                if not incoming.waits:
                     raise
-                continue
-            if isinstance(found, TakenKey):
-                self._watch_view(found)
-            return found
+                has_ended = second_click.wait_for_first(incoming.identity, self._arrived)
+                incoming = replace(incoming, waits=has_ended)
 
-    def _watch_view(self, taken: TakenKey) -> None:
-        """Collect the view's messages, and let the session show whether the view changes it."""
-        self._until_response.enter_context(form_messages.collected(self._request, taken.messages))
-        session: Any = getattr(self._request, "session", None)
-        if getattr(session, "modified", False):
-            session.modified = False
-            self._until_response.callback(setattr, session, "modified", True)
+    def _result_in(self, first: StoredResponse) -> FormResult | None:
+        data = first.encrypted and self._cipher.decrypt(bytes(first.encrypted))
+        return FormResult.from_bytes(data) if data else None
+
+    def _is_over(self, first: StoredResponse) -> bool:
+        """Whether the same form is a new action now."""
+        if first.ended_at is None or self._is_unanswered:
+            return False
+        if not first.is_page:  # a redirect keeps the lasting key of a field
+            return not self._key and first.body is not None and self._is_late(first)
+        if self._is_late(first):
+            return True
+        # A bound form hands its key back. Another token shows that the user has seen that page.
+        result = self._result_in(first) if self._key else None
+        return result is not None and result.token != self._token
+
+    def _is_late(self, first: Any) -> bool:
+        """Whether this has arrived after the ten seconds. Its own wait doesn't use them up.
+
+        A first click that was killed has no end, so they count from the last repeat.
+        """
+        arrived = first.read_at - timedelta(seconds=time.monotonic() - self._arrived)
+        answered = first.ended_at or first.repeated_at
+        if answered is None:
+            return bool(arrived > first.created_at + _UNANSWERED_FOR)
+        if not self._content.has_file:
+            return bool(arrived > answered + REPLAY_FOR)
+        upload = timedelta(
+            seconds=int(self._request.META.get("CONTENT_LENGTH") or 0) / _SLOW_UPLOAD
+        )
+        return bool(arrived > answered + _REPLAY_UPLOAD_FOR + upload)
+
+    def _decide(self, response: Any) -> Ending | Unprotected:
+        ending = form_protection.decide(
+            self._view,
+            self._request,
+            response,
+            has_key=self._is_own_key,
+            has_new_session_key=self._before.session.has_new_key,
+        )
+        form_protection.report(self._view, self._request, ending)
+        return ending
 
     def _is_to_repeat(self, response: Any) -> bool:
-        """A form with errors has status 200, and a repeat would lack a new session or cookie."""
-        if response.status_code not in _REDIRECTS:
-            return False
-        changes_session = getattr(getattr(self._request, "session", None), "modified", False)
-        if changes_session or response.cookies.keys() - {settings.CSRF_COOKIE_NAME}:
-            self._report_unprotected()
-            return False
-        return True
+        self._ending = self._decide(response)
+        return self._ending in (Ending.STORED, Ending.ONLY_STATUS)
 
     def _store_response(self, taken: TakenKey, response: Any) -> None:
-        """Begin :data:`REPLAY_FOR` after the commit and its hooks, for which the user still waits.
+        if self._ending is Ending.ONLY_STATUS:
+            taken.store(response)
+            return
+        is_page = self._is_page(response)
+        form = Form(self._before, self._token, self._cipher.encrypt, self._decide)
+        is_brief, plain = is_page or not self._key, self._unencrypted(response)
+        FirstClick(form, taken).store(response, is_page=is_page, is_brief=is_brief, plain=plain)
 
-        If a hook fails or the process dies, the user gets no redirect, and the form stays a repeat.
-        """
-        db = self._transaction.db
-        has_ended = not db.in_atomic_block or is_in_test_case(db)  # a test case never commits
-        taken.store(response, has_ended=has_ended)
-        if not has_ended:
-            db.on_commit(taken.store_end, robust=True)
+    def _is_page(self, response: Any) -> bool:
+        """A page may say "try again", so it is repeated for only ten seconds."""
+        return bool(response.status_code < 300)
 
-    def _report_unprotected(self) -> None:
-        if self.view_name not in _reported:
-            _reported.add(self.view_name)
-            reason = "It sets a cookie or changes the session, so a second click runs it again."
-            log.warning("form_not_protected", extra={"view": self.view_name, "reason": reason})
+    def _unencrypted(self, response: Any) -> tuple[str, bytes | None]:  # noqa: ARG002
+        return "text/html; charset=utf-8", RECEIVED_PAGE
 
     def _replay(self, first: StoredResponse) -> Any:
-        form_messages.add_again(self._request, first.messages or ())
-        return super()._replay(first)
+        if self._result is None:
+            self._before.session.restore()
+            form_messages.add_again(self._request, first.messages or [])
+            return super()._replay(first)
+        return self._result.replay(self._before, first.status or 200, is_late=self._is_late(first))
 
     def _response_to(self, problem: ApiProblem) -> HttpResponse:
-        code = problem.default_code
-        title, text = _TEXTS.get(code) or (problem.problem["title"], problem.problem["detail"])
-        context = {"code": code, "title": title, "text": text}
+        return form_pages.page_for(problem, self._request, TEMPLATE)
+
+
+class ScriptsFormRequest(FormRequest):
+    """A form that a page's script sends with a key in the view's ``field``.
+
+    The key alone names its first submission, as it does for any other client. Only a submission
+    that was edited gets an id with its content.
+    """
+
+    _renders_in_transaction = True
+    _is_navigation = False
+    _response_to = PlainRequest._response_to  # a script would take a page with 202 for a success
+
+    def _identity_of_form(self, guest: list[str]) -> Identity:
+        return self._identity_of(self._key, guest)
+
+    def _take(self, incoming: Incoming) -> TakenKey | StoredResponse:
         try:
-            page = loader.render_to_string(TEMPLATE, context, self._request)
-        except TemplateDoesNotExist:
-            page = format_html(_PAGE, title, text)
-        # The first click may well succeed, so a proxy must not replace this by its error page.
-        status = 202 if isinstance(problem, StillRunning) else problem.status_code
-        return HttpResponse(page, status=status, headers={"Cache-Control": "no-store"})
+            return super()._take(incoming)
+        except ApiProblem as problem:
+            if problem.default_code != "idempotency_key_reused" or not _may_be_edited(incoming):
+                raise
+        self._transaction.roll_back_handler()
+        return super()._take(replace(incoming, identity=super()._identity_of_form(self._guest())))
+
+    def _is_page(self, response: Any) -> bool:
+        """The key lasts, unless the response hands it back in a bound form."""
+        is_html = "html" in response.get("Content-Type", "").lower()
+        has_key = any(
+            key.encode() in response.content for key in (self._key, html.escape(self._key))
+        )
+        return super()._is_page(response) and is_html and has_key
+
+    def _unencrypted(self, response: Any) -> tuple[str, bytes | None]:
+        return response.get("Content-Type", ""), None
+
+
+def _may_be_edited(incoming: Incoming) -> bool:
+    """Whether the key's first response is known, and is not JSON, which a program would read."""
+    first = StoredResponse.objects.filter(pk=incoming.identity.id)
+    headers = first.values_list("headers", flat=True).first()
+    types = (value for name, value in headers or () if name.lower() == "content-type")
+    return headers is not None and not any("json" in each.lower() for each in types)

@@ -34,7 +34,7 @@ def check_class(view: Any, cls: Any) -> None:
             "or a subclass of APIView or of View. For a ModelAdmin, write "
             '@method_decorator(idempotent, name="changeform_view").'
         )
-    if hasattr(cls, "task_endpoint"):
+    if is_submit_view(cls):
         raise TypeError("A SubmitView takes an Idempotency-Key by itself. Remove @idempotent.")
     is_shared = cls is APIView or cls.__module__.startswith("django.")
     # ``@api_view`` makes a class for its function alone. Any other class may serve further URLs.
@@ -44,6 +44,11 @@ def check_class(view: Any, cls: Any) -> None:
             f"@idempotent would change every use of {cls.__name__}. Put it above your own class, "
             "a subclass of APIView or of View, and call as_view() of that."
         )
+
+
+def is_submit_view(cls: type) -> bool:
+    """``SubmitView`` is in a package above this one, so its own method identifies it."""
+    return hasattr(cls, "task_endpoint")
 
 
 def check_function(view: Callable[..., Any]) -> None:

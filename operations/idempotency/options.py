@@ -36,6 +36,7 @@ class Options:
     atomic: bool | None = None
     header: str | None = None
     field: str | None = None
+    ignore: Collection[str] = ()
 
     def __post_init__(self) -> None:
         given = vars(self)
@@ -45,10 +46,11 @@ class Options:
         for name in ("scope", "key"):
             if not (given[name] is None or callable(given[name])):
                 raise TypeError(f"{name} takes a function of the request, not {given[name]!r}.")
-        names = given["actions"]
-        is_list = isinstance(names, list | tuple | set | frozenset)
-        if not (names is None or (is_list and all(isinstance(name, str) for name in names))):
-            raise TypeError(f'actions takes a list of names, such as ["create"], not {names!r}.')
+        actions, ignore = given["actions"], given["ignore"]
+        if not (actions is None or _is_list_of_names(actions)):
+            raise TypeError(f'actions takes a list of names, such as ["create"], not {actions!r}.')
+        if not _is_list_of_names(ignore):
+            raise TypeError(f'ignore takes a list of names, such as ["captcha"], not {ignore!r}.')
         header, field = given["header"], given["field"]
         if not (header is None or (isinstance(header, str) and _HEADER_NAME.fullmatch(header))):
             raise TypeError(f'header takes a name such as "X-Idempotency-Key", not {header!r}.')
@@ -66,6 +68,12 @@ class Options:
     def covers(self, action: str) -> bool:
         """Whether an unsafe action is protected. A method may also be named in capitals."""
         return self.actions is None or action in self.actions or action.upper() in self.actions
+
+
+def _is_list_of_names(names: object) -> bool:
+    if not isinstance(names, list | tuple | set | frozenset):
+        return False
+    return all(isinstance(name, str) for name in names)
 
 
 def options_for(view: Any, method: str) -> Options | None:

@@ -76,7 +76,4 @@ class PlainRequest(KeyedRequest):
         return HttpResponse(status=409, headers={responses.REPLAYED: "true"})
 
     def _replay(self, first: StoredResponse) -> Any:
-        response = responses.fill(HttpResponse(), first)
-        if "Location" in response:  # middleware and Django's test client read this of a redirect
-            response.url = response["Location"]
-        return response
+        return responses.fill(HttpResponse(), first)

@@ -46,8 +46,6 @@ log = logs.get_logger("operations.api.keyed.request")
 
 #: This is in ``request.META`` while the view runs under its key.
 IS_RUNNING = "sekali.keyed_request"
-#: The client sends the request again after these redirects, with the same key.
-_RESENT = (307, 308)
 _BROKEN = (
     "A database error has broken the transaction of @idempotent, so the view's writes are rolled "
     "back. Put a savepoint, transaction.atomic(), around the statement that may fail, or use "
@@ -63,6 +61,8 @@ class KeyedRequest(ABC):
 
     #: Whether the view may open a transaction before its handler, and end it before its response.
     _may_nest = True
+    #: False if middleware may still change a ``TemplateResponse``, which is then stored later.
+    _renders_in_transaction = True
 
     def __init__(self, view: Any, request: HttpRequest, options: Options) -> None:
         self._view, self._request, self._options = view, request, options
@@ -73,7 +73,7 @@ class KeyedRequest(ABC):
             callback = request.resolver_match and request.resolver_match.func
             dispatch = getattr(type(view), "dispatch", view)
             self._is_atomic = not any(map(is_marked_non_atomic, (callback, dispatch)))
-        self._content = Content(request)
+        self._content = Content(request, options.ignore)
         self._transaction = ViewTransaction()
         self._until_response = ExitStack()
         #: A new key has ``_taken``, a repeat has ``_first``, and a refused one has ``_problem``.
@@ -81,6 +81,11 @@ class KeyedRequest(ABC):
         self._first: StoredResponse | None = None
         self._problem: ApiProblem | None = None
         self._was_broken = False
+        self.has_reached_handler = False
+
+    @property
+    def has_found_key(self) -> bool:
+        return bool(self._taken or self._first or self._problem)
 
     @property
     def view_name(self) -> str:
@@ -163,6 +168,7 @@ class KeyedRequest(ABC):
         :raises ApiProblem: the key is not valid, or is in use
         """
         transaction, self._handlers_request = self._transaction, request
+        self.has_reached_handler = True
         transaction.reach_handler()
         try:
             self._take_key()
@@ -257,13 +263,13 @@ class KeyedRequest(ABC):
 
     def _is_to_repeat(self, response: Any) -> bool:
         """Whether a repeat gets this response. Otherwise the key stays unused."""
-        return bool(response.status_code < 400 and response.status_code not in _RESENT)
+        return responses.uses_key(response)
 
     def _record(self, taken: TakenKey, response: Any) -> None:
         """Store the response or free the key. In a transaction, this is its last statement."""
         transaction, status = self._transaction, response.status_code
-        is_to_repeat = self._is_to_repeat(response)
-        if is_to_repeat and isinstance(response, SimpleTemplateResponse):
+        is_template = isinstance(response, SimpleTemplateResponse)
+        if is_template and self._renders_in_transaction and responses.uses_key(response):
             response.render()
         if status < 500 and (self._was_broken or transaction.is_broken):
             log.warning("view_rolled_back", extra={"reason": _BROKEN})
@@ -273,7 +279,7 @@ class KeyedRequest(ABC):
             self._record_failure(taken)
         elif transaction.is_pending or not self._is_atomic:
             try:
-                if is_to_repeat:
+                if self._is_to_repeat(response):
                     self._store(taken, response)
                 else:
                     taken.free()

@@ -10,28 +10,42 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 from unittest import mock
 
+from django.contrib.sessions.backends.base import SessionBase
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import transaction
+from django.template.response import SimpleTemplateResponse
 from django.utils.datastructures import MultiValueDict
+from rest_framework.response import Response
 from rest_framework.views import APIView
 
 from locks.transactions import is_in_own_block
 from operations.http.idempotency_key import HEADER
 from operations.http.problem import ApiProblem
-from operations.idempotency import dispatching, forms, misuse, responses, sent_key
+from operations.idempotency import (
+    dispatching,
+    form_protection,
+    form_tokens,
+    forms,
+    misuse,
+    responses,
+    sent_key,
+)
 from operations.idempotency.content import Content, is_form
+from operations.idempotency.form_protection import Unprotected
 from operations.idempotency.options import Options, options_for
 from operations.idempotency.request import IS_RUNNING
 from operations.idempotency.responses import REPLAYED
-from operations.idempotency.review import reviewing, watching
+from operations.idempotency.review import is_reviewing, reviewing, watching
+from operations.idempotency.senders import Sender, sender_of
 from operations.models import StoredResponse
 
 _dispatch, _run = dispatching.dispatch, dispatching.run
-_take, _token_of = responses.take, forms.token_of
+_take, _token_of, _secret_of = responses.take, forms.token_of, form_tokens.secret_of
 
 #: In ``request.META``, this stands in for a page's CSRF token, so the test's form is unchanged.
 _TOKEN = "sekali.form_token"  # noqa: S105
@@ -57,19 +71,27 @@ def resending(*, review: bool = False) -> Iterator[list[str]]:
         mock.patch.object(dispatching, "run", partial(_run_twice, resent)),
         mock.patch.object(responses, "take", _take_noted),
         mock.patch.object(forms, "token_of", _given_token_of),
+        mock.patch.object(form_tokens, "secret_of", _given_secret_of),
         reviewing() if review else nullcontext(),
     ):
         yield resent
 
 
 def _take_noted(incoming: responses.Incoming) -> Any:
+    """The repeat is sent from inside the first request, so it can't wait for the end of that."""
     if (ids := _ids.get()) is not None:
         ids.append(incoming.identity.id)
+        incoming = replace(incoming, waits=False)
     return _take(incoming)
 
 
 def _given_token_of(request: Any, content: Content) -> str | None:
     return request.META.get(_TOKEN) or _token_of(request, content)
+
+
+def _given_secret_of(request: Any) -> str:
+    """A test's guest has loaded no page, and so has no CSRF cookie."""
+    return _secret_of(request) or request.META.get(_TOKEN, "")
 
 
 def _dispatch_twice(
@@ -112,30 +134,54 @@ def _run_twice(
 def _send_twice(resent: list[str], view: _View, request: Any) -> Any:
     added = _what_client_adds(view, request)
     if not added:
-        return view.first(request)
+        first = view.first(request)
+        _after_rendering(first, partial(_warn_if_unprotected, request, is_resent=False))
+        return first
     second_request = _copy_of_request(request)
     second_request.META.update(added)
     was_modified = _is_session_modified(request)
     with _adding(request, added), _noting_ids() as ids:
         first = view.first(request)
-    name = f"{request.method} {request.path}"
-    changes_session = _is_session_modified(request) and not was_modified
-    if first.status_code >= 400 or not ids or transaction.get_connection().needs_rollback:
-        return first
-    if not StoredResponse.objects.filter(pk=ids[0]).exists():
-        if _TOKEN in added and "Location" in first and (changes_session or first.cookies):
-            _warn(f"{name} changes the session or a cookie, so a second click runs it again.")
-        return first
-    with _rolled_back(), _noting_ids() as ids:
-        repeat = view.again(second_request)
-    resent.append(name)
-    if ids or view.is_rest:
-        _compare(name, first, repeat)
-    else:  # such as a mixin that redirects
-        _warn(f"{name} got {first.status_code}, but its repeat gets {repeat.status_code} earlier.")
-    if changes_session:
-        _warn(f"{name} changes the session, which a repeat does not. Exempt it if that matters.")
+    name, is_form = f"{request.method} {request.path}", _TOKEN in added
+    misses_session = _is_session_modified(request) and not was_modified and not is_form
+
+    def send_again(first: Any) -> None:
+        _warn_if_unprotected(request, first, is_resent=is_form)
+        if first.status_code >= 400 or not ids or transaction.get_connection().needs_rollback:
+            return
+        if not StoredResponse.objects.filter(pk=ids[0]).exists():
+            return
+        with _rolled_back(), _noting_ids() as repeated_ids:
+            repeat = view.again(second_request)
+        resent.append(name)
+        if repeated_ids or view.is_rest:
+            _compare(name, first, repeat, gets_cookies=is_form)
+        else:  # such as a mixin that redirects
+            statuses = f"got {first.status_code}, but its repeat gets {repeat.status_code}"
+            _warn(f"{name} {statuses} earlier.")
+        if misses_session:
+            _warn(
+                f"{name} changes the session, which a repeat does not. Exempt it if that matters."
+            )
+
+    _after_rendering(first, send_again)
     return first
+
+
+def _after_rendering(response: Any, function: Callable[[Any], None]) -> None:
+    """A form's page is stored only once Django, or the test, has rendered it."""
+    if isinstance(response, SimpleTemplateResponse) and not isinstance(response, Response):
+        response.add_post_render_callback(function)
+    else:
+        function(response)
+
+
+def _warn_if_unprotected(request: Any, response: Any, *, is_resent: bool) -> None:
+    """Without the review, warn only of a redirect that the fixture could not send again."""
+    ending = request.META.pop(form_protection.REPORT, None)
+    is_login = is_resent and ending is Unprotected.NEW_SESSION and "Location" in response
+    if ending and (is_reviewing() or is_login):
+        _warn(f"{request.method} {request.path} is not protected. {ending.text}")
 
 
 def _what_client_adds(view: _View, request: Any) -> dict[str, str]:
@@ -146,7 +192,7 @@ def _what_client_adds(view: _View, request: Any) -> dict[str, str]:
     if sent_key.is_in_header(request, options):
         return {}
     if view.takes_forms and request.method == "POST" and is_form(request):
-        if forms.is_submitted(request) or forms.is_from_script(request):
+        if sender_of(request) is not Sender.OTHER:
             return {}
         return {"HTTP_SEC_FETCH_MODE": "navigate", _TOKEN: uuid.uuid4().hex}
     try:
@@ -212,9 +258,13 @@ def _copy_of_request(request: Any) -> Any:
         second._post = request.POST.copy()
         files = {name: [*map(_copy_of_upload, each)] for name, each in request.FILES.lists()}
         second._files = MultiValueDict(files)
+    if isinstance(getattr(request, "session", None), SessionBase):
+        second.session = copy.copy(request.session)
+        if hasattr(request.session, "_session_cache"):
+            second.session._session_cache = copy.deepcopy(request.session._session_cache)
     if hasattr(request, "_messages"):  # the test sees only those of its own request
         second._messages = copy.copy(request._messages)
-        second._messages._queued_messages = []
+        second._messages.request, second._messages._queued_messages = second, []
     return second
 
 
@@ -226,13 +276,13 @@ def _copy_of_upload(file: Any) -> SimpleUploadedFile:
     return SimpleUploadedFile(file.name, content, file.content_type)
 
 
-def _compare(name: str, first: Any, repeat: Any) -> None:
+def _compare(name: str, first: Any, repeat: Any, *, gets_cookies: bool) -> None:
     """Fail if the repeat counts as another request, and warn if its client would miss something."""
     status = repeat.status_code
     if REPLAYED in repeat:
         if (status, repeat.content) != (first.status_code, first.content):
             raise AssertionError(f"The repeat of {name} got another response.")
-        if first.cookies:
+        if first.cookies and not gets_cookies:
             _warn(f"{name} sets cookies, which a repeat does not get. Exempt it if they matter.")
     elif status < 400 or status == 422 or status >= 500:
         raise AssertionError(

@@ -1,18 +1,17 @@
 """Takes a key, stores its response, and finds that response for a repeat."""
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import psycopg
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import Error, OperationalError, connection
-from django.db.models import F
 from django.db.models.functions import Now
 from psycopg.errors import SerializationFailure
 
@@ -37,6 +36,13 @@ BODY_LIMIT = 2**20
 CALLS_STORED_AT_ONCE = 1000
 REPLAYED = "Idempotent-Replayed"
 
+#: The client sends the request again after these redirects, with the same key.
+_RESENT = (307, 308)
+#: A form's row is busy for at most this long, since a request that was killed can't end that.
+_BUSY_FOR = timedelta(seconds=20)
+#: A page is large, and is repeated only briefly. Its content may be deleted after this time.
+_PAGE_RETENTION = timedelta(hours=1)
+
 # The primary key decides between two requests. The lock only spares the second one the wait for
 # the first one's transaction, and it ends with that transaction, so it works behind PgBouncer.
 _TAKE = """
@@ -51,19 +57,32 @@ WHERE pg_try_advisory_xact_lock(%(lock)s) ON CONFLICT DO NOTHING RETURNING creat
 # The row stays for support. As its primary key it gets its public id, which thus stays the same.
 _SET_ASIDE = f"""
 UPDATE operations_storedresponse SET id = {PUBLIC_ID}
-WHERE id = %s AND ended_at < statement_timestamp() - %s AND pg_try_advisory_xact_lock(%s)
+WHERE id = %s AND created_at = %s AND pg_try_advisory_xact_lock(%s)
 """  # noqa: S608
 # An operator may have freed the key meanwhile, and then the id belongs to a later request.
 _OWN_ROW = "id = %s AND created_at = %s::timestamptz"
 _STORE = f"""
 UPDATE operations_storedresponse
-SET status = %s, headers = %s, body = %b, messages = %s, calls = %s,
-    fingerprint = COALESCE(%s, fingerprint), ended_at = CASE WHEN %s THEN clock_timestamp() END
+SET status = %s, headers = %s, body = %b, calls = %s,
+    fingerprint = COALESCE(%s, fingerprint), ended_at = clock_timestamp()
 WHERE {_OWN_ROW}
+"""  # noqa: S608
+_STORE_FORM = f"""
+UPDATE operations_storedresponse
+SET status = %s, encrypted = %b, messages = %s, headers = %s, body = %b, calls = %s,
+    fingerprint = COALESCE(%s, fingerprint), ended_at = CASE WHEN %s THEN clock_timestamp() END,
+    is_page = %s, content_expires_at = clock_timestamp() + %s::interval,
+    busy_until = clock_timestamp() + %s::interval
+WHERE {_OWN_ROW}
+"""  # noqa: S608
+_STORE_PAGE = f"""
+UPDATE operations_storedresponse SET status = %s, encrypted = %b, messages = %s
+WHERE {_OWN_ROW} AND encrypted IS NOT NULL
 """  # noqa: S608
 # It doesn't wait for the disk, because a form without an end only stays a repeat.
 _SET_END = f"""
-UPDATE operations_storedresponse SET ended_at = clock_timestamp()
+UPDATE operations_storedresponse
+SET ended_at = CASE WHEN %s THEN clock_timestamp() END, busy_until = NULL
 FROM set_config('synchronous_commit', 'off', true) WHERE {_OWN_ROW}
 """  # noqa: S608
 _SET_CALLS = f"UPDATE operations_storedresponse SET calls = %s WHERE {_OWN_ROW}"  # noqa: S608
@@ -88,13 +107,16 @@ class Incoming:
     #: Computes the fingerprint that a request with a large body stores once it has succeeded.
     final_fingerprint: Callable[[], str] | None
     is_atomic: bool
+    #: A browser leaves its page with it.
     is_form: bool = False
-    #: After this time, the first response is no longer repeated, and the key is new again.
-    replay_for: timedelta | None = None
+    #: Only a form has this, whoever sends it. It tells whether a row's key is new again.
+    is_over: Callable[[StoredResponse], bool] | None = None
+    #: Whether a row that is busy counts as still running.
+    waits: bool = False
 
     def stored_form_of(self, fingerprint: str) -> str:
         """A form may have a password, so its fingerprint is always sealed."""
-        is_sealed = self.is_form or conf.SEKALI_SEAL_FINGERPRINTS
+        is_sealed = self.is_over or conf.SEKALI_SEAL_FINGERPRINTS
         return seals.seal(fingerprint) if is_sealed else fingerprint
 
     def is_repeat_of(self, first: StoredResponse) -> bool:
@@ -116,30 +138,56 @@ class StillRunning(ApiProblem):
         super().__init__(409, "request_in_progress", detail, headers={"Retry-After": "1"}, **extra)
 
 
+class Encrypted(NamedTuple):
+    """The result of a form, and what support may see of it."""
+
+    status: int
+    data: bytes
+    messages: list[dict[str, Any]]
+
+    def values(self) -> tuple[int, bytes, str | None]:
+        return self.status, self.data, json.dumps(self.messages) if self.messages else None
+
+
+def uses_key(response: Any) -> bool:
+    """Whether a response with this status is repeated. Otherwise its key stays unused."""
+    return bool(response.status_code < 400 and response.status_code not in _RESENT)
+
+
+def is_too_large(response: Any) -> bool:
+    """Whether the body can't be stored. That of a template is judged once it has been rendered."""
+    is_rendered = getattr(response, "is_rendered", True)
+    return bool(response.streaming or (is_rendered and len(response.content) > BODY_LIMIT))
+
+
 def take(incoming: Incoming) -> "TakenKey | StoredResponse":
-    """Take a new key, or return the response of a known one.
+    """Take a new key, or return the row of a known one. A form's row has ``read_at``.
 
     :raises ApiProblem: the key is in use, and has no response for this request
     """
-    identity, replay_for = incoming.identity, incoming.replay_for
+    identity, is_over = incoming.identity, incoming.is_over
     if taken := _insert(incoming):
         return taken
     rows = StoredResponse.objects.filter(pk=identity.id)
-    first = rows.annotate(age=Now() - F("ended_at")).first() if replay_for else rows.first()
-    if first is None:
-        raise StillRunning
-    age = getattr(first, "age", None)  # None until its hooks have run
-    if replay_for and first.body is not None and age and age > replay_for:
-        _execute(_SET_ASIDE, identity.id, replay_for, identity.lock)
-        if taken := _insert(incoming):
-            return taken
+    first = rows.annotate(read_at=Now()).first() if is_over else rows.first()
+    if first is None or (incoming.waits and is_busy(first)):
         raise StillRunning
     identity.caller.check(first.caller)
     if not incoming.is_repeat_of(first):
         raise idempotency_key.reused()
-    if first.body is None:
+    if is_over and is_over(first):
+        _execute(_SET_ASIDE, identity.id, first.created_at, identity.lock)
+        if taken := _insert(incoming):
+            return taken
+        raise StillRunning
+    if first.body is None and not (is_over and first.encrypted is not None):
         raise _without_response(first)
     return first
+
+
+def is_busy(first: Any) -> bool:
+    """Whether the first click of a form may still render its page or save its session."""
+    return bool(first.busy_until and first.busy_until > first.read_at)
 
 
 def _insert(incoming: Incoming) -> "TakenKey | None":
@@ -171,11 +219,19 @@ def _without_response(first: StoredResponse) -> ApiProblem:
     if first.status is None or first.status >= 500:
         detail = "The first request with this key failed, and may have had effects. Check them."
         return ApiProblem(409, "outcome_unknown", detail)
+    return not_stored(first)
+
+
+def not_stored(first: StoredResponse) -> ApiProblem:
     detail = (
         f"The first request with this key succeeded with status {first.status}, but its response "
         "was streamed, too large to store, or erased."
     )
     return ApiProblem(409, "response_not_stored", detail)
+
+
+def log_not_stored(reason: str) -> None:
+    log.warning("response_not_stored", extra={"reason": reason})
 
 
 class TakenKey:
@@ -186,40 +242,63 @@ class TakenKey:
         self._own_row = incoming.identity.id, created_at
         #: The ids of the request's calls. Some of them may never get a row.
         self.calls: set[UUID] = set() if incoming.is_atomic else _StoredAtOnce(self.store_calls)
-        #: What a form's view has told its user, which is stored with the response.
-        self.messages: list[Any] = []
 
-    def store(self, response: Any, *, has_ended: bool = True) -> None:
-        """Store a rendered response, without its cookies.
+    def store(self, response: Any) -> None:
+        """Store a rendered response, without its cookies."""
+        if is_too_large(response):
+            log_not_stored("It is streamed or larger than 1 MiB, so a repeat gets 409.")
+            self.store_status(response.status_code, self._final_fingerprint())
+            return
+        headers = json.dumps(without_cookies(response.items()))
+        content = response.status_code, headers, response.content
+        self._write(_STORE, *content, array(self.calls), self._final_fingerprint())
+
+    def store_form(
+        self,
+        result: Encrypted,
+        content_type: str,
+        body: bytes | None,
+        *,
+        is_page: bool,
+        is_busy: bool,
+        has_ended: bool,
+    ) -> None:
+        """Store a form's result, beside a content type and a body that reveal nothing.
 
         :param has_ended: False if :meth:`store_end` follows
         """
-        incoming, fingerprint = self._incoming, None
-        if incoming.final_fingerprint:
-            fingerprint = incoming.stored_form_of(incoming.final_fingerprint())
-        if response.streaming or len(response.content) > BODY_LIMIT:
-            reason = "It is streamed or larger than 1 MiB, so a repeat gets 409."
-            log.warning("response_not_stored", extra={"reason": reason})
-            self.store_status(response.status_code, fingerprint)
-            return
-        headers = [header for header in response.items() if header[0].lower() != "set-cookie"]
-        values = (
-            *(response.status_code, json.dumps(headers), response.content),
-            *(json.dumps(self.messages) if self.messages else None, array(self.calls), fingerprint),
-            *(has_ended, *self._own_row),
+        self._write(
+            _STORE_FORM,
+            *result.values(),
+            *(json.dumps([("Content-Type", content_type)]), body),
+            *(array(self.calls), self._final_fingerprint(), has_ended),
+            *(is_page, _PAGE_RETENTION if is_page else None, _BUSY_FOR if is_busy else None),
         )
-        # Django's cursor would show the body to query logs and toolbars, and send it as text.
+
+    def store_page(self, result: Encrypted) -> None:
+        """Replace a form's result, once its template has been rendered."""
+        self._write(_STORE_PAGE, *result.values())
+
+    def _final_fingerprint(self) -> str | None:
+        final = self._incoming.final_fingerprint
+        return self._incoming.stored_form_of(final()) if final else None
+
+    def _write(self, sql: str, *values: Any) -> None:
+        """Django's cursor would show the body to query logs and toolbars, and send it as text."""
         with connection.wrap_database_errors, sql_cursor() as wrapper:
             wrapper.db.validate_no_broken_transaction()
-            psycopg.Cursor(wrapper.db.connection).execute(_STORE, values, prepare=False).close()
+            cursor = psycopg.Cursor(wrapper.db.connection)
+            cursor.execute(sql, (*values, *self._own_row), prepare=False).close()
 
     def store_status(self, status: int, fingerprint: str | None = None) -> None:
         """Store how a request has ended whose response cannot be repeated."""
-        values = status, None, None, None, array(self.calls), fingerprint, True
-        _execute(_STORE, *values, *self._own_row)
+        _execute(_STORE, status, None, None, array(self.calls), fingerprint, *self._own_row)
 
-    def store_end(self) -> None:
-        _execute(_SET_END, *self._own_row)
+    def store_end(self, *, has_ended: bool = True) -> None:
+        """
+        :param has_ended: False if the form is no longer busy, but its user has got no result
+        """
+        _execute(_SET_END, has_ended, *self._own_row)
 
     def store_calls(self) -> None:
         _execute(_SET_CALLS, array(list(self.calls)), *self._own_row)
@@ -276,12 +355,25 @@ def _execute(sql: str, *values: Any) -> None:
         cursor.execute(sql, values)
 
 
-def fill(response: Any, first: StoredResponse) -> Any:
-    """Give an empty response the stored body and headers."""
-    response.status_code = first.status
-    response.content = bytes(first.body or b"")
+def without_cookies(headers: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
+    return [header for header in headers if header[0].lower() != "set-cookie"]
+
+
+def repeated(
+    response: Any, status: int | None, headers: Iterable[tuple[str, str]], body: bytes | None
+) -> Any:
+    """Give an empty response the first one's status, headers and body."""
+    response.status_code = status
+    response.content = body or b""
     del response["Content-Type"]
-    for name, value in first.headers or ():
+    for name, value in headers:
         response[name] = value
     response[REPLAYED] = "true"
+    if "Location" in response:  # middleware and Django's test client read this of a redirect
+        response.url = response["Location"]
     return response
+
+
+def fill(response: Any, first: StoredResponse) -> Any:
+    """Give an empty response what a row has stored without encryption."""
+    return repeated(response, first.status, first.headers or (), bytes(first.body or b""))

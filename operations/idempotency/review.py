@@ -67,6 +67,10 @@ def reviewing() -> Iterator[None]:
         yield
 
 
+def is_reviewing() -> bool:
+    return bool(_blocks)
+
+
 @contextmanager
 def watching(view: Any, action: str = "") -> Iterator[None]:
     """Surround a request to a view. Outside :func:`reviewing`, this does nothing.

@@ -21,10 +21,12 @@ _LOCK_CLASS = int.from_bytes(b"form")
 _TAKE_PLACE = """
 SELECT EXISTS (SELECT FROM generate_series(1, %s) place WHERE pg_try_advisory_xact_lock(%s, place))
 """
-# A request in a transaction holds the key's lock. One without has a row, but no status yet.
+# A request in a transaction holds the key's lock. One without has a row, but no status yet. After
+# its commit, a request is busy while it renders its page and saves its session.
 _HAS_ENDED = """
 SELECT CASE WHEN EXISTS (
-    SELECT FROM operations_storedresponse WHERE id = %s AND status IS NULL AND checked_at IS NULL
+    SELECT FROM operations_storedresponse WHERE id = %s
+    AND ((status IS NULL AND checked_at IS NULL) OR busy_until > statement_timestamp())
 ) THEN false ELSE pg_try_advisory_xact_lock(%s) END
 """
 

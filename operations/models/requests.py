@@ -27,6 +27,8 @@ class RequestState(StrEnum):
     SUCCEEDED = "succeeded"
     #: Its view has ended, which doesn't show whether it has done the work or refused it.
     REDIRECT = "redirect"
+    #: A form has ended with a page, which may be a success or a list of errors.
+    PAGE = "page"
     #: It is running, or it was killed, which leaves no trace.
     NO_STATUS = "no_status"
     UNKNOWN = "unknown"
@@ -36,7 +38,9 @@ class RequestState(StrEnum):
 
 class _WithoutContent(PinnedManager["Requests"]):
     def get_queryset(self) -> QuerySet["Requests"]:
-        return super().get_queryset().defer("fingerprint", "headers", "body", "messages")
+        return (
+            super().get_queryset().defer("fingerprint", "headers", "body", "messages", "encrypted")
+        )
 
 
 class Requests(StoredResponse):
@@ -52,6 +56,8 @@ class Requests(StoredResponse):
 
     @property
     def state(self) -> RequestState:
+        if self.is_page:
+            return RequestState.PAGE
         if self.status is not None and self.status < 500:
             return RequestState.REDIRECT if 300 <= self.status < 400 else RequestState.SUCCEEDED
         if self.checked_at:
@@ -63,7 +69,7 @@ class Requests(StoredResponse):
     @property
     def has_response(self) -> bool:
         """Whether its view has ended without a server error, so that nothing is left to decide."""
-        return self.state in (RequestState.SUCCEEDED, RequestState.REDIRECT)
+        return self.state in (RequestState.SUCCEEDED, RequestState.REDIRECT, RequestState.PAGE)
 
     @property
     def sent_key(self) -> str:

@@ -16,6 +16,8 @@ PUBLIC_ID = """encode(
     substr(uuid_send(id), 1, 8) || int8send((extract(epoch FROM created_at) * 1000000)::bigint),
     'hex'
 )::uuid"""
+#: The ``body`` of a form's row. A process of 0.11.0 can't decrypt the result, and sends this.
+RECEIVED_PAGE = b"<!DOCTYPE html><title>Received</title><h1>Your form has been received</h1>"
 
 
 class StoredResponse(PinnedModel):
@@ -53,6 +55,12 @@ class StoredResponse(PinnedModel):
     non_atomic = models.BooleanField(db_default=False, help_text="The key has committed first.")
     checked_at = models.DateTimeField(null=True, help_text="An operator has checked the outcome.")
 
+    # Only forms have the following values, and not in rows of 0.11.0.
+    encrypted = models.BinaryField(null=True, help_text="The result of a form.")
+    is_page = models.BooleanField(db_default=False, help_text="That result may list errors.")
+    content_expires_at = models.DateTimeField(null=True, help_text="When a page may be deleted.")
+    busy_until = models.DateTimeField(null=True, help_text="A repeat waits for the first click.")
+
     class Meta(PinnedModel.Meta):
         default_permissions = ()
         indexes: ClassVar = [
@@ -63,6 +71,11 @@ class StoredResponse(PinnedModel):
                 fields=["created_at"],
                 condition=models.Q(non_atomic=True),
                 name="operations_response_non_atomic",
+            ),
+            models.Index(
+                fields=["content_expires_at"],
+                condition=models.Q(content_expires_at__isnull=False),
+                name="operations_response_pages",
             ),
         ]
 

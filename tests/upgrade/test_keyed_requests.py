@@ -26,19 +26,30 @@ FIRST = ["201", "repeat", "422", "201", "503"]
 AGAIN = ["repeat", "repeat", "422", "repeat", "409"]
 
 
-def test_each_release_knows_the_keys_of_the_other(lab, postgres, tmp_path, tmp_path_factory):
-    def project(name, tree):
+@pytest.fixture
+def releases(lab, postgres, tmp_path, tmp_path_factory):
+    """Return a function that gives the project on a release and on this tree, with one database."""
+
+    def project(name, tree, database):
         (packages := tmp_path / name).mkdir()
         for package in WHEEL:
             (packages / package).symlink_to(tree / package)
         env = {"PYTHONPATH": f"{packages}:{PROJECT}", "DJANGO_SETTINGS_MODULE": "settings"}
         return Project(lab, sys.executable, packages, database, **env)
 
+    def both(version):
+        database = postgres.create(f"keyed_requests_{version.replace('.', '_')}")
+        trees = {"old": check_out(COMMITS[version], tmp_path_factory), "new": TREE}
+        return [project(name, tree, database) for name, tree in trees.items()]
+
+    return both
+
+
+def test_each_release_knows_the_keys_of_the_other(releases):
     def send(release, *sent, **env):
         return release.run(PROJECT / "send.py", *sent, **env).split()
 
-    database = postgres.create("keyed_requests")
-    old, new = project("old", check_out(COMMITS["0.10.0"], tmp_path_factory)), project("new", TREE)
+    old, new = releases("0.10.0")
     old.run("-m", "django", "migrate")
     assert send(old, *requests("before")) == FIRST
 
@@ -51,3 +62,18 @@ def test_each_release_knows_the_keys_of_the_other(lab, postgres, tmp_path, tmp_p
     assert send(new, *requests("old"), *requests("sealed"), **sealing) == AGAIN + FIRST
     # This is why Upgrading says to turn that setting on last.
     assert send(old, requests("sealed")[0]) == ["422"]
+
+
+def test_a_form_that_reaches_both_releases_counts_once(releases):
+    def submit(release, *names):
+        forms = (f"/{view}:{name}" for name in names for view in ("token", "field", "script"))
+        return release.run(PROJECT / "submit.py", *forms).split()
+
+    result = ["/thanks", "/thanks", "200"]
+    old, new = releases("0.11.0")
+    old.run("-m", "django", "migrate")
+    assert submit(old, "before") == result
+    new.run("-m", "django", "migrate")
+    assert submit(new, "before", "new") == result * 2
+    assert submit(old, "new", "old") == ["received", "received", "409", *result]
+    assert submit(new, "new", "old") == result * 2

@@ -27,7 +27,8 @@ REVOKE SELECT ON auth_user, django_session, operations_apitoken, axes_accessatte
 -- A stored response may contain a token.
 REVOKE SELECT ON operations_storedresponse FROM {role};
 GRANT SELECT (id, key, owner, status, calls, created_at, expires_at, method, path, scope, caller,
-              repeats, repeated_at, ended_at, is_form, non_atomic, checked_at)
+              repeats, repeated_at, ended_at, is_form, non_atomic, checked_at,
+              is_page, content_expires_at, busy_until)
     ON operations_storedresponse TO {role};
 GRANT SELECT (id, username, is_active, is_staff, is_superuser) ON auth_user TO {role};
 DO $$ BEGIN

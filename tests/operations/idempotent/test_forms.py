@@ -6,16 +6,18 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
 from unittest import mock
+from urllib.parse import urlencode
 
 import pytest
 from django.contrib import messages
+from django.contrib.auth import login
 from django.core.exceptions import PermissionDenied
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import DEFAULT_DB_ALIAS, connection, connections, transaction
 from django.db.models import F
-from django.http import FileResponse, Http404, HttpResponse
+from django.http import Http404, HttpResponse
 from django.shortcuts import redirect
-from django.test.client import encode_multipart
+from django.test.client import MULTIPART_CONTENT, encode_multipart
 from django.utils.safestring import SafeData, mark_safe
 from django.utils.translation import gettext_lazy
 from django.views.decorators.csrf import csrf_exempt
@@ -25,7 +27,6 @@ from operations.idempotency import forms, second_click
 from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.models.stored_response import has_public_id
-from operations.observability import logs
 from operations.testing import resend_requests
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.idempotent.browser import NAVIGATION, add
@@ -103,6 +104,7 @@ def test_only_a_few_clicks_wait_and_the_others_never_run_the_view(browser):
         further = click().result()
         assert (further.status_code, further["Content-Type"]) == (202, "text/html; charset=utf-8")
         assert "still being processed" in further.text
+        assert "the reload only shows its result" in further.text
     assert ({each.result().status_code for each in waiting}, saved()) == ({302}, 1)
 
 
@@ -165,6 +167,9 @@ def test_other_content_or_another_page_is_a_new_action(browser):
         ({"Sec-Fetch-Mode": "cors", "Upgrade-Insecure-Requests": "1"}, 2),
         ({"Upgrade-Insecure-Requests": "1", "HX-Request": "true"}, 2),
         ({"Upgrade-Insecure-Requests": "1", "X-Requested-With": "XMLHttpRequest"}, 2),
+        ({"Upgrade-Insecure-Requests": "1", "X-Requested-With": "com.example.app"}, 1),
+        ({"Sec-Fetch-Mode": "navigate", "X-Requested-With": "com.example.app"}, 1),
+        ({"Sec-Fetch-Mode": "cors", "X-Requested-With": "com.example.app"}, 2),
     ],
 )
 def test_only_a_navigation_makes_the_token_a_key(browser, headers, rows):
@@ -172,42 +177,42 @@ def test_only_a_navigation_makes_the_token_a_key(browser, headers, rows):
     assert ([browser.submit(headers).status_code for _ in range(2)], saved()) == ([302] * 2, rows)
 
 
+@pytest.mark.parametrize(
+    ("size", "seconds", "is_repeat"),
+    [(1, 55, True), (1, 62, False), (2_000_000, 150, True), (2_000_000, 165, False)],
+)
+def test_an_upload_is_a_repeat_for_a_minute_and_a_second_for_each_20_kb(
+    browser, size, seconds, is_repeat
+):
+    browser.serve(idempotent(add))
+    browser.submit(file=SimpleUploadedFile("a", bytes(size)))
+    let_pass(seconds)
+    assert is_replay(browser.submit(file=SimpleUploadedFile("a", bytes(size)))) is is_repeat
+
+
+@pytest.mark.parametrize("type", [MULTIPART_CONTENT, "application/x-www-form-urlencoded"])
+@pytest.mark.parametrize(("ignore", "rows"), [(["captcha"], 2), ([], 3)])
+def test_an_ignored_field_may_differ_between_two_clicks(browser, type, ignore, rows):
+    browser.serve(idempotent(ignore=ignore)(add))
+    for captcha, name in enumerate("aab"):
+        fields = {"csrfmiddlewaretoken": browser.token, "name": name, "captcha": captcha}
+        body = fields if type == MULTIPART_CONTENT else urlencode(fields)
+        browser.client.post("/act", body, type, headers=NAVIGATION)
+    assert saved() == rows
+
+
+def test_ignore_names_no_member_of_json_and_no_parameter_of_the_query(site):
+    site.serve(ignore=["captcha"])
+    assert [site.send(f'{{"captcha": {n}}}').status_code for n in (1, 2)] == [201, 422]
+    assert [site.send(key="2", path=f"/?captcha={n}").status_code for n in (1, 2)] == [201, 422]
+    with pytest.raises(TypeError, match="ignore takes a list of names"):
+        idempotent(ignore="captcha")(add)
+
+
 def test_a_token_from_the_cookie_is_no_key(browser):
     browser.serve(idempotent(add))
     browser.token = browser.client.cookies["csrftoken"].value
     assert ([browser.submit().status_code for _ in range(2)], saved()) == ([302] * 2, 2)
-
-
-def setting_cookie(_request):
-    response = redirect("/page")
-    response.set_cookie("cart", "1")
-    return response
-
-
-def changing_session(request):
-    request.session["cart"] = 1
-    return redirect("/page")
-
-
-@pytest.mark.parametrize(
-    ("respond", "warnings"),
-    [
-        (lambda _: HttpResponse("errors"), 0),
-        (lambda _: FileResponse([b"file"]), 0),
-        (setting_cookie, 1),
-        (changing_session, 1),
-    ],
-)
-def test_only_a_redirect_without_new_state_is_stored(
-    browser, caplog, monkeypatch, respond, warnings
-):
-    monkeypatch.setattr(forms, "_reported", set())
-    browser.serve(idempotent(lambda request: save() and respond(request)))
-    assert [is_replay(browser.submit()) for _ in range(2)] == [False, False]
-    assert (saved(), StoredResponse.objects.count()) == (2, 0)
-    records = [each for each in caplog.records if each.msg == "form_not_protected"]
-    lines = map(logs.TextFormatter().format, records)
-    assert ["so a second click runs it again" in line for line in lines] == [True] * warnings
 
 
 def test_a_change_of_the_session_before_the_view_is_kept_and_not_blamed_on_it(browser):
@@ -277,12 +282,6 @@ def test_a_field_replaces_the_token_and_the_ten_seconds(browser, settings):
     assert [is_replay(browser.submit(name="no field")) for _ in range(2)] == [False, True]
 
 
-def test_a_field_gives_a_script_the_rules_of_a_key(browser):
-    browser.serve(idempotent(field="once")(add))
-    sent = (browser.submit({"HX-Request": "true"}, once="a", name=name) for name in "aab")
-    assert ([each.status_code for each in sent], saved()) == ([302, 302, 422], 1)
-
-
 def test_a_browser_gets_its_refusal_as_a_page(browser):
     browser.serve(idempotent(field="once", atomic=False)(lambda _: HttpResponse(status=500)))
     assert "<h1>Idempotency-Key is not valid</h1>" in browser.submit(once="<é>").text
@@ -337,7 +336,7 @@ def test_the_fixture_sends_a_tests_form_as_a_browser_would(browser, client):
 
 
 def test_the_fixture_names_a_form_that_is_not_protected(browser, client):
-    browser.serve(idempotent(changing_session))
+    browser.serve(idempotent(lambda request: login(request, browser.site.user) or add(request)))
     with resend_requests(), pytest.warns(RuntimeWarning, match="a second click runs it again"):
         client.post("/act")
 

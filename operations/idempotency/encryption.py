@@ -1,0 +1,45 @@
+"""Encrypts what a form stores. Import this only for a form, since ``cryptography`` is large."""
+
+import os
+import zlib
+from typing import Any
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from django.conf import settings
+
+from operations.kinds import seals
+
+_NONCE_LENGTH = 12
+_PLAIN, _COMPRESSED = b"p", b"z"
+#: PostgreSQL can't compress what is encrypted, so data of this length is compressed first.
+_LONG = 1500
+
+
+class Cipher:
+    """AES-GCM with a key that needs ``SECRET_KEY``, and also what only the browser can send again.
+
+    :param submission: the form's token or key, and the hash of its content
+    """
+
+    def __init__(self, submission: str) -> None:
+        self._submission = submission
+
+    def encrypt(self, data: bytes) -> bytes:
+        packed = _COMPRESSED + zlib.compress(data, 1) if len(data) > _LONG else _PLAIN + data
+        nonce = os.urandom(_NONCE_LENGTH)
+        return nonce + self._with(settings.SECRET_KEY).encrypt(nonce, packed, None)
+
+    def decrypt(self, stored: bytes) -> bytes | None:
+        """Return None if neither ``SECRET_KEY`` nor a fallback fits."""
+        nonce, encrypted = stored[:_NONCE_LENGTH], stored[_NONCE_LENGTH:]
+        for secret in seals.known_secrets():
+            try:
+                packed = self._with(secret).decrypt(nonce, encrypted, None)
+            except (InvalidTag, ValueError):
+                continue
+            return zlib.decompress(packed[1:]) if packed.startswith(_COMPRESSED) else packed[1:]
+        return None
+
+    def _with(self, secret: Any) -> AESGCM:
+        return AESGCM(bytes.fromhex(seals.keyed_hash(f"form result {self._submission}", secret)))

@@ -1,0 +1,48 @@
+"""Sekali's own pages, for a click that has not run the view."""
+
+from django.http import HttpRequest, HttpResponse
+from django.template import TemplateDoesNotExist, loader
+from django.utils.html import format_html
+
+from operations.http.problem import ApiProblem
+from operations.idempotency.responses import StillRunning
+
+_PAGE = (
+    '<!DOCTYPE html><html lang="en"><meta name="viewport" content="width=device-width">'
+    "<title>{0}</title><h1>{0}</h1><p>{1}</p></html>"
+)
+#: The title and the text, by the code of the problem.
+_TEXTS = {
+    "request_in_progress": (
+        "Your form is still being processed",
+        (
+            "Wait a moment, and then reload this page. If your form has gone through, the reload "
+            "only shows its result. If it has failed, the reload sends it again."
+        ),
+    ),
+    "response_not_stored": (
+        "Your form has been received",
+        "Its result cannot be shown again. Check that result before you fill in the form anew.",
+    ),
+    "outcome_unknown": (
+        "Your form may have been processed",
+        "An error has interrupted it. Check whether it has gone through before you send it again.",
+    ),
+}
+
+
+def page_for(problem: ApiProblem, request: HttpRequest, template: str) -> HttpResponse:
+    """
+    :param template: it is used if the project has it
+    """
+    code = problem.default_code
+    title, text = _TEXTS.get(code) or (problem.problem["title"], problem.problem["detail"])
+    try:
+        page = loader.render_to_string(
+            template, {"code": code, "title": title, "text": text}, request
+        )
+    except TemplateDoesNotExist:
+        page = format_html(_PAGE, title, text)
+    # The first click may well succeed, so a proxy must not replace this by its error page.
+    status = 202 if isinstance(problem, StillRunning) else problem.status_code
+    return HttpResponse(page, status=status, headers={"Cache-Control": "no-store"})

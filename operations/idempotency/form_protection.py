@@ -1,0 +1,119 @@
+"""Decides whether a form counts once, and reports a view whose form does not."""
+
+import inspect
+from enum import Enum
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from django.http import HttpRequest
+from rest_framework.views import APIView
+
+from operations.idempotency import misuse, responses
+from operations.idempotency.senders import Sender, sender_of
+from operations.observability import logs
+
+# A project's ``LOGGING`` may name this logger, or ``operations.api``.
+log = logs.get_logger("operations.api.keyed.forms")
+
+#: In ``request.META``, this has the :class:`Unprotected` of the request, for the review.
+REPORT = "sekali.form_not_protected"
+
+
+class Ending(Enum):
+    """The ways for a request to end that need no report."""
+
+    STORED = "Its repeat gets its response."
+    ONLY_STATUS = "Its repeat doesn't run, but the response is too large to store."
+    REFUSED = "It may be sent again, as any request with this status."
+    NO_FORM = "Without a key, a client that is no browser expects no protection."
+
+
+class Unprotected(Enum):
+    """The reason why a second click runs the view again, and the remedy."""
+
+    IN_DISPATCH = ("Its class responds in dispatch(), before the key", "Do the work in post().")
+    SCRIPT = (
+        "A script sends it without a key of its own",
+        "Use field= and {% idempotency_key %}, and don't cache the page for guests.",
+    )
+    DRF = ("A view of DRF gets it without a key", "Use field= and {% idempotency_key %}.")
+    NO_TOKEN = (
+        "It has neither a key nor a CSRF token of its own",
+        "Put {% csrf_token %} into the form, and don't cache the page for guests.",
+    )
+    NEW_SESSION = (
+        "It creates or changes the session's key, as a login does",
+        "Do whatever must count once in a view of its own.",
+    )
+    TOO_LARGE = (
+        "Its response is streamed or larger than 1 MiB",
+        "Redirect to a URL that serves that response.",
+    )
+
+    @property
+    def text(self) -> str:
+        reason, remedy = self.value
+        return f"{reason}, so a second click runs it again. {remedy}"
+
+
+#: What this process has reported, by the function or the class of a view.
+_reported: WeakKeyDictionary[Any, set[tuple[str, Unprotected]]] = WeakKeyDictionary()
+
+
+def decide(
+    view: Any,
+    request: HttpRequest,
+    response: Any,
+    *,
+    has_key: bool,
+    has_new_session_key: bool = False,
+    has_reached_handler: bool = True,
+) -> Ending | Unprotected:
+    """Return how a request without a key in a header has ended.
+
+    :param has_key: it has taken a key of its own, from its CSRF token or from the view's ``field``
+    """
+    sender, is_redirect = sender_of(request), response.status_code >= 300
+    if sender is Sender.OTHER and not has_key:
+        return Ending.NO_FORM
+    if not responses.uses_key(response):
+        return Ending.REFUSED
+    if not has_reached_handler:
+        is_access_check = is_redirect and hasattr(view, (request.method or "").lower())
+        return Ending.REFUSED if is_access_check else Unprotected.IN_DISPATCH
+    if not has_key and sender is Sender.SCRIPT:
+        return Unprotected.SCRIPT
+    if not has_key:
+        return Unprotected.DRF if isinstance(view, APIView) else Unprotected.NO_TOKEN
+    # A script has chosen its key, which holds whatever the view does. A browser would be left
+    # without its session or its download, because it drops the response to the first click.
+    is_script = sender is Sender.SCRIPT
+    if has_new_session_key and not is_script:
+        return Unprotected.NEW_SESSION
+    if responses.is_too_large(response):
+        return Ending.ONLY_STATUS if is_script or is_redirect else Unprotected.TOO_LARGE
+    return Ending.STORED
+
+
+def report(view: Any, request: HttpRequest, ending: Ending | Unprotected) -> None:
+    """Log a form that is not protected, once for each view, reason and process."""
+    if not isinstance(ending, Unprotected):
+        return
+    request.META[REPORT] = ending
+    owner, name = _owner_and_name(view)
+    reported = _reported.setdefault(owner, set())
+    if (name, ending) not in reported:
+        reported.add((name, ending))
+        route = request.resolver_match.route if request.resolver_match else ""
+        log.warning(
+            "form_not_protected", extra={"view": name, "route": route, "reason": ending.text}
+        )
+
+
+def _owner_and_name(view: Any) -> tuple[Any, str]:
+    """A method is named after its object's class, since all admins inherit ``changeform_view``."""
+    if inspect.isfunction(view) and misuse.instance_of(view) is None:
+        return view, f"{view.__module__}.{view.__qualname__}"
+    cls = type(misuse.instance_of(view) or view)
+    name = f"{cls.__module__}.{cls.__qualname__}.{getattr(view, '__name__', '')}"
+    return cls, name.removesuffix(".")

@@ -1,0 +1,133 @@
+"""What a form's first click has got, and how its repeat gets the same."""
+
+import json
+from collections import defaultdict
+from dataclasses import dataclass
+from pkgutil import resolve_name
+from typing import Any, Self
+
+from django.http import HttpRequest, HttpResponse
+from django.template.response import SimpleTemplateResponse
+
+from operations.idempotency import form_messages, form_tokens, responses
+from operations.idempotency.form_session import SessionWatch
+from sekali import lazy
+
+#: Stands in JSON for the object with which a policy of django-csp asks for the nonce.
+_CSP_NONCE = {"django-csp": "nonce"}
+
+
+class Before:
+    """The state of the browser, taken before its form's view can change it."""
+
+    def __init__(self, request: HttpRequest) -> None:
+        self.request = request
+        self.session = SessionWatch(request)
+        self.messages = form_messages.queued(request)
+        self.csrf_secret = form_tokens.secret_of(request)
+
+
+@dataclass
+class FormResult:
+    """This is stored, so a later release must still read these fields."""
+
+    #: None until a ``TemplateResponse`` has been rendered.
+    body: bytes | None
+    headers: list[tuple[str, str]]
+    #: The attributes with which a view's decorators tell middleware how to treat the response.
+    marks: dict[str, Any]
+    is_template: bool
+    #: The nonce of the content security policy, which the page's scripts have.
+    nonce: str | None
+    #: Each has its name, the browser's old value, the new one, its coded form and its attributes.
+    cookies: list[Any]
+    session_changes: str | None
+    messages: list[dict[str, Any]]
+    has_shown_messages: bool
+    #: The browser's CSRF secret before the view and after it.
+    csrf_secrets: list[str]
+    #: The CSRF token of the page that has sent the form.
+    token: str
+
+    @classmethod
+    def of(cls, before: Before, response: Any, token: str) -> Self:
+        request, secret = before.request, before.csrf_secret
+        nonce = getattr(request, "_csp_nonce", None)  # Django and django-csp both keep it there
+        result = cls(
+            body=response.content if getattr(response, "is_rendered", True) else None,
+            headers=list(response.items()),
+            marks={name: value for name, value in vars(response).items() if _is_mark(name)},
+            is_template=isinstance(response, SimpleTemplateResponse),
+            nonce=str(nonce) if nonce else None,
+            cookies=[
+                [name, request.COOKIES.get(name), cookie.value, cookie.coded_value, dict(cookie)]
+                for name, cookie in response.cookies.items()
+            ],
+            session_changes=before.session.changes(),
+            messages=form_messages.added_since(request, before.messages),
+            has_shown_messages=form_messages.were_shown(request),
+            csrf_secrets=[secret, request.META.get("CSRF_COOKIE", secret)],
+            token=token,
+        )
+        if before.session.has_new_key:  # a script's login, whose cookies are credentials
+            result.cookies, result.csrf_secrets = [], [secret, secret]
+        return result
+
+    def to_bytes(self) -> bytes:
+        head = json.dumps(vars(self) | {"body": self.body is not None}, default=_as_json)
+        return b"\n".join([head.encode(), self.body or b""])
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> Self:
+        head, _, body = data.partition(b"\n")
+        values = json.loads(head, object_hook=_from_json)
+        values["body"] = body if values["body"] else None
+        return cls(**{name: values[name] for name in cls.__dataclass_fields__})
+
+    def replay(self, before: Before, status: int, *, is_late: bool) -> HttpResponse:
+        """Return the response for a repeat, and make the first click's changes for it.
+
+        :param is_late: the user has gone on since, so her session and cookies stay as they are.
+            Otherwise an old checkout would empty her new cart
+        """
+        request = before.request
+        is_second_click = not is_late and before.csrf_secret in self.csrf_secrets
+        headers = self.headers if is_second_click else responses.without_cookies(self.headers)
+        response: HttpResponse = responses.repeated(HttpResponse(), status, headers, self.body)
+        vars(response).update(self.marks)
+        if self.is_template:  # code around the view may still use the context
+            vars(response)["context_data"] = defaultdict(str)
+        if self.nonce:
+            vars(request)["_csp_nonce"] = self.nonce
+        before.session.restore(self.session_changes if is_second_click else None)
+        if is_second_click:
+            self._set_cookies(before, response)
+            if self.has_shown_messages:
+                form_messages.use_up(request)
+        form_messages.add_again(request, self.messages)
+        return response
+
+    def _set_cookies(self, before: Before, response: HttpResponse) -> None:
+        """Leave alone a cookie that the next page has changed."""
+        request, (_, secret) = before.request, self.csrf_secrets
+        for name, old, value, coded_value, attributes in self.cookies:
+            if request.COOKIES.get(name) in (old, value):
+                response.cookies[name] = ""
+                response.cookies[name].set(name, value, coded_value)
+                response.cookies[name].update(attributes)
+        if secret != before.csrf_secret:  # the tokens in the page need it
+            request.META.update(CSRF_COOKIE=secret, CSRF_COOKIE_NEEDS_UPDATE=True)
+
+
+def _is_mark(attribute: str) -> bool:
+    return attribute.startswith("_csp_") or attribute == "xframe_options_exempt"
+
+
+def _as_json(value: Any) -> Any:
+    if lazy.is_instance(value, "csp.constants:Nonce"):
+        return _CSP_NONCE
+    return list(value) if isinstance(value, set | frozenset) else str(value)
+
+
+def _from_json(value: dict[str, Any]) -> Any:
+    return resolve_name("csp.constants:NONCE") if value == _CSP_NONCE else value

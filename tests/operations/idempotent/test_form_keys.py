@@ -1,0 +1,165 @@
+"""The forms of scripts and of guests, and the key of ``{% idempotency_key %}``."""
+
+import pytest
+from django.contrib.auth import login
+from django.http import HttpResponse, JsonResponse, StreamingHttpResponse
+from django.shortcuts import redirect, render
+from django.urls import path
+from django.views.decorators.csrf import csrf_exempt
+
+from operations.api import idempotent
+from operations.idempotency import second_click
+from operations.models import Requests
+from tests.operations.idempotent.browser import (
+    HTMX,
+    NAVIGATION,
+    Browser,
+    add,
+    hidden_fields,
+    use_templates,
+)
+from tests.operations.idempotent.site import code_of, is_replay, save, saved
+from tests.operations.idempotent.test_forms import first_click_running, let_pass
+
+KEY = "0f8fad5b-d9cb-469f-a165-70867728950e"
+keyed = idempotent(field="idempotency_key")
+
+
+def send(browser, headers=HTMX, **fields):
+    return browser.submit(headers, **{"idempotency_key": KEY} | fields)
+
+
+def validating(request):
+    if request.POST["name"] == "typo":
+        return HttpResponse(f'<input value="{request.POST["idempotency_key"]}">')
+    return save() and HttpResponse(headers={"HX-Redirect": "/saved"})
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        (HTMX, 200),
+        ({"X-Requested-With": "XMLHttpRequest"}, 200),
+        ({"Sec-Fetch-Site": "same-origin"}, 200),
+        ({"Origin": "http://testserver"}, 200),
+        ({"Sec-Fetch-Mode": "cors"}, 422),
+        (HTMX | {"Idempotency-Key": KEY}, 422),
+    ],
+)
+def test_only_a_pages_script_may_correct_its_form(browser, headers, status):
+    browser.serve(keyed(validating))
+    send(browser, headers, name="typo")
+    assert send(browser, headers, name="pen").status_code == status
+    let_pass(3600)
+    assert (send(browser, headers, name="pen").status_code, saved()) == (status, int(status == 200))
+
+
+def test_other_content_is_refused_after_json_and_in_json(browser):
+    browser.serve(csrf_exempt(keyed(lambda _: save() and JsonResponse({}))))
+    assert [send(browser, name=name).status_code for name in "aab"] == [200, 200, 422]
+    assert Requests.objects.get().state == "succeeded"
+    browser.serve(csrf_exempt(keyed(add)))
+    bodies = ({"idempotency_key": "2", "name": name} for name in "aab")
+    sent = (browser.client.post("/act", each, "application/json", headers=HTMX) for each in bodies)
+    assert ([each.status_code for each in sent], saved()) == ([302, 302, 422], 2)
+
+
+def test_drf_refuses_a_scripts_other_content(site):
+    site.serve(field="once")
+    type = "application/x-www-form-urlencoded"
+    sent = (site.send(f"once=a&name={n}", type, key=None, HTTP_HX_REQUEST="true") for n in "ab")
+    assert [each.status_code for each in sent] == [201, 422]
+
+
+@pytest.mark.parametrize(("name", "lasts"), [("pen", True), ("typo", False)])
+def test_a_scripts_key_lasts_unless_its_response_hands_it_back(browser, name, lasts):
+    browser.serve(keyed(validating))
+    assert [is_replay(send(browser, name=name)) for _ in range(2)] == [False, True]
+    assert Requests.objects.get().state == ("succeeded" if lasts else "page")
+    let_pass(11)
+    assert is_replay(send(browser, name=name)) is lasts
+
+
+def test_a_scripts_form_that_streams_counts_once(browser):
+    browser.serve(keyed(lambda _: save() and StreamingHttpResponse([b"a"])))
+    assert send(browser).status_code == 200
+    assert (code_of(send(browser)), saved()) == ((409, "response_not_stored"), 1)
+
+
+def test_a_scripts_login_counts_once_and_its_repeat_logs_nobody_in(browser):
+    guest = Browser(browser.site, is_guest=True)
+    guest.serve(keyed(lambda request: login(request, browser.site.user) or add(request)))
+    send(guest.dropping_responses())
+    assert (is_replay(send(guest)), saved()) == (True, 1)
+    assert "_auth_user_id" not in guest.client.session
+
+
+def test_a_scripts_refusal_stays_json(browser, monkeypatch):
+    monkeypatch.setattr(second_click, "LONGEST_WAIT", 0)
+    monkeypatch.setattr(
+        Browser, "submit", lambda self, submit=Browser.submit: submit(self, HTMX, once="a")
+    )
+    with first_click_running(browser, field="once") as click:
+        second = click().result()
+    assert (code_of(second), bool(second.cookies)) == ((409, "request_in_progress"), False)
+
+
+@pytest.fixture
+def guests(browser, settings):
+    """Return a function that serves a view without a CSRF check, and makes three guests."""
+    use_templates(settings, form="{% load sekali %}{% csrf_token %}{% idempotency_key %}")
+
+    def serve(decorator):
+        view = csrf_exempt(decorator(lambda _: redirect(f"/rows/{save().pk}")))
+        browser.serve(view, path("form", lambda request: render(request, "form")))
+        return [Browser(browser.site, is_guest=True) for _ in range(3)]
+
+    return serve
+
+
+def click_twice(guest, fields, headers=NAVIGATION):
+    return {guest.client.post("/act", fields, headers=headers).url for _ in range(2)}
+
+
+@pytest.mark.parametrize("in_session", [False, True], ids=["cookie", "session"])
+@pytest.mark.parametrize(
+    ("decorator", "headers"), [(idempotent, NAVIGATION), (keyed, NAVIGATION), (keyed, HTMX)]
+)
+def test_each_guest_of_a_cached_page_has_her_own_form(
+    guests, settings, decorator, headers, in_session
+):
+    settings.CSRF_USE_SESSIONS = in_session
+    first, second, without_secret = guests(decorator)
+    cached = hidden_fields(first.client.get("/form"))
+    second.load()
+    places = [click_twice(each, cached, headers) for each in (second, first, without_secret)]
+    assert ([*map(len, places)], saved()) == ([1, 1, 2], 4)
+
+
+def test_a_cached_key_is_not_shared_by_guests_who_fetch_their_own_tokens(guests):
+    first, *others = guests(keyed)
+    cached = hidden_fields(first.client.get("/form"))
+    for each in others:
+        each.load()
+        assert len(click_twice(each, cached | {"csrfmiddlewaretoken": each.token})) == 1
+    assert saved() == 2
+
+
+def test_a_projects_own_key_needs_no_csrf_token(guests):
+    guest, *_ = guests(keyed)
+    first = click_twice(guest, {"idempotency_key": KEY})
+    guest.load()
+    let_pass(3600)
+    assert (click_twice(guest, {"idempotency_key": KEY}), saved()) == (first, 1)
+
+
+def test_a_required_key_does_not_refuse_a_guest_without_a_secret(guests):
+    first, second, _ = guests(idempotent(required=True))
+    assert len(click_twice(second, hidden_fields(first.client.get("/form")))) == 2
+
+
+def test_the_tag_renders_a_new_key_each_time_and_gives_a_guest_her_cookie(guests, settings):
+    guest, *_ = guests(keyed)
+    use_templates(settings, form="{% load sekali %}{% idempotency_key %}")
+    pages = [hidden_fields(guest.client.get("/form")) for _ in range(2)]
+    assert ([len(click_twice(guest, page)) for page in pages], saved()) == ([1, 1], 2)

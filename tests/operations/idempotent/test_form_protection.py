@@ -1,0 +1,202 @@
+"""Each way in which a form can end is protected, is reported, or needs neither."""
+
+import warnings
+
+import pytest
+from django.contrib import admin
+from django.contrib.auth import login, logout
+from django.contrib.auth.decorators import login_required
+from django.contrib.auth.mixins import LoginRequiredMixin
+from django.contrib.auth.models import Group
+from django.http import HttpResponse, StreamingHttpResponse
+from django.shortcuts import redirect
+from django.template.response import TemplateResponse
+from django.utils.decorators import method_decorator
+from django.views import View
+from django.views.decorators.csrf import csrf_exempt
+
+from operations.api import idempotent
+from operations.api.checks import check_views
+from operations.idempotency import form_protection
+from operations.idempotency.form_protection import Ending, Unprotected
+from operations.observability import logs
+from operations.testing import resend_requests
+from tests.operations.idempotent.browser import (
+    HTMX,
+    MIDDLEWARE,
+    NAVIGATION,
+    SESSION_ENGINES,
+    Browser,
+    add,
+    use_sessions,
+    use_templates,
+)
+from tests.operations.idempotent.site import Open, is_replay, save, saved
+
+LARGE = "x" * (2**20 + 1)
+
+
+def function(respond, **options):
+    return lambda: idempotent(**options)(lambda request: save() and respond(request))
+
+
+def of_class(base=View, **methods):
+    methods = {"post": lambda _self, _request: save() and HttpResponse()} | methods
+    return lambda: idempotent(type("Act", (base,), methods)).as_view()
+
+
+def status(code):
+    return function(lambda _: HttpResponse(status=code))
+
+
+def streamed(_request):
+    return StreamingHttpResponse([b"a"])
+
+
+def logging_out(request):
+    return logout(request) or redirect("/page")
+
+
+#: The view, the request's headers and fields, the exit of the decision, and the runs of two clicks.
+WITHOUT_TOKEN = {"csrfmiddlewaretoken": ""}
+EXITS = {
+    "redirect": (status(302), NAVIGATION, {}, Ending.STORED, 1),
+    "page": (status(200), NAVIGATION, {}, Ending.STORED, 1),
+    "no content": (status(204), NAVIGATION, {}, Ending.STORED, 1),
+    "rare 3xx": (status(304), NAVIGATION, {}, Ending.STORED, 1),
+    "script streams": (function(streamed, field="k"), HTMX, {"k": "a"}, Ending.ONLY_STATUS, 1),
+    "4xx": (status(400), NAVIGATION, {}, Ending.REFUSED, 2),
+    "4xx to script": (status(400), HTMX, {}, Ending.REFUSED, 2),
+    "5xx to script": (status(503), HTMX, {}, Ending.REFUSED, 2),
+    "307": (status(307), NAVIGATION, {}, Ending.REFUSED, 2),
+    "308": (status(308), NAVIGATION, WITHOUT_TOKEN, Ending.REFUSED, 2),
+    "no browser": (status(200), {"Sec-Fetch-Mode": "cors"}, {}, Ending.NO_FORM, 2),
+    "script": (status(200), HTMX, {}, Unprotected.SCRIPT, 2),
+    "script lacks field": (function(streamed, field="k"), HTMX, {}, Unprotected.SCRIPT, 2),
+    "no token": (status(302), NAVIGATION, WITHOUT_TOKEN, Unprotected.NO_TOKEN, 2),
+    "DRF": (of_class(Open), NAVIGATION, {}, Unprotected.DRF, 2),
+    "streamed": (function(streamed), NAVIGATION, {}, Unprotected.TOO_LARGE, 2),
+    "large": (function(lambda _: HttpResponse(LARGE)), NAVIGATION, {}, Unprotected.TOO_LARGE, 2),
+    "large template": (
+        function(lambda request: TemplateResponse(request, "large")),
+        *(NAVIGATION, {}, Unprotected.TOO_LARGE, 2),
+    ),
+    "logout": (function(logging_out), NAVIGATION, {}, Unprotected.NEW_SESSION, 2),
+    "no handler": (
+        lambda: idempotent(type("Act", (View,), {"dispatch": lambda _, each: add(each)})).as_view(),
+        *(NAVIGATION, {}, Unprotected.IN_DISPATCH, 2),
+    ),
+    "in dispatch": (
+        of_class(dispatch=lambda _self, _request: save() and HttpResponse()),
+        *(NAVIGATION, {}, Unprotected.IN_DISPATCH, 2),
+    ),
+}
+
+
+@pytest.fixture
+def decisions(monkeypatch):
+    decide, made = form_protection.decide, []
+
+    def noting(*args, **kwargs):
+        made.append(decide(*args, **kwargs))
+        return made[-1]
+
+    monkeypatch.setattr(form_protection, "decide", noting)
+    return made
+
+
+def reports(caplog):
+    records = [each for each in caplog.records if each.msg == "form_not_protected"]
+    return [logs.TextFormatter().format(each) for each in records]
+
+
+def test_the_table_has_each_exit():
+    assert {each[3] for each in EXITS.values()} == {*Ending, *Unprotected}
+
+
+@pytest.mark.parametrize(("make", "headers", "fields", "exit", "runs"), EXITS.values(), ids=EXITS)
+def test_each_exit(browser, settings, caplog, decisions, make, headers, fields, exit, runs):
+    use_templates(settings, large=LARGE)
+    browser.serve(csrf_exempt(make()))
+    browser.dropping_responses().submit(headers, **fields)
+    assert decisions[-1] is exit
+    browser.dropping_responses().submit(headers, **fields)
+    assert saved() == runs
+    is_reported = isinstance(exit, Unprotected)
+    assert [exit.value[1] in line for line in reports(caplog)] == [True] * is_reported
+    # The fixture gives the other requests a key or a token.
+    if fields != WITHOUT_TOKEN and exit not in (Ending.NO_FORM, Unprotected.DRF):
+        with warnings.catch_warnings(record=True) as caught, resend_requests(review=True):
+            warnings.simplefilter("always")
+            browser.client.force_login(browser.site.user)
+            browser.submit(headers, again=1, **fields)
+        assert [exit.text in str(each.message) for each in caught] == [True] * is_reported
+
+
+@pytest.mark.parametrize("engine", SESSION_ENGINES)
+@pytest.mark.parametrize("does", ["login", "create", "cycle_key"])
+def test_a_view_that_makes_a_session_key_runs_again(site, settings, caplog, engine, does):
+    def view(request):
+        request.session["guest"] = save().pk
+        if does == "login":
+            login(request, site.user, "django.contrib.auth.backends.ModelBackend")
+        else:
+            request.session.save() if does == "create" else request.session.cycle_key()
+        return redirect("/page")
+
+    settings.MIDDLEWARE = MIDDLEWARE
+    use_sessions(settings, engine)
+    guest = Browser(site, is_guest=True)
+    guest.serve(idempotent(view))
+    guest.dropping_responses().submit()
+    assert (is_replay(guest.submit()), saved(), len(reports(caplog))) == (False, 2, 1)
+
+
+def test_a_session_that_has_expired_is_not_blamed_on_the_view(browser, caplog):
+    browser.serve(idempotent(add))
+    browser.site.user.set_password("changed elsewhere")
+    browser.site.user.save()
+    browser.dropping_responses().submit()
+    assert (is_replay(browser.submit()), reports(caplog)) == (True, [])
+
+
+def test_a_form_that_is_plain_text_is_reported(browser, caplog):
+    browser.serve(csrf_exempt(status(200)()))
+    browser.client.post("/act", "a=1", "text/plain", headers=NAVIGATION)
+    assert len(reports(caplog)) == 1
+
+
+def test_a_redirect_to_the_login_is_not_reported(browser, caplog):
+    guest = Browser(browser.site, is_guest=True)
+    guest.serve(of_class(type("Closed", (LoginRequiredMixin, View), {}))())
+    assert (guest.submit().status_code, reports(caplog)) == (302, [])
+
+
+def test_each_admin_is_reported_under_its_own_name(browser, caplog):
+    for name in ("First", "Second"):
+        cls = type(
+            name, (admin.ModelAdmin,), {"changeform_view": lambda _self, request: streamed(request)}
+        )
+        cls.changeform_view.__name__ = "changeform_view"
+        method_decorator(idempotent, name="changeform_view")(cls)
+        browser.serve(cls(Group, admin.site).changeform_view)
+        browser.submit()
+        browser.submit()
+    views = [each.view for each in caplog.records if each.msg == "form_not_protected"]
+    assert [each.split(".")[-2] for each in views] == ["First", "Second"]
+
+
+def test_the_advice_of_the_check_keeps_a_public_get_public(browser):
+    def make():
+        handlers = {
+            "get": lambda _self, _request: HttpResponse(),
+            "post": lambda _, request: add(request),
+        }
+        return type("Comment", (View,), handlers)
+
+    browser.serve(idempotent(method_decorator(login_required, name="post")(make())).as_view())
+    (error,) = check_views()
+    assert '@method_decorator([login_required, idempotent], name="post")' in error.msg
+    browser.serve(method_decorator([login_required, idempotent], name="post")(make()).as_view())
+    assert (check_views(), [is_replay(browser.submit()) for _ in range(2)]) == ([], [False, True])
+    assert Browser(browser.site, is_guest=True).client.get("/act").status_code == 200

@@ -1,0 +1,189 @@
+"""The second click of a form gets the first one's session and cookies, and a later one doesn't."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+from django.db import transaction
+from django.db.models import F
+from django.http import HttpResponse
+from django.shortcuts import redirect
+from django.urls import path
+from django.views import View
+
+from operations.api import idempotent
+from operations.idempotency import second_click
+from operations.idempotency.form_session import SessionWatch
+from operations.models import StoredResponse
+from operations.testing import resend_requests
+from tests.lab.waiting import PATIENCE, wait_until
+from tests.operations.idempotent.browser import (
+    MIDDLEWARE,
+    SESSION_ENGINES,
+    Browser,
+    add,
+    use_sessions,
+)
+from tests.operations.idempotent.site import closing, is_replay, save, saved
+from tests.operations.idempotent.test_forms import let_pass, waiting_clicks
+
+
+def fill_cart(request):
+    request.session["cart"] = request.GET.getlist("item")
+    return HttpResponse()
+
+
+def checkout(request):
+    if not request.session.pop("cart", None):
+        return redirect("/empty")
+    response = redirect("/thanks")
+    request.session["order"] = save().pk
+    response.set_cookie("ordered", "a b", max_age=60, samesite="Lax")
+    return response
+
+
+def shop(browser, view=checkout, **options):
+    browser.serve(idempotent(**options)(view), path("cart", fill_cart))
+    browser.client.get("/cart?item=pen")
+
+
+@pytest.fixture(params=SESSION_ENGINES)
+def visitor(request, site, settings):
+    settings.MIDDLEWARE = MIDDLEWARE
+    use_sessions(settings, request.param)
+    return Browser(site)
+
+
+@pytest.mark.parametrize("options", [{}, {"field": "once"}, {"atomic": False}], ids=str)
+def test_a_checkout_that_empties_its_cart_counts_once(visitor, options):
+    shop(visitor, **options)
+    first, second = visitor.dropping_responses().submit(once="a"), visitor.submit(once="a")
+    assert (second.url, saved(), [*visitor.session()]) == ("/thanks", 1, ["order"])
+    assert second.cookies["ordered"].output() == first.cookies["ordered"].output()
+
+
+def test_a_guest_gets_her_first_session_from_the_second_click(visitor):
+    def choose(request):
+        request.session["choice"] = save().pk
+        return redirect("/page")
+
+    guest = Browser(visitor.site, is_guest=True)
+    guest.serve(idempotent(choose))
+    guest.dropping_responses().submit()
+    assert (is_replay(guest.submit()), saved(), [*guest.session()]) == (True, 1, ["choice"])
+
+
+def test_a_change_inside_a_value_and_before_the_handler_is_repeated_once(visitor):
+    class Wizard(View):
+        def dispatch(self, request):
+            request.session["cart"].append("ink")
+            request.session.modified = True
+            return super().dispatch(request)
+
+        def post(self, _request):
+            return save() and redirect("/page")
+
+    visitor.serve(idempotent(Wizard).as_view(), path("cart", fill_cart))
+    visitor.client.get("/cart?item=pen")
+    visitor.dropping_responses().submit()
+    assert (is_replay(visitor.submit()), visitor.session()) == (True, {"cart": ["pen", "ink"]})
+
+
+def test_the_second_click_leaves_what_the_next_page_has_changed(visitor):
+    shop(visitor)
+    visitor.submit()
+    visitor.client.get("/cart?item=ink")
+    visitor.client.cookies["ordered"] = "changed"
+    second = visitor.submit()
+    assert (is_replay(second), visitor.session()["cart"]) == (True, ["ink"])
+    assert "ordered" not in second.cookies
+
+
+@pytest.mark.parametrize(("seconds", "cart"), [(11, ["pen"]), (0, None)])
+def test_a_later_repeat_changes_no_session_and_no_cookie(visitor, seconds, cart):
+    shop(visitor, field="once")
+    visitor.dropping_responses().submit(once="a")
+    visitor.client.get("/cart?item=pen")
+    let_pass(seconds)
+    repeat = visitor.submit(once="a")
+    assert (repeat.url, saved(), visitor.session().get("cart")) == ("/thanks", 1, cart)
+    assert ("ordered" in repeat.cookies) is (cart is None)
+
+
+def test_another_browser_of_the_user_gets_the_redirect_and_keeps_its_session(visitor):
+    shop(visitor, field="once")
+    visitor.submit(once="a")
+    other = Browser(visitor.site)
+    other.load()
+    other.client.get("/cart?item=pen")
+    assert (other.submit(once="a").url, other.session()) == ("/thanks", {"cart": ["pen"]})
+
+
+@pytest.mark.parametrize("waits", [True, False], ids=["waiting", "control"])
+@pytest.mark.parametrize("saves_always", [False, True], ids=["changed", "saved always"])
+def test_the_first_click_saves_its_session_before_the_next_page_can(
+    browser, settings, monkeypatch, waits, saves_always
+):
+    """Django saves the session after the hooks, and this hook is slow."""
+    settings.SESSION_SAVE_EVERY_REQUEST = saves_always
+    if not waits:
+        monkeypatch.setattr(SessionWatch, "will_be_saved", False)
+    is_in_hook, may_end = threading.Event(), threading.Event()
+
+    def view(request):
+        transaction.on_commit(lambda: (is_in_hook.set(), may_end.wait(PATIENCE)))
+        return redirect("/thanks") if saves_always else checkout(request)
+
+    def click_and_go_on():
+        assert is_replay(browser.submit())
+        browser.client.get("/cart?item=ink")
+
+    shop(browser, view)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(closing, browser.dropping_responses().submit)
+        assert is_in_hook.wait(PATIENCE)
+        second = pool.submit(closing, click_and_go_on)
+        wait_until(lambda: second.done() or waiting_clicks())
+        may_end.set()
+    second.result()
+    assert (browser.session().get("cart") == ["ink"]) is waits
+
+
+def failing_hook(request):
+    transaction.on_commit(lambda: 1 / 0)
+    return checkout(request)
+
+
+def test_after_a_failed_hook_one_reload_saves_the_session(visitor, either_mode):
+    """Django saves no session with a 500. The ten seconds then count from that reload."""
+    shop(visitor, failing_hook)
+    assert visitor.submit().status_code == 500
+    assert StoredResponse.objects.get().busy_until is None
+    assert (visitor.submit().url, [*visitor.session()]) == ("/thanks", ["order"])
+    StoredResponse.objects.update(repeated_at=F("repeated_at") - timedelta(seconds=11))
+    visitor.client.get("/cart?item=pen")
+    assert (visitor.submit().url, visitor.session()["cart"], saved()) == ("/thanks", ["pen"], 1)
+
+
+def test_a_click_that_cannot_wait_for_the_session_still_gets_the_result(browser, monkeypatch):
+    monkeypatch.setattr(second_click, "PLACES", 0)
+    shop(browser, failing_hook)
+    browser.submit()
+    StoredResponse.objects.update(busy_until=F("expires_at"))  # as if its process had been killed
+    assert (browser.submit().url, [*browser.session()]) == ("/thanks", ["order"])
+
+
+def test_messages_in_the_session_appear_once(visitor, settings):
+    settings.MESSAGE_STORAGE = "django.contrib.messages.storage.session.SessionStorage"
+    visitor.serve(idempotent(add))
+    visitor.dropping_responses().submit()
+    assert (is_replay(visitor.submit()), visitor.load()) == (True, [["Saved", "toast success"]])
+
+
+def test_the_fixture_resends_a_checkout_without_a_warning(visitor, recwarn):
+    shop(visitor)
+    with resend_requests(review=True) as resent:
+        assert visitor.submit({}).url == "/thanks"
+    assert (resent, saved(), [*visitor.session()]) == (["POST /act"], 1, ["order"])
+    assert not [each for each in recwarn if each.category is RuntimeWarning]

@@ -1,0 +1,43 @@
+"""Submits a form for each argument ``PATH:NAME``, and prints what its browser gets."""
+
+# ruff: noqa: E402, T201
+
+import sys
+from datetime import timedelta
+
+import django
+
+django.setup()
+
+from django.conf import settings
+from django.contrib.auth.models import Group
+from django.http import HttpResponse
+from django.shortcuts import redirect
+from django.test import Client
+from django.urls import path
+from operations.api.keyed import forms
+
+from operations.api import idempotent
+
+forms.REPLAY_FOR = timedelta(hours=1)  # the next process needs some seconds to start
+
+
+def order(request):
+    Group.objects.create(name=f"{request.path} {request.POST['name']}")  # a second run would fail
+    return HttpResponse("Thanks") if request.path == "/script" else redirect("/thanks")
+
+
+settings.ROOT_URLCONF = __name__
+urlpatterns = [
+    path("token", idempotent(order)),
+    *(path(name, idempotent(field="once")(order)) for name in ("field", "script")),
+]
+
+client = Client()
+client.cookies["csrftoken"] = "b" * 32
+for url, name in (argument.split(":") for argument in sys.argv[1:]):
+    fields = {"csrfmiddlewaretoken": "a" * 32 + "b" * 32, "name": name, "once": name.rjust(32, "0")}
+    headers = {"HX-Request": "true"} if url == "/script" else {"Sec-Fetch-Mode": "navigate"}
+    response = client.post(url, fields, headers=headers)
+    is_received = b"has been received" in response.content
+    print("received" if is_received else response.get("Location", response.status_code))
