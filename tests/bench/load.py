@@ -138,7 +138,8 @@ def send_forms(url: str, browsers: Sequence[Sequence[str]], count: int) -> None:
                 connection.request("POST", target.path, urlencode(fields), headers)
                 response = connection.getresponse()
                 content = response.read()
-                if response.status != 302 or response.getheader("Location") != "/orders":
+                is_page = response.status == 200 and content.startswith(b"<tr>")
+                if not (is_page or response.getheader("Location") == "/orders"):
                     raise RuntimeError(f"{url}: {response.status} {content!r}")
 
     with ThreadPoolExecutor(CONNECTIONS) as pool:

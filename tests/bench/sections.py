@@ -159,15 +159,23 @@ def idempotent(side, options):
 
 
 def forms(side, options):
-    """Each form has a session, a CSRF check and a message. Its task is always durable."""
+    """Each form has a session and a CSRF check, and a redirect has a message. Tasks are durable."""
     shared = _durable(partial(side, prepare=methodcaller("call", "migrate")), BENCH_FORMS="1")
     cases, comparisons = {}, []
-    for view, title in {"row": "A form with a row", "task": "A form with a row and a task"}.items():
+    titles = {
+        "row": "A form with a row",
+        "task": "A form with a row and a task",
+        "page": "A form with a row and a page of 50 KB",
+    }
+    for view, title in titles.items():
         plain, keyed = f"{title}, unprotected", f"{title}, `@idempotent`"
         for name, path, keys_in in ((plain, "plain", None), (keyed, "sekali", _RESPONSES)):
             measure = methodcaller("cost_of_forms", f"/{view}/{path}", options.seconds, keys_in)
             cases[name] = Case(shared, measure)
-        comparisons.append(_main(keyed, plain, 1.45, unit=CPU))
+        if view == "page":
+            comparisons.append(Comparison(keyed, plain, unit=CPU))
+        else:
+            comparisons.append(_main(keyed, plain, 1.45, unit=CPU))
     return cases, comparisons
 
 
