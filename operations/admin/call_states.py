@@ -1,16 +1,20 @@
 """The states that pages show, of which each call has exactly one, and their counts above a list."""
 
 from collections import Counter
+from collections.abc import Collection
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db.models import QuerySet
+from django.utils.html import format_html
 
-from operations.admin.pages import capped
+from operations.admin.column_search import CANCELLING
+from operations.admin.pages import badge, capped
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.search import argument_filter, listed
 from operations.celery.canvas.outline import CallRow
 from operations.controls import bounded
+from operations.controls.call_marks import marks_of
 from operations.models import Operation
 from operations.selection import call_filter
 
@@ -27,6 +31,8 @@ MEANINGS = {
     "failed": "Ended with an expected error: Refused, or one of the task's throws",
     "cancelled": "Cancelled, revoked, discarded or expired",
 }
+#: The columns that decide how a call's state is shown.
+STATUS_FIELDS = ("state", "asleep", "waiting", "attempts", "cancel_requested")
 #: The values of the filter ``state`` that select several states.
 _SEVERAL = {
     "": tuple(MEANINGS),
@@ -47,6 +53,20 @@ def states_of(calls: QuerySet[Operation]) -> dict[UUID, str]:
     """The state of each of these calls by its id. Only the columns that decide it are read."""
     rows: Any = calls.values_list("id", "state", "asleep", "waiting", "attempts", named=True)
     return {call.id: state_of(call) for call in rows}
+
+
+def statuses_of(calls: Collection[Operation]) -> dict[UUID, str]:
+    """The badge of each call with its marks, by its id. This reads only ``STATUS_FIELDS``."""
+    marks = marks_of(calls)
+    return {call.pk: _status(call, marks.get(call.pk)) for call in calls}
+
+
+def _status(call: Operation, mark: str | None) -> str:
+    state = badge(state_of(call))
+    if mark:
+        return format_html('{} <span class="note mark">{}</span>', state, mark)
+    is_cancelling = call.is_open and call.cancel_requested
+    return format_html("{} {}", state, badge(CANCELLING)) if is_cancelling else state
 
 
 class Count(NamedTuple):

@@ -55,6 +55,7 @@ def context(operation: Operation) -> dict[str, Any] | None:
         "group": place.get("group"),
         "picture": picture(outline, operation.pk),
         "prospects": prospects.of_chords(outline),
+        "marked": prospects.marked_in(outline),
         "failed": failed if any(len(box.calls) > 1 for box in outline.boxes) else [],
         "dead": sum(call.state == State.DEAD for call in outline.calls if call.place),
         "remains": outline.is_cut or any(call.state in OPEN for call in outline.calls),

@@ -11,8 +11,9 @@ from typing import Any
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
 from operations.controls import bounded, copied_text, kind_names
+from operations.controls.call_marks import MARKS
 from operations.controls.operation_conditions import STATES, UNFINISHED
-from operations.diagnostics.figures.history import MARKS, redacted
+from operations.diagnostics.figures.history import redacted
 from operations.models import Attempt
 from operations.models.operation import NOT_DONE
 from operations.selection.call_filter import CallFilter

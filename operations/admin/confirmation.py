@@ -17,6 +17,7 @@ from operations.admin.reason_field import ReasonField
 from operations.celery.operators.describing import arguments_line
 from operations.controls import kind_names
 from operations.controls.audit import Author
+from operations.controls.call_marks import marks_of
 from operations.models import Operation
 from operations.selection.filter_fields import Instant
 
@@ -41,7 +42,8 @@ def as_listed(row: object) -> str:
         return kind_names.label(str(row))
     task = link("operation", row.pk, kind_names.label(row.kind))
     call = format_html("{} {}", task, Truncator(arguments_line(row)).chars(200))
-    return two_lines(call, row.task_id or row.pk)
+    id, mark = row.task_id or row.pk, marks_of([row]).get(row.pk)
+    return two_lines(call, f"{id}, done {mark}" if mark else id)
 
 
 def confirm(

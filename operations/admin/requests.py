@@ -15,7 +15,7 @@ from django.utils.text import Truncator
 from django.views.generic import RedirectView
 
 from operations.admin import call_states, request_decisions
-from operations.admin.pages import badge, decisions, link, local_text, show, two_lines
+from operations.admin.pages import decisions, link, local_text, show, two_lines
 from operations.admin.period_end import PeriodEnd
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm, StrictChangeList
 from operations.admin.request_links import status_of
@@ -137,9 +137,13 @@ class RequestAdmin(ReadOnlyAdmin):
         return changelist
 
     def annotate_page(self, rows: list[Any]) -> None:
-        calls = Operation.objects.only("kind", "state", "asleep", "waiting", "attempts")
-        for row, entry in zip(rows, entries(rows, calls), strict=True):
-            row.entry = entry
+        calls = Operation.objects.only("kind", *call_states.STATUS_FIELDS)
+        found = entries(rows, calls)
+        statuses = call_states.statuses_of(
+            [call for one in found for call in one.calls[:LISTED_CALLS]]
+        )
+        for row, entry in zip(rows, found, strict=True):
+            row.entry, row.statuses = entry, statuses
 
     @admin.display(description="Request")
     def method_and_path(self, row: Requests) -> str:
@@ -160,7 +164,8 @@ class RequestAdmin(ReadOnlyAdmin):
     @admin.display(description="Calls")
     def its_calls(self, row: Any) -> str:
         calls = row.entry.calls
-        lines = format_html_join("", "<div>{} {}</div>", map(_task_and_state, calls[:LISTED_CALLS]))
+        listed = ((_task(call), row.statuses[call.pk]) for call in calls[:LISTED_CALLS])
+        lines = format_html_join("", "<div>{} {}</div>", listed)
         more = len(calls) - LISTED_CALLS
         return two_lines(lines or "-", f"and {more:,} more" if more > 0 else "")
 
@@ -176,6 +181,8 @@ class RequestAdmin(ReadOnlyAdmin):
         if row is None:
             raise Http404(unknown_outcomes.NO_SUCH_REQUEST)
         (entry,) = entries([row])
+        calls = entry.calls[:SHOWN_CALLS]
+        statuses = call_states.statuses_of(calls)
         may_see_decisions = request.user.has_perm("operations.view_auditentry")
         return show(
             request,
@@ -188,17 +195,16 @@ class RequestAdmin(ReadOnlyAdmin):
             status=status_of(row),
             facts=[(name, value) for name, value in _facts(entry).items() if value],
             calls=[
-                (*_task_and_state(call), call.task_id or call.pk, call.created_at)
-                for call in entry.calls[:SHOWN_CALLS]
+                (_task(call), statuses[call.pk], call.task_id or call.pk, call.created_at)
+                for call in calls
             ],
             buttons=request_decisions.buttons(request, row),
             decisions=decisions(row.subject) if may_see_decisions else [],
         )
 
 
-def _task_and_state(call: Operation) -> tuple[str, str]:
-    task = link("operation", call.pk, kind_names.label(call.kind))
-    return task, badge(call_states.state_of(call))
+def _task(call: Operation) -> str:
+    return link("operation", call.pk, kind_names.label(call.kind))
 
 
 def _levels_of_messages(row: Requests) -> str:

@@ -9,7 +9,7 @@ from django.db.models import Q, QuerySet, Value
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html
 
-from operations.admin.call_states import states_of
+from operations.admin.call_states import STATUS_FIELDS, statuses_of
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm, StrictChangeList
 from operations.admin.schedule_actions import (
     ACTIONS,
@@ -138,10 +138,10 @@ def _beat(search: str) -> dict[str, Any]:
     named = Q(pk__in=set(map(task_ids.operation_id_of, ids)) - {None})
     named |= Q(request_id__in=[request_id_of(id) for id in ids])
     calls = Operation.objects.filter(named).order_by("seq")
-    states = states_of(calls)
+    statuses = statuses_of(calls.only(*STATUS_FIELDS))
     last = {
-        task_id: {"pk": pk, "shown": states[pk]}
-        for pk, task_id in calls.filter(pk__in=states).values_list("pk", "payload__celery__id")
+        task_id: {"pk": pk, "status": statuses[pk]}
+        for pk, task_id in calls.filter(pk__in=statuses).values_list("pk", "payload__celery__id")
     }
     return {
         "beat_entries": [(entry, last.get(entry.last_task_id)) for entry in shown],

@@ -4,6 +4,7 @@ import argparse
 import json
 from dataclasses import replace
 from typing import Any
+from uuid import UUID
 
 from django.core.management.base import BaseCommand, CommandError
 from django.db.models import Q, QuerySet
@@ -14,6 +15,7 @@ from operations.celery.calls.message import operation_id_of, request_id_of
 from operations.celery.operators.describing import HOW_TO_KEEP
 from operations.choices import ENDED, BulkAction, RunAction, RunState, State
 from operations.controls import argument_values, kind_names
+from operations.controls.call_marks import as_field, marks_of
 from operations.controls.operation_conditions import STATES
 from operations.kinds import registry
 from operations.management import finding, letter_runs, run_output, selecting
@@ -149,7 +151,7 @@ class BulkActions:
             for row in waiting.order_by("not_before", "seq")[:limit].iterator(100)
         ]
         if self.options["json"]:
-            self.out.write(json.dumps(calls, default=str))
+            self.out.write(json.dumps(self._with_marks(calls), default=str))
             return
         names = "task", "id", "due", "attempts", "operation"
         shown = (call | {"due": f"{local(call['due']):%Y-%m-%d %H:%M:%S}"} for call in calls)
@@ -157,6 +159,13 @@ class BulkActions:
         self._write_total(waiting.count())
         if self.calls.state == State.DONE:
             finding.mention_losses(self.command, [call["operation"] for call in calls])
+
+    def _with_marks(self, calls: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        if self.calls.state != State.DONE:
+            return calls
+        rows = Operation.objects.filter(pk__in=[call["operation"] for call in calls])
+        marks = marks_of(rows.only("state"))
+        return [call | as_field(marks, UUID(call["operation"])) for call in calls]
 
     def _write_total(self, count: int) -> None:
         self.out.write(f"{'Calls' if self.calls.state in ENDED else 'Waiting calls'}: {count}.")
@@ -258,12 +267,13 @@ class BulkActions:
         ]
         if self.options["json"]:
             report = found.as_json(run_preview.OF_CALLS)
-            self.out.write(json.dumps(report | {"examples": examples}))
+            self.out.write(json.dumps(report | {"examples": self._with_marks(examples)}))
             return
         self.out.write(f"Calls to {'run again' if self.is_again else 'cancel'}: {found.total}.")
         for each in examples:
             id = each["task_id"] or each["operation"]
             self.out.write(one_line(f"  {id}  {each['task']}({each['arguments']})"[:300]))
+        finding.mention_losses(self.command, [row.pk for row in found.examples])
         for note in self._notes(found):
             self.out.write(note)
         self.out.write(_HOW_TO_GO_AHEAD)

@@ -16,8 +16,8 @@ from operations.celery.operators.describing import (
 )
 from operations.celery.operators.finding import find
 from operations.controls import argument_search, argument_values
+from operations.controls.call_marks import as_field, marks_of
 from operations.controls.filter_remarks import HOW_VALUES_MATCH
-from operations.diagnostics.figures.history import marks_of
 from operations.kinds import registry
 from operations.management.selecting import limit_of, write_remarks
 from operations.models import Operation
@@ -49,7 +49,9 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
     calls = [Call(row) for row in Operation.objects.filter(pk__in=found.ids).order_by("-pk")]
     write_remarks(command, argument_search.warnings(value, found.ids))
     if options.get("json"):
-        report = {"calls": [_report(call) for call in calls], "before": found.before}
+        marks = marks_of(call.operation for call in calls)
+        reports = [_report(call) | as_field(marks, call.operation.pk) for call in calls]
+        report = {"calls": reports, "before": found.before}
         command.stdout.write(json.dumps(report, default=str))
         return
     for call in calls:

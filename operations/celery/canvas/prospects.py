@@ -10,6 +10,7 @@ from django.template.defaultfilters import pluralize
 
 from operations.celery.canvas.outline import Box, CallRow, Join, Outline
 from operations.choices import OPEN, LetterState, State
+from operations.controls.call_marks import marks_of
 from operations.models import Chord, ChordPart, DeadLetter, Operation
 
 #: A preview reads so many canvases, which it finds among so many dead letters.
@@ -159,6 +160,20 @@ def failed_in(box: Box) -> list[CallRow]:
     return failed[:LISTED]
 
 
+def marked_in(outline: Outline) -> list[str]:
+    """A sentence for each of the first calls that have a mark, for which a box has no room."""
+    marks = marks_of(outline.calls)
+    marked = [call for call in outline.calls if call.id in marks]
+    sentences = [
+        f"{call.name} {call.task_id} is done {marks[call.id]}." for call in marked[:LISTED]
+    ]
+    if len(marked) > LISTED:
+        sentences.append(
+            f"Further calls that are done after such an attempt: {len(marked) - LISTED:,}."
+        )
+    return sentences
+
+
 def tree(operation: Operation) -> list[str]:
     """The lines that show its canvas at the command line. ``+`` begins a parallel branch."""
     if (outline := Outline.of(operation)) is None:
@@ -176,6 +191,7 @@ def tree(operation: Operation) -> list[str]:
         lines.append(f"{indent}{'+' if is_branch else '>'} {box.name}: {box.summary()}{id}{here}")
         if box.size > 1:
             lines += [f"{indent}    {call.state}  {call.task_id}" for call in failed_in(box)]
+    lines += [f"  {sentence}" for sentence in marked_in(outline)]
     if outline.is_cut:
         lines.append("  Only the beginning of this canvas is shown.")
     return lines + [f"  {prospect.text}" for prospect in of_chords(outline)]

@@ -16,6 +16,7 @@ from operations.celery.operators.describing import Call
 from operations.celery.operators.finding import in_canvas_with
 from operations.choices import State
 from operations.controls import request_search
+from operations.controls.call_marks import as_field, marks_of
 from operations.diagnostics.figures.history import (
     Event,
     attempts_begun,
@@ -134,6 +135,8 @@ class Command(ReportCommand):
 
     def _show(self, operation: Operation, request: Entry | None) -> None:
         self.stdout.write(one_line(f"{operation.kind} {operation.pk}"))
+        if mark := marks_of([operation]).get(operation.pk):
+            self.stdout.write(f"It is done {mark}.")
         if request:
             self.stdout.write(one_line(_request_line(request)))
         if call := Call.of(operation):
@@ -220,6 +223,7 @@ def _report(operation: Operation, request: Entry | None) -> dict[str, Any]:
         "id": str(operation.pk),
         "kind": operation.kind,
         "state": operation.state,
+        **as_field(marks_of([operation]), operation.pk),
         **({"task_id": call.task_id, "arguments": call.named} if call else {}),
         **({"request": _request_report(request)} if request else {}),
         "links": links(operation),

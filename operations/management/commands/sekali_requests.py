@@ -10,9 +10,11 @@ from django.core.management.base import CommandError
 
 from locks.management.base import ReportCommand
 from operations.controls import kind_names, request_search, unknown_outcomes
+from operations.controls.call_marks import as_field, marks_of
 from operations.controls.unknown_outcomes import CHECK, FREE, NeedsForce, NotSettled
 from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
 from operations.management.author import add_author_arguments, author_of
+from operations.management.finding import mention_losses
 from operations.management.selecting import limit_of, write_remarks
 from operations.models import Operation
 from operations.models.requests import Requests, RequestState
@@ -96,8 +98,10 @@ class Command(ReportCommand):
 
     def _list(self, requests: Iterable[Requests], options: dict[str, Any], empty: str) -> None:
         listed = entries(requests)
+        calls = [call for entry in listed for call in entry.calls]
         if options["json"]:
-            self.stdout.write(json.dumps(list(map(_report, listed))))
+            marks = marks_of(calls)
+            self.stdout.write(json.dumps([_report(entry, marks) for entry in listed]))
             return
         if not listed:
             write_remarks(self, [empty])
@@ -108,6 +112,7 @@ class Command(ReportCommand):
                 self.stdout.write("\t".join(map(one_line, cells)))
             if entry.absent_calls:
                 self.stdout.write(f"\tCalls rolled back, merged or pruned: {entry.absent_calls:,}")
+        mention_losses(self, [call.pk for call in calls])
 
     def _decide(self, options: dict[str, Any]) -> None:
         action, _, done = _DECISIONS[options["action"]]
@@ -128,6 +133,7 @@ class Command(ReportCommand):
         if action == FREE and (calls := entries([request])[0].calls):
             ids = ", ".join(str(call.task_id or call.pk) for call in calls)
             write_remarks(self, [f"Its calls stay, and a repeat may make them again: {ids}"])
+            mention_losses(self, [call.pk for call in calls])
 
 
 def _cells(entry: Entry) -> list[str]:
@@ -152,7 +158,7 @@ def _cells(entry: Entry) -> list[str]:
     ]
 
 
-def _report(entry: Entry) -> dict[str, Any]:
+def _report(entry: Entry, marks: dict[UUID, str]) -> dict[str, Any]:
     request = entry.request
     times = ("created_at", "ended_at", "repeated_at", "checked_at", "expires_at")
     return {
@@ -169,7 +175,7 @@ def _report(entry: Entry) -> dict[str, Any]:
         "state": request.state,
         "repeats": request.repeats,
         **{name: (at := getattr(request, name)) and at.isoformat() for name in times},
-        "calls": list(map(_call_report, entry.calls)),
+        "calls": [_call_report(call) | as_field(marks, call.pk) for call in entry.calls],
         "absent_calls": entry.absent_calls,
     }
 
