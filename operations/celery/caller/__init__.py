@@ -30,6 +30,7 @@ task. Start with ``call_path``, which leads from ``delay()`` to the row and the 
 5. Its transaction ends:
 
    - ``uncommitted`` has its ``on_commit`` hook, and ``after_commit`` publishes the message.
+   - ``packing`` shrinks the calls of a long loop until then.
    - ``rollbacks`` drops and logs a call that a rollback undoes.
 
 6. Later, ``results`` reads its result, and ``revoking`` cancels it. ``waiting`` notices a ``get()``

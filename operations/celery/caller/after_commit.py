@@ -2,19 +2,19 @@
 
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import groupby, islice, takewhile
+from itertools import chain, groupby, islice, takewhile
 from typing import Any
 
 from celery.backends.rpc import RPCBackend
 from celery.exceptions import SoftTimeLimitExceeded
 from kombu.exceptions import KombuError
 
-from operations.celery.caller import database
-from operations.celery.caller.call import OutgoingCall
+from operations.celery.caller import database, packing
+from operations.celery.caller.packing import AnyCall
 from operations.celery.calls import publishing, receipts, refusals
 from operations.celery.calls.message import Message
 from operations.observability import logs
@@ -29,51 +29,71 @@ _EACH = 0.01
 _BEHIND_HOOK = 18
 #: The most messages in one round trip to Redis. If its response is lost, all are sent again.
 BATCH = 100
+#: The most calls of a long loop that are unpacked at a time.
+AT_ONCE = 1_000
 
 
-def allow_time(calls: Sequence[OutgoingCall], *, is_behind_hook: bool = False) -> None:
+def allow_time(parts: Sequence[Iterable[AnyCall]], *, is_behind_hook: bool = False) -> None:
     """Before the commit, give calls the time to be published, or they would count as lost.
 
+    :param parts: the calls of each hook
     :param is_behind_hook: an earlier hook may take minutes to upload a file that the task needs
     """
-    calls, now = [call for call in calls if call.ticket], time.monotonic()
+    times = [moment for part in parts for moment in packing.times_to_publish(part)]
+    if not times:
+        return
+    now, more = time.monotonic(), _EACH * len(times)
     usual = conf.SEKALI_LOST_MESSAGE_AGE * (_BEHIND_HOOK if is_behind_hook else 1)
-    more = _EACH * len(calls)
-    soonest = now + max(usual, more) / 2
-    if any(call.publish_by < soonest for call in calls):
+    if min(times) >= now + max(usual, more) / 2:
+        return
+    rest = (call for part in parts for call in part if call.ticket)
+    while calls := list(islice(rest, AT_ONCE)):
         extend = partial(plain_calls.extend, [call.id for call in calls], usual + more)
         extended = database.write(calls[0].task.app, extend, in_outage=lambda _: set())
         for call in calls:
             if call.id in extended:
                 call.publish_by = now + usual + more
+        calls.clear()  # before the next ones are unpacked
 
 
-def publish(calls: Sequence[OutgoingCall], producer: Any, *, can_raise: bool = False) -> None:
+class _Waiting(deque[AnyCall]):
+    """The next calls to publish. Later ones stay packed in ``rest`` until they move up."""
+
+    def __init__(self, calls: Iterator[AnyCall]) -> None:
+        super().__init__(islice(calls, AT_ONCE))
+        self.rest = calls
+
+    def popleft(self) -> AnyCall:
+        self.extend(islice(self.rest, 1))
+        return super().popleft()
+
+
+def publish(calls: Iterable[AnyCall], producer: Any, *, can_raise: bool = False) -> None:
     """Publish committed calls. They are safe, so their caller must not notice a broker failure.
 
     :param can_raise: it learns of a message that the broker will never take, as from Celery
     """
-    for call in calls:
-        call.kept.is_committed = True
     for app, same in groupby(calls, lambda call: call.task.app):
-        if waiting := deque(call for call in same if _needs_broker(call)):
+        if waiting := _Waiting(filter(_needs_broker, same)):
             _publish_or_leave(app, waiting, producer, can_raise)
 
 
-def _needs_broker(call: OutgoingCall) -> bool:
+def _needs_broker(call: AnyCall) -> bool:
+    """Note that the call has committed, and return whether anything is to be sent for it."""
     kept, app = call.kept, call.task.app
+    kept.is_committed = True
     if kept.is_drained:
         return False
-    if call.is_new and call.submission.queue and not (call.ticket or call.is_published):
+    if call.is_new and not (call.ticket or call.is_published) and call.queue:
         ask = partial(receipts.needs_probe, app)
         call.needs_probe = database.write(app, ask, in_outage=lambda _: False)
     return bool(call.ticket or call.needs_probe or kept.subscription or kept.events)
 
 
-def _publish_or_leave(app: Any, waiting: deque[OutgoingCall], given: Any, can_raise: bool) -> None:
+def _publish_or_leave(app: Any, waiting: _Waiting, given: Any, can_raise: bool) -> None:
     """Publish the waiting calls. Leave those that the broker does not take to the dispatcher."""
     breaker = publishing.breaker_of(app)
-    refused: list[OutgoingCall] = []
+    refused: list[AnyCall] = []
     try:
         while waiting and breaker.may_ask():
             try:
@@ -91,22 +111,26 @@ def _publish_or_leave(app: Any, waiting: deque[OutgoingCall], given: Any, can_ra
                 log.warning("publishing_paused", extra=extra)
                 refused += _take_refused(waiting)
     finally:
-        ids = [call.id for call in (*refused, *waiting) if call.ticket]
-        if ids:
-            # After an outage, they are found as lost messages.
-            leave = partial(delivery.mark_unsent, dict.fromkeys(ids))
-            database.write(app, leave, in_outage=lambda _: None)
+        if refused or waiting:
+            _leave(app, chain(refused, waiting, waiting.rest))
 
 
-def _take_refused(waiting: deque[OutgoingCall]) -> list[OutgoingCall]:
+def _leave(app: Any, calls: Iterable[AnyCall]) -> None:
+    """Mark the calls as unsent. After an outage, they are found as lost messages instead."""
+    if ids := dict.fromkeys(call.id for call in calls if call.ticket):
+        database.write(app, partial(delivery.mark_unsent, ids), in_outage=lambda _: None)
+
+
+def _take_refused(waiting: _Waiting) -> list[AnyCall]:
     """Remove the first call, and the rest of its group in that queue, which must not pass it."""
 
-    def place(call: OutgoingCall) -> tuple[object, str]:
+    def place(call: AnyCall) -> tuple[object, str]:
         return call.message.headers.get("group"), call.message.queue
 
     first = waiting.popleft()
     if not first.message.headers.get("group"):
         return [first]
+    waiting.extend(waiting.rest)
     members = [call for call in waiting if place(call) == place(first)]
     others = [call for call in waiting if place(call) != place(first)]
     waiting.clear()
@@ -114,7 +138,7 @@ def _take_refused(waiting: deque[OutgoingCall]) -> list[OutgoingCall]:
     return [first, *members]
 
 
-def _withdraw(app: Any, calls: deque[OutgoingCall]) -> bool:
+def _withdraw(app: Any, calls: _Waiting) -> bool:
     """Delete the rows of the calls, and return whether the first one was deleted.
 
     If it stays, the dispatcher makes it a dead letter.
@@ -126,9 +150,7 @@ def _withdraw(app: Any, calls: deque[OutgoingCall]) -> bool:
     return ids[0] in database.write(app, withdraw, in_outage=lambda _: set())
 
 
-def _publish_all(
-    app: Any, producer: Any, waiting: deque[OutgoingCall], *, in_batches: bool
-) -> None:
+def _publish_all(app: Any, producer: Any, waiting: _Waiting, *, in_batches: bool) -> None:
     """Remove each call from ``waiting`` once the broker has it. An error is about the first one."""
     live_backends: list[Any] = []
     # kombu 5.6 has no batches.
@@ -142,9 +164,7 @@ def _publish_all(
         _note_published(waiting.popleft())
 
 
-def _publish_batches(
-    app: Any, producer: Any, waiting: deque[OutgoingCall], live_backends: list[Any]
-) -> None:
+def _publish_batches(app: Any, producer: Any, waiting: _Waiting, live_backends: list[Any]) -> None:
     """Publish batches until one fails. Its calls stay, to be published one by one.
 
     Redis runs the rest of a batch after it has refused a command. So a batch has several routes
@@ -164,14 +184,12 @@ def _publish_batches(
         working.add(first)
 
 
-def _route_of(call: OutgoingCall) -> str:
+def _route_of(call: AnyCall) -> str:
     """Return the route of the call's message. A call without a ticket sends at most a probe."""
     return call.ticket.route if call.ticket else ""
 
 
-def _publish_batch(
-    app: Any, producer: Any, calls: list[OutgoingCall], live_backends: list[Any]
-) -> bool:
+def _publish_batch(app: Any, producer: Any, calls: list[AnyCall], live_backends: list[Any]) -> bool:
     """Publish the calls in one round trip. After False, the broker may have any of them."""
     events = [call.kept.events.copy() for call in calls]
     declared: set[str] = set()
@@ -195,13 +213,13 @@ def _publish_batch(
     return True
 
 
-def _note_published(call: OutgoingCall) -> None:
+def _note_published(call: AnyCall) -> None:
     if call.ticket:
         publishing.count(call.kind.name)
 
 
 def _publish(
-    app: Any, producer: Any, call: OutgoingCall, message: Message, live_backends: list[Any]
+    app: Any, producer: Any, call: AnyCall, message: Message, live_backends: list[Any]
 ) -> None:
     """Subscribe to the call's result, and publish its message and its events.
 
@@ -220,7 +238,7 @@ def _publish(
             ticket = replace(ticket, is_resent=True)
         publishing.publish(app, producer, message, ticket)
     elif call.needs_probe:
-        about = call.id, call.kind.name, call.submission.deployment
+        about = call.id, call.kind.name, call.deployment
         receipts.send_probe(app, producer, call.message, *about)
     while kept.events:
         event, options = kept.events.pop(0)

@@ -102,6 +102,15 @@ class OutgoingCall:
         self.needs_row = self._needs_row()
 
     @property
+    def queue(self) -> str | None:
+        """Its queue in the project's broker, or None if Sekali's own worker runs it."""
+        return self.submission.queue
+
+    @property
+    def deployment(self) -> str | None:
+        return self.submission.deployment
+
+    @property
     def has_own_key(self) -> bool:
         return self.own.get("key") is not None
 

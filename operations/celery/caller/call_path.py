@@ -28,6 +28,7 @@ from operations.celery.caller import (
     retries,
     rollbacks,
     separate,
+    uncommitted,
 )
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.causes import Cause
@@ -249,6 +250,7 @@ def _store_on_connection(
         doomed = [(call.task.name, call.task_id) for call in calls]
         rollbacks.note_doomed(connections[DEFAULT_DB_ALIAS], doomed)
         return
+    uncommitted.pack_if_many(calls)  # outside the deadline of the INSERT
 
     def insert() -> list[OutgoingCall]:
         """Insert the calls, and return those that can be published now."""

@@ -33,6 +33,9 @@ class HeldCalls:
         #: The error by which held calls were lost. Celery hides it if a signal's receiver gets it.
         self._error: BaseException | None = None
 
+    def count(self) -> int:
+        return len(self._calls)
+
     @contextmanager
     def stored_at_end(self) -> Iterator[None]:
         """After any error other than a refusal, the transaction must not commit."""

@@ -48,6 +48,14 @@ class KeptMessages:
         is_freed = self.result is not None and self.result() is None
         return bool(self.subscription) and (not is_freed or isinstance(self.backend, RPCBackend))
 
+    def for_publishing(self) -> "KeptMessages":
+        """Return a copy with only what is left to do for a stored call that has returned."""
+        copy = KeptMessages(self.app, self.is_drained, None)
+        copy.backend, copy.events = self.backend, self.events
+        if self.must_subscribe():
+            copy.subscription, copy.result = self.subscription, self.result
+        return copy
+
     def subscribe(self, producer: Any) -> None:
         if self.subscription and self.must_subscribe():
             self.subscription(producer)

@@ -26,6 +26,8 @@ class Memory:
     questions: int = 0
     #: By kind and owner, the latest admission and the monotonic time until which it holds.
     admissions: dict[tuple[str, Any], tuple[Any, float]] = field(default_factory=dict)
+    #: How many calls of ``delay()`` it has stored since their hooks were last packed.
+    whole_calls: int = 0
     #: The numbers that ``rollbacks`` has given to the open savepoints, and to the latest hook.
     savepoints: dict[str, int] = field(default_factory=dict)
     last_hook: int = 0

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 from celery import Task
@@ -22,13 +23,14 @@ from operations.celery.caller import (
     database,
     left_out,
     many_calls,
+    packing,
     rollbacks,
     uncommitted,
 )
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.held_calls import HeldCalls
 from operations.celery.caller.kept_messages import Hook
-from operations.celery.caller.uncommitted import PublishingHook, Uncommitted
+from operations.celery.caller.uncommitted import Packed, PublishingHook, Uncommitted
 from operations.celery.tasks import selection
 from operations.errors import NotAccepting, QuotaUsedUp
 from operations.middleware import chain
@@ -102,15 +104,40 @@ def store_calls_on_commit(db: Any) -> None:
     if not (calls and database.transaction_takes_calls()):
         return
     if len(calls) > many_calls.FEW:
-        held = HeldCalls(db, call_path.store_in_transaction)
-        with held.stored_at_end():
-            for call in calls:
-                call.store(held)
+        _store_many(db)
     else:
         for call in calls:
             call.store()
     for call in calls[:-1]:
         call.ignore_changes()
+
+
+def _store_many(db: Any) -> None:
+    """Store the calls together, and pack each page of them as soon as it has its rows."""
+    hooks, start = [hook for _, hook, _ in commit_hooks(db)], 0
+    held = HeldCalls(db, call_path.store_in_transaction)
+    with held.stored_at_end():
+        for made, hook in enumerate(hooks, start=1):
+            if isinstance(hook, _CallOnCommit):
+                hook.store(held)
+            while start + packing.PAGE <= made - held.count():
+                _pack(hooks[start : start + packing.PAGE])
+                start += packing.PAGE
+
+
+def _pack(hooks: list[Any]) -> None:
+    """Let the first of neighbouring calls publish them all. Every hook stays in Django's list.
+
+    An attempt has copied that list, in case the response to its COMMIT is lost.
+    """
+
+    def can_be_packed(hook: Any) -> bool:
+        return isinstance(hook, _CallOnCommit) and hook.can_be_packed()
+
+    for can_pack, run in groupby(hooks, can_be_packed):
+        if can_pack:
+            first, *others = run
+            first.pack_with(others)
 
 
 def _calls_on_commit(db: Any) -> list["_CallOnCommit"]:
@@ -135,13 +162,13 @@ def _hooks_in_order(db: Any) -> Iterator[tuple[Any, bool]]:
 
 
 def _allow_time(db: Any) -> None:
-    first: list[OutgoingCall] = []
-    behind: list[OutgoingCall] = []
+    first: list[Iterable[packing.AnyCall]] = []
+    behind: list[Iterable[packing.AnyCall]] = []
     for hook, is_behind in _hooks_in_order(db):
         if isinstance(hook, _CallOnCommit):
-            (behind if is_behind else first).extend(hook.stored())
+            (behind if is_behind else first).extend(each.calls for each in hook.publishers())
         elif isinstance(hook, Uncommitted):
-            first += hook.calls  # Celery would not have waited for any hook
+            first.append(hook.calls)  # Celery would not have waited for any hook
     after_commit.allow_time(first)
     after_commit.allow_time(behind, is_behind_hook=True)
 
@@ -153,9 +180,28 @@ class _CallOnCommit(PublishingHook):
     as in Celery. If the transaction cannot take it, the hook makes the call as Celery's does.
     """
 
+    # A long loop keeps one for each call, and a dictionary of attributes would double its size.
+    __slots__ = (
+        "_admission",
+        "_captured",
+        "_context",
+        "_error",
+        "_given",
+        "_hooks",
+        "_json",
+        "_made_with",
+        "_options",
+        "_parent",
+        "_request",
+        "_savepoint_mark",
+        "_task",
+        "_task_id",
+        "may_change",
+    )
     needs_djangos_commit = True
 
     def __init__(self, task: Any, given: tuple[Any, ...], options: dict[str, Any]) -> None:
+        super().__init__()
         self._task, self._given, self._options = task, given, options
         # By the commit, the caller may have left its tenant, and its own task may have returned.
         self._context, self._parent = copy_context(), task.app.current_worker_task
@@ -236,16 +282,32 @@ class _CallOnCommit(PublishingHook):
         if self._made_with is not None:
             self._made_with = self._context.run(self._state) if self.may_change else _FINAL
 
-    def ready_calls(self) -> Sequence[OutgoingCall] | None:
-        only_publishes = all(isinstance(hook, Uncommitted) for hook in self._hooks)
+    def can_be_packed(self) -> bool:
+        """Whether the call is stored, and will not have to be made again."""
+        is_stored = self._made_with is _FINAL and self._hooks and not self._error
+        return bool(is_stored) and all(map(uncommitted.can_be_packed, self._hooks))
+
+    def pack_with(self, others: Sequence["_CallOnCommit"]) -> None:
+        """Take over the messages of these calls. None of them needs its arguments any more."""
+        calls = self, *others
+        packed = Packed([hook for call in calls for hook in call.publishers()])
+        for call in calls:
+            call._hooks.clear()
+            call._options.clear()
+            call._given = ()
+        self._hooks.append(packed)
+
+    def ready_hooks(self) -> Sequence[Uncommitted] | None:
+        hooks = self.publishers()
+        only_publishes = len(hooks) == len(self._hooks)
         is_made = self._made_with is not None and not self._error
-        return list(self.stored()) if only_publishes and is_made and self._is_unchanged() else None
+        return hooks if only_publishes and is_made and self._is_unchanged() else None
 
     def __call__(self) -> None:
         if self.is_done:
             return
-        if self.following and (calls := self.ready_calls()) is not None:
-            self.publish_with_following(calls)
+        if self.following and (hooks := self.ready_hooks()) is not None:
+            self.publish_with_following(hooks)
             return
         if not self._is_made():
             self._context.run(self._apply, {})
@@ -254,9 +316,13 @@ class _CallOnCommit(PublishingHook):
         for hook in self._hooks:
             hook()
 
+    def publishers(self) -> list[Uncommitted]:
+        return [hook for hook in self._hooks if isinstance(hook, Uncommitted)]
+
     def stored(self) -> Iterator[OutgoingCall]:
-        for hook in self._hooks:
-            yield from hook.calls if isinstance(hook, Uncommitted) else ()
+        """Yield the call if it has a row, and is not packed."""
+        for hook in self.publishers():
+            yield from () if isinstance(hook.calls, packing.Page) else hook.calls
 
     def _is_made(self) -> bool:
         """Whether the call is made. It is made again if an earlier hook has filled its list."""

@@ -73,7 +73,9 @@ def roll_back_savepoint(db: Any, savepoint: str, original: Callable[[], object])
     """Roll back to the savepoint, and remove and tell the hooks that have followed it."""
     hooks, memory = commit_hooks(db), many_calls.memory_of(db)
     original()
-    since = memory.savepoints.get(savepoint, memory.last_hook)
+    remaining = commit_hooks(db)
+    # A savepoint without a number was made in SQL, or by a block that began before Sekali's set-up.
+    since = memory.savepoints.get(savepoint, 0 if len(remaining) < len(hooks) else memory.last_hook)
     undone: list[WatchedHook] = []
     if since < memory.last_hook:
         # An import may roll back a savepoint for each bad row, so only the end of the list is read.
@@ -85,7 +87,6 @@ def roll_back_savepoint(db: Any, savepoint: str, original: Callable[[], object])
                 undone.append(hook)
             length += 1
         gone = {id(hook) for hook in undone if hook.first > since}
-        remaining = commit_hooks(db)
         start = max(len(remaining) - length, 0)
         remaining[start:] = [entry for entry in remaining[start:] if id(entry[1]) not in gone]
     _report(memory.doomed, reversed(undone), since)

@@ -1,34 +1,43 @@
 """The ``on_commit`` hooks that publish calls.
 
 Each call has a hook of its own, because a savepoint may take it back and a test may count it. If no
-other hook stands between them, the first one publishes the calls of all, to save round trips.
+other hook stands between them, the first one publishes the calls of all, to save round trips. In a
+long loop, one :class:`Packed` hook replaces many neighbours, to save memory.
 """
 
 from collections.abc import Iterable, Sequence
+from itertools import chain, groupby
 from typing import Any
 
-from operations.celery.caller import after_commit, rollbacks
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from locks.transactions import commit_hooks, is_in_test_case
+from operations.celery.caller import after_commit, many_calls, packing, rollbacks
 from operations.celery.caller.call import OutgoingCall
 
 
 class PublishingHook:
     """A hook that usually has nothing to do but to publish stored calls."""
 
-    #: The hook that Django runs right after it, if that is one of this class.
-    following: "PublishingHook | None" = None
-    #: An earlier hook has published its calls.
-    is_done = False
+    __slots__ = ("following", "is_done")
 
-    def ready_calls(self) -> Sequence[OutgoingCall] | None:
-        """Return the calls to publish, or None if the hook has more to do than that."""
+    def __init__(self) -> None:
+        #: The hook that Django runs right after it, if that is one of this class.
+        self.following: PublishingHook | None = None
+        #: An earlier hook has published its calls.
+        self.is_done = False
+
+    def ready_hooks(self) -> "Sequence[Uncommitted] | None":
+        """Return the hooks with its calls, or None if it has more to do than to publish them."""
         raise NotImplementedError
 
-    def publish_with_following(self, own: Sequence[OutgoingCall]) -> None:
-        calls, hook = list(own), self.following
-        while hook and (ready := hook.ready_calls()) is not None:
-            calls += ready
+    def publish_with_following(self, own: "Sequence[Uncommitted]") -> None:
+        hooks, hook = list(own), self.following
+        while hook and (ready := hook.ready_hooks()) is not None:
+            hooks += ready
             hook.is_done = True
             hook = hook.following
+        calls = chain.from_iterable([each.calls for each in hooks])
         after_commit.publish(calls, None)  # by now, the producer of a call may be released
 
 
@@ -50,19 +59,71 @@ class Uncommitted(PublishingHook, rollbacks.WatchedHook):
     """
 
     def __init__(
-        self, calls: Sequence[OutgoingCall], watched: Sequence[rollbacks.Watched] = ()
+        self,
+        calls: Sequence[OutgoingCall] | packing.Page,
+        watched: Sequence[rollbacks.Watched] = (),
     ) -> None:
-        self.calls, self._watched = calls, watched
+        super().__init__()
+        self.calls, self.watched = calls, watched
         if calls:
             #: Tells ``sekali_worker`` to leave the COMMIT to ``commit()``, which ``hooks`` wraps.
             self.needs_djangos_commit = True
 
-    def ready_calls(self) -> Sequence[OutgoingCall]:
-        return self.calls
+    def ready_hooks(self) -> "Sequence[Uncommitted]":
+        return [self]
 
     def __call__(self) -> None:
         if not self.is_done:
-            self.publish_with_following(self.calls)
+            self.publish_with_following([self])
 
     def rolled_back(self, since: int) -> Iterable[rollbacks.Watched]:  # noqa: ARG002
-        return self._watched
+        return self.watched
+
+
+class Packed(Uncommitted):
+    """Takes the place of neighbouring hooks. A savepoint may take back only the last of them."""
+
+    calls: packing.Page
+
+    def __init__(self, hooks: Sequence[Uncommitted]) -> None:
+        super().__init__(packing.Page((hook.last, hook.calls, hook.watched) for hook in hooks))
+        self.first, self.last = hooks[0].first, hooks[-1].last
+
+    def rolled_back(self, since: int) -> Iterable[rollbacks.Watched]:
+        entries = self.calls.entries()
+        if kept := [entry for entry in entries if entry[0] < since]:
+            self.calls, self.last = packing.Page(kept), kept[-1][0]
+        return [call for _, _, watched in entries[len(kept) :] for call in watched]
+
+
+def can_be_packed(hook: object) -> bool:
+    """Whether it is a hook of whole calls, which have all returned.
+
+    Until then Celery may add an event, although a signal's receiver has made further calls.
+    """
+    return type(hook) is Uncommitted and all(call.kept.result is not None for call in hook.calls)
+
+
+def pack_if_many(new: Sequence[OutgoingCall]) -> None:
+    """Before calls are stored, pack the hooks of earlier ones if those fill a page.
+
+    A test case and ``drain()`` find hooks by their places in Django's list, so theirs stay.
+    """
+    db, kept = connections[DEFAULT_DB_ALIAS], new[0].kept
+    if not db.in_atomic_block or kept.on_commit or kept.is_drained or is_in_test_case(db):
+        return
+    memory = many_calls.memory_of(db)
+    if memory.whole_calls >= packing.PAGE:
+        memory.whole_calls = 0
+        entries = commit_hooks(db)
+        start = len(entries)
+        while start and not isinstance(entries[start - 1][1], Packed):
+            start -= 1
+        replacements: list[Any] = []
+        for can_pack, run in groupby(entries[start:], lambda entry: can_be_packed(entry[1])):
+            if can_pack:  # with no savepoint in its entry, Django leaves it to ``rollbacks``
+                replacements.append((set(), Packed([hook for _, hook, _ in run]), False))
+            else:
+                replacements += run
+        entries[start:] = replacements
+    memory.whole_calls += len(new)
