@@ -45,6 +45,11 @@ class Conf(Source):
     SEKALI_STATUS_BY_SCOPE = Setting(
         flag, False, "Users list, read and cancel only the calls of their current tenant."
     )
+    SEKALI_HIDE_TEXT: Setting[bool | None] = Setting(
+        flag,
+        None,
+        "Whether texts need view_sensitive. Default: in the admin, but not in the staff routes.",
+    )
     SEKALI_DEPLOYMENT = Setting(
         text,
         "",

@@ -11,6 +11,7 @@ from django.http import HttpRequest, HttpResponse
 from locks.admin.read_only import ReadOnlyAdmin
 from locks.cache import invalidation_records
 from locks.models import InvalidationRecord
+from sekali import hidden_text
 
 _CAUSE = "The cache is down or refuses writes, or no dispatcher runs. Readers may get old values."
 
@@ -30,6 +31,28 @@ class InvalidationAdmin(ReadOnlyAdmin):
         age = ExpressionWrapper(Now() - F("recorded_at"), output_field=DurationField())
         records: QuerySet[Any] = super().get_queryset(request).annotate(age=age)
         return records
+
+    def get_list_display(self, request: HttpRequest) -> Any:
+        columns = super().get_list_display(request)
+        return ["shown_key" if name == "key" and hidden_text.is_on() else name for name in columns]
+
+    def get_search_fields(self, request: HttpRequest) -> Any:
+        """A search for parts of a hidden key would spell it out, and so would a lookup."""
+        return ("key__exact",) if hidden_text.is_on() else super().get_search_fields(request)
+
+    def lookup_allowed(self, lookup: str, value: str, request: Any = None) -> bool:
+        is_hidden = hidden_text.is_on() and lookup.startswith("key__")
+        return not is_hidden and super().lookup_allowed(lookup, value, request)
+
+    def get_object(self, request: HttpRequest, *args: Any, **options: Any) -> Any:
+        record: Any = super().get_object(request, *args, **options)
+        if record:
+            record.key = self.shown_key(record)
+        return record
+
+    @admin.display(description="key (its text needs view_sensitive)")
+    def shown_key(self, record: InvalidationRecord) -> str:
+        return hidden_text.key(record.key)
 
     @admin.display(description="age", ordering="-recorded_at")
     def age(self, record: InvalidationRecord) -> str:

@@ -15,6 +15,7 @@ from locks.leases.errors import LeaseError, LeaseUnavailable
 from locks.leases.forced_release import force_release, objection_to_release
 from locks.leases.held_leases import held_leases, is_old
 from locks.models import LeaseRow
+from sekali import hidden_text
 
 _MAY_RELEASE = "locks.delete_leaserow"
 #: Also refuses what the log cannot store. ``force_release`` refuses an empty reason.
@@ -47,7 +48,13 @@ class LeaseAdmin(ReadOnlyAdmin):
             leases = []
             messages.error(request, str(error))
         rows = [
-            {"lease": lease, "old": is_old(lease), "objection": objection_to_release(lease)}
+            {
+                "lease": lease,
+                "key": hidden_text.key(lease.key),
+                "field": hidden_text.stand_in(lease.key),
+                "old": is_old(lease),
+                "objection": objection_to_release(lease),
+            }
             for lease in leases
         ]
         context = {
@@ -55,6 +62,7 @@ class LeaseAdmin(ReadOnlyAdmin):
             "title": "Leases held now",
             "rows": rows,
             "may_release": request.user.has_perm(_MAY_RELEASE),
+            "is_text_hidden": hidden_text.is_on(),
             "opts": self.opts,
         }
         return render(request, "locks/leases.html", context)
@@ -66,6 +74,9 @@ class LeaseAdmin(ReadOnlyAdmin):
         by = request.user.get_username()
         try:
             reason = _REASON.clean(request.POST.get("reason", ""))
+            if hidden_text.is_on():
+                keys = {hidden_text.stand_in(lease.key): lease.key for lease in held_leases()}
+                key = keys.get(key, key)
             released = force_release(
                 key, by=by, reason=reason, owner=owner, user_id=request.user.pk
             )
@@ -74,6 +85,7 @@ class LeaseAdmin(ReadOnlyAdmin):
         except (LeaseError, ValueError) as error:
             messages.error(request, str(error))
         else:
+            key = hidden_text.key(key)
             if released is None:
                 messages.warning(request, f"{owner} does not hold {key} any more.")
             else:

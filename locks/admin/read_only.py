@@ -8,10 +8,11 @@ from urllib.parse import urlsplit
 from django.contrib import admin
 from django.db.models import Model
 from django.http import HttpRequest, HttpResponse, HttpResponseBadRequest
+from django.template.response import SimpleTemplateResponse
 from django.templatetags.static import static
 from django.urls import URLPattern
 
-from sekali import discovery
+from sekali import discovery, hidden_text
 
 if TYPE_CHECKING:
     _ModelAdmin = admin.ModelAdmin[Model]
@@ -39,7 +40,10 @@ def _guarded(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
         if "%00" in request.get_full_path():  # PostgreSQL would refuse it
             return HttpResponseBadRequest("The URL contains the character NUL.")
         discovery.finish_for_operators()
-        response = view(request, *args, **kwargs)
+        hiding = hidden_text.hiding(hidden_text.applies_to(request.user))
+        response = hiding(view)(request, *args, **kwargs)
+        if isinstance(response, SimpleTemplateResponse):  # it computes a list's cells later
+            response.render = hiding(response.render)  # type: ignore[method-assign]
         # The project may serve static files from a CDN, and theme its admin with inline styles.
         own = f"'self' {urlsplit(static('admin/css/base.css')).netloc}".strip()
         response["Content-Security-Policy"] = (

@@ -13,7 +13,7 @@ from locks.leases.backends.interface import Backend
 from locks.leases.decorator_types import Raising, Skipping
 from locks.leases.errors import LeaseHeld
 from locks.leases.lease import Lease
-from sekali import lazy
+from sekali import hidden_text, lazy
 from sekali.annotations import signature_of
 
 T = TypeVar("T")
@@ -100,6 +100,7 @@ def leased(
             ]
         )
         _check_key(key, public_signature)
+        hidden_text.declare(key)
         function_name = f"{function.__module__}.{getattr(function, '__qualname__', function)}"
 
         @wraps(function)

@@ -5,12 +5,12 @@ from typing import Any
 
 from django import forms
 from django.contrib import admin
-from django.db.models import Q
+from django.db.models import Case, Q, Value, When
 from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.html import format_html
 
-from operations.admin.audit_text import sentence
+from operations.admin.audit_text import sentence, without_text
 from operations.admin.pages import link
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
 from operations.controls import argument_search, request_audit
@@ -19,11 +19,14 @@ from operations.diagnostics.figures import history
 from operations.models import AuditEntry, DeadLetter
 from operations.selection.letter_filter import LARGEST_ID
 from operations.selection.run_again import REPEAT
+from sekali import hidden_text
 
 #: The entries that a bulk action has made, one for each call or dead letter.
 _IS_PART = Q(after__isnull=False, after__has_any_keys=["run", "part_of"]) & (
     Q(action__startswith="operation.") | Q(action__startswith="letter.")
 )
+#: The subject, unless ``without_text()`` may hide a part of it.
+_PLAIN_SUBJECT = Case(When(subject__regex="^(lease|letters):", then=Value("")), default="subject")
 
 
 class AuditSearchForm(SearchForm):
@@ -44,11 +47,22 @@ class AuditEntryAdmin(ReadOnlyAdmin):
     search_fields = ("subject", "author_name", "reason", "after__selection", "after__filter")
     ordering = ("-pk",)
 
+    def get_object(self, request: HttpRequest, *args: Any, **options: Any) -> Any:
+        entry: Any = super().get_object(request, *args, **options)
+        return entry and without_text(entry)
+
+    def get_search_fields(self, request: HttpRequest) -> Any:
+        """A search for parts of a hidden text would spell it out."""
+        if hidden_text.is_on():
+            return ("plain_subject", "author_name", "reason")
+        return super().get_search_fields(request)
+
     def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
         """Also search by a task id, ``name=value``, and a request's key or user.
 
         No entry contains those as printed.
         """
+        queryset = queryset.alias(plain_subject=_PLAIN_SUBJECT)
         found, may_repeat = super().get_search_results(request, queryset, search_term)
         text = search_term.strip()
         if text and (calls := history.find(text)):

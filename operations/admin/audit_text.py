@@ -1,6 +1,7 @@
 """An entry of the audit log as a sentence, which says who has done what."""
 
 import re
+from copy import copy
 from typing import Any
 
 from django.template.defaultfilters import pluralize
@@ -9,7 +10,8 @@ from operations.admin.undone_runs import is_undone
 from operations.controls import kind_names
 from operations.models import AuditEntry, ReplayRun
 from operations.observability.durations import local_text
-from sekali import celery_kinds
+from operations.selection.shown import shown_filter
+from sekali import celery_kinds, hidden_text
 from sekali.celery_kinds import QUEUE_CONTROL
 
 #: By the last word of an action: what its author has tried to do, and what they have done.
@@ -63,8 +65,28 @@ _FIELDS = {
 }
 
 
+def without_text(entry: AuditEntry) -> AuditEntry:
+    """Return a copy without what is hidden in a run's filter, a lease's key or a signal's name."""
+    shown = copy(entry)
+    prefix, _, rest = entry.subject.partition(":")
+    if prefix == "lease":
+        shown.subject = f"lease:{hidden_text.key(rest)}"
+    elif prefix == "letters":  # the filter of a run that was refused
+        shown.subject = f"letters:{hidden_text.message(rest)}"
+    if isinstance(entry.after, dict):
+        shown.after = {name: _without_text(name, value) for name, value in entry.after.items()}
+    return shown
+
+
+def _without_text(name: str, value: Any) -> Any:
+    if name == "signal":
+        return hidden_text.name(str(value))
+    return shown_filter(value) if name in ("filter", "selection") else value
+
+
 def sentence(entry: AuditEntry) -> str:
     """Say who has done what. A project may have recorded other actions, with any values."""
+    entry = without_text(entry)
     who = entry.author_name.replace("command line: ", "At the command line, ", 1)
     subject = _OF_USER.get(entry.action, "") + _subject(entry)
     if not (verbs := _VERBS.get(entry.action.rpartition(".")[2])):

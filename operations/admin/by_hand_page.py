@@ -15,6 +15,7 @@ from operations.admin.reason_field import ReasonField
 from operations.celery.operators import by_hand
 from operations.controls import kind_names
 from operations.dead_letters import access
+from sekali import hidden_text
 
 
 class DecisionForm(forms.Form):
@@ -43,7 +44,8 @@ def by_hand_page(request: HttpRequest) -> HttpResponse:
         shown = call.digest(values["token"])
         # The page always sends this field. A program that posts without it needs no confirmation.
         if request.POST.get("shown", shown) != shown:
-            preview = call.preview()
+            with hidden_text.hiding(False):  # this person has typed the values
+                preview = call.preview()
         elif id := call.start(author, values["reason"], values["token"]):
             if request.user.has_perm("operations.view_operation"):
                 return redirect("admin:operations_operation_change", id)

@@ -13,6 +13,7 @@ from operations.kinds.hidden import Filter
 from operations.kinds.value_text import printed
 from operations.models import Attempt, Operation, UnreportedSuccess
 from operations.observability.durations import duration
+from sekali import hidden_text
 from sekali.stored_call import StoredCall
 from sekali.stored_notes import AttemptNote
 
@@ -45,7 +46,7 @@ def call_facts(call: Call, *, attempts: int, sensitive: bool) -> dict[str, Any]:
     """
     operation = call.operation
     last, stored = operation.history.order_by("-epoch").first(), StoredCall(operation.payload)
-    record = getattr(operation, "record", None)
+    record, hidden = getattr(operation, "record", None), Filter.of(operation)
     facts = {
         "Task id": call.task_id,
         "Queue": queue_of(call),
@@ -59,11 +60,11 @@ def call_facts(call: Call, *, attempts: int, sensitive: bool) -> dict[str, Any]:
         "Expires": stored.expires and local_text(stored.expires),
         "Owner": operation.owner,
         "Scope": operation.scope,
-        "Resource": operation.resource,
+        "Resource": hidden.resource(operation.resource),
         "Times requested": record and record.replays and record.replays + 1,
     }
-    hidden = Filter.of(operation)
-    traceback = "" if operation.state == State.DONE else hidden.text(_traceback(operation, last))
+    is_done = operation.state == State.DONE
+    traceback = "" if is_done else hidden.traceback(_traceback(operation, last))
     result = printed(hidden.data(operation.result)) if sensitive else ""
     return {
         "call": call,
@@ -82,16 +83,17 @@ def _unreported(operation: Operation) -> dict[str, str]:
     row = UnreportedSuccess.objects.filter(pk=operation.pk).defer("report").first()
     if row is None:
         return {}
+    reason = hidden_text.error(row.reason)
     if row.due_at:
         what = "Its links wait" if row.has_links else "Its result waits"
-        return {"Not reported yet": f"{what} for the result backend or the broker. {row.reason}"}
+        return {"Not reported yet": f"{what} for the result backend or the broker. {reason}"}
     assert row.expires_at is not None
     lost = "Its result never reached the result backend."
     if row.has_links:
         lost = "Some or all of its links were never sent. Call them by hand if they are needed."
     return {
         "Never reported": f"{lost} Sekali gave up at {local_text(row.expires_at)}, after "
-        f"{row.reason}. The task itself has succeeded, so don't run it again."
+        f"{reason}. The task itself has succeeded, so don't run it again."
     }
 
 

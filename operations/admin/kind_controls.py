@@ -85,9 +85,9 @@ class KindControlAdmin(GuardedAdmin):
     readonly_fields = ("shed_until", "shed_owners")
     change_form_template = "operations/kind.html"
 
-    def get_urls(self) -> list[URLPattern]:
+    def get_page_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view(pause_page)
-        return [path("pause/", view, name="operations_kindcontrol_pause"), *super().get_urls()]
+        return [path("pause/", view, name="operations_kindcontrol_pause")]
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> Any:
         """Load shedding never refuses the calls of a Celery task."""

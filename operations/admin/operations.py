@@ -221,7 +221,8 @@ class OperationAdmin(ReadOnlyAdmin):
 
     def get_paginator(self, request: HttpRequest, *args: Any, **options: Any) -> Any:
         paginator: Any = super().get_paginator(request, *args, **options)
-        paginator.count = len(request.META[_IDS])
+        if _IDS in request.META:  # Django's page of a row's history asks for one too
+            paginator.count = len(request.META[_IDS])
         return paginator
 
     def annotate_page(self, rows: list[Any]) -> None:
@@ -271,7 +272,7 @@ class OperationAdmin(ReadOnlyAdmin):
 
     @admin.display(description="Owner and resource")
     def belongs_to(self, row: Operation) -> str:
-        return two_lines(row.owner or row.scope or "-", row.resource)
+        return two_lines(row.owner or row.scope or "-", Filter.of(row).resource(row.resource))
 
     @admin.display(description="Idempotency key")
     def key(self, row: Operation) -> str:
@@ -390,7 +391,7 @@ class OperationAdmin(ReadOnlyAdmin):
                 "Payload": hidden.payload(personal=True) if sensitive else None,
                 "Precondition": hidden.data(operation.precondition) if sensitive else None,
                 "Result": hidden.data(operation.result) if sensitive else None,
-                "Error": hidden.data(operation.error),
+                "Error": hidden.error(operation.error),
             }.items()
             if value is not None
         }
@@ -405,6 +406,7 @@ class OperationAdmin(ReadOnlyAdmin):
             parents=[(reverse("admin:operations_operation_changelist"), "Calls")],
             operation=operation,
             status=self.status(operation),
+            resource=hidden.resource(operation.resource),
             is_delayed=Operation.objects.filter(_DELAYED, pk=operation.pk).exists(),
             completions=operation.history.filter(outcome=Outcome.DONE).count(),
             progress=progress_text(operation),

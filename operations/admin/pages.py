@@ -22,6 +22,7 @@ from operations.observability.stored_text import storable
 from operations.observability.visible_text import visible_page
 from operations.templatetags.sekali_admin import relative as relative  # noqa: PLC0414
 from operations.templatetags.sekali_admin import state_label
+from sekali import hidden_text
 
 #: Entries of the audit log that a page shows.
 DECISIONS = 10
@@ -39,6 +40,7 @@ def finish(request: HttpRequest, response: TemplateResponse) -> TemplateResponse
     """Add our navigation, and make control characters in users' text visible."""
     assert response.context_data is not None
     response.context_data["is_nav_sidebar_enabled"] = False
+    response.context_data["is_text_hidden"] = hidden_text.is_on()
     response.context_data |= navigation.links(request.path, response.context_data["available_apps"])
     response.add_post_render_callback(_escape)
     return response

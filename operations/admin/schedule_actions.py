@@ -17,6 +17,7 @@ from operations.errors import BadPayload, NotAccepting, NotReady, QuotaUsedUp, U
 from operations.kinds import drf, registry
 from operations.models import Operation, Schedule, StoredSchedule
 from operations.schedules import declared, overdue, stored, ticks
+from sekali import hidden_text
 
 CONTROL = "operations.change_schedule"
 DELETE = "operations.delete_storedschedule"
@@ -31,7 +32,8 @@ def status_of(row: Schedule | StoredSchedule) -> str:
         return state
     if registry.find(row.kind) is None:
         return two_lines(badge("broken"), "This version of the code does not define its task.")
-    return two_lines(state, row.problem)
+    ours, postponed, why = row.problem.partition("Postponed. ")  # a middleware may have said why
+    return two_lines(state, f"{ours}{postponed}{hidden_text.message(why)}")
 
 
 class ScheduleColumns:

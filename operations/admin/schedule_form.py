@@ -119,7 +119,7 @@ class ScheduleForm(LateForm, forms.Form):
         hidden = Filter.of(self.row)
         for name, text in errors:
             is_about_input = name == "arguments"
-            self.add_error(name, capfirst(hidden.text(text) if is_about_input else text))
+            self.add_error(name, capfirst(hidden.without_values(text) if is_about_input else text))
         return values
 
     def _read_arguments(self, values: dict[str, Any], owner: Any) -> list[tuple[str, str]]:

@@ -14,8 +14,10 @@ from operations.admin.pages import show
 from operations.admin.payload_field import PayloadField
 from operations.admin.reason_field import ReasonField
 from operations.dead_letters import access
+from operations.kinds.hidden import Filter
 from operations.models import Operation
 from operations.selection import interventions
+from sekali import hidden_text
 
 SIGNAL = "operations.signal_operation"
 
@@ -44,19 +46,22 @@ def signal_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
     operation = get_object_or_404(Operation, pk=id)
     awaited = interventions.awaited_signal(operation)
     back = reverse("admin:operations_operation_change", args=[id])
-    form = SignalForm(request.POST if request.method == "POST" else None, initial={"name": awaited})
+    hidden, field = Filter.of(operation), hidden_text.stand_in(awaited)
+    form = SignalForm(request.POST if request.method == "POST" else None, initial={"name": field})
     if form.is_valid():
         name, value, reason = (form.cleaned_data[each] for each in ("name", "value", "reason"))
+        name = awaited if name == field else name
         try:
             interventions.send_signal(operation, name, value, author, reason)
         except interventions.NotPossible as error:
-            messages.error(request, f"Nothing was sent. {error}")
+            messages.error(request, f"Nothing was sent. {hidden_text.message(str(error))}")
             return redirect(back)
         except ValueError as error:
             form.add_error("value", str(error))
         else:
-            messages.success(request, f"The signal {name} was sent.")
+            messages.success(request, f"The signal {hidden.name(name)} was sent.")
             return redirect(back)
+    meant = form["name"].value() or field
     return show(
         request,
         admin.site,
@@ -64,7 +69,7 @@ def signal_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
         "Send a signal",
         parents=[(reverse("admin:operations_operation_changelist"), "Calls"), (back, id)],
         operation=operation,
-        awaited=awaited and (form["name"].value() or awaited),
+        awaited=awaited and hidden.name(awaited if meant == field else meant),
         form=form,
         listed=as_listed(operation),
         back=back,

@@ -14,6 +14,7 @@ from operations.models import DeadLetter, Operation
 from operations.models.attempt import INTERRUPTION
 from operations.observability.durations import duration
 from operations.selection import interventions, run_again
+from sekali import hidden_text
 
 
 def situation(operation: Operation) -> dict[str, Any]:
@@ -60,4 +61,7 @@ def _error(operation: Operation, letter: DeadLetter | None) -> str:
         counted = operation.history.exclude(INTERRUPTION).order_by("-epoch")
         last = counted.values_list("error_type", "message").first()
         parts = ["Its last attempt failed", *last] if last and last[0] else []
-    return Filter.of(operation).text(": ".join(str(part) for part in parts if part))
+    *names, message = parts or [""]
+    parts = [*names, message and hidden_text.message(str(message))]
+    with hidden_text.hiding(False):
+        return Filter.of(operation).text(": ".join(str(part) for part in parts if part))

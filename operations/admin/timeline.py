@@ -90,10 +90,11 @@ def timeline(operation: Operation, *, sensitive: bool) -> dict[str, Any]:
     now = operation.finished_at or timezone.now()
     attempts, omitted_attempts = _ends(operation.history.order_by("epoch"))
     steps, omitted_steps = _ends(_steps(operation, sensitive=sensitive))
-    with Filter.of(operation).applied():
+    hidden = Filter.of(operation)
+    with hidden.applied():
         runs = [*_attempts(attempts), *_running(operation, now)]
         children = _children(steps)
-        done = [_step(step, operation, children[step.pk], now) for step in steps]
+        done = [_step(step, operation, hidden, children[step.pk], now) for step in steps]
     rows = [*map(_milestone, history.milestones(operation)), *runs]
     if celery_kinds.is_task(operation.kind):  # its page has the arguments by name
         rows[0].details.pop("payload", None)
@@ -208,10 +209,14 @@ def _steps(operation: Operation, *, sensitive: bool) -> QuerySet[Any]:
 
 
 def _step(
-    step: Step, operation: Operation, children: list[tuple[str, int, str]], now: datetime
+    step: Step,
+    operation: Operation,
+    hidden: Filter,
+    children: list[tuple[str, int, str]],
+    now: datetime,
 ) -> Row:
     label = _STEP_LABELS.get(step.type, step.type.capitalize())
-    name = "" if step.type == "compensation" else redact(step.name)
+    name = "" if step.type == "compensation" else hidden.name(redact(step.name))
     end = max(step.started_at, step.finished_at or now)
     row = Row(label, step.started_at, end, name, children=children, is_work=step.type in _WORK)
     row.tone = "done" if row.is_work else "waiting"

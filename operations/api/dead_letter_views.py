@@ -10,7 +10,7 @@ from rest_framework.exceptions import ErrorDetail, ValidationError
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from operations.api.operator_access import MaySeeLetters
+from operations.api.operator_access import MaySeeLetters, StaffView
 from operations.api.request_validation import refuse_query
 from operations.choices import LetterState
 from operations.dead_letters import access, groups
@@ -20,7 +20,6 @@ from operations.dead_letters.representation import (
     LetterSummary,
 )
 from operations.http import schema
-from operations.http.api_view import ApiView
 from operations.http.problem import ApiProblem
 from operations.kinds.fields import TextField
 from operations.models import DeadLetter
@@ -71,7 +70,7 @@ class LetterPage(serializers.Serializer[Any]):
     next = serializers.URLField(allow_null=True, help_text="The next page, with older entries.")
 
 
-class LetterList(ApiView):
+class LetterList(StaffView):
     """Dead letters, newest first."""
 
     permission_classes = (MaySeeLetters,)
@@ -103,7 +102,7 @@ class LetterList(ApiView):
         return Response({"results": rows, "next": link})
 
 
-class LetterDetail(ApiView):
+class LetterDetail(StaffView):
     """One dead letter with payload, traceback and attempts."""
 
     permission_classes = (MaySeeLetters,)
@@ -123,7 +122,7 @@ class LetterDetail(ApiView):
         return Response(LetterDetails(letter, context={"sensitive": sensitive}).data)
 
 
-class GroupList(ApiView):
+class GroupList(StaffView):
     """The hundred causes with the most open dead letters."""
 
     permission_classes = (MaySeeLetters,)

@@ -10,6 +10,7 @@ from rest_framework.permissions import SAFE_METHODS, BasePermission
 from rest_framework.request import Request
 from rest_framework.response import Response
 
+from operations.api.operator_access import StaffView
 from operations.api.request_validation import body_of, refuse_query, validate
 from operations.controls import kind_controls, kind_names
 from operations.controls.audit import Author
@@ -17,7 +18,6 @@ from operations.dead_letters import access
 from operations.diagnostics.figures import kind_status
 from operations.diagnostics.figures.kind_status import KindStatus
 from operations.http import schema
-from operations.http.api_view import ApiView
 from operations.http.problem import ApiProblem
 from operations.kinds.fields import BooleanField, IntegerField, NumberField, TextField
 
@@ -104,7 +104,7 @@ class KindChange(serializers.Serializer[Any]):
     reason = TextField(max_length=1_000, help_text="Recorded in the audit log.")
 
 
-class KindList(ApiView):
+class KindList(StaffView):
     """Every kind with its controls and its backlog."""
 
     permission_classes = (MayControl,)
@@ -119,7 +119,7 @@ class KindList(ApiView):
         return Response([asdict(kind) for kind in kind_status.list_kinds()])
 
 
-class KindDetail(ApiView):
+class KindDetail(StaffView):
     """One kind. Changes take effect immediately."""
 
     permission_classes = (MayControl,)

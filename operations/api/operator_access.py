@@ -1,11 +1,28 @@
 """What the endpoints for operators have in common."""
 
+from contextlib import ExitStack
 from typing import Any
 
+from django.http import HttpRequest, HttpResponseBase
 from rest_framework.permissions import SAFE_METHODS, BasePermission
 from rest_framework.request import Request
 
 from operations.dead_letters import access
+from operations.http.api_view import ApiView
+from sekali import hidden_text
+
+
+class StaffView(ApiView):
+    """The base of the staff routes. It hides users' text if ``SEKALI_HIDE_TEXT`` says so."""
+
+    def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
+        with ExitStack() as self._until_response:
+            return super().dispatch(request, *args, **kwargs)
+
+    def initial(self, request: Any, *args: Any, **kwargs: Any) -> None:
+        super().initial(request, *args, **kwargs)  # it authenticates the user
+        is_hidden = hidden_text.applies_to(request.user, in_rest=True)
+        self._until_response.enter_context(hidden_text.hiding(is_hidden))
 
 
 class MaySeeLetters(BasePermission):

@@ -16,14 +16,13 @@ from operations.api.dead_letter_views import (
     filter_of,
     valid_filter,
 )
-from operations.api.operator_access import MaySeeLetters, MaySeeRuns
+from operations.api.operator_access import MaySeeLetters, MaySeeRuns, StaffView
 from operations.api.request_validation import body_of, refuse_query, validate
 from operations.choices import LetterState, RunAction
 from operations.dead_letters import access, payload_edit
 from operations.dead_letters.obstacles import CannotReplay
 from operations.errors import InvalidKey
 from operations.http import idempotency_key, schema
-from operations.http.api_view import ApiView
 from operations.http.problem import ApiProblem
 from operations.kinds import Payload
 from operations.kinds.fields import BooleanField, IntegerField, NumberField, TextField
@@ -122,7 +121,7 @@ class PreviewRepresentation(serializers.Serializer[Any]):
     )
 
 
-class RunList(ApiView):
+class RunList(StaffView):
     """The latest hundred runs, and the start of a new one."""
 
     permission_classes = (MaySeeRuns,)
@@ -205,7 +204,7 @@ class RunList(ApiView):
         return _answer(request, run, is_new=is_new)
 
 
-class RunPreview(ApiView):
+class RunPreview(StaffView):
     """What a run would do. Nothing is changed."""
 
     permission_classes = (MaySeeLetters,)
@@ -231,7 +230,7 @@ class RunPreview(ApiView):
         return Response(preview(action, letters, force=force == "true").as_json(OF_LETTERS))
 
 
-class RunDetail(ApiView):
+class RunDetail(StaffView):
     """One run with its progress."""
 
     permission_classes = (MaySeeRuns,)

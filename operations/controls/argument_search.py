@@ -14,6 +14,7 @@ from operations.kinds import registry
 from operations.kinds.value_text import loaded, printed
 from operations.models import Operation
 from operations.observability.redaction import HIDDEN
+from sekali import hidden_text
 
 #: A text in quotes, which may have been cut; or else the beginning of an argument.
 _TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|“[^”]*+”|(?:^|, )(\*?\w++)=')
@@ -79,7 +80,17 @@ def _may_hold(value: str) -> Q | None:
 
 
 def _shows(row: Any, pairs: list[tuple[str, str]]) -> bool:
-    """Whether the row has these arguments, or one of the calls in its loop has."""
+    """Whether the row has these arguments. A hidden text is found only by its whole value."""
+    if _is_listed_with(row, pairs):
+        return True
+    if not hidden_text.is_on() or any(text.endswith(CUT) for _, text in pairs):
+        return False
+    with hidden_text.hiding(False):
+        return _is_listed_with(row, pairs)
+
+
+def _is_listed_with(row: Any, pairs: list[tuple[str, str]]) -> bool:
+    """Whether a list prints these arguments for the row, or for one of the calls in its loop."""
     names = [name for name, _ in pairs]
     calls = [argument_values.named_of(row, names)]
     calls += [named for _, named in argument_values.calls_in(row, names)]

@@ -13,6 +13,7 @@ from operations.controls import argument_values, kind_names, value_search
 from operations.kinds import Kind, registry
 from operations.kinds.value_text import loaded, parsed, spellings
 from operations.states import loops
+from sekali import hidden_text
 
 #: A remark counts at most this many calls.
 COUNTED = 10_000
@@ -76,6 +77,7 @@ def _straight(rows: QuerySet[Any], name: str, text: str, is_confirmed: bool) -> 
     if not others:
         return
 
+    @hidden_text.hiding(False)
     def fits(row: Any) -> bool:
         return any(
             named and argument_values.matches(kind, named, [(name, other)])
@@ -128,7 +130,9 @@ def _doubts(
         read = rows.filter(pk__in=ids).values_list("id", "kind", "payload", "validated", named=True)
         count = 0
         example: dict[str, Any] = {}
-        for call in (call for row in read for call in argument_values.payloads_in(row, kind) or ()):
+        with hidden_text.hiding(False):
+            calls = [call for row in read for call in argument_values.payloads_in(row, kind) or ()]
+        for call in calls:
             named = task.by_confirmed_name(call) or {}
             has_value = value_search.has(loaded(list(named.values())), text)
             if not (has_value and name in kind.task.doubtful_names(call)):
@@ -143,7 +147,7 @@ def _doubts(
             if name in named and is_better and not is_confirmed:
                 example = named
         if count:
-            line = Truncator(argument_values.in_line(example)).chars(200)
+            line = Truncator(argument_values.in_line(hidden_text.arguments(example))).chars(200)
             yield (
                 f"Not selected: {_calls(count)} of {kind_names.label(kind.name)} with this value, "
                 f"because the task's decorator hides which position is {name}. "

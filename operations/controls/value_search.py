@@ -23,7 +23,7 @@ from operations.kinds.value_reader import FROM_TEXT
 from operations.kinds.value_text import loaded, parsed, plain, printed
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
-from sekali import celery_kinds
+from sekali import celery_kinds, hidden_text
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.stored_call import StoredCall
 
@@ -161,7 +161,8 @@ def containing(rows: QuerySet[Any], text: str, *, limit: int = 0) -> list[UUID]:
     """
     wanted = wanted_by(text)
     candidates = rows.filter(holding(text))
-    return newest(candidates, lambda row: _has(_searched(row.kind, row.payload), wanted), limit)
+    with hidden_text.hiding(False):  # whoever knows a whole text learns nothing from its match
+        return newest(candidates, lambda row: _has(_searched(row.kind, row.payload), wanted), limit)
 
 
 def newest(rows: QuerySet[Any], fits: Callable[[Any], bool], limit: int) -> list[UUID]:

@@ -7,11 +7,12 @@ from django.core.exceptions import PermissionDenied
 from operations.choices import BulkAction, RunAction
 from operations.controls import audit
 from operations.controls.audit import Author
+from sekali import hidden_text
 
 VIEW = "operations.view_deadletter"
 VIEW_RUNS = "operations.view_replayrun"
 #: Personal data: the payload of an operation, the body of a message.
-VIEW_SENSITIVE = "operations.view_sensitive"
+VIEW_SENSITIVE = hidden_text.PERMISSION
 REPLAY = "operations.replay_deadletter"
 DISCARD = "operations.discard_deadletter"
 LOOK_AFTER = "operations.change_lettergroup"

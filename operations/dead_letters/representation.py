@@ -65,8 +65,9 @@ class LetterSummary(serializers.Serializer[Any]):
     def to_representation(self, instance: DeadLetter) -> Any:
         data, hidden = super().to_representation(instance), Filter.of(instance.operation)
         for part in (data, *data.get("history", ())):
-            for name in part.keys() & {"message", "traceback"}:
-                part[name] = hidden.text(part[name])
+            part["message"] = hidden.text(part["message"])
+        if "traceback" in data:
+            data["traceback"] = hidden.traceback(data["traceback"])
         return data
 
     @staticmethod

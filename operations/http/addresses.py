@@ -4,11 +4,14 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any
 
+from django.conf import settings
 from django.http import HttpRequest
 from django.urls import NoReverseMatch, URLResolver, get_resolver, reverse
 
 #: The name of the first URL in ``operations.api.status_urls``.
 OPERATIONS = "sekali-operations"
+#: The name of the first URL in ``operations.api.staff_urls``.
+DEAD_LETTERS = "sekali-dead-letters"
 
 
 def operations_url(request: HttpRequest) -> str:
@@ -24,7 +27,7 @@ def _operations_url(
     resolver: URLResolver, _path: str, arguments: tuple[tuple[str, str], ...]
 ) -> str:
     """``_path`` is part of the cache's key, since it contains the script prefix and language."""
-    for name, parameters in _mounts(resolver):
+    for name, parameters in _mounts(resolver, OPERATIONS):
         try:
             kwargs = {key: value for key, value in arguments if key in parameters}
             return reverse(name, urlconf=resolver.urlconf_name, kwargs=kwargs)  # type: ignore[arg-type]
@@ -33,15 +36,21 @@ def _operations_url(
     return ""
 
 
-def _mounts(entry: Any) -> Iterator[tuple[str, set[str]]]:
+def serves_staff_routes() -> bool:
+    return bool(getattr(settings, "ROOT_URLCONF", None)) and any(
+        _mounts(get_resolver(), DEAD_LETTERS)
+    )
+
+
+def _mounts(entry: Any, wanted: str) -> Iterator[tuple[str, set[str]]]:
     """Yield the URL's name with its namespaces, and the parameters of its prefix."""
     if isinstance(entry, URLResolver):
         namespace = f"{entry.namespace}:" if entry.namespace else ""
         for inner in entry.url_patterns:
-            for name, parameters in _mounts(inner):
+            for name, parameters in _mounts(inner, wanted):
                 yield namespace + name, {*parameters, *entry.pattern.regex.groupindex}
-    elif entry.name == OPERATIONS:
-        yield OPERATIONS, set()
+    elif entry.name == wanted:
+        yield wanted, set()
 
 
 def is_admin(request: HttpRequest) -> bool:

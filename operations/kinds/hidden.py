@@ -3,12 +3,15 @@
 It takes the hidden values from the stored arguments, and removes them from the arguments and from
 any other text. A value is hidden if it is named like a secret, has a secret type such as
 ``SecretStr``, is declared ``personal``, or is hidden by :attr:`Kind.shown`.
+
+For a member of the staff without ``view_sensitive``, it also applies ``sekali.hidden_text``.
 """
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, suppress
-from typing import Any
+from decimal import Decimal
+from typing import Any, get_args
 
 from django.utils.functional import cached_property
 
@@ -16,7 +19,9 @@ from operations.kinds import drf, encoding, records, registry
 from operations.kinds.kind import Kind
 from operations.kinds.serializer_fields import shape_of, value_of
 from operations.observability import redaction
+from operations.observability.hidden_values import texts_of
 from operations.observability.redaction import HIDDEN
+from sekali import celery_kinds, hidden_text
 from sekali.stored_call import REQUEST, StoredCall
 
 #: What is nested more deeply is hidden, since looking for secrets in it would exhaust the stack.
@@ -65,28 +70,88 @@ class Filter:
         others = named.items() if isinstance(named, dict) else ()
         shown = _pruned(shown, {id(v) for name, v in others if name not in only and _is_large(v)})
         with redaction.hiding(values):
-            return redaction.redact_value(shown, limit)
+            shown = redaction.redact_value(shown, limit)
+        return shown if personal else self._without_text(shown)
 
     def text(self, text: str) -> str:
-        """Filter a stored text. The release that stored it may have hidden less."""
+        """Filter a stored message. The release that stored it may have hidden less."""
+        return hidden_text.message(text) if hidden_text.is_on() else self.without_values(text)
+
+    def traceback(self, text: str) -> str:
+        with redaction.hiding(self.values):
+            return hidden_text.traceback(redaction.redact(text))
+
+    def without_values(self, text: str) -> str:
+        """Filter a text that nobody gets hidden whole, such as a log, which has its permission."""
         with self.applied():
             return redaction.redact(text)
+
+    def name(self, text: str) -> str:
+        """Where text is hidden, hide that of the arguments in the name of a step or a signal."""
+        if not hidden_text.is_on():
+            return text
+        with self.applied():
+            text = redaction.redact_key(text)
+        texts = texts_of([*self.values, *self._texts]) if self._has_arguments() else None
+        return hidden_text.name(text, texts)
+
+    def resource(self, resource: str) -> str:
+        """The same for the name of a resource."""
+        template = self._kind.resource if self._kind else ""
+        return self.key(resource, template) if resource and hidden_text.is_on() else resource
+
+    def error(self, problem: Any) -> Any:
+        """Filter the column ``error``. Its code says what kind of error it is, so that stays."""
+        with hidden_text.hiding(False):
+            shown = self.data(problem)
+        if not isinstance(shown, dict):
+            return hidden_text.data(shown)
+        kept = shown.keys() & {"type", "title", "category", "code"}
+        return hidden_text.data(shown) | {name: shown[name] for name in kept}
 
     def data(self, value: Any) -> Any:
         """Filter JSON data, such as a result."""
         with self.applied():
             if isinstance(self._payload, dict) and (places := StoredCall(self._payload).quoted):
                 redaction.hide_too(redaction.texts_at(value, places))
-            return _without_hidden_names(redaction.redact_value(_pruned(value)))
+            return hidden_text.data(_without_hidden_names(redaction.redact_value(_pruned(value))))
 
-    def key(self, key: str) -> str:
+    def key(self, key: str, template: str = "") -> str:
         """Filter a key that a template such as ``rate_key`` has made from the arguments."""
         with self.applied():
-            return redaction.redact_key(key)
+            return hidden_text.key(redaction.redact_key(key), template)
 
     def applied(self) -> AbstractContextManager[None]:
         """Inside the block, the functions of ``redaction`` and all logs use this filter."""
-        return redaction.hiding(self.values)
+        texts = self._texts if hidden_text.is_on() else []
+        return redaction.hiding([*self.values, *texts])
+
+    @cached_property
+    def _texts(self) -> list[Any]:
+        """The strings among the arguments that are hidden only because they are text."""
+        shown = _pruned(self._for_viewers)
+        return list(set(_strings_in(shown)) - set(_strings_in(self._without_text(shown))))
+
+    def _without_text(self, shown: Any) -> Any:
+        if not (hidden_text.is_on() and isinstance(shown, dict) and self._kind):
+            return hidden_text.arguments(shown)
+        if self._kind.shown:
+            # Celery's request has only ids and times left. Django's call names its task and queue.
+            own = {REQUEST} if self._kind.task else {"task", "queue_name"}
+            kept = {name: shown[name] for name in shown.keys() & own}
+            if "kwargs" in shown:
+                kept["kwargs"] = _keywords_without_text(shown["kwargs"])
+        else:
+            decimals = (name for name in shown if _is_decimal(self._kind, name))
+            kept = {n: hidden_text.printed(shown[n]) for n in decimals if isinstance(shown[n], str)}
+        return hidden_text.arguments(shown) | kept
+
+    def _has_arguments(self) -> bool:
+        """Whether the arguments can be read, so that their texts are recognized elsewhere."""
+        if not (self._kind and self._payload and isinstance(self._payload, dict)):
+            return False
+        call = StoredCall(self._payload)
+        return not (self._kind.task and (call.is_erased or call.is_opaque))
 
     @cached_property
     def _for_viewers(self) -> Any:
@@ -133,6 +198,32 @@ class Filter:
         data, fields = json.loads(self._validated).get("data"), shape_of(kind.serializer).fields
         values = (value_of(fields[name], data) for name in kind.personal if name in fields)
         return [value for value in values if value is not drf.empty]
+
+
+def _keywords_without_text(kwargs: Any) -> Any:
+    """The call of a ``map()`` or a chunk keeps the name of the task that it runs."""
+    shown = hidden_text.arguments(kwargs)
+    match kwargs:
+        case {"task": {"task": str() as name}} if registry.find(celery_kinds.of_task(name)):
+            shown["task"]["task"] = name
+    return shown
+
+
+def _is_decimal(kind: Kind, name: str) -> bool:
+    """Whether an operation's argument is a decimal, which its payload holds as a string."""
+    if kind.signature:
+        hint = getattr(kind.signature.annotations.get(name), "hint", None)
+        return Decimal in (hint, *get_args(hint))
+    return isinstance(shape_of(kind.serializer).fields.get(name), drf.serializers.DecimalField)
+
+
+def _strings_in(data: Any) -> Iterator[str]:
+    """Yield the strings of JSON data, with the keys of its objects."""
+    if isinstance(data, str):
+        yield data
+    elif isinstance(data, dict | list):
+        for item in (*data, *data.values()) if isinstance(data, dict) else data:
+            yield from _strings_in(item)
 
 
 def _is_large(value: Any) -> bool:

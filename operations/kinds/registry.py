@@ -21,6 +21,7 @@ from operations.kinds.option_checks import problems_with
 from operations.kinds.signature import Signature
 from operations.kinds.task import Task
 from operations.observability import redaction
+from sekali import hidden_text
 from sekali.conf import conf
 
 _kinds: dict[str, Kind] = {}
@@ -233,5 +234,6 @@ def _add(kind: Kind, again: bool) -> None:
         raise ImproperlyConfigured(f"Operation kind {kind.name!r}: {problem}")
     _kinds[kind.name] = kind
     redaction.never_hide(kind.name)
+    hidden_text.declare(kind.resource)
     for target in kind.invalidates:
         target.declared_by(kind.name)

@@ -20,7 +20,7 @@ from operations.kinds import Kind, registry
 from operations.models import Operation, ReplayRun
 from operations.selection.filter_fields import Instant, InvalidFilter
 from operations.states import loops
-from sekali import celery_kinds
+from sekali import celery_kinds, hidden_text
 
 #: The fewest and the most payloads that one statement loads for a comparison.
 LOADED = 4, 500
@@ -320,6 +320,7 @@ def compare(
     return whole, mixed, read
 
 
+@hidden_text.hiding(False)  # only whole values match
 def _calls_that_match(row: Any, where: Where, confirm_names: bool) -> list[bool]:
     calls = argument_values.calls_in(
         row, only=[name for name, _ in where], confirm_names=confirm_names

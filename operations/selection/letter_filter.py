@@ -26,7 +26,7 @@ from operations.selection import call_filter
 from operations.selection.call_filter import CallFilter, Found, Limits
 from operations.selection.filter_fields import CallFields, Instant, InvalidFilter, KindName
 from operations.states import loops
-from sekali import celery_kinds
+from sekali import celery_kinds, hidden_text
 
 #: Matches dead letters in every state.
 ANY_STATE = "any"
@@ -166,7 +166,12 @@ class LetterFilter:
 
 
 def with_error(rows: QuerySet[Any], text: str) -> QuerySet[Any]:
-    """The dead letters or attempts whose error has this text, such as ``KeyError: 'template'``."""
+    """The dead letters or attempts whose error has this text, such as ``KeyError: 'template'``.
+
+    Where messages are hidden, only the type counts. A search for parts would spell them out.
+    """
+    if hidden_text.is_on():
+        return rows.filter(error_type=re.sub(rf":? {re.escape(hidden_text.HIDDEN)}$", "", text))
     line = Concat("error_type", Value(": "), "message", output_field=TextField())
     return rows.filter(IRegex(line, copied_text.pattern(text)))
 
@@ -274,7 +279,20 @@ def from_cleaned(
     kinds = [own["kind"]] if own["kind"] and where else []
     calls = call_filter.parse(kinds, texts, where, keep_quotes=keep_quotes)
     letters = LetterFilter(**own, calls=calls)
-    return letters if keep_quotes else letters.with_meant_text()
+    if keep_quotes:
+        return letters
+    if hidden_text.is_on():
+        _refuse_parts_of_messages(letters)
+    return letters.with_meant_text()
+
+
+def _refuse_parts_of_messages(letters: LetterFilter) -> None:
+    """Leaving such a filter out would let an action take more letters than were meant."""
+    needs = "A filter by an error's message needs the permission view_sensitive."
+    if letters.text:
+        raise InvalidFilter({"text": [needs]})
+    if letters.error and not with_error(DeadLetter.objects.all(), letters.error).exists():
+        raise InvalidFilter({"error": [f"No dead letter has an error of this type. {needs}"]})
 
 
 def _as_text(value: Any) -> str:

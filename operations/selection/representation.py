@@ -8,6 +8,7 @@ from rest_framework import serializers
 from operations.choices import RunAction, RunState
 from operations.models import ReplayRun
 from operations.selection.run_results import not_succeeded
+from operations.selection.shown import shown_filter
 
 
 @extend_schema_field(serializers.ChoiceField(RunState.choices), component_name="RunStateEnum")
@@ -39,6 +40,10 @@ class RunRepresentation(serializers.Serializer[Any]):
     created_at = serializers.DateTimeField()
     starts_at = serializers.DateTimeField(help_text="Until then, cancelling undoes the decision.")
     finished_at = serializers.DateTimeField(allow_null=True)
+
+    def to_representation(self, instance: ReplayRun) -> Any:
+        data = super().to_representation(instance)
+        return data | {"filter": shown_filter(data["filter"])}
 
 
 class ResultRepresentation(serializers.Serializer[Any]):

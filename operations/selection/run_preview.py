@@ -16,6 +16,7 @@ from operations.selection import call_filter, holds, plan, run_again
 from operations.selection.actions import ACTIONS, Action, RunAgain
 from operations.selection.call_filter import CallFilter, Limits
 from operations.selection.query import Filter, Item, Selection
+from operations.selection.shown import shown_note
 from sekali import celery_kinds
 
 #: Dead letters that are counted at most.
@@ -148,7 +149,7 @@ def preview(
     found.kinds = _tally(item.kind for item in counted)
     scopes = _tally(item.scope for item in counted)
     found.scopes = scopes if len(scopes) > 1 else {}
-    found.skipped = _tally(item.note for item in sample if item.note)
+    found.skipped = _tally(shown_note(item.note) for item in sample if item.note)
     started = planned.started_kinds(sample if selection.letters else counted)
     found.held = _tally(holds.reasons(started))
     calls = selection.calls

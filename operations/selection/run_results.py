@@ -4,7 +4,9 @@ from typing import NamedTuple
 
 from operations.models import ReplayRun
 from operations.selection.actions import ACTIONS
+from operations.selection.shown import shown_note
 from operations.selection.stored import IS_LATER_LETTER
+from sekali import hidden_text
 from sekali.database import sql_cursor
 
 #: Causes that are told, the most frequent first.
@@ -29,8 +31,7 @@ class Result(NamedTuple):
 
 # A new dead letter may be of an operation, or of the compensation that was to undo it.
 _RESULTS = f"""
-SELECT item.state, CASE WHEN item.note <> '' AND letter.id IS NULL THEN item.note
-        ELSE concat_ws(': ', nullif(letter.error_type, ''), letter.message) END,
+SELECT item.state, item.note, letter.error_type, letter.message,
     item.count, item.example, coalesce(letter.signature, ''), item.operation
 FROM (
     SELECT item.state, item.note, count(*) AS count,
@@ -58,6 +59,14 @@ def not_succeeded(run: ReplayRun) -> list[Result]:
     with sql_cursor() as cursor:
         cursor.execute(_RESULTS, {"run": run.pk, "shown": SHOWN})
         return [
-            Result(state, why or default, number, operation if of_calls else letter, group)
-            for state, why, number, letter, group, operation in cursor.fetchall()
+            Result(state, _why(*why) or default, number, operation if of_calls else letter, group)
+            for state, *why, number, letter, group, operation in cursor.fetchall()
         ]
+
+
+def _why(note: str, error_type: str | None, message: str | None) -> str:
+    """The error of the new dead letter, or else the run's own note."""
+    if message is None:
+        return shown_note(note)
+    message = hidden_text.message(message)
+    return f"{error_type}: {message}" if error_type else message

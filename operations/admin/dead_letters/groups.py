@@ -20,11 +20,12 @@ from operations.celery.operators.describing import Call
 from operations.controls import kind_names
 from operations.dead_letters import access, groups
 from operations.diagnostics.figures.history import links, redacted
+from operations.kinds.hidden import Filter
 from operations.kinds.printed_times import PrintedOrRelativeTime
 from operations.models import DeadLetter, LetterGroup
 from operations.selection.filter_fields import TypedKindName
 from operations.selection.letter_filter import LetterFilter, with_error
-from sekali import lazy
+from sekali import hidden_text, lazy
 
 summary_rows = lazy.function("operations.dead_letters.representation:LetterSummary.rows")
 
@@ -83,6 +84,10 @@ class LetterGroupAdmin(ReadOnlyAdmin):
         return super().changelist_view(
             request, {"title": "Dead letters by cause", **(extra_context or {})}
         )
+
+    def get_search_fields(self, request: HttpRequest) -> Any:
+        hidden = ("message",) if hidden_text.is_on() else ()
+        return [name for name in super().get_search_fields(request) if name not in hidden]
 
     def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
         """Also find a cause by its id, task or error, as other pages and commands print them."""
@@ -203,7 +208,7 @@ def _newest(letters: QuerySet[DeadLetter], *, sensitive: bool) -> dict[str, Any]
     return {
         "payload": payload_text(letter.operation, personal=sensitive) if payload else "",
         "call": Call.of(letter.operation),
-        "traceback": redacted(letter.operation, letter.traceback),
+        "traceback": Filter.of(letter.operation).traceback(letter.traceback),
         "timeline": timeline(letter.operation, sensitive=sensitive) if letter.operation else None,
         "links": links(letter.operation) if letter.operation else {},
     }

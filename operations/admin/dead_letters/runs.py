@@ -30,6 +30,7 @@ from operations.selection.actions import ACTIONS
 from operations.selection.call_filter import CallFilter
 from operations.selection.progress import shortfall
 from operations.selection.runs import WrongState
+from operations.selection.shown import shown_filter
 from sekali import lazy
 
 RunDetails = lazy.function("operations.selection.representation:RunDetails")
@@ -74,7 +75,12 @@ class ReplayRunAdmin(ReadOnlyAdmin):
         now = timezone.now()
         action = ACTIONS[found.action]
         is_active = found.state == RunState.RUNNING
-        calls = CallFilter.of(found) if found.selection is not None else None
+        shown = ReplayRun(
+            filter=shown_filter(found.filter), selection=shown_filter(found.selection)
+        )
+        # A list without the hidden part of a filter would have other rows.
+        has_links = (shown.filter, shown.selection) == (found.filter, found.selection)
+        calls = CallFilter.of(shown) if shown.selection is not None else None
         return show(
             request,
             self.admin_site,
@@ -83,15 +89,15 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             parents=[(reverse("admin:operations_replayrun_changelist"), "Bulk actions")],
             list=way_back.address(request) if "list" in request.GET else "",
             run=RunDetails(found).data,
-            conditions=call_conditions(calls) if calls else conditions(found.filter),
+            conditions=call_conditions(calls) if calls else conditions(shown.filter),
             items="Calls" if action.unit == "call" else "Dead letters",
             failed=action.failed.capitalize(),
             is_waiting=holds.goes_on_by_itself(found),
             is_of_calls=calls is not None,
             shortfall=shortfall(found),
             is_paced=action.is_paced,
-            calls=list_address(calls) if calls else "",
-            query=urlencode(found.filter),
+            calls=list_address(calls) if calls and has_links else "",
+            query=urlencode(found.filter) if has_links else None,
             started=found.starts_at <= now,
             ended=found.total - found.waiting - found.in_progress,
             time_left=_time_left(found, now),

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 from django.apps import apps
 from django.conf import settings
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 from redis import ResponseError
@@ -24,6 +25,7 @@ from operations.celery.calls import connections
 from operations.controls.needed_servers import needs_own_broker, uses_cache, uses_redis
 from operations.diagnostics.checks import TAGS
 from operations.diagnostics.doctor.finding import Finding
+from operations.http.addresses import serves_staff_routes
 from operations.kinds import registry
 from operations.observability.running_workers import capacities, queues_by_worker
 from sekali.conf import conf
@@ -46,6 +48,20 @@ def check_settings() -> Iterator[Finding]:
                 message.hint or "Correct the setting.",
                 advice=not message.is_serious(),
             )
+    if conf.SEKALI_HIDE_TEXT is None and _may_serve_staff_routes():
+        yield Finding(
+            "Viewers can read the texts of arguments and errors, such as a reset link, in REST.",
+            "Set SEKALI_HIDE_TEXT = True, and give view_sensitive to programs that need them.",
+            advice=True,
+        )
+
+
+def _may_serve_staff_routes() -> bool:
+    """A worker's host may be unable to import the views, which must not fail the check."""
+    try:
+        return serves_staff_routes()
+    except (ImportError, ImproperlyConfigured):
+        return False
 
 
 #: PostgreSQL hides the type of another role's session. A background process lacks one of the ids.

@@ -25,6 +25,7 @@ from operations.models import DeadLetter, ReplayRun
 from operations.observability.durations import duration
 from operations.states import deployments
 from operations.states.shared_sql import CLAIM_IS_ALIVE, RUNNING
+from sekali import hidden_text
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
@@ -179,7 +180,8 @@ def check_leases() -> Iterator[Finding]:
     has_leases = needs_redis() or conf.LOCKS_BACKEND == "postgres"
     for lease in filter(is_old, held_leases() if has_leases else ()):
         yield Finding(
-            f"{lease.process} on {lease.host} has held {lease.key} for {duration(lease.age)}.",
+            f"{lease.process} on {lease.host} has held {hidden_text.key(lease.key)} "
+            f"for {duration(lease.age)}.",
             "Check whether that process hangs: manage.py leases",
             "leases",
             action_on_page="Check whether that process hangs.",

@@ -28,7 +28,7 @@ from operations.observability.redaction import redact, redact_key
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
 from operations.states import stored_errors
 from operations.states.steps import ERROR
-from sekali import celery_kinds
+from sekali import celery_kinds, hidden_text
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 from sekali.stored_call import StoredCall
@@ -84,7 +84,7 @@ def waiting_text(operation: Operation) -> str:
     """What it waits for, without the details that are meant for its owner."""
     if not (wait := operation.waiting):
         return deferred_why(operation)
-    text = f"{wait['type']} {redacted(operation, wait.get('name') or '')}".strip()
+    text = f"{wait['type']} {_shown_name(operation, wait.get('name') or '')}".strip()
     if wait.get("until"):
         text += f" until {shown('until', datetime.fromisoformat(wait['until']))}"
     return f"{text} ({wait['dead']} dead)" if wait.get("dead") else text
@@ -106,7 +106,7 @@ def stored_logs(operation: Operation) -> list[AttemptLog]:
     latest = operation.logs.order_by("-started_at", "-pk").distinct("started_at")
     logs, hidden = list(latest[:20])[::-1], Filter.of(operation)
     for log in logs:
-        log.text = hidden.text(log.text)
+        log.text = hidden.without_values(log.text)
     return logs
 
 
@@ -187,8 +187,8 @@ def milestones(operation: Operation) -> list[Event]:
             *_acceptance(operation, hidden),
             *(_dead_letter(letter) for letter in letters),
             *_decisions(letters),
-            *_actions(operation),
-            *_parent_and_signals(operation),
+            *_actions(operation, hidden),
+            *_parent_and_signals(operation, hidden),
             *_same_task(operation),
         ]
 
@@ -219,6 +219,11 @@ def redacted(operation: Operation | None, text: str) -> str:
     return Filter.of(operation).text(text)
 
 
+def _shown_name(operation: Operation, name: str) -> str:
+    hidden = Filter.of(operation)
+    return hidden.name(hidden.without_values(name))
+
+
 def _acceptance(operation: Operation, hidden: Filter) -> Iterator[Event]:
     payload = hidden.payload()
     if (
@@ -240,7 +245,7 @@ def _acceptance(operation: Operation, hidden: Filter) -> Iterator[Event]:
         "scope": operation.scope,
         "priority": operation.priority or None,
         "request_id": operation.request_id,
-        "resource": operation.resource,
+        "resource": hidden.resource(operation.resource),
         "payload": payload,
     }
     what = "accepted, to undo another operation" if undone else "accepted"
@@ -266,7 +271,7 @@ def _attempt(attempt: Attempt) -> Iterator[Event]:
         **ending_of(attempt),
         "invalidated": ", ".join(shown_keys(attempt)),
     }
-    traceback = redact((attempt.details or {}).get("traceback", ""))
+    traceback = hidden_text.traceback(redact((attempt.details or {}).get("traceback", "")))
     what = f"attempt ended: {attempt.shown_outcome}"
     yield Event(attempt.finished_at, what, details, None, traceback)
 
@@ -275,14 +280,18 @@ def ending_of(attempt: Attempt) -> dict[str, Any]:
     limit = (attempt.details or {}).get("soft_time_limit")
     held = (attempt.details or {}).get("skipped")
     return {
-        "skipped": held and f"because another owner held the lease on {held}",
+        "skipped": held and f"because another owner held the lease on {_shown_lease(held)}",
         "interrupted_by": limit and f"its soft_time_limit of {limit:g} s",
         "category": attempt.category,
         "dependency": attempt.dependency,
         "error": attempt.error_type,
-        "message": redact(attempt.message),
+        "message": hidden_text.message(redact(attempt.message)),
         "next_attempt_after": attempt.next_delay,
     }
+
+
+def _shown_lease(key: str) -> str:
+    return hidden_text.key(redact_key(key)) if hidden_text.is_on() else key
 
 
 def calls_of(attempt: Attempt) -> Iterator[tuple[str, datetime, float, str]]:
@@ -299,19 +308,19 @@ def invalidated_by(attempt: Attempt) -> list[str]:
 
 def shown_keys(attempt: Attempt) -> list[str]:
     """The keys that it has invalidated, without the values of the surrounding filter."""
-    return [redact_key(key) for key in invalidated_by(attempt)]
+    return [hidden_text.key(redact_key(key)) for key in invalidated_by(attempt)]
 
 
 _RESULTS = {"ok": "success", "bad": "failure"}
 
 
-def _parent_and_signals(operation: Operation) -> Iterator[Event]:
+def _parent_and_signals(operation: Operation, hidden: Filter) -> Iterator[Event]:
     if operation.parent_step:
         for step in Step.objects.filter(pk=operation.parent_step):
-            details = {"id": step.operation_id, "step": redacted(step.operation, step.name)}
+            details = {"id": step.operation_id, "step": _shown_name(step.operation, step.name)}
             yield Event(operation.created_at, "created by its parent", details, step.operation)
     for signal in operation.signals.defer("value"):
-        yield Event(signal.created_at, f"signal {redact(str(signal))}: received", {})
+        yield Event(signal.created_at, f"signal {hidden.name(redact(str(signal)))}: received", {})
 
 
 def steps_of(operation: Operation) -> QuerySet[Any]:
@@ -340,12 +349,13 @@ def _steps(operation: Operation) -> Iterator[Event]:
 
 def caught_error(step: Any) -> str:
     """:param step: from :func:`steps_of`"""
-    return storable(redact(stored_errors.summary(step.error))[:MESSAGE_LIMIT])
+    return hidden_text.error(storable(redact(stored_errors.summary(step.error))[:MESSAGE_LIMIT]))
 
 
 def _dead_letter(letter: DeadLetter) -> Event:
     details = {"id": letter.pk, "category": letter.category, "signature": letter.signature}
-    return Event(letter.created_at, "dead letter", details, letter, redact(letter.traceback))
+    traceback = hidden_text.traceback(redact(letter.traceback))
+    return Event(letter.created_at, "dead letter", details, letter, traceback)
 
 
 def _decisions(letters: list[DeadLetter]) -> Iterator[Event]:
@@ -359,11 +369,13 @@ def _decisions(letters: list[DeadLetter]) -> Iterator[Event]:
             yield from _compensation(after["compensation"])
 
 
-def _actions(operation: Operation) -> Iterator[Event]:
+def _actions(operation: Operation, hidden: Filter) -> Iterator[Event]:
     for entry in AuditEntry.objects.filter(subject=f"operation:{operation.pk}"):
         what = entry.action.removeprefix("operation.").replace("_", " ")
         details = {"by": entry.author_name, "reason": entry.reason}
         details |= (entry.before or {}) | (entry.after or {})
+        if "signal" in details:
+            details["signal"] = hidden.name(details["signal"])
         yield Event(entry.at, f"{what} requested", details, entry)
 
 
@@ -406,7 +418,7 @@ def _present(operation: Operation) -> Event:
             details |= {"waits_since": since, "why": deferred_why(operation)}
     else:
         # Not the result, which may be personal.
-        details |= {"error": Filter.of(operation).data(operation.error)}
+        details |= {"error": Filter.of(operation).error(operation.error)}
     return Event(None, f"now {operation.state}", details)
 
 

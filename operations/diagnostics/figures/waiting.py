@@ -103,7 +103,7 @@ def _limited(operation: Operation, kind: Kind, control: KindControl) -> Iterator
         yield Reason(f"its kind is limited to {control.rate:g} attempts a second", control)
     elif kind.rate and (operation.throttled or _rate_holds(kind, operation.rate_key)):
         if kind.rate_key:
-            key = Filter.of(operation).key(operation.rate_key or "")
+            key = Filter.of(operation).key(operation.rate_key or "", kind.rate_key)
             yield Reason(f"its key {key!r} has used up the rate {kind.rate}")
         else:
             yield Reason(f"its kind has the rate {kind.rate}")

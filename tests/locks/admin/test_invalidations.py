@@ -32,7 +32,7 @@ def test_the_page_lists_records_with_their_age_the_oldest_first(
 ) -> None:
     recorded("product@1:new", 1)
     recorded("inventory@1:<b>", 5)
-    client = staff("view_invalidationrecord")
+    client = staff("view_invalidationrecord", "view_sensitive")
     page = client.get(URL).content.decode()
     assert page.index("inventory@1:&lt;b&gt;") < page.index("product@1:new")
     ages = [float(age) for age in re.findall(r">([0-9.]+) s</td>", page)]

@@ -172,7 +172,7 @@ def test_the_timeline_shows_steps_waits_and_children(chief, staff, remind):
     testing.drain()
     assert "Applied to 0" in confirmation(chief, "run_now", id)()
     page = read(staff("view_operation"), f"{LIST}{id}/change/")
-    for text in ("Step <b>reserve", "Sleep <b>cool-off", "for <b>approval", "3 of 4: packed"):
+    for text in ("Step <b>reserve", "Sleep <b>cool-off", "for <b>approval", "3 of 4: [hidden]"):
         assert text in page
     assert "Lovelace" not in page
     child, _ = found(chief, parent_step=page.split("?parent_step=")[1].partition('"')[0])

@@ -109,7 +109,8 @@ def test_a_caught_error_is_shown_without_personal_values(staff):
     assert rows_of(viewer, handle)[2:] == ["- Error in card, try 1 caught", "- Call debit"]
     printed = io.StringIO()
     call_command("operation", str(handle.id), stdout=printed)
-    for text in (page_of(viewer, handle), printed.getvalue()):
+    assert "ValueError: [hidden]" in page_of(viewer, handle)
+    for text in (page_of(staff("view_operation", "view_sensitive"), handle), printed.getvalue()):
         assert "ValueError: No card for [hidden], token=[hidden]" in text
 
 

@@ -195,6 +195,7 @@ def test_every_display_hides_what_is_hidden_in_any_way(
     way, task, settings, listen, displays, caplog
 ):
     """``ordinary`` is the negative control: every display would tell the value."""
+    settings.SEKALI_HIDE_TEXT = False  # or viewers would see no text, secret or not
     listen()
     plant(way, task, settings)
     letter = dead()

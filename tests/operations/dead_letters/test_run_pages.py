@@ -164,15 +164,15 @@ def test_a_group_shows_all_about_its_newest_letter(
     settings.SEKALI_LOGS_URL = "https://logs.test/?q={operation_id}"
     dead_letter("scripted.personal", label="Grace Hopper")
     letter = dead_letter("scripted.personal", label="Ada Lovelace")
-    DeadLetter.objects.filter(pk=letter.pk).update(traceback="File x, line 7")
+    DeadLetter.objects.filter(pk=letter.pk).update(traceback='  File "x", line 7, in f')
     page = f"{GROUPS}{'a' * 64}/change/"
     assert "Ada Lovelace" in read(admin, page)
-    assert "File x, line 7" not in read(staff("view_lettergroup"), page)
+    assert "line 7, in f" not in read(staff("view_lettergroup"), page)
     viewer = staff("view_lettergroup", "view_deadletter")
     with CaptureQueriesContext(connection) as queries:
         shown = read(viewer, page)
     assert len(queries) < 30
-    for text in ("File x, line 7", 'state-dead">dead<', f"logs.test/?q={letter.operation_id}"):
+    for text in ("line 7, in f", 'state-dead">dead<', f"logs.test/?q={letter.operation_id}"):
         assert shown.count(text) == 1, text
     assert "Ada Lovelace" not in shown
 
