@@ -1,0 +1,114 @@
+"""A module that is named in a string obeys the layers too. ``make lint`` sees only imports."""
+
+import ast
+import re
+import tomllib
+
+import pytest
+
+from deploy.local import TREE
+from tests.host.installation import WHEEL
+
+CONTRACTS = tomllib.loads((TREE / "pyproject.toml").read_text())["tool"]["importlinter"][
+    "contracts"
+]
+#: What these modules may name above them, and why.
+ALLOWED = {
+    # It forwards the paths of earlier releases, and nothing of ours uses those.
+    "sekali.deprecated": "",
+    # These configure the application of ``sekali_worker``, which Celery loads before Django.
+    "sekali.celery": "operations.worker.",
+    "sekali.celery_settings": "operations.worker.",
+    # This is a value in ``CACHES``, which django-redis imports.
+    "sekali.server_settings": "locks.sentinel",
+}
+
+
+def module_at(text):
+    """The longest start of ``package.module:name`` or ``package.module.name`` that is a module."""
+    if not re.fullmatch(r"\w+(\.\w+)+[.:]?(:?[\w.]+)?", text):
+        return None
+    parts = text.partition(":")[0].strip(".").split(".")
+    while len(parts) > 1:
+        path = TREE.joinpath(*parts)
+        if path.with_suffix(".py").exists() or (path / "__init__.py").exists():
+            return ".".join(parts)
+        parts.pop()
+    return None
+
+
+def modules_named_in(source):
+    nodes = list(ast.walk(ast.parse(source)))
+    # Loggers keep the names that they had before their modules moved.
+    loggers = [
+        argument
+        for node in nodes
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("get_logger")
+        for argument in node.args
+    ]
+    texts = (node.value for node in nodes if isinstance(node, ast.Constant) and node not in loggers)
+    return {module_at(text) for text in texts if isinstance(text, str)} - {None}
+
+
+def is_in(module, packages):
+    return any(f"{module}.".startswith(f"{package}.") for package in packages)
+
+
+def breaks(contract, importer, imported):
+    if contract["type"] == "forbidden" and contract.get("as_packages", True):
+        sources = [each for each in contract["source_modules"] if is_in(importer, [each])]
+        is_forbidden = is_in(imported, contract["forbidden_modules"])
+        return bool(sources) and is_forbidden and not is_in(imported, sources)
+    if contract["type"] != "layers":
+        return False
+    prefix = "".join(f"{container}." for container in contract.get("containers", []))
+    source, target = (
+        [
+            (depth, name)
+            for depth, layer in enumerate(contract["layers"])
+            for name in layer.split(" | ")
+            if is_in(module, [prefix + name])
+        ]
+        for module in (importer, imported)
+    )
+    return bool(source and target) and source != target and target[0][0] <= source[0][0]
+
+
+def evasions(importer, source):
+    return [
+        f"{importer} -> {imported}"
+        for imported in sorted(modules_named_in(source))
+        if any(breaks(contract, importer, imported) for contract in CONTRACTS)
+        and not (importer in ALLOWED and imported.startswith(ALLOWED[importer]))
+    ]
+
+
+def test_no_string_evades_the_layers():
+    found = []
+    for package in WHEEL:
+        for path in (TREE / package).rglob("*.py"):
+            importer = ".".join(path.relative_to(TREE).with_suffix("").parts)
+            found += evasions(importer, path.read_text())
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    ("importer", "code", "is_evasion"),
+    [
+        (
+            "operations.states.steps",
+            "function('operations.celery.child.task_claim:claim_of')",
+            True,
+        ),
+        ("operations.celery.checks", "import_string('operations.worker.flower.prepare')", True),
+        ("operations.worker.flower", "PATH = 'operations.http.schema:key_header'", True),
+        ("operations.kinds.drf", "import_module(f'operations.models.{name}')", True),
+        ("locks.apps", "import_module('operations.states')", True),
+        ("sekali.celery", "instantiate('operations.admin.overview:Page')", True),
+        ("operations.apps", "function('operations.celery.child.task_claim:claim_of')", False),
+        ("operations.worker.consumer", "PATH = 'operations.worker.flower:prepare'", False),
+        ("operations.http.schema", "logs.get_logger('operations.api.schema')", False),
+    ],
+)
+def test_a_string_that_points_up_or_sideways_is_noticed(importer, code, is_evasion):
+    assert bool(evasions(importer, code)) == is_evasion
