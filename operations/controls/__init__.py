@@ -11,6 +11,7 @@
 
    - ``workers`` lists who is working, and ``worker_tasks`` the Celery tasks that they know.
    - ``backlog`` tells work that lacks a worker from work that is held.
+   - ``call_marks`` finds the calls that are done after an attempt that never finished.
    - ``needed_servers`` says which servers the project needs.
 
 3. They search:
