@@ -185,20 +185,19 @@ def _cause_of(error: BaseException, kind: Kind, *, is_retried: bool) -> tuple[Ca
 
     :param is_retried: the job's own rules retry this error, so it is no bug
     """
-    dependency = getattr(error, "dependency", "")
     match error:
         case BadPayload() | UnusableAnswer():
-            return Category.DATA, dependency
+            return Category.DATA, _dependency_of(error)
         case DependencyError():
-            return Category.DEPENDENCY, dependency
-        case NotReady() if dependency:
-            return Category.DEPENDENCY, dependency
+            return Category.DEPENDENCY, _dependency_of(error)
+        case NotReady() if _dependency_of(error):
+            return Category.DEPENDENCY, _dependency_of(error)
         case NotReady() | Overloaded() | LeaseHeld() | LeaseLost() | LeaseUnavailable():
             return Category.LOCK, ""
         case NotAccepting() | QuotaUsedUp():  # from enqueueing a follow-up
             return Category.DEPENDENCY, ""
         case SoftTimeLimitExceeded():
-            return Category.TIMEOUT, dependency
+            return Category.TIMEOUT, _dependency_of(error)
         case _ if is_retried:
             # Celery's bare ``Retry`` says nothing against the dependency.
             is_known = len(kind.dependencies) == 1 and type(error).__qualname__ != PLANNED_RETRY
@@ -208,6 +207,11 @@ def _cause_of(error: BaseException, kind: Kind, *, is_retried: bool) -> tuple[Ca
             return Category.DEPENDENCY, "database"
         case _:
             return Category.BUG, ""
+
+
+def _dependency_of(error: BaseException) -> str:
+    """Ask only errors of known classes, since a project's own ``__getattr__`` may raise."""
+    return getattr(error, "dependency", "")
 
 
 def _after_bug(claim: Claim, why: Failure) -> Retry | Dead:

@@ -94,7 +94,8 @@ def _is_of_channel(error: BaseException) -> bool:
 
 def _is_of_sqs_queue(error: BaseException) -> bool:
     requests = "SendMessage", "CreateQueue", "GetQueueAttributes"
-    return getattr(error, "operation_name", "") in requests
+    # A task's error comes here too, and its own ``__getattr__`` may raise anything.
+    return vars(error).get("operation_name") in requests
 
 
 def _code_of(error: BaseException) -> str:

@@ -124,7 +124,7 @@ def trace_task(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | N
             this.state, this.error = outcome.info.state, outcome.info.retval
     finally:
         this.claim.forget_interruption()
-    if this.first_error and report.is_unreachable(this.task.backend, this.error):
+    if this.first_error is not None and report.is_unreachable(this.task.backend, this.error):
         this.error = this.first_error  # Celery could not store that one as the task's failure
     if isinstance(this.error, BaseException):  # ``Retry`` and ``Ignore`` end here
         this.claim.note_raised(this.error)
@@ -132,7 +132,7 @@ def trace_task(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | N
         delivery.outcome = outcome
     if this.is_lost:
         raise ClaimLost(this.claim.id)
-    return getattr(outcome, "retval", None)
+    return None if isinstance(outcome, Exception) else outcome.retval
 
 
 def _tracer(task: Any, hostname: str | None) -> Any:

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from billiard.einfo import ExceptionWithTraceback
 from celery import Task
 from celery.app.task import Context
 from celery.bootsteps import RUN
@@ -86,7 +87,9 @@ class StoredRequest:
 
         if isinstance(exc_info, Handover):
             return self._take_over(exc_info)
-        error = getattr(exc_info.exception, "exc", None) or exc_info.exception
+        error = exc_info.exception
+        if isinstance(error, ExceptionWithTraceback):
+            error = error.exc
         if isinstance(error, Reject):
             with self._callers_context():
                 return as_celery()

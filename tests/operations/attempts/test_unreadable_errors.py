@@ -18,6 +18,11 @@ class Incomplete(Refused):
         pass
 
 
+class Proxying(Exception):
+    def __getattr__(self, name):
+        raise AttributeError(name) if name.startswith("_") else KeyError(name)
+
+
 def wrapped():
     error = ValueError("outer")
     error.__cause__ = Mute()
@@ -29,6 +34,7 @@ def wrapped():
     [
         (Mute, "Mute", "<str() of Mute failed>"),
         (wrapped, "ValueError", "outer"),
+        (lambda: Proxying("text"), "Proxying", "text"),
         (Incomplete, "Incomplete", "The error cannot be described"),
     ],
 )
