@@ -19,6 +19,7 @@ from operations.diagnostics.doctor import (
     work,
 )
 from operations.diagnostics.doctor.finding import Check, Finding
+from sekali import hidden_text
 
 #: By name: the server that a check asks first, and the check.
 CHECKS: dict[str, tuple[str, Check]] = {
@@ -100,8 +101,9 @@ def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]
 
 
 def failure(name: str, error: Exception) -> Finding:
-    """The result of a check that has raised this error."""
-    reason = " ".join(str(error).split()) or type(error).__name__
+    """The result of a check that has raised this error, whose message may quote users' text."""
+    message = "" if hidden_text.is_on() else " ".join(str(error).split())
+    reason = message or type(error).__name__
     return Finding(
         f"Cannot check {name}: {reason}",
         "Check that the server is running and that its URL is correct.",

@@ -18,7 +18,10 @@ from operations.models import Operation
 from operations.states import unknown_kinds
 from tests.lab.accepting import backlog
 from tests.lab.waiting import PATIENCE, wait_until
+from tests.operations.dead_letters.conftest import staff
 from tests.operations.dead_letters.pages import read
+
+__all__ = ["staff"]
 
 pytestmark = pytest.mark.usefixtures("own_kinds", "database", "locks", "broker", "cache_server")
 OVERVIEW = "/admin/operations/overview/"
@@ -85,6 +88,16 @@ def test_the_gauge_counts_the_problems_of_each_check_and_no_advice(let_checks_fi
 def test_advice_that_most_projects_get_needs_no_attention(admin_client, let_checks_find):
     let_checks_find(lambda name: [advice(name)] if name in ("role", "table size") else [])
     assert "Nothing needs attention" in read(admin_client, OVERVIEW)
+
+
+def test_the_error_of_a_failed_check_is_quoted_only_to_those_who_may_read_text(
+    admin_client, staff, monkeypatch
+):
+    monkeypatch.setitem(CHECKS, "claims", ("PostgreSQL", lambda: int("ann@example.com")))
+    assert "ann@example.com" in read(admin_client, OVERVIEW)
+    page = read(staff("view_operation"), OVERVIEW)
+    assert "Cannot check claims: ValueError" in page
+    assert "ann@example.com" not in page
 
 
 def test_no_scrape_waits_for_a_check_or_repeats_outdated_results(let_checks_find, monkeypatch):
