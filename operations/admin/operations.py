@@ -22,9 +22,9 @@ from django.utils.text import Truncator
 
 from operations.admin import bulk_pages, call_facts, call_states, canvas, request_links
 from operations.admin.by_hand_page import by_hand_page
-from operations.admin.column_search import CANCELLING, ColumnSearch
+from operations.admin.column_search import ColumnSearch
 from operations.admin.confirmation import author_of, confirm
-from operations.admin.pages import badge, json_text, relative, show, two_lines
+from operations.admin.pages import json_text, relative, show, two_lines
 from operations.admin.read_only import (
     COUNTED,
     ReadOnlyAdmin,
@@ -55,7 +55,6 @@ from operations.diagnostics.figures.history import (
     killed_runs,
     links,
     local_log,
-    marks_of,
     progress_text,
     redacted,
     stored_logs,
@@ -232,9 +231,9 @@ class OperationAdmin(ReadOnlyAdmin):
             "history", Attempt.objects.defer("details").order_by("-epoch")[:1], "latest"
         )
         prefetch_related_objects([row for row in rows if celery_kinds.is_task(row.kind)], latest)
-        marks = marks_of(rows)
+        statuses = call_states.statuses_of(rows)
         for row in rows:
-            row.mark = marks.get(row.pk)
+            row.shown_status = statuses[row.pk]
 
     @admin.display(description="Task")
     def operation(self, row: Operation) -> str:
@@ -264,11 +263,7 @@ class OperationAdmin(ReadOnlyAdmin):
 
     @admin.display(description="State")
     def status(self, row: Operation) -> str:
-        state = badge(call_states.state_of(row))
-        if mark := getattr(row, "mark", None):
-            return two_lines(state, mark)
-        is_cancelling = row.is_open and row.cancel_requested
-        return format_html("{} {}", state, badge(CANCELLING)) if is_cancelling else state
+        return getattr(row, "shown_status", "") or call_states.statuses_of([row])[row.pk]
 
     @admin.display(description="Owner and resource")
     def belongs_to(self, row: Operation) -> str:

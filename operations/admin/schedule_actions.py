@@ -9,7 +9,7 @@ from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html
 
-from operations.admin.call_states import states_of
+from operations.admin.call_states import STATUS_FIELDS, statuses_of
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, link, relative, two_lines
 from operations.controls import audit, kind_names
@@ -39,10 +39,10 @@ def status_of(row: Schedule | StoredSchedule) -> str:
 class ScheduleColumns:
     def annotate_page(self, rows: list[Any]) -> None:
         last = Operation.objects.filter(pk__in=[row.last_operation for row in rows])
-        states = states_of(last)
+        statuses = statuses_of(last.only(*STATUS_FIELDS))
         late = overdue.overdue()
         for row in rows:
-            row.last_state, row.is_overdue = states.get(row.last_operation), row.name in late
+            row.last_status, row.is_overdue = statuses.get(row.last_operation), row.name in late
 
     @admin.display(description="Name and task")
     def schedule(self, row: Any) -> str:
@@ -61,14 +61,12 @@ class ScheduleColumns:
         return status_of(row)
 
     def last_run(self, row: Any) -> str:
-        if not row.last_state:
+        if not row.last_status:
             return relative(row.last_at)
         return format_html("{} {}", relative(row.last_at), self.last_result(row))
 
     def last_result(self, row: Any) -> str:
-        return (
-            link("operation", row.last_operation, badge(row.last_state)) if row.last_state else ""
-        )
+        return link("operation", row.last_operation, row.last_status) if row.last_status else ""
 
     def next_run(self, row: Any) -> str:
         return relative(None if row.paused else row.next_at)

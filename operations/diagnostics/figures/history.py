@@ -2,7 +2,7 @@
 
 import re
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta
 from typing import Any, NamedTuple
@@ -15,6 +15,7 @@ from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
 from operations.choices import Outcome, State
 from operations.controls import kind_names
+from operations.controls.call_marks import as_field, marks_of
 from operations.diagnostics.figures import waiting
 from operations.diagnostics.figures.event_text import as_texts, in_words, shown
 from operations.kinds.compensation import COMPENSATION_SUFFIX
@@ -34,12 +35,6 @@ from sekali.conf import conf
 from sekali.stored_call import StoredCall
 
 _READY = "ready for a worker"
-#: After an attempt with one of these outcomes, the next one may have repeated or missed work. So
-#: lists say this of a call that is done.
-MARKS: dict[str, str] = {
-    Outcome.LOST: "after a lost attempt",
-    Outcome.REVOKED: "after an interrupted attempt",
-}
 
 
 class Event(NamedTuple):
@@ -108,13 +103,6 @@ def stored_logs(operation: Operation) -> list[AttemptLog]:
     for log in logs:
         log.text = hidden.without_values(log.text)
     return logs
-
-
-def marks_of(operations: Iterable[Operation]) -> dict[uuid.UUID, str]:
-    """The mark of each that is done after an unfinished attempt. A loss is the one to name."""
-    ids = [each.pk for each in operations if each.state == State.DONE]
-    unfinished = Attempt.objects.filter(operation__in=ids, outcome__in=MARKS).order_by("-outcome")
-    return {id: MARKS[outcome] for id, outcome in unfinished.values_list("operation", "outcome")}
 
 
 def attempts_begun(operation: Operation) -> int:
@@ -197,10 +185,13 @@ def _same_task(operation: Operation) -> Iterator[Event]:
     """A replacement and a second ``retry()`` of one run keep the id of their Celery task."""
     task_id = celery_kinds.is_task(operation.kind) and StoredCall(operation.payload).task_id
     if isinstance(task_id, str):
-        for other in _of_task(task_id, operation.request_id).exclude(pk=operation.pk)[:50]:
+        others = _of_task(task_id, operation.request_id).exclude(pk=operation.pk)[:50]
+        marks = marks_of(others)
+        for other in others:
             details = {
                 "kind": kind_names.label(other.kind),
                 "state": other.state,
+                **as_field(marks, other.pk),
                 "attempts": other.attempts,
             }
             yield Event(other.created_at, "another call with this task id", details, other)
@@ -385,7 +376,8 @@ def _compensation(id: str) -> Iterator[Event]:
         yield Event(undoing.created_at, "compensation accepted", details, undoing)
         if undoing.finished_at:
             what = f"compensation ended: {undoing.state}"
-            yield Event(undoing.finished_at, what, details, undoing)
+            mark = as_field(marks_of([undoing]), undoing.pk)
+            yield Event(undoing.finished_at, what, {**details, **mark}, undoing)
 
 
 def undeleted_keys(attempts: list[Attempt]) -> list[str]:

@@ -7,10 +7,11 @@ import pytest
 from celery import chain
 from celery.beat import Scheduler
 from django.core.management import call_command
+from django.utils import timezone
 
 from operations import testing
 from operations.celery.beat.process import Diary
-from operations.models import Attempt, Operation
+from operations.models import Attempt, Operation, Schedule
 from tests.operations.celery_tasks.test_bulk_actions import task
 from tests.operations.dead_letters.pages import read
 from tests.operations.requests.rows import CALLS, REQUESTS, stored
@@ -60,13 +61,16 @@ def test_each_page_and_command_that_lists_a_call_shows_its_mark(pay, chief):
     chain(pay.si(7), pay.si(8)).delay()
     call = run_all()
     follower = Operation.objects.latest("seq")
-    request = stored("pay-1", calls=[call.pk])
+    request, now = stored("pay-1", calls=[call.pk]), timezone.now()
+    times = {"next_at": now, "last_at": now, "declared_at": now}
+    Schedule.objects.create(name="daily", definition="@daily", last_operation=call.pk, **times)
     pages = [
         REQUESTS,
         f"{REQUESTS}{request.public_id}/change/",
         CALLS,
         f"{CALLS}{follower.pk}/change/",  # its canvas
         f"{CALLS}bulk/?action=run_again&state=done&kind={call.kind}",
+        "/admin/operations/schedule/",
     ]
     commands = [*commands_for(call), ("operation", follower.pk)]
 
@@ -80,15 +84,16 @@ def test_each_page_and_command_that_lists_a_call_shows_its_mark(pay, chief):
     assert marked() == [*pages, *commands]
 
 
-def test_beats_entry_shows_the_mark(pay, chief):
+def test_its_own_page_and_beats_entry_show_the_mark(pay, chief):
     pay.app.conf.beat_schedule = {"hourly": {"task": "shop.pay", "schedule": 3600, "args": [7]}}
     diary = Diary(scheduler := Scheduler(pay.app))
     scheduler.apply_entry(scheduler.schedule["hourly"])
     diary.write()
     call = run_all()
-    assert MARK not in read(chief, "/admin/operations/schedule/")
+    pages = f"{CALLS}{call.pk}/change/", "/admin/operations/schedule/"
+    assert [MARK in read(chief, page) for page in pages] == [False, False]
     lose_first_attempt(call)
-    assert MARK in read(chief, "/admin/operations/schedule/")
+    assert [MARK in read(chief, page) for page in pages] == [True, True]
 
 
 def test_programs_get_the_mark_as_a_further_field_and_the_same_columns(pay):
