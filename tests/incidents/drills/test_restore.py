@@ -3,7 +3,7 @@
 import pytest
 from django.db import connection
 
-from operations.models import Operation
+from operations.models import KindControl, Operation
 from tests.docs.runbook import PAGES, code_in, section
 from tests.incidents.drills.site import query, wait_for_calls
 from tests.lab.waiting import wait_until
@@ -90,6 +90,7 @@ def start_workers(site):
 
 def test_nothing_runs_twice_after_the_steps_of_the_page(restored):
     restored.type(HOLD)
+    assert KindControl.objects.get(kind="shop.pay.compensate").paused
     calls = listed()
     assert calls.keys() == {"export", "pay", "charge", "capture", "remind", "mail"}
     assert "order-4" in restored.type("manage.py operation OPERATION", OPERATION=calls["charge"][0])
