@@ -6,7 +6,7 @@ each request. Elsewhere, as in workers and commands, each function returns its i
 """
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
@@ -155,23 +155,26 @@ def key(text: str, template: str = "") -> str:
     if not template:
         template = ":".join([*_PREFIX.findall(text), *_templates])
     literal = re.sub(r"\{[^}]*\}", ":", template)
-    words = {word for part in _PART.findall(literal) for word in _WORD.findall(part)}
-    return _only_words(text, words.__contains__)
+    known = {word for part in _PART.findall(literal) for word in _WORD.findall(part)}
+    return _only_words(text, known.__contains__)
 
 
-def name(text: str, texts: Iterable[str] | None = None) -> str:
+def words(texts: Iterable[str]) -> set[str]:
+    """Return the words by which a text is recognized if code has split it or changed its case."""
+    return {word for text in texts for word in re.findall("[a-z0-9]{4,}", text.lower())}
+
+
+def name(text: str, quoted: Container[str] | None = None) -> str:
     """Keep the plain words of a name that code has made, such as that of a step.
 
-    :param texts: those of the arguments. If they are not known, only the first word stays
+    :param quoted: the :func:`words` of the arguments. Without them, only the first word stays
     """
     if not is_on():
         return text
     first = re.match(r"\(?([A-Za-z_.-]+)(?=[\s:()]|\Z)", text)
     own = _WORD.findall(first[1]) if first else []
-    if texts is None:
+    if quoted is None:
         return _only_words(text, own.__contains__)
-    # Code may have taken a part of an argument, or changed its case.
-    quoted = {word for each in texts for word in re.findall("[a-z0-9]{4,}", each.lower())}
 
     def is_known(word: str) -> bool:
         is_plain = re.fullmatch("[A-Za-z]+[0-9]{0,2}", word) and word.lower() not in quoted
@@ -182,8 +185,9 @@ def name(text: str, texts: Iterable[str] | None = None) -> str:
 
 def _only_words(text: str, is_known: Callable[[str], object]) -> str:
     def shown(part: re.Match[str]) -> str:
-        words = _WORD.findall(part[0])
-        is_shown = all(is_known(word) or _PRINTED.fullmatch(word) for word in words)
+        is_shown = all(
+            is_known(word) or _PRINTED.fullmatch(word) for word in _WORD.findall(part[0])
+        )
         return part[0] if is_shown else HIDDEN
 
     return _PART.sub(shown, text)

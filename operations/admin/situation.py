@@ -63,5 +63,5 @@ def _error(operation: Operation, letter: DeadLetter | None) -> str:
         parts = ["Its last attempt failed", *last] if last and last[0] else []
     *names, message = parts or [""]
     parts = [*names, message and hidden_text.message(str(message))]
-    with hidden_text.hiding(False):
+    with hidden_text.hiding(False):  # the type or the code stays
         return Filter.of(operation).text(": ".join(str(part) for part in parts if part))

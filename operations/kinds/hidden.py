@@ -26,6 +26,8 @@ from sekali.stored_call import REQUEST, StoredCall
 
 #: What is nested more deeply is hidden, since looking for secrets in it would exhaust the stack.
 DEEPEST = 64
+#: Characters. No name or key holds a longer text, and looking for one would slow down a page.
+_QUOTED = 1_000
 
 
 class Filter:
@@ -82,7 +84,7 @@ class Filter:
             return hidden_text.traceback(redaction.redact(text))
 
     def without_values(self, text: str) -> str:
-        """Filter a text that nobody gets hidden whole, such as a log, which has its permission."""
+        """Filter a text that is never hidden whole. A log, for example, has its own permission."""
         with self.applied():
             return redaction.redact(text)
 
@@ -91,9 +93,7 @@ class Filter:
         if not hidden_text.is_on():
             return text
         with self.applied():
-            text = redaction.redact_key(text)
-        texts = texts_of([*self.values, *self._texts]) if self._has_arguments() else None
-        return hidden_text.name(text, texts)
+            return hidden_text.name(redaction.redact_key(text), self._words)
 
     def resource(self, resource: str) -> str:
         """The same for the name of a resource."""
@@ -124,10 +124,10 @@ class Filter:
     def applied(self) -> AbstractContextManager[None]:
         """Inside the block, the functions of ``redaction`` and all logs use this filter."""
         texts = self._texts if hidden_text.is_on() else []
-        return redaction.hiding([*self.values, *texts])
+        return redaction.hiding([*self.values, *(text for text in texts if len(text) < _QUOTED)])
 
     @cached_property
-    def _texts(self) -> list[Any]:
+    def _texts(self) -> list[str]:
         """The strings among the arguments that are hidden only because they are text."""
         shown = _pruned(self._for_viewers)
         return list(set(_strings_in(shown)) - set(_strings_in(self._without_text(shown))))
@@ -146,12 +146,15 @@ class Filter:
             kept = {n: hidden_text.printed(shown[n]) for n in decimals if isinstance(shown[n], str)}
         return hidden_text.arguments(shown) | kept
 
-    def _has_arguments(self) -> bool:
-        """Whether the arguments can be read, so that their texts are recognized elsewhere."""
+    @cached_property
+    def _words(self) -> set[str] | None:
+        """The words of all that is hidden in the arguments; None if those cannot be read."""
         if not (self._kind and self._payload and isinstance(self._payload, dict)):
-            return False
+            return None
         call = StoredCall(self._payload)
-        return not (self._kind.task and (call.is_erased or call.is_opaque))
+        if self._kind.task and (call.is_erased or call.is_opaque):
+            return None
+        return hidden_text.words(texts_of([*self.values, *self._texts]))
 
     @cached_property
     def _for_viewers(self) -> Any:

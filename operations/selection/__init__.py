@@ -23,6 +23,7 @@ The other modules serve that path:
 ``run_again``            makes an ended call again
 ``holds``                tells what a run has to wait for
 ``followed_operations``  tells what becomes of the operations that a run has started
+``shown``                hides the text in a run's filter and notes from viewers
 ``run_results``          tells why parts of a run have not succeeded
 ``unfinished_runs``      counts the runs that have not ended
 ``representation``       shows runs to programs

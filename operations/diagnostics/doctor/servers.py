@@ -8,7 +8,6 @@ from urllib.parse import urlsplit
 from django.apps import apps
 from django.conf import settings
 from django.core import checks
-from django.core.exceptions import ImproperlyConfigured
 from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 from redis import ResponseError
@@ -60,7 +59,7 @@ def _may_serve_staff_routes() -> bool:
     """A worker's host may be unable to import the views, which must not fail the check."""
     try:
         return serves_staff_routes()
-    except (ImportError, ImproperlyConfigured):
+    except Exception:  # noqa: BLE001  (Django's own check reports a broken URLconf)
         return False
 
 
