@@ -1,6 +1,6 @@
 """Ends all work in a copy of a database, without anything that usually follows an ending.
 
-A cancellation would still run a compensation, a ``link_error`` or the next call of a chain. On a
+A cancellation would still run a compensation, a chord's ``link_error`` or a chain's next call. On a
 copy, those repeat what the original does.
 """
 

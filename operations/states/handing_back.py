@@ -47,7 +47,7 @@ def take(id: uuid.UUID) -> Row | None:
     """End a call, and return what its message needs. None: it no longer waits for its time.
 
     Publish that message in the same transaction. Celery never hears of the cancellation, since it
-    would report the task as revoked and call its ``link_error``.
+    would report the task as revoked.
     """
     error = operation_errors.of_refusal("handed_back", "Plain Celery runs it, under the same id.")
     ended = cancellation.cancel_where(

@@ -11,11 +11,12 @@ from django.db.models.functions import Now
 
 from locks import Lease, leased
 from locks.models import InvalidationRecord
-from operations import Refused, current_claim, operation, testing
+from operations import NotReady, Refused, current_claim, operation, testing
+from operations.broker.interface import DeadMessage
 from operations.controls import audit
 from operations.controls.audit import Author
-from operations.dead_letters import access
-from operations.models import DeadLetter, Operation, OwnerQuota, StoredSchedule
+from operations.dead_letters import access, recorder
+from operations.models import DeadLetter, Operation, OwnerQuota, StoredSchedule, UnreportedSuccess
 from operations.schedules import declared
 from operations.selection import call_filter, interventions, letter_filter, runs
 from tests.operations.dead_letters.dead import advance
@@ -91,6 +92,12 @@ def _operations(author):
     def crash(note: str) -> None:
         raise LookupError("zqoperationerror")
 
+    @operation("shop.defer")
+    def defer() -> None:
+        raise NotReady(DAY, "zqdeferral")
+
+    deferred = defer.enqueue()
+    Operation.objects.filter(pk=deferred.id).update(deferred_since=Now() - 400 * DAY)
     handle = invite.enqueue("zqguest", "a zqsignal")
     refuse.using(key="k-2").enqueue("zqcoupon")
     crash.enqueue("zqnote")
@@ -125,4 +132,15 @@ def _others(author, stack):
     audit.record(author, "lease.release", "lease:login:zqreleased", reason="stuck")
     InvalidationRecord.objects.create(key="profile:zqcachekey", recorded_at=Now(), due_at=Now())
     OwnerQuota.objects.create(owner_id=author.user, kind="shop.crash")
+    recorder._record(DeadMessage("1", b"zqbody", "celery", why="zqwhy"))
+    UnreportedSuccess.objects.create(
+        operation_id=Operation.objects.filter(state="done").earliest("pk").pk,
+        kind="celery:shop.greet",
+        report="{}",
+        is_pickled=False,
+        has_links=True,
+        reason="OSError: zqunreported",
+        created_at=Now(),
+        due_at=Now() + DAY,
+    )
     failed("k-1", calls=list(Operation.objects.values_list("pk", flat=True)))
