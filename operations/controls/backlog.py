@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from operations.database import array, execute, fetch_all
+from operations.database import agenda, array, execute, fetch_all
 from operations.database.index_order import fetch_in_index_order
 from operations.dependencies import registered
 from operations.kinds import Kind, registry
@@ -202,8 +202,9 @@ ON CONFLICT (kind) DO NOTHING
 def record_held_kinds() -> None:
     """Store the time for each kind that is held now. Its wait for a worker begins after that."""
     kinds = list(registry.kinds())
-    also = array(_held_by_dependencies(kinds))
-    execute(_RECORD_HELD, {**rates.held_parameters(kinds), "also": also}, indexed=True)
+    also, parameters = _held_by_dependencies(kinds), rates.held_parameters(kinds)
+    if also or not agenda.rules_out(f"SELECT FROM {rates.HELD}", parameters):
+        execute(_RECORD_HELD, parameters | {"also": array(also)}, indexed=True)
 
 
 # --- Applying it ----------------------------------------------------------------------

@@ -16,7 +16,7 @@ refused, so their calls are not even read.
 import time
 
 from operations.controls import backlog
-from operations.database import array, execute, fetch_all
+from operations.database import agenda, array, execute, fetch_all
 from operations.kinds import Kind, registry
 from operations.observability import logs
 from operations.states.acceptance import SHORTEST_WAIT
@@ -47,14 +47,20 @@ WHERE kind = ANY(%(kinds)s::text[]) AND shed_until IS NOT NULL
 
 _COUNTED = f"(SELECT * FROM {BACKLOG} AS o WHERE kind = ANY(%(counted)s::text[]) AND NOT parked)"
 
-#: Does any kind refuse operations, or might it have to? This is far cheaper than ``_UPDATE``.
-_MAY_CHANGE = f"""
+_DEPTH_OF = f"""
 WITH before AS MATERIALIZED (SELECT {FUTILE_VISITS} AS visits)
 SELECT count(*) AS depth, {FUTILE_VISITS} - (SELECT visits FROM before) AS futile_visits,
     count(*) > %(depth)s OR extract(epoch FROM statement_timestamp() - min(not_before)) > %(age)s
     OR EXISTS (SELECT FROM operations_kindcontrol WHERE shed_until IS NOT NULL OR NOT accepting)
     AS may_change
-FROM {_COUNTED} AS o WHERE (SELECT visits FROM before) IS NOT NULL
+FROM {{rows}} AS o WHERE (SELECT visits FROM before) IS NOT NULL
+"""
+#: Does any kind refuse operations, or might it have to? This is far cheaper than ``_UPDATE``.
+_MAY_CHANGE = _DEPTH_OF.format(rows=_COUNTED)
+#: Finds a row if ``_MAY_CHANGE`` has anything to tell, be it only that counting is costly.
+_ANY_NEWS = f"""
+SELECT FROM ({_DEPTH_OF.format(rows=f"(SELECT * FROM {_COUNTED} AS o LIMIT 1)")}) AS found
+WHERE may_change OR depth > 0 OR futile_visits > {ROWS_PER_SECOND}
 """
 
 _UPDATE = f"""
@@ -106,6 +112,8 @@ class LoadShedding:
             return
         started = time.monotonic()
         self._next_update = started + self._interval
+        if not (self._depth or self._shedding) and agenda.rules_out(_ANY_NEWS, _limits()):
+            return
         writes = fetch_all(_WRITES, {})[0]["writes"]
         may_read = ROWS_PER_SECOND * (started - self._counted_at)
         if may_read + ROWS_PER_WRITE * abs(writes - self._writes) >= self._depth:
@@ -120,11 +128,9 @@ class LoadShedding:
         kinds = list(registry.kinds())
         parameters = {
             "kinds": [kind.name for kind in kinds],
-            "counted": array(kind.name for kind in kinds if not kind.task),
+            **_limits(),
             # Clients never submit a compensation, so there is nobody to refuse.
             "critical": [kind.name for kind in kinds if _is_never_shed(kind)],
-            "depth": conf.SEKALI_SHED_DEPTH,
-            "age": conf.SEKALI_SHED_AGE,
             "shortest": SHORTEST_WAIT,
             "longest": LONGEST_WAIT,
             "per_second": OPERATIONS_PER_SECOND,
@@ -140,6 +146,12 @@ class LoadShedding:
         for kind in sorted(shedding - self._shedding):
             log.warning("load_shedding_started", extra={"kind": kind})
         self._shedding = shedding
+
+
+def _limits() -> dict[str, object]:
+    """Return the parameters of ``_MAY_CHANGE``."""
+    counted = array(kind.name for kind in registry.kinds() if not kind.task)
+    return {"counted": counted, "depth": conf.SEKALI_SHED_DEPTH, "age": conf.SEKALI_SHED_AGE}
 
 
 def _is_never_shed(kind: Kind) -> bool:

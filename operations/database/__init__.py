@@ -29,8 +29,8 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
 from locks.transactions import close_as_lost, close_at_once
+from operations.database import agenda, deadline, poolers
 from operations.database import connecting as connecting  # it gives new connections a deadline
-from operations.database import deadline, poolers
 from operations.database.prepared import COMMIT, LOADERS, Array, Plans, Result, Statement
 from operations.database.prepared import Row as Row
 from sekali.conf import conf
@@ -162,18 +162,49 @@ def polling() -> Iterator[None]:
         _is_polling.reset(token)
 
 
+def search(sql: str, parameters: Row) -> list[Row]:
+    """Run the read-only query with which a duty of the dispatcher looks for work, ``indexed``.
+
+    In a round with nothing to do this sends no statement; see ``agenda``.
+    """
+    return _search(sql, parameters).rows
+
+
+def finds(sql: str, parameters: Row) -> bool:
+    """Whether :func:`search` finds anything. A duty asks this before a statement that writes."""
+    return bool(_search(sql, parameters).row_count)
+
+
+def _search(sql: str, parameters: Row) -> Result:
+    if agenda.rules_out(sql, parameters):
+        return Result([], 0)
+    result = _run(sql, parameters, prepared=False, indexed=True)
+    if result.row_count:
+        agenda.note_work()
+    return result
+
+
+def fetch_impatiently(sql: str) -> list[Row]:
+    """Run a query that reads many tables, ``indexed`` and outside any transaction.
+
+    It gives way to a migration, which a deadlock with it could otherwise abort.
+
+    :raises OperationalError: also if a table is locked
+    """
+    return _run(sql, {}, prepared=False, settings=_IMPATIENTLY).rows
+
+
 def finds_any(query: Callable[[], QuerySet[Any]]) -> bool:
-    """Like ``query().exists()`` for a function that always makes the same query.
+    """Like :func:`finds`, for a function that always makes the same query.
 
     The query is built once, because that costs far more than a search that finds nothing.
     """
-    return bool(execute(_sql_of(query), {}))
+    return finds(_sql_of(query), {})
 
 
 @cache
 def _sql_of(query: Callable[[], QuerySet[Any]]) -> str:
-    sql, values = query().order_by().values("pk")[:1].query.sql_with_params()
-    return str(connection.ops.compose_sql(sql, values)).replace("%", "%%")  # type: ignore[attr-defined]
+    return agenda.with_values(*query().order_by().values("pk")[:1].query.sql_with_params())
 
 
 def array(values: Iterable[object]) -> str:
@@ -188,6 +219,10 @@ def array(values: Iterable[object]) -> str:
 _SPECIAL = re.compile(r'["\\]')
 #: Statements that are sent together share a transaction, and these settings end with it.
 INDEXES_ONLY = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off; "
+#: The same as one statement, which can be prepared.
+_BY_INDEX = "SELECT set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true)"
+#: PostgreSQL looks for a deadlock only after a second.
+_IMPATIENTLY = f"{_BY_INDEX}, set_config('lock_timeout', '200ms', true)"
 #: A migration has changed the type of a column, or something has reset the session.
 _OUTDATED = (pg.FeatureNotSupported, pg.InvalidSqlStatementName)
 
@@ -200,6 +235,7 @@ def _run(
     *,
     commit: bool = False,
     pipelined: Pipelined | None = None,
+    settings: str = "",
 ) -> Result:
     database = connections["default"]
     require_postgres(database)
@@ -215,9 +251,11 @@ def _run(
             if pipelined or (commit and database.in_atomic_block):
                 statements.append(COMMIT)
             return _run_prepared(database, plans, statements, pipelined)
+        if indexed:
+            settings = _BY_INDEX
         if _is_polling.get() and database.autocommit and (plans := _plans_of(database)):
             try:
-                if result := plans.run_if_repeated(sql, parameters, indexed=indexed):
+                if result := plans.run_if_repeated(sql, parameters, settings):
                     return result
             except _OUTDATED:
                 plans.forget()
@@ -226,7 +264,7 @@ def _run(
             raw = cursor.cursor = psycopg.ClientCursor(database.connection, row_factory=dict_row)
             for oid, loader in LOADERS.items():
                 raw.adapters.register_loader(oid, loader)
-            prefix = INDEXES_ONLY if indexed and database.autocommit else ""
+            prefix = f"{settings}; " if settings and database.autocommit else ""
             cursor.execute(prefix + sql, parameters)
             while raw.nextset():
                 pass

@@ -50,7 +50,6 @@ class Statement(NamedTuple):
 
 
 COMMIT = Statement("COMMIT", {})
-_INDEXES_ONLY = "SELECT set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true)"
 
 
 class Result(NamedTuple):
@@ -121,10 +120,12 @@ class Plans:
         results, error = self._send([self._command(*each) for each in (*begin, *statements)])
         return results[len(begin) :], error
 
-    def run_if_repeated(self, sql: str, parameters: Row, *, indexed: bool) -> Result | None:
+    def run_if_repeated(self, sql: str, parameters: Row, settings: str) -> Result | None:
         """Run a statement if it had the same values the last time. Otherwise return None.
 
         The plan is the one that PostgreSQL would make for these values, and not a generic one.
+
+        :param settings: a statement that runs first, in the same transaction; or an empty string
         """
         last = self._repeated.get(sql)
         if last is None and (";" in sql or len(self._repeated) >= MOST):
@@ -134,18 +135,27 @@ class Plans:
             self._repeated[sql] = _Repeated(values)
             self._drop(last)
             return None
-        if last.plan is None or time.monotonic() >= last.plan_again_at:
+        is_planned = time.monotonic() < last.plan_again_at
+        if last.plan is None or not is_planned:
             self._drop(last)
             text = psycopg.ClientCursor(self._raw).mogrify(sql, parameters)
             last.plan = _Plan(text, (), Transformer(self._cursor))
             last.plan_again_at = time.monotonic() + PLAN_AGE
-        settings, began = [self._command(_INDEXES_ONLY, {})] if indexed else [], time.monotonic()
-        results, error = self._send([*settings, (last.plan, [])])
+        if settings and not last.plan.name:
+            self._prepare(last.plan, settings)
+        first, began = [self._command(settings, {})] if settings else [], time.monotonic()
+        results, error = self._send([*first, (last.plan, [])])
         if error:
             raise error
-        if time.monotonic() - began > SLOW:
+        if is_planned and time.monotonic() - began > SLOW:  # planning alone may take that long
             last.plan_again_at = 0
         return results[-1]
+
+    def _prepare(self, plan: _Plan, settings: str) -> None:
+        """Preparing locks the statement's tables, so a ``lock_timeout`` must apply to it too."""
+        name = f"sekali_{next(_numbers)}"
+        self._cursor.execute(f"{settings}; PREPARE {name} AS {plan.text}", prepare=False)
+        plan.name = name.encode()
 
     def _drop(self, repeated: _Repeated | None) -> None:
         if repeated and repeated.plan and repeated.plan.name:

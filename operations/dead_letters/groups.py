@@ -16,7 +16,7 @@ from django.utils import timezone
 
 from operations.controls import audit
 from operations.controls.audit import Author
-from operations.database import execute
+from operations.database import agenda, execute
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, LetterGroup, LetterGroupHour, Operation
@@ -72,7 +72,8 @@ ON CONFLICT (signature) DO UPDATE SET
 
 def count_changes() -> None:
     """Add the latest changes to the counters of their groups. One statement."""
-    execute(_COUNT_CHANGES, {"limit": BATCH})
+    if not agenda.rules_out("SELECT FROM operations_lettergroupchange ORDER BY id LIMIT 1", {}):
+        execute(_COUNT_CHANGES, {"limit": BATCH})
 
 
 def largest(limit: int) -> list[LetterGroup]:

@@ -9,10 +9,11 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 
-from django.db import connection
+from django.db import OperationalError, connection
+from psycopg.errors import LockNotAvailable
 
 from locks.cache import invalidation_records
 from operations.attempts import complete_rescue
@@ -20,7 +21,16 @@ from operations.broker import Broker, BrokerUnavailable, after_commit
 from operations.controls import backlog
 from operations.controls.load_shedding import LoadShedding
 from operations.controls.needed_servers import needs_redis
-from operations.database import Row, execute, is_outage, is_read_only, polling
+from operations.database import (
+    Row,
+    execute,
+    fetch_impatiently,
+    finds,
+    is_outage,
+    is_read_only,
+    polling,
+)
+from operations.database.agenda import Agenda
 from operations.database.dedicated import accepts_connections
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
@@ -34,7 +44,7 @@ from operations.observability import logs, process_counts
 from operations.observability.metrics import ROUNDS
 from operations.schedules import Scheduler
 from operations.selection.progress import advance_runs, has_active_runs
-from operations.states import expiry, next_up, outbox, rates, rescue, unknown_kinds
+from operations.states import deployments, expiry, next_up, outbox, rates, rescue, unknown_kinds
 from operations.states.steps import deliver_signals, wake_parents
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
@@ -72,6 +82,7 @@ class Dispatcher:
         self._errors_logged = partial(_errors_logged, broker, presence)
         self._dead_letter_recorder = broker and Recorder(broker)
         self._waker = broker and Waker(broker, self._errors_logged)
+        self._agenda = Agenda()
         self._load_shedding = LoadShedding()
         self._scheduler = Scheduler()
         self._stranded_calls = stranded_calls.StrandedCalls()
@@ -100,33 +111,18 @@ class Dispatcher:
         """
         failed = 0
         while True:
-            pause = min(LONGEST_PAUSE, conf.SEKALI_DISPATCH_INTERVAL * 2**failed)
-            failed = min(failed + 1, 10)
-            # Steps outside the round also run while the broker is down or full.
-            self._every(0, self._fire_schedules)
-            self._every(0, analyze_outgrown_tables)
-            self._every(EXPIRY_INTERVAL, self._expire)
-            self._every(TIDY_INTERVAL, rates.tidy)
-            self._every(backlog.INTERVAL, self._record_held_kinds)
-            if self._presence:
-                self._every(TIDY_INTERVAL, self._presence.forget_others)
-                self._every(TASKS_INTERVAL, self._presence.record_tasks)
-            # Before the round, which then sends at once what a run has started.
-            next_step = math.inf
-            with self._errors_logged():
-                next_step = self._advance_runs()
-            with self._errors_logged():
-                full = self.round() >= conf.SEKALI_DISPATCH_BATCH or self._has_more_sleepers
-                full = full or self._scheduler.has_more
-                pause, failed = 0 if full else min(conf.SEKALI_DISPATCH_INTERVAL, next_step), 0
-            if self._presence and failed > 1:
-                self._presence.step_back()  # the cause may lie in this process
-            self._every(0, self._record_dead_letters)
-            self._every(0, groups.count_changes)
-            self._every(ledger_totals.INTERVAL, ledger_totals.add_newest)
-            interval = min(unknown_kinds.INTERVAL, conf.SEKALI_DEFER_LIMIT / 4)
-            self._every(interval, unknown_kinds.report_and_expire)
-            self._every(stranded_calls.INTERVAL, self._stranded_calls.report)
+            with self._agenda.round(), ExitStack() as this_round:
+                with self._errors_logged():
+                    this_round.enter_context(deployments.reading_addresses_once())
+                    self._ask_what_is_due()
+                self._before_round()
+                pause = self._try_round(failed)
+                self._after_round()
+            if pause is None:
+                pause = min(LONGEST_PAUSE, conf.SEKALI_DISPATCH_INTERVAL * 2**failed)
+                failed = min(failed + 1, 10)
+            else:
+                failed = 0
 
             next_round = time.monotonic() + pause
             while not failed and (wait := self._until_room()) < pause:
@@ -136,6 +132,49 @@ class Dispatcher:
                 pause = max(0, next_round - time.monotonic())
             if stopping(pause):
                 return
+
+    def _ask_what_is_due(self) -> None:
+        try:
+            self._agenda.ask(fetch_impatiently)
+        except OperationalError as error:
+            if not isinstance(error.__cause__, LockNotAvailable):
+                raise
+
+    def _before_round(self) -> None:
+        """Steps outside the round also run while the broker is down or full."""
+        self._every(0, self._fire_schedules)
+        self._every(0, analyze_outgrown_tables)
+        self._every(EXPIRY_INTERVAL, self._expire)
+        self._every(TIDY_INTERVAL, rates.tidy)
+        self._every(backlog.INTERVAL, self._record_held_kinds)
+        if self._presence:
+            self._every(TIDY_INTERVAL, self._presence.forget_others)
+            self._every(TASKS_INTERVAL, self._presence.record_tasks)
+
+    def _try_round(self, failed: int) -> float | None:
+        """Make a round. Return the pause before the next one, or None if this one has failed.
+
+        :param failed: how many rounds in a row have failed before
+        """
+        # Before the round, which then sends at once what a run has started.
+        next_step = math.inf
+        with self._errors_logged():
+            next_step = self._advance_runs()
+        with self._errors_logged():
+            full = self.round() >= conf.SEKALI_DISPATCH_BATCH or self._has_more_sleepers
+            full = full or self._scheduler.has_more
+            return 0 if full else min(conf.SEKALI_DISPATCH_INTERVAL, next_step)
+        if self._presence and failed:
+            self._presence.step_back()  # the cause may lie in this process
+        return None
+
+    def _after_round(self) -> None:
+        self._every(0, self._record_dead_letters)
+        self._every(0, groups.count_changes)
+        self._every(ledger_totals.INTERVAL, ledger_totals.add_newest)
+        interval = min(unknown_kinds.INTERVAL, conf.SEKALI_DEFER_LIMIT / 4)
+        self._every(interval, unknown_kinds.report_and_expire)
+        self._every(stranded_calls.INTERVAL, self._stranded_calls.report)
 
     def round(self) -> int:
         """Make one round:
@@ -152,7 +191,7 @@ class Dispatcher:
         :raises BrokerUnavailable: the broker does not answer; operations were rescued all the same
         """
         is_elsewhere = connection.alias != conf.LOCKS_DATABASE
-        if is_elsewhere or execute(invalidation_records.ANY_DUE, {}, indexed=True):
+        if is_elsewhere or finds(invalidation_records.ANY_DUE, {}):
             helper_threads.run("the cache", invalidation_records.apply_due)
         self._rescue()
         if self._rescued:

@@ -13,6 +13,7 @@ def add(path: str, *, every: float = 0) -> None:
     It runs in the dispatcher's thread and outside any transaction, so it must be quick, and leave
     any server but PostgreSQL to ``helper_threads``. Other processes may run it at the same time. An
     exception is logged, and after ``BrokerUnavailable`` another process gets its turn to dispatch.
+    It must look for work with ``database.search()`` or ``finds()``, which are free while idle.
 
     :param path: the function's dotted name, so that only a dispatcher has to import it
     :param every: the seconds between two calls. By default, it is called in each round

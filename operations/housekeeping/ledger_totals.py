@@ -19,7 +19,7 @@ from collections import defaultdict
 from django.db import transaction
 
 from operations.choices import INTERRUPTED
-from operations.database import fetch_all
+from operations.database import finds
 from sekali.celery_kinds import IS_PLANNED_RETRY
 from sekali.database import sql_cursor
 
@@ -84,8 +84,7 @@ class NotCountedYet(Exception):
 def add_newest() -> None:
     """The dispatcher's duty: add one batch of each ledger, which takes little of its time."""
     for ledger in _SUMS:
-        (row,) = fetch_all(_COUNTED.format(ledger), {"ledger": ledger})
-        if row["counted"] < row["last"]:
+        if finds(_IS_BEHIND.format(ledger), {"ledger": ledger}):
             update(batches=1)
             return
 
@@ -209,6 +208,7 @@ _COUNTED = """
 SELECT COALESCE((SELECT counted FROM operations_ledgerposition WHERE ledger = %(ledger)s), 0)
     AS counted, COALESCE((SELECT max(id) FROM {}), 0) AS last
 """
+_IS_BEHIND = f"SELECT FROM ({_COUNTED}) AS position WHERE counted < last"
 
 
 def totals() -> Totals:

@@ -4,7 +4,7 @@ For a table of a few pages a sequential scan is the best plan, and workers keep 
 a burst each claim would read the whole table until autovacuum comes by, up to a minute later.
 """
 
-from operations.database import execute, fetch_all
+from operations.database import execute, search
 
 _OUTGROWN = """
 SELECT oid::regclass::text AS name FROM pg_class
@@ -22,5 +22,5 @@ _TABLES = [
 
 def analyze_outgrown_tables() -> None:
     """Update the size of each table. One column is enough for that."""
-    for table in fetch_all(_OUTGROWN, {"tables": _TABLES}):
+    for table in search(_OUTGROWN, {"tables": _TABLES}):
         execute(f"ANALYZE (SKIP_LOCKED) {table['name']} (kind)", {})

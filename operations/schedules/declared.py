@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 
 from django.db import connections, transaction
 
-from operations.database import Row, execute, fetch_all, fetch_one
+from operations.database import Row, execute, fetch_all, fetch_one, search
 from operations.database.dedicated import without_pool
 from operations.errors import UnknownKind
 from operations.kinds import registry
@@ -141,7 +141,8 @@ class Declared(Locked):
 
 
 def due(timetables: Mapping[str, Timetable]) -> list[str]:
-    return [row["name"] for row in fetch_all(_DUE, {}) if row["name"] in timetables]
+    rows = search(f"{_DUE} AND name = ANY(%(names)s::text[])", {"names": list(timetables)})
+    return [row["name"] for row in rows]
 
 
 def take(name: str, timetable: Timetable) -> list[Declared]:

@@ -13,7 +13,7 @@ from typing import Any
 
 from django.db import transaction
 
-from operations.database import Row, execute, fetch_all, fetch_one
+from operations.database import Row, execute, fetch_all, fetch_one, search
 from operations.errors import BadPayload, NotReady, UnknownKind
 from operations.kinds import Kind, invocation, payload, registry
 from operations.kinds.timetable import Timetable, timetable_problems
@@ -168,7 +168,7 @@ ORDER BY due_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED
 def kinds_with_ticks() -> list[str]:
     """Schedules of a kind that this process does not know stay due, for a version that does."""
     known = {"kinds": [kind.name for kind in registry.kinds()]}
-    return [row["kind"] for row in fetch_all(KINDS_WITH_TICKS, known, indexed=True)]
+    return [row["kind"] for row in search(KINDS_WITH_TICKS, known)]
 
 
 def take(kind: str, limit: int) -> list[Stored]:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from django.db import transaction
 
-from operations.database import Row, execute, fetch_all, fetch_one
+from operations.database import Row, execute, fetch_one, search
 from operations.states import cancellation, deployments, operation_errors
 from operations.states.task_payloads import NOTE
 from sekali.celery_kinds import CELERY_PREFIX
@@ -40,7 +40,7 @@ ORDER BY finished_at LIMIT 200
 def find_unannounced(kinds: Sequence[str], *, may_unpickle: bool) -> list[Row]:
     """Return ``id`` and ``kind`` of the endings that this process may announce now."""
     parameters = {"kinds": kinds, "may_unpickle": may_unpickle, **deployments.parameters()}
-    return fetch_all(_UNANNOUNCED, parameters, indexed=True)
+    return search(_UNANNOUNCED, parameters)
 
 
 #: The second try is the last, because an error callback may be what has ended the first. Nobody

@@ -14,7 +14,7 @@ migration ``bookmark_trigger``) also serves the workers of earlier releases.
 Each is an expression about the resource of ``o``.
 """
 
-from operations.database import execute
+from operations.database import execute, finds
 
 #: The slots of one bookmark, as the trigger has it. This is above the highest ``concurrency``.
 SLOTS = 1024
@@ -44,5 +44,6 @@ WHERE moved_at < statement_timestamp() - interval '10 minutes' LIMIT 200
 
 def tidy() -> None:
     """Rewind the bookmarks that hide an operation, and drop those that are no longer used."""
-    execute(_REWIND, {}, indexed=True)
-    execute(_DROP_UNUSED, {})
+    if finds("SELECT FROM operations_resourcebookmark LIMIT 1", {}):
+        execute(_REWIND, {}, indexed=True)
+        execute(_DROP_UNUSED, {})

@@ -20,7 +20,7 @@ import uuid
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from operations.database import Row, execute, fetch_all, fetch_one
+from operations.database import Row, agenda, execute, fetch_all, fetch_one, finds, search
 from operations.states import deployments, task_results
 from sekali.conf import conf
 
@@ -226,10 +226,18 @@ WHERE id = %(id)s
 """
 
 
+_DUE = "SELECT FROM operations_chord WHERE due_at <= statement_timestamp() ORDER BY due_at"
+
+
+def may_be_due() -> bool:
+    """Return False if this round of the dispatcher has no chord to finish or to review."""
+    return not agenda.rules_out(_DUE, {})
+
+
 def find_overdue(tasks: list[str], *, may_unpickle: bool) -> list[Row]:
     """Return ``id`` and ``task`` of this deployment's chords that the dispatcher must finish."""
     parameters = {"tasks": tasks, "may_unpickle": may_unpickle, **deployments.parameters()}
-    return fetch_all(_OVERDUE, parameters, indexed=True)
+    return search(_OVERDUE, parameters)
 
 
 def read_overdue(id: uuid.UUID | str) -> Row | None:
@@ -268,10 +276,8 @@ UPDATE operations_chord AS c SET succeeded = c.succeeded - successes, ended = c.
 FROM (SELECT chord, count(*) FILTER (WHERE succeeded) AS successes FROM erased GROUP BY chord) AS e
 WHERE c.id = e.chord
 """
-_ERASE_EXPIRED = _ERASE.format(
-    chords="SELECT DISTINCT chord FROM operations_chordpart "
-    "WHERE result_until <= statement_timestamp()"
-)
+_EXPIRED_PARTS = "FROM operations_chordpart WHERE result_until <= statement_timestamp()"
+_ERASE_EXPIRED = _ERASE.format(chords=f"SELECT DISTINCT chord {_EXPIRED_PARTS}")
 _ERASE_FORGOTTEN = _ERASE.format(chords="SELECT unnest(%(ids)s::uuid[])")
 _EXPIRE = """
 UPDATE operations_chordpart SET result_until = statement_timestamp()
@@ -281,6 +287,8 @@ WHERE task_id = %(task_id)s AND result IS NOT NULL RETURNING chord
 
 def erase_expired_results() -> int:
     """Erase old results in chords that only a replay could finish. Return how many had some."""
+    if not finds(f"SELECT {_EXPIRED_PARTS} LIMIT 1", {}):
+        return 0
     return execute(_ERASE_EXPIRED, {}, indexed=True)
 
 
@@ -322,7 +330,7 @@ SELECT FROM due
 
 def prune() -> int:
     """Delete chords of which no part can run again. Return how many chords were examined."""
-    return execute(_PRUNE, {}, indexed=True)
+    return execute(_PRUNE, {}, indexed=True) if may_be_due() else 0
 
 
 #: The root may be a plain call, which has called the others.

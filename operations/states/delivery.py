@@ -22,7 +22,7 @@ from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import NamedTuple
 
-from operations.database import Row, array, execute, fetch_all, fetch_one
+from operations.database import Row, agenda, array, execute, fetch_all, fetch_one
 from operations.database.index_order import fetch_in_index_order
 from operations.database.stale_reads import ON_WRITABLE_SERVER
 from operations.states import deployments, new_rows
@@ -249,6 +249,8 @@ ORDER BY seq
 
 def find_overdue(kinds: Sequence[str], limit: int, queues: list[str] | None = None) -> list[Row]:
     """The overdue calls of this deployment: at most ``limit`` of each queue and priority."""
+    if agenda.rules_out(f"SELECT FROM operations_operation WHERE {IS_IN_QUEUE}", {}):
+        return []
     parameters = {"kinds": kinds, "limit": limit, "queues": queues, **deployments.parameters()}
     return fetch_in_index_order(_OVERDUE, parameters)
 

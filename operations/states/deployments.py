@@ -5,7 +5,9 @@ name. One broker may be spelled in two ways. Two names therefore count as one de
 worker with the first has received a message with the second. A row without a name belongs to all.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -36,6 +38,7 @@ REMEDY = (
 applications: WeakKeyDictionary[Any, Callable[[Any], str]] = WeakKeyDictionary()
 #: The pairs of names that stand for one deployment, as of the last :func:`refresh`.
 _synonyms: list[set[str]] = []
+_addresses: ContextVar[list[str] | None] = ContextVar("addresses", default=None)
 
 
 def name_for(address: str) -> str:
@@ -45,7 +48,17 @@ def name_for(address: str) -> str:
 
 def addresses() -> list[str]:
     """The brokers of this process's applications."""
-    return [address_of(app) for app, address_of in list(applications.items())]
+    return _addresses.get() or [address_of(app) for app, address_of in list(applications.items())]
+
+
+@contextmanager
+def reading_addresses_once() -> Iterator[None]:
+    """Celery's settings are slow to read, and took a third of a dispatcher's idle round."""
+    token = _addresses.set(addresses())
+    try:
+        yield
+    finally:
+        _addresses.reset(token)
 
 
 def name() -> str:

@@ -4,6 +4,7 @@ import json
 import uuid
 from collections import Counter
 
+from operations.database import finds
 from operations.observability import logs, process_counts
 from operations.observability.metrics import UNCLAIMED
 from operations.states import deployments, operation_errors
@@ -15,17 +16,19 @@ log = logs.get_logger(__name__)
 
 BATCH = 2_000
 
+_EXPIRED = f"""
+SELECT id FROM operations_operation AS o
+WHERE {IS_EXPIRED} AND finished_at IS NULL
+  AND (%(id)s::uuid IS NULL AND {deployments.IS_OURS} OR id = %(id)s::uuid)
+ORDER BY expires_at"""
 #: ``FOR UPDATE`` passes over one that an open transaction has joined, and so gives a new deadline.
-_OVERDUE = f"""o.id = ANY(ARRAY(
-    SELECT id FROM operations_operation AS o
-    WHERE {IS_EXPIRED} AND finished_at IS NULL
-      AND (%(id)s::uuid IS NULL AND {deployments.IS_OURS} OR id = %(id)s::uuid)
-    ORDER BY expires_at LIMIT {BATCH} FOR UPDATE SKIP LOCKED
-))"""
+_OVERDUE = f"o.id = ANY(ARRAY({_EXPIRED} LIMIT {BATCH} FOR UPDATE SKIP LOCKED))"
 
 
 def expire(id: uuid.UUID | None = None) -> int:
     """Cancel a batch of the operations whose deadline has passed, or this one. Returns how many."""
+    if id is None and not finds(f"{_EXPIRED} LIMIT 1", {"id": None, **deployments.parameters()}):
+        return 0
     error = json.dumps(operation_errors.of_expiry())
     rows = cancel_where(_OVERDUE, indexed=True, id=id, error=error, **deployments.parameters())
     wake_on_commit(row["resource"] for row in rows)

@@ -5,8 +5,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from datetime import UTC, datetime
 
-from operations.database import array, fetch_all
-from operations.states.cutoff import FUTILE_VISITS, Cutoff
+from operations.database import agenda, array, fetch_all
+from operations.states.cutoff import COSTLY, FUTILE_VISITS, Cutoff
 from operations.states.next_up import TENANT
 from operations.states.outbox import Due
 from operations.states.shared_sql import IS_DUE, RUNNING
@@ -23,6 +23,8 @@ LEFT JOIN LATERAL (
     ORDER BY rank, tenant, seq LIMIT 1
 ) AS first ON before IS NOT NULL
 """
+#: Finds a row if ``_FRONTS`` has anything to tell: due work, or that a cutoff is needed.
+_ANY_NEWS = f"SELECT FROM ({_FRONTS}) AS front WHERE seq IS NOT NULL OR futile_visits >= {COSTLY}"
 #: The open transactions that have written operations. Any role may read this view.
 _WRITERS = """
 SELECT statement_timestamp() AS seen_at, ARRAY(
@@ -62,6 +64,8 @@ class Fronts:
         names = list(kinds)
         if any(self.cutoffs[name].is_needed for name in names):
             self._include_late_commits()
+        elif not names or agenda.rules_out(_ANY_NEWS, {"kinds": names, "cutoffs": "{}"}):
+            return {}
         times = {name: self.cutoffs[name].for_a_search() for name in names}
         parameters = {"kinds": array(times), "cutoffs": json.dumps(times, default=str)}
         found, visits = {}, 0

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from django.db import transaction
 
-from operations.database import Row, array, fetch_all, persistently
+from operations.database import Row, array, fetch_all, finds, persistently
 from operations.database.prepared import Statement
 from operations.kinds import Kind, registry
 from operations.states import bookmarks, loops, rates
@@ -171,6 +171,10 @@ def wake_on_commit(resources: Iterable[str]) -> list[Envelope]:
 #: Jumps through the index to the first parked operation of each kind on each resource, so many
 #: cost no more than a few. ``ADMITTED`` would read them all if they are blocked, or keep their
 #: order behind one that is not parked. In both cases ``may_start`` is false.
+_ANY_PARKED = """
+SELECT FROM operations_operation WHERE parked AND finished_at IS NULL
+ORDER BY resource, kind LIMIT 1
+"""
 _WAITED_FOR = f"""
 WITH RECURSIVE walk(resource, kind, cancel_requested, seq) AS (
     SELECT %(resource)s::text, %(kind)s::text, false, NULL::bigint
@@ -199,6 +203,8 @@ FROM walk AS o WHERE seq IS NOT NULL LIMIT %(limit)s
 def sweep(after: Row | None = None) -> Row | None:
     """Wake some of the resources that have parked operations. Return where to continue."""
     bookmarks.tidy()
+    if not finds(_ANY_PARKED, {}):
+        return None
     parameters = {**(after or {"resource": "", "kind": ""}), **rule_parameters(), "limit": SWEEP}
     rows = fetch_all(_WAITED_FOR, parameters, indexed=True)
     held = rates.held(registry.kinds()) if rows else {}

@@ -11,7 +11,7 @@ from datetime import datetime
 from functools import partial
 from typing import NamedTuple
 
-from operations.database import Row, array, execute, fetch_all
+from operations.database import Row, array, execute, fetch_all, finds, search
 from operations.kinds import Kind, registry
 from operations.states import claims, deployments, next_up
 from operations.states.deployments import IS_OURS
@@ -46,11 +46,13 @@ def _due_kinds(set_aside_as: str) -> tuple[str, str]:
 _DUE_SLEEPERS, _IS_DUE_SLEEPER_OF = _due_kinds("asleep")
 DUE_TASKS, IS_DUE_CALL_OF = _due_kinds("")
 
+_OLDEST_SLEEPERS = f"""
+SELECT id FROM operations_operation
+WHERE asleep AND finished_at IS NULL AND due_at <= statement_timestamp() AND {IS_OURS}
+ORDER BY due_at"""
 WAKE_SLEEPERS = f"""
 UPDATE operations_operation SET asleep = false WHERE id = ANY(ARRAY(
-    SELECT id FROM operations_operation
-    WHERE asleep AND finished_at IS NULL AND due_at <= statement_timestamp() AND {IS_OURS}
-    ORDER BY due_at LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+    {_OLDEST_SLEEPERS} LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 ))
 RETURNING kind, due_at
 """
@@ -77,6 +79,8 @@ def end_delays(limit: int) -> list[Row]:
     :returns: the ``kind`` and ``due_at`` of each
     """
     parameters = {"limit": limit, **deployments.parameters()}
+    if not finds(f"{_OLDEST_SLEEPERS} LIMIT 1", parameters):
+        return []
     rows = fetch_all(WAKE_SLEEPERS, parameters, indexed=True)
     if rows and len(rows) == limit:
         served = array({row["kind"] for row in rows})
@@ -91,7 +95,7 @@ def wake_sleepers(limit: int) -> int:
 
 def due_tasks() -> set[str]:
     """The kinds of the Celery tasks that have calls to publish. Later retries cost it nothing."""
-    rows = fetch_all(f"SELECT name FROM {DUE_TASKS} AS due", deployments.parameters(), indexed=True)
+    rows = search(f"SELECT name FROM {DUE_TASKS} AS due", deployments.parameters())
     return {row["name"] for row in rows}
 
 
@@ -234,19 +238,21 @@ def _most_messages(kind: Kind, otherwise: int) -> tuple[int, list[str]]:
     return (int(rows[0]["most"]), rows[0]["stuck"]) if rows else (otherwise, [])
 
 
+_OVERDUE = f"""
+SELECT id FROM operations_operation
+WHERE kind = ANY(%(kinds)s::text[]) AND {IS_READY} AND sent_at IS NOT NULL
+  AND due_at <= statement_timestamp()"""
 #: ``due_at`` goes back, since the operation has waited for a worker since then.
 UNMARK = f"""
 UPDATE operations_operation SET sent_at = NULL, due_at = sent_at
-WHERE id = ANY(ARRAY(
-    SELECT id FROM operations_operation
-    WHERE kind = ANY(%(kinds)s::text[]) AND {IS_READY} AND sent_at IS NOT NULL
-      AND due_at <= statement_timestamp() FOR NO KEY UPDATE SKIP LOCKED
-))
+WHERE id = ANY(ARRAY({_OVERDUE} FOR NO KEY UPDATE SKIP LOCKED))
 """
 
 
 def unmark_overdue(kinds: Sequence[str]) -> int:
     """Let workers pull the operations whose own message has not come in time. Returns how many."""
+    if not (kinds and finds(_OVERDUE, {"kinds": kinds})):
+        return 0
     return execute(UNMARK, {"kinds": kinds}, indexed=True)
 
 

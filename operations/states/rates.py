@@ -16,7 +16,16 @@ import uuid
 from collections.abc import Collection, Iterable
 from typing import Any
 
-from operations.database import INDEXES_ONLY, execute, fetch_all, fetch_one, read_committed
+from operations.database import (
+    INDEXES_ONLY,
+    agenda,
+    execute,
+    fetch_all,
+    fetch_one,
+    finds,
+    read_committed,
+    search,
+)
 from operations.kinds import Kind, registry
 from operations.states import loops
 from operations.states.claimed_row import ClaimedRow
@@ -278,7 +287,7 @@ WHERE id = ANY(ARRAY(
 def _first_due(kinds: Iterable[Kind]) -> list[tuple[Kind, float]]:
     """Return the kinds that have throttled keys, with the seconds until the first is due."""
     names = [kind.name for kind in kinds]
-    rows = fetch_all(_FIRST_DUE, {"kinds": names}, indexed=True) if names else []
+    rows = search(_FIRST_DUE, {"kinds": names}) if names else []
     return [(registry.get(row["name"]), row["wait"]) for row in rows]
 
 
@@ -307,11 +316,11 @@ def unthrottle(kinds: Collection[Kind]) -> float:
     return min((max(wait, SLACK * _period_of_keys(kind)) for kind, wait in waits), default=math.inf)
 
 
+_LAPSED = f"""
+SELECT id FROM operations_ratestart WHERE until < statement_timestamp() - interval '1 minute'
+ORDER BY until LIMIT {BATCH}"""
 _PRUNE = f"""
-DELETE FROM operations_ratestart WHERE id = ANY(ARRAY(
-    SELECT id FROM operations_ratestart WHERE until < statement_timestamp() - interval '1 minute'
-    ORDER BY until LIMIT {BATCH} FOR UPDATE SKIP LOCKED
-))
+DELETE FROM operations_ratestart WHERE id = ANY(ARRAY({_LAPSED} FOR UPDATE SKIP LOCKED))
 """
 #: No key has to wait longer than a period, unless a deploy has shortened or removed that.
 _HURRY = f"""
@@ -328,8 +337,10 @@ UPDATE operations_throttledkey SET due_at = statement_timestamp() WHERE id = ANY
 
 def tidy() -> None:
     """Delete starts that no longer count, and free the keys whose rate has changed or gone."""
-    while execute(_PRUNE, {}, indexed=True) == BATCH:
+    while not agenda.rules_out(_LAPSED, {}) and execute(_PRUNE, {}, indexed=True) == BATCH:
         pass
+    if not finds("SELECT FROM operations_throttledkey LIMIT 1", {}):
+        return
     periods = {kind.name: _period_of_keys(kind) for kind in registry.kinds()}
     execute(_HURRY, {"kinds": list(periods), "periods": list(periods.values())}, indexed=True)
     unthrottle([kind for kind in registry.kinds() if not kind.rate_key])

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any
 
 from operations.choices import Category, Outcome, State
-from operations.database import execute, fetch_all
+from operations.database import execute, fetch_all, finds
 from operations.kinds import registry
 from operations.observability.signature import signature
 from operations.states import deployments, operation_errors
@@ -143,7 +143,7 @@ ORDER BY due_at LIMIT 1
 
 def any_expired() -> bool:
     """Whether there is anything to rescue. The rescue itself takes milliseconds to plan."""
-    return bool(execute(ANY_EXPIRED, deployments.parameters(), indexed=True))
+    return finds(ANY_EXPIRED, deployments.parameters())
 
 
 def rescue_expired(until: datetime | None = None) -> tuple[list[Rescued], list[Envelope]]:

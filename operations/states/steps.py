@@ -16,10 +16,12 @@ from django.db import transaction
 from operations.database import (
     Aborted,
     Row,
+    agenda,
     execute,
     fetch_all,
     fetch_last,
     fetch_one,
+    finds,
     read_committed,
 )
 from operations.errors import Cancelled, ClaimLost
@@ -342,7 +344,7 @@ RETURNING operation_id
 
 def deliver_signals() -> None:
     """Wake the operations that began to wait while their signal was not committed yet."""
-    if execute(UNDELIVERED, {}, indexed=True):
+    if finds(UNDELIVERED, {}):
         with read_committed():
             ids = [row["operation_id"] for row in fetch_all(DELIVER, {})]
             execute(WAKE_IF_SIGNALLED, {"ids": ids})
@@ -404,14 +406,15 @@ def has_unfinished_children(step: Checkpoint, *, or_dead: bool = True) -> bool:
 
 
 #: A parent that is being cancelled does not wait for dead children, except for its compensation.
+_AWAITS_CHILDREN = "step.finished_at IS NULL AND step.type IN ('children', 'compensation')"
+_ANY_PARENT = f"SELECT FROM operations_step AS step WHERE {_AWAITS_CHILDREN} LIMIT 1"
 CHANGED_PARENTS = f"""
 WITH parent AS MATERIALIZED (
     {_CHILD_STATES}, o.id, o.waiting, o.cancel_requested AND step.type = 'children' AS skips_dead
     FROM operations_step AS step CROSS JOIN LATERAL (
         SELECT * FROM operations_operation WHERE id = step.operation_id LIMIT 1
     ) AS o
-    WHERE step.finished_at IS NULL AND step.type IN ('children', 'compensation')
-      AND o.waiting ->> 'name' = step.name
+    WHERE {_AWAITS_CHILDREN} AND o.waiting ->> 'name' = step.name
 ), changed AS (
     SELECT *, NOT has_open AND (dead = 0 OR skips_dead) AS is_over FROM parent
 )
@@ -434,7 +437,10 @@ def wake_parents() -> None:
     Reading the children, instead of having each one report, needs no shared counter or lock, and
     cannot miss an ending.
     """
-    changed = fetch_all(CHANGED_PARENTS, {}, indexed=True)
+    if agenda.rules_out(_ANY_PARENT, {}):
+        return
+    if changed := fetch_all(CHANGED_PARENTS, {}, indexed=True):
+        agenda.note_work()
     wake([parent["id"] for parent in changed if parent["is_over"]])
     for parent in changed:
         if not parent["is_over"]:

@@ -2,7 +2,7 @@
 
 import uuid
 
-from operations.database import Row, execute, fetch_one
+from operations.database import Row, agenda, execute, fetch_one
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.task_ids import operation_id_of, request_id_of
 
@@ -50,15 +50,17 @@ def forget(task: Row, *, also_running: bool) -> None:
     execute(_FORGET, task | {"is_early": also_running})
 
 
-_ERASE_EXPIRED = """
-UPDATE operations_operation SET result = NULL, returned = NULL WHERE id = ANY(ARRAY(
-    SELECT id FROM operations_operation
-    WHERE result_until <= statement_timestamp() AND returned IS NOT NULL
-    ORDER BY result_until LIMIT 20000 FOR NO KEY UPDATE SKIP LOCKED
-))
+_EXPIRED = """
+SELECT id FROM operations_operation
+WHERE result_until <= statement_timestamp() AND returned IS NOT NULL
+ORDER BY result_until LIMIT 20000"""
+_ERASE_EXPIRED = f"""
+UPDATE operations_operation SET result = NULL, returned = NULL
+WHERE id = ANY(ARRAY({_EXPIRED} FOR NO KEY UPDATE SKIP LOCKED))
 """
 
 
 def erase_expired() -> None:
     """Erase the results that have been kept for Celery's ``result_expires``."""
-    execute(_ERASE_EXPIRED, {}, indexed=True)
+    if not agenda.rules_out(_EXPIRED, {}):
+        execute(_ERASE_EXPIRED, {}, indexed=True)

@@ -11,7 +11,7 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
-from operations.database import Row, execute, fetch_all, fetch_one
+from operations.database import Row, execute, fetch_all, fetch_one, search
 from operations.states import deployments
 from operations.states.ending_types import Unreported
 from sekali.conf import conf
@@ -44,9 +44,7 @@ ORDER BY due_at LIMIT 1000
 
 def find_due(kinds: Sequence[str], *, may_unpickle: bool) -> list[Row]:
     """Return ``id``, ``kind``, ``has_expired`` and ``has_links`` of what we may deal with now."""
-    return fetch_all(
-        _DUE, {"kinds": kinds, "may_unpickle": may_unpickle, **deployments.parameters()}
-    )
+    return search(_DUE, {"kinds": kinds, "may_unpickle": may_unpickle, **deployments.parameters()})
 
 
 _RESERVE = """

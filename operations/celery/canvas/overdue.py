@@ -29,6 +29,8 @@ def review() -> None:
 
 def finish() -> None:
     """Send the body, or report the failure, of each chord whose parts have all ended."""
+    if not chords.may_be_due():
+        return
     may_unpickle = bool(running.workers)  # only a worker of the project may
     tasks = {
         task.name: task
