@@ -251,11 +251,10 @@ def _run(
             if pipelined or (commit and database.in_atomic_block):
                 statements.append(COMMIT)
             return _run_prepared(database, plans, statements, pipelined)
-        if indexed:
-            settings = _BY_INDEX
         if _is_polling.get() and database.autocommit and (plans := _plans_of(database)):
             try:
-                if result := plans.run_if_repeated(sql, parameters, settings):
+                first = _BY_INDEX if indexed else settings
+                if result := plans.run_if_repeated(sql, parameters, first):
                     return result
             except _OUTDATED:
                 plans.forget()
@@ -264,7 +263,9 @@ def _run(
             raw = cursor.cursor = psycopg.ClientCursor(database.connection, row_factory=dict_row)
             for oid, loader in LOADERS.items():
                 raw.adapters.register_loader(oid, loader)
-            prefix = f"{settings}; " if settings and database.autocommit else ""
+            prefix = (
+                INDEXES_ONLY if indexed and database.autocommit else settings and f"{settings};"
+            )
             cursor.execute(prefix + sql, parameters)
             while raw.nextset():
                 pass

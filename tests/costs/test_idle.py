@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 
 #: Each of the 120 rounds has the question and its settings. The sign of life for ``doctor`` takes
 #: 60 statements, the node's row 40 (48 in real time), and duties of five seconds or more the rest.
-WITHOUT_PLANS = 386
+WITHOUT_PLANS = 388
 #: Each kept plan is made again once a minute.
 WITH_PLANS = 415
 
