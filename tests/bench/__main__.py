@@ -100,7 +100,7 @@ def main():
 
 def _require_programs(options):
     """Now, and not after the first ten minutes."""
-    programs = ["wrk"]
+    programs = ["wrk", *["/usr/sbin/pgbouncer"] * ("idle" in options.only)]
     if options.rabbitmq or any(SECTIONS[name].is_on_rabbitmq for name in options.only):
         programs.append("/usr/sbin/rabbitmq-server")
     for program in programs:

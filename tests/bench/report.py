@@ -9,6 +9,7 @@ CPU = "CPU ms"
 #: What PostgreSQL has read of the operation table and its indexes.
 BUFFERS, ROWS = "buffers", "rows read"
 CLAIMS = "claim statements per job"
+STATEMENTS = "statements per second"
 #: More is better of these. The targets of other units are upper bounds.
 _HIGHER_IS_BETTER = (RATE, "calls at once")
 

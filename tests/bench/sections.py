@@ -14,9 +14,9 @@ from statistics import quantiles
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from tests.bench import large_tables
+from tests.bench import footprint, large_tables
 from tests.bench.load import Request, send, send_orders
-from tests.bench.report import BUFFERS, CLAIMS, CPU, RATE, ROWS, Comparison
+from tests.bench.report import BUFFERS, CLAIMS, CPU, RATE, ROWS, STATEMENTS, Comparison
 from tests.bench.rounds import Case
 from tests.bench.shop import BATCH, BUSY_KINDS, GROUP, QUEUES, STARTS_PER_SECOND
 from tests.bench.side import CELERY, EVERY_CALL_WAKES, ORDERS, PEERS, WORKERS, per_job
@@ -651,14 +651,49 @@ def idle(side, options):
         with side.broker.client() as client:
             for queue in QUEUES:
                 client.lpush(queue, "stands for the published calls")
-        return side.idle(4 * options.seconds)
+        return side.idle(10 * options.seconds)
 
-    sides = {
-        "An idle worker with 100 tasks": _durable(side, BENCH_TASKS="100"),
-        "An idle dispatcher beside a backlog": _with_backlog(side, 10_000, "published"),
+    tasks, usual, peer = {"BENCH_TASKS": "100"}, "An idle worker with 100 tasks", "Procrastinate"
+    ours = {
+        usual: _durable(side, **tasks),
+        f"{usual}, with a declared pooler": _durable(side, SEKALI_DATABASE_POOLED="1", **tasks),
+        f"{usual}, behind PgBouncer": _durable(side, prepare=footprint.behind_pgbouncer, **tasks),
     }
-    cases = {name: Case(one, measure) for name, one in sides.items()}
-    return cases, [_main(name, None, unit=CPU) for name in cases]
+    busy = {"An idle dispatcher beside a backlog": _with_backlog(side, 10_000, "published")}
+    others = {
+        "Plain Celery": side("celery", **tasks),
+        peer: side("procrastinate", workers=["django procrastinate worker --concurrency 4"]),
+    }
+    cases = {name: Case(one, measure) for name, one in (ours | busy | others).items()}
+    return cases, [
+        *(_main(name, None, 15, 8, unit=STATEMENTS) for name in ours),
+        *(_main(name, None, unit=CPU) for name in ours | busy),
+        *(Comparison(usual, peer, unit=unit) for unit in (STATEMENTS, CPU)),
+    ]
+
+
+def loop_memory(side, _options):
+    """What one transaction keeps for each call of a long loop, at its peak."""
+    ours, plain, cases, comparisons = _durable(side), side("celery"), {}, []
+    for method, targets in {"delay": (1000, 200), "delay_on_commit": (2000, 1400)}.items():
+        measure, name = partial(footprint.loop_memory, method), f"Memory of durable `{method}()`"
+        cases[name] = Case(ours, measure, 1)
+        cases[f"Memory of plain `{method}()`"] = Case(plain, measure, 1)
+        comparisons.append(_main(name, None, *targets, unit=footprint.BYTES))
+    return cases, comparisons
+
+
+def start_up(side, _options):
+    """``manage.py check`` in a project with the admin and 50 tasks."""
+    ours, plain = "`manage.py check` with Sekali", "`manage.py check` with plain Celery"
+    cases = {
+        ours: Case(_durable(side), footprint.check),
+        plain: Case(side("celery"), footprint.check),
+    }
+    return cases, [
+        _main(ours, None, 1340, 1250, unit=footprint.MODULES),
+        _main(ours, plain, aim=1.7, unit=CPU),
+    ]
 
 
 def backlog(side, options):
@@ -709,7 +744,9 @@ SECTIONS = {
     "sessions": Section("Requests on new, kept and pooled sessions", sessions, 120),
     "callers": Section("What `make_durable` costs a caller", callers, 60),
     "loops": Section("Many calls in one transaction, with distant servers", loops, 60),
-    "idle": Section("One second of an idle worker", idle, 80),
+    "idle": Section("One second of an idle worker", idle, 150),
+    "loop-memory": Section("The memory of many calls in one transaction", loop_memory, 60),
+    "start-up": Section("Start-up", start_up, 50),
     "processes": Section("Empty jobs on few and many processes", processes, 45),
     "batches": Section("Jobs that store a row each, in batches", batches, 110),
     "waiting": Section("Jobs that wait half a second for a service", waiting, 150),

@@ -21,7 +21,7 @@ from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.ports import HOST
 from tests.bench.load import NEW, Request, requests_per_second, send, send_forms, send_orders
-from tests.bench.report import CLAIMS, CPU, RATE
+from tests.bench.report import CLAIMS, CPU, RATE, STATEMENTS
 from tests.bench.shop import STEPS
 from tests.lab.process import Process
 from tests.lab.processes import answers
@@ -84,6 +84,10 @@ _CONSUME = {
 _CLAIMS = """
 SELECT COALESCE(sum(calls), 0)::bigint FROM pg_stat_statements JOIN pg_database ON oid = dbid
 WHERE datname = current_database() AND query ~ 'UPDATE operations_operation' AND query ~ 'nextval'
+"""
+_STATEMENTS = """
+SELECT COALESCE(sum(calls), 0)::bigint FROM pg_stat_statements JOIN pg_database ON oid = dbid
+WHERE datname = %s
 """
 _SESSIONS = """
 SELECT pid FROM pg_stat_activity
@@ -386,19 +390,31 @@ class Side(ExitStack):
         if is_new := not self.processes:
             for line in self.worker_lines:
                 self.start(line)
-        if not poll(lambda: self.count("operations_node WHERE dispatches"), 4 * PATIENCE):
+        dispatchers = partial(self.count, "operations_node WHERE dispatches")
+        if self.tool == "sekali" and not poll(dispatchers, 4 * PATIENCE):
             raise RuntimeError(f"No worker dispatches:\n{self.processes[0].output()[-4000:]}")
         settled_at = time.monotonic() + (seconds if is_new else 0)
         yield
         time.sleep(max(settled_at - time.monotonic(), 0))
         yield
         sessions = [pid for (pid,) in self.db.execute(_SESSIONS)]
+        sent = self._statements()
         began, before = time.monotonic(), self.cpu(sessions)
         yield
         time.sleep(max(began + seconds - time.monotonic(), 0))
-        used = self.cpu(sessions) - before
+        used, elapsed = self.cpu(sessions) - before, time.monotonic() - began
         used["broker"] = 0  # the sides share it
-        return per_job(used, time.monotonic() - began)
+        if not sessions:  # as with plain Celery. Without any, ``cpu()`` counts the whole server
+            used["PostgreSQL"] = 0
+        if not all(process.is_running for process in self.processes):
+            raise RuntimeError(f"The worker has ended:\n{self.processes[0].output()[-4000:]}")
+        return {STATEMENTS: (self._statements() - sent) / elapsed, **per_job(used, elapsed)}
+
+    def _statements(self):
+        """How many its database has completed, with BEGIN and SET. Another database is asked."""
+        with self.lab.postgres.connect() as superuser:
+            superuser.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
+            return superuser.execute(_STATEMENTS, [self.name]).fetchone()[0]
 
     def drain_counting_claims(self, job, count):
         """Also those that found nothing count, from the workers' start to their end."""

@@ -1,0 +1,11 @@
+from celery import shared_task
+from django.contrib import admin
+from django.urls import path
+
+
+def work(number):
+    return number
+
+
+TASKS = [shared_task(name=f"shop.task_{number}")(work) for number in range(50)]
+urlpatterns = [path("admin/", admin.site.urls)]
