@@ -13,12 +13,15 @@ from pkgutil import resolve_name
 from typing import Any
 
 
-def exports(package: str, *homes: str) -> Callable[[str], Any]:
+def exports(
+    package: str, *homes: str, otherwise: Callable[[str], Any] | None = None
+) -> Callable[[str], Any]:
     """Return the ``__getattr__`` of a package, which imports its modules and its ``__all__``.
 
     The package also gets a ``__dir__``, so that ``help()`` and a mock's ``autospec`` see the names.
 
     :param homes: the package's modules that have those names. They are searched in this order
+    :param otherwise: the ``__getattr__`` for all other names, such as deprecated ones
     """
     namespace = vars(sys.modules[package])
     namespace["__dir__"] = lambda: {*namespace, *namespace.get("__all__", ())}
@@ -30,6 +33,8 @@ def exports(package: str, *homes: str) -> Callable[[str], Any]:
                     return namespace.setdefault(name, names[name])
         elif name.isidentifier() and not name.startswith("_") and find_spec(f"{package}.{name}"):
             return import_module(f"{package}.{name}")
+        elif otherwise:
+            return otherwise(name)
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     return find

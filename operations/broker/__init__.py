@@ -2,6 +2,7 @@
 
 ===============  ======================================================================
 ``interface``    what each broker can do
+``errors``       what its methods raise
 ``selection``    chooses the broker by the scheme of ``BROKER_URL``
 ``after_commit`` publishes for callers, who must not notice a failure
 ``messages``     the message of an operation, in Celery's protocol
@@ -12,11 +13,18 @@
 ===============  ======================================================================
 """
 
-from operations.broker.deprecated import Marker
-from operations.broker.interface import Broker, BrokerUnavailable, DeadMessage
-from operations.broker.selection import get_broker
+from typing import TYPE_CHECKING
+
+from sekali import lazy
 from sekali.deprecated import aliases
 
-__getattr__ = aliases(__name__)
+if TYPE_CHECKING:
+    from operations.broker.deprecated import Marker
+    from operations.broker.errors import BrokerUnavailable
+    from operations.broker.interface import Broker, DeadMessage
+    from operations.broker.selection import get_broker
+else:
+    _HOMES = "errors", "selection", "interface", "deprecated"
+    __getattr__ = lazy.exports(__name__, *_HOMES, otherwise=aliases(__name__))
 
 __all__ = ["Broker", "BrokerUnavailable", "DeadMessage", "Marker", "get_broker"]

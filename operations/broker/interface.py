@@ -9,6 +9,7 @@ from typing import Any
 
 from locks.cache.breaker import Breaker, breaker_for
 from operations.broker.deprecated import DeprecatedMethods
+from operations.broker.errors import BrokerUnavailable
 from operations.broker.messages import Outgoing
 from operations.broker.wake_ups import WakeUps
 from operations.kinds import registry
@@ -19,10 +20,6 @@ from sekali.celery_settings import name_prefix
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
-
-
-class BrokerUnavailable(Exception):
-    """The broker did not answer in time. It may have received the messages all the same."""
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,8 @@ from amqp.exceptions import NotFound, PreconditionFailed
 from kombu.exceptions import KombuError
 
 from operations.broker import transport
-from operations.broker.interface import Broker, BrokerUnavailable, DeadMessage
+from operations.broker.errors import BrokerUnavailable
+from operations.broker.interface import Broker, DeadMessage
 from operations.broker.messages import Outgoing
 from operations.broker.queue_names import DEAD_LETTER
 from sekali.celery_settings import configuration

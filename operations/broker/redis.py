@@ -14,7 +14,8 @@ from uuid import uuid4
 from redis import Redis, RedisError, ResponseError
 
 from locks.shared_pool import shared_client
-from operations.broker.interface import Broker, BrokerUnavailable, DeadMessage
+from operations.broker.errors import BrokerUnavailable
+from operations.broker.interface import Broker, DeadMessage
 from operations.broker.messages import Outgoing
 from operations.broker.queue_names import DEAD_LETTER
 from operations.observability import logs

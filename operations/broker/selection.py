@@ -2,12 +2,15 @@
 
 import os
 from pkgutil import resolve_name
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from django.core.exceptions import ImproperlyConfigured
 
-from operations.broker.interface import Broker
 from sekali.conf import conf
+
+if TYPE_CHECKING:
+    from operations.broker.interface import Broker
 
 _REDIS, _RABBIT = "operations.broker.redis:RedisBroker", "operations.broker.rabbitmq:RabbitBroker"
 _BROKERS = {
@@ -17,10 +20,10 @@ _BROKERS = {
 
 #: By process id and URL. A forked child keeps its parent's entry as well: if that were deleted, the
 #: child would shut down its parent's connections.
-_brokers: dict[tuple[int, str], Broker] = {}
+_brokers: dict[tuple[int, str], "Broker"] = {}
 
 
-def get_broker() -> Broker:
+def get_broker() -> "Broker":
     """The broker of this process. A forked child gets its own, since sockets cannot be shared."""
     key = os.getpid(), conf.BROKER_URL
     if key not in _brokers:
@@ -28,7 +31,7 @@ def get_broker() -> Broker:
     return _brokers[key]
 
 
-def broker_class(url: str) -> type[Broker]:
+def broker_class(url: str) -> "type[Broker]":
     """The class for the scheme of a URL.
 
     :raises ImproperlyConfigured: the scheme is unknown

@@ -37,9 +37,8 @@ FOR_CALLS = """
 FOR_THE_ADMIN = """
     celery.schedules locks.admin* locks.leases.held_leases locks.lua_script
     operations.admin* operations.templatetags* operations.http operations.http.tokens
-    operations.broker operations.broker.after_commit operations.broker.deprecated
-    operations.broker.interface operations.broker.messages operations.broker.selection
-    operations.broker.wake_ups
+    operations.broker operations.broker.after_commit operations.broker.errors
+    operations.broker.selection
     operations.celery.beat.entries operations.celery.operators*
     operations.controls.* operations.dead_letters* operations.dependencies*
     operations.diagnostics.doctor operations.diagnostics.doctor.finding
