@@ -263,9 +263,9 @@ def _run(
             raw = cursor.cursor = psycopg.ClientCursor(database.connection, row_factory=dict_row)
             for oid, loader in LOADERS.items():
                 raw.adapters.register_loader(oid, loader)
-            prefix = (
-                INDEXES_ONLY if indexed and database.autocommit else settings and f"{settings};"
-            )
+            prefix = f"{settings}; " if settings else ""
+            if indexed and database.autocommit:
+                prefix = INDEXES_ONLY
             cursor.execute(prefix + sql, parameters)
             while raw.nextset():
                 pass

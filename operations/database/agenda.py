@@ -28,6 +28,11 @@ class _Search:
     round: int
     interval: int = 1
 
+    @property
+    def expected_in(self) -> int:
+        """The next round that may make it. A longer interval varies with the length of rounds."""
+        return self.round + self.interval - (1 if self.interval > 5 else 0)
+
 
 class Agenda:
     """The searches of one dispatcher."""
@@ -70,7 +75,7 @@ class Agenda:
                 del self._searches[key]
         known = list(self._searches.values())
         searches = [each for each in known if self._round - each.round <= each.interval + 1]
-        over = (each.interval for each in searches if self._round - each.round >= each.interval)
+        over = (each.interval for each in searches if self._round >= each.expected_in)
         longest = max(over, default=0)
         return [each for each in searches if each.interval <= longest]
 

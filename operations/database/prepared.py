@@ -34,6 +34,8 @@ MOST = 200
 #: A repeated statement is planned again after so many seconds, and after a run that took longer
 #: than ``SLOW``. Its plan may have been made before its table grew.
 PLAN_AGE, SLOW = 60.0, 0.02
+#: A statement with more characters gets more time in proportion, since its plan costs more too.
+_USUAL_LENGTH = 2_000
 
 _numbers = count()
 
@@ -147,7 +149,8 @@ class Plans:
         results, error = self._send([*first, (last.plan, [])])
         if error:
             raise error
-        if is_planned and time.monotonic() - began > SLOW:  # planning alone may take that long
+        slow = SLOW * max(1, len(last.plan.text) / _USUAL_LENGTH)
+        if is_planned and time.monotonic() - began > slow:  # planning alone may take that long
             last.plan_again_at = 0
         return results[-1]
 
