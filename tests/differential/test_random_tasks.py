@@ -92,7 +92,8 @@ def observe(shop, worker):
     for number in count():
         before = len(events_of(shop))
         reach_end_of_queue(shop, worker, f"mark {number}")
-        shop.endings()
+        if len(events_of(shop)) == before + 1:
+            shop.endings()  # a retry may still wait in the database
         if len(events_of(shop)) == before + 1:  # no retry or link is left
             break
     worker.terminate(120)
