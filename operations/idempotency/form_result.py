@@ -36,12 +36,14 @@ class FormResult:
     headers: list[tuple[str, str]]
     #: The attributes with which a view's decorators tell middleware how to treat the response.
     marks: dict[str, Any]
-    is_template: bool
+    #: The name of a ``TemplateResponse``'s template, or None for another response.
+    template: Any
     #: The nonce of the content security policy, which the page's scripts have.
     nonce: str | None
     #: Each has its name, the browser's old value, the new one, its coded form and its attributes.
     cookies: list[Any]
     session_changes: str | None
+    session_key: str | None
     messages: list[dict[str, Any]]
     has_shown_messages: bool
     #: The browser's CSRF secret before the view and after it.
@@ -53,17 +55,19 @@ class FormResult:
     def of(cls, before: Before, response: Any, token: str) -> Self:
         request, secret = before.request, before.csrf_secret
         nonce = getattr(request, "_csp_nonce", None)  # Django and django-csp both keep it there
+        is_template = isinstance(response, SimpleTemplateResponse)
         result = cls(
             body=response.content if getattr(response, "is_rendered", True) else None,
             headers=list(response.items()),
             marks={name: value for name, value in vars(response).items() if _is_mark(name)},
-            is_template=isinstance(response, SimpleTemplateResponse),
+            template=response.template_name if is_template else None,
             nonce=str(nonce) if nonce else None,
             cookies=[
                 [name, request.COOKIES.get(name), cookie.value, cookie.coded_value, dict(cookie)]
                 for name, cookie in response.cookies.items()
             ],
             session_changes=before.session.changes(),
+            session_key=before.session.key_for_guest if secret else None,
             messages=form_messages.added_since(request, before.messages),
             has_shown_messages=form_messages.were_shown(request),
             csrf_secrets=[secret, request.META.get("CSRF_COOKIE", secret)],
@@ -84,7 +88,9 @@ class FormResult:
         values["body"] = body if values["body"] else None
         return cls(**{name: values[name] for name in cls.__dataclass_fields__})
 
-    def replay(self, before: Before, status: int, *, is_late: bool) -> HttpResponse:
+    def replay(
+        self, before: Before, status: int, *, is_late: bool, has_messages: bool
+    ) -> HttpResponse:
         """Return the response for a repeat, and make the first click's changes for it.
 
         :param is_late: the user has gone on since, so her session and cookies stay as they are.
@@ -93,18 +99,22 @@ class FormResult:
         request = before.request
         is_second_click = not is_late and before.csrf_secret in self.csrf_secrets
         headers = self.headers if is_second_click else responses.without_cookies(self.headers)
-        response: HttpResponse = responses.repeated(HttpResponse(), status, headers, self.body)
+        response = HttpResponse()
+        if self.template is not None:
+            response = SimpleTemplateResponse(self.template, defaultdict(_Unused))
+        responses.repeated(response, status, headers, self.body)
         vars(response).update(self.marks)
-        if self.is_template:  # code around the view may still use the context
-            vars(response)["context_data"] = defaultdict(str)
         if self.nonce:
             vars(request)["_csp_nonce"] = self.nonce
-        before.session.restore(self.session_changes if is_second_click else None)
         if is_second_click:
+            before.session.restore(self.session_changes, self.session_key)
             self._set_cookies(before, response)
             if self.has_shown_messages:
                 form_messages.use_up(request)
-        form_messages.add_again(request, self.messages)
+        else:
+            before.session.restore()
+        if has_messages:
+            form_messages.add_again(request, self.messages)
         return response
 
     def _set_cookies(self, before: Before, response: HttpResponse) -> None:
@@ -117,6 +127,27 @@ class FormResult:
                 response.cookies[name].update(attributes)
         if secret != before.csrf_secret:  # the tokens in the page need it
             request.META.update(CSRF_COOKIE=secret, CSRF_COOKIE_NEEDS_UPDATE=True)
+
+
+class _Unused(str):
+    """Any value in the context of a repeated page, which code around the view may try to change.
+
+    That page is finished, so such a change has no effect, but it must not raise either.
+    """
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return _Unused()
+
+    def __getitem__(self, _key: Any) -> Any:
+        return _Unused()
+
+    def __setitem__(self, _key: Any, _value: Any) -> None:
+        pass
+
+    def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
+        return _Unused()
 
 
 def _is_mark(attribute: str) -> bool:

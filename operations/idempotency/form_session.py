@@ -6,16 +6,16 @@ has saved nothing. So the repeat can't rely on the first click's session.
 
 import base64
 import copy
+import pickle
 from typing import Any
 
 from django.conf import settings
-from django.contrib import auth
+from django.contrib.auth import SESSION_KEY
+from django.contrib.sessions.backends import cache
 from django.contrib.sessions.backends.base import SessionBase
 from django.http import HttpRequest
 
 from operations.idempotency import form_messages
-
-_MISSING = object()
 
 
 class SessionWatch:
@@ -25,18 +25,28 @@ class SessionWatch:
         self._request, self._session = request, _session_of(request)
         session = self._session
         self._values = {} if session is None else copy.deepcopy(dict(session.items()))
-        # Loading the session has dropped the key of one that has expired.
-        self._key = None if session is None else session.session_key
         self._was_modified = session is not None and session.modified
+        self.reach_handler()
+
+    def reach_handler(self) -> None:
+        """Note the key and the user. Whatever has chosen those by now runs for a repeat too."""
+        self._key, self._user = self._key_and_user()
+
+    def _key_and_user(self) -> tuple[Any, Any]:
+        session = self._session
+        return (None, None) if session is None else (session.session_key, session.get(SESSION_KEY))
 
     @property
     def has_new_key(self) -> bool:
         """A session in a cookie may keep its key until it is saved, so the user is compared too."""
-        session = _session_of(self._request)
-        if session is None or session is not self._session:
-            return session is not self._session
-        has_new_user = session.get(auth.SESSION_KEY) != self._values.get(auth.SESSION_KEY)
-        return bool(has_new_user or session.session_key != self._key)
+        is_replaced = _session_of(self._request) is not self._session
+        return is_replaced or self._key_and_user() != (self._key, self._user)
+
+    @property
+    def key_for_guest(self) -> str | None:
+        """The key that code before the handler has made for a guest. Her rows may refer to it."""
+        is_new = self._key != self._request.COOKIES.get(settings.SESSION_COOKIE_NAME)
+        return self._key if is_new and self._user is None else None
 
     @property
     def will_be_saved(self) -> bool:
@@ -54,13 +64,27 @@ class SessionWatch:
         if self._session is None or not self.will_be_saved or self.has_new_key:
             return None
         old, new = self._values, dict(self._session.items())
-        names = [name for name in old | new if old.get(name, _MISSING) != new.get(name, _MISSING)]
-        if not names:
+        try:
+            names = [name for name in old | new if not self._is_same(name, old, new)]
+            both = [{name: each[name] for name in names if name in each} for each in (old, new)]
+            return base64.b64encode(self._serializer().dumps(both)).decode() if names else None
+        except (TypeError, pickle.PicklingError):  # Django reports that when it saves the session
             return None
-        both = [{name: values[name] for name in names if name in values} for values in (old, new)]
-        return base64.b64encode(self._session.serializer().dumps(both)).decode()
 
-    def restore(self, changes: str | None = None) -> None:
+    def _serializer(self) -> Any:
+        """A session in a cache is pickled, and so it can hold what its serializer would refuse."""
+        return (
+            pickle if isinstance(self._session, cache.SessionStore) else self._session.serializer()
+        )
+
+    def _is_same(self, name: str, one: dict[str, Any], other: dict[str, Any]) -> bool:
+        """An object without ``__eq__`` differs from its own copy, so its stored form decides."""
+        if name not in one or name not in other:
+            return name not in one and name not in other
+        dumps = self._serializer().dumps
+        return bool(one[name] == other[name] or dumps(one[name]) == dumps(other[name]))
+
+    def restore(self, changes: str | None = None, key_for_guest: str | None = None) -> None:
         """Prepare the session of a click that has not run the view.
 
         It starts from what is saved now, because the first click may have saved it meanwhile, and
@@ -69,19 +93,25 @@ class SessionWatch:
         session = self._session
         if session is None or self.has_new_key:
             return
-        values = session.load() if session.session_key else {}
+        is_new = bool(self.key_for_guest)
+        if is_new and key_for_guest:
+            session._session_key = key_for_guest
+        key = session.session_key
+        values = session.load() if key else {}
+        session.clear()
+        if session.session_key != key:  # the user has logged out meanwhile
+            return
         if self._was_modified:  # by code around the view, whose changes Django would have saved
             values |= self._values
-        if changes:
-            old, new = session.serializer().loads(base64.b64decode(changes))
-            for name in old | new:
-                if values.get(name, _MISSING) == old.get(name, _MISSING):
-                    values.pop(name, None)
-                    values |= {name: new[name]} if name in new else {}
-        session.clear()
+        old, new = self._serializer().loads(base64.b64decode(changes)) if changes else ({}, {})
+        for name in old | new:
+            if self._is_same(name, values, old):
+                values.pop(name, None)
+                values |= {name: new[name]} if name in new else {}
         session.update(values)
         # Also if the first click has saved the changes, the cookie may need their expiry.
-        session.modified = self._was_modified or bool(changes)
+        has_other_key = key != self._request.COOKIES.get(settings.SESSION_COOKIE_NAME)
+        session.modified = self._was_modified or bool(changes) or bool(key and has_other_key)
 
 
 def _session_of(request: HttpRequest) -> Any:

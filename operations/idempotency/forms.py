@@ -9,6 +9,7 @@ stores the result, if ``form_protection`` decides so, and ``form_result`` repeat
 
 import hashlib
 import html
+import re
 import time
 import uuid
 from collections.abc import Callable
@@ -82,6 +83,8 @@ class FormRequest(PlainRequest):
     _cookie = ""
     #: What a repeat has found in its row. A row of 0.11.0 has its response without encryption.
     _result: FormResult | None = None
+    #: Its first click has committed, but has neither stored its page nor ended.
+    _awaits_page = False
     _ending: Ending | Unprotected | None = None
 
     def respond(self, dispatch: Callable[[], Any]) -> Any:
@@ -89,10 +92,9 @@ class FormRequest(PlainRequest):
         self._is_guest()  # loading the user may end her session, which is not the view's doing
         self._before = Before(self._request)
         response = super().respond(dispatch)
-        code = self._problem and self._problem.default_code
-        if code:
+        if self._problem:
             self._before.session.restore()
-        if self._is_navigation and code in ("request_in_progress", "response_not_stored"):
+        if self._is_navigation and (isinstance(self._problem, StillRunning) or self._awaits_page):
             response.set_cookie(self._cookie, "1", _UNANSWERED_FOR, httponly=True, samesite="Lax")
         elif self._is_unanswered:
             response.delete_cookie(self._cookie, samesite="Lax")
@@ -106,12 +108,24 @@ class FormRequest(PlainRequest):
         user = self._user()
         return not getattr(user, "is_authenticated", user is not None)
 
+    @property
+    def _starts_with_key_alone(self) -> bool:
+        """Whether the first submission of a key has an id without its content, as in a header.
+
+        That includes the browser of an Android app, whose rows 0.11.0 has stored in that way.
+        """
+        is_from_app = "HTTP_X_REQUESTED_WITH" in self._request.META
+        return bool(self._key) and (is_from_app or not self._is_navigation)
+
     def _identify(self) -> Identity | None:
+        self._before.session.reach_handler()
         self._key = sent_key.of(self._handlers_request, self._options, self._content) or ""
         self._token = token_of(self._request, self._content) or ""
         if not (self._key or (self._token and self._is_navigation)):
             return None
         self._cipher = _new_cipher(f"{self._key or self._token} {self._fingerprint}")
+        if self._starts_with_key_alone:
+            return self._identity_of(self._key, self._guest())
         return self._identity_of_form(self._guest())
 
     def _guest(self) -> list[str]:
@@ -149,12 +163,24 @@ class FormRequest(PlainRequest):
         if self._is_navigation:
             self._cookie = f"sekali_form_{incoming.identity.id.hex[:12]}"
         incoming = replace(incoming, is_form=self._is_navigation, is_over=self._is_over, waits=True)
-        found = self._take_after_first(incoming)
+        try:
+            found = self._take_after_first(incoming)
+        except ApiProblem as problem:
+            is_edited = problem.default_code == "idempotency_key_reused"
+            if not (is_edited and self._starts_with_key_alone and self._may_be_edited(incoming)):
+                raise
+            self._transaction.roll_back_handler()
+            identity = self._identity_of_form(self._guest())
+            found = self._take_after_first(replace(incoming, identity=identity))
         if isinstance(found, StoredResponse) and (found.encrypted is not None or found.is_page):
             self._result = self._result_in(found)
             if self._result is None or self._result.body is None:
+                self._awaits_page = found.ended_at is None
                 raise StillRunning() if responses.is_busy(found) else responses.not_stored(found)
         return found
+
+    def _may_be_edited(self, incoming: Incoming) -> bool:  # noqa: ARG002
+        return True
 
     def _take_after_first(self, incoming: Incoming) -> TakenKey | StoredResponse:
         """Wait for the first click. If that takes too long, take its result as it is by then."""
@@ -236,50 +262,40 @@ class FormRequest(PlainRequest):
             self._before.session.restore()
             form_messages.add_again(self._request, first.messages or [])
             return super()._replay(first)
-        return self._result.replay(self._before, first.status or 200, is_late=self._is_late(first))
+        is_late = self._is_late(first)
+        has_messages = self._is_navigation or not is_late  # a script stays on its page
+        return self._result.replay(
+            self._before, first.status or 200, is_late=is_late, has_messages=has_messages
+        )
 
     def _response_to(self, problem: ApiProblem) -> HttpResponse:
         return form_pages.page_for(problem, self._request, TEMPLATE)
 
 
 class ScriptsFormRequest(FormRequest):
-    """A form that a page's script sends with a key in the view's ``field``.
-
-    The key alone names its first submission, as it does for any other client. Only a submission
-    that was edited gets an id with its content.
-    """
+    """A form that a page's script sends with a key in the view's ``field``."""
 
     _renders_in_transaction = True
     _is_navigation = False
     _response_to = PlainRequest._response_to  # a script would take a page with 202 for a success
 
-    def _identity_of_form(self, guest: list[str]) -> Identity:
-        return self._identity_of(self._key, guest)
-
-    def _take(self, incoming: Incoming) -> TakenKey | StoredResponse:
-        try:
-            return super()._take(incoming)
-        except ApiProblem as problem:
-            if problem.default_code != "idempotency_key_reused" or not _may_be_edited(incoming):
-                raise
-        self._transaction.roll_back_handler()
-        return super()._take(replace(incoming, identity=super()._identity_of_form(self._guest())))
+    def _may_be_edited(self, incoming: Incoming) -> bool:
+        """Whether the key's first response is known, and is not JSON, which programs read."""
+        first = StoredResponse.objects.filter(pk=incoming.identity.id)
+        headers = first.values_list("headers", flat=True).first()
+        types = (value for name, value in headers or () if name.lower() == "content-type")
+        return headers is not None and not any("json" in each.lower() for each in types)
 
     def _is_page(self, response: Any) -> bool:
-        """The key lasts, unless the response hands it back in a bound form."""
-        is_html = "html" in response.get("Content-Type", "").lower()
-        has_key = any(
-            key.encode() in response.content for key in (self._key, html.escape(self._key))
-        )
-        return super()._is_page(response) and is_html and has_key
+        """The key lasts, unless the response hands it back, as a bound form does.
+
+        A success may show the key too, for example as the id of an order. That has no field for it.
+        """
+        if not (super()._is_page(response) and "html" in response.get("Content-Type", "").lower()):
+            return False
+        page = html.unescape(response.content.decode(errors="replace"))
+        is_value = re.search(f"value=[\"']?{re.escape(self._key)}", page)
+        return bool(is_value) or (self._key in page and str(self._options.field) in page)
 
     def _unencrypted(self, response: Any) -> tuple[str, bytes | None]:
         return response.get("Content-Type", ""), None
-
-
-def _may_be_edited(incoming: Incoming) -> bool:
-    """Whether the key's first response is known, and is not JSON, which a program would read."""
-    first = StoredResponse.objects.filter(pk=incoming.identity.id)
-    headers = first.values_list("headers", flat=True).first()
-    types = (value for name, value in headers or () if name.lower() == "content-type")
-    return headers is not None and not any("json" in each.lower() for each in types)

@@ -66,14 +66,16 @@ def test_each_release_knows_the_keys_of_the_other(releases):
 
 def test_a_form_that_reaches_both_releases_counts_once(releases):
     def submit(release, *names):
-        forms = (f"/{view}:{name}" for name in names for view in ("token", "field", "script"))
+        forms = (
+            f"/{view}:{name}" for name in names for view in ("token", "field", "app", "script")
+        )
         return release.run(PROJECT / "submit.py", *forms).split()
 
-    result = ["/thanks", "/thanks", "200"]
+    result = [*["/thanks"] * 3, "200"]
     old, new = releases("0.11.0")
     old.run("-m", "django", "migrate")
     assert submit(old, "before") == result
     new.run("-m", "django", "migrate")
     assert submit(new, "before", "new") == result * 2
-    assert submit(old, "new", "old") == ["received", "received", "409", *result]
+    assert submit(old, "new", "old") == [*["received"] * 3, "409", *result]
     assert submit(new, "new", "old") == result * 2

@@ -80,6 +80,20 @@ def test_a_scripts_key_lasts_unless_its_response_hands_it_back(browser, name, la
     assert is_replay(send(browser, name=name)) is lasts
 
 
+def test_a_success_that_only_shows_the_key_keeps_it_and_gives_its_message_once(browser):
+    browser.serve(keyed(lambda request: add(request) and HttpResponse(f'<a href="/orders/{KEY}">')))
+    send(browser)
+    assert len(browser.load()) == 1
+    let_pass(3600)
+    assert (is_replay(send(browser)), saved(), browser.load()) == (True, 1, [])
+
+
+def test_the_form_of_an_android_app_can_be_edited_under_its_key(browser):
+    app = NAVIGATION | {"X-Requested-With": "com.example.app"}
+    browser.serve(keyed(add))
+    assert [is_replay(send(browser, app, name=name)) for name in "aabb"] == [False, True] * 2
+
+
 def test_a_scripts_form_that_streams_counts_once(browser):
     browser.serve(keyed(lambda _: save() and StreamingHttpResponse([b"a"])))
     assert send(browser).status_code == 200

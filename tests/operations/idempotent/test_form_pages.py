@@ -103,7 +103,9 @@ def test_middleware_and_outer_code_change_a_template_response_for_both_clicks(
 ):
     def outer(request):
         response = idempotent(lazy_thanks)(request)
-        response.context_data["title"] = "Thanks"
+        response.context_data["title"] = response.template_name.title()
+        if is_replay(response):
+            response.context_data["form"].fields["name"].label += " (optional)"
         return response
 
     settings.MIDDLEWARE = [*MIDDLEWARE, MENU]
@@ -129,6 +131,8 @@ def test_a_page_that_cannot_be_rendered_still_counts_once(browser):
     browser.serve(idempotent(lambda request: save() and TemplateResponse(request, "broken")))
     assert browser.submit().status_code == 500
     assert ("has been received" in browser.submit().text, saved()) == (True, 1)
+    let_pass(11)
+    assert (browser.submit().status_code, saved()) == (500, 2)
 
 
 async def hang_up(browser, has_begun, may_end):

@@ -3,6 +3,7 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from decimal import Decimal
 
 import pytest
 from django.db import transaction
@@ -148,6 +149,61 @@ def test_the_first_click_saves_its_session_before_the_next_page_can(
         may_end.set()
     second.result()
     assert (browser.session().get("cart") == ["ink"]) is waits
+
+
+class Basket:
+    """It has no ``__eq__``, so it differs from its copy."""
+
+
+def test_a_session_in_a_cache_may_hold_what_json_cannot(site, settings):
+    def prepare(request):
+        request.session.update({"basket": Basket(), "cart": {7: (1, 2)}})
+        return HttpResponse()
+
+    def view(request):
+        request.session["cart"][8] = Decimal("1.5")
+        return save() and redirect("/page")
+
+    settings.MIDDLEWARE, settings.SESSION_SAVE_EVERY_REQUEST = MIDDLEWARE, True
+    use_sessions(settings, "cache")
+    browser = Browser(site)
+    browser.serve(idempotent(view), path("prepare", prepare))
+    browser.client.get("/prepare")
+    assert [browser.submit().status_code for _ in range(2)] == [302, 302]
+    assert (saved(), browser.client.session["cart"]) == (1, {7: (1, 2), 8: Decimal("1.5")})
+
+
+def test_a_guest_gets_the_session_that_dispatch_has_made_for_her_first_click(visitor):
+    class AddToCart(View):
+        def dispatch(self, request):
+            if not request.session.session_key:
+                request.session.save()
+            return super().dispatch(request)
+
+        def post(self, request):
+            return save() and redirect(f"/carts/{request.session.session_key}")
+
+    guest = Browser(visitor.site, is_guest=True)
+    guest.serve(idempotent(AddToCart).as_view())
+    guest.dropping_responses().submit()
+    second = guest.submit()
+    assert (is_replay(second), saved()) == (True, 1)
+    if "signed" not in type(guest.client.session).__module__:  # whose key is its content
+        assert second.url == f"/carts/{guest.client.session.session_key}"
+
+
+def test_a_second_click_does_not_undo_a_logout(browser):
+    def outer(request):
+        request.session["seen"] = True
+        if StoredResponse.objects.exists() and request.user.is_authenticated:
+            browser.client.session.delete()  # in another tab, while this click waits
+        return idempotent(checkout)(request)
+
+    browser.serve(outer, path("cart", fill_cart))
+    browser.client.get("/cart?item=pen")
+    browser.dropping_responses().submit()
+    assert is_replay(browser.submit())
+    assert dict(browser.client.session.items()) == {}
 
 
 def failing_hook(request):

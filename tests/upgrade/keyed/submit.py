@@ -30,14 +30,20 @@ def order(request):
 settings.ROOT_URLCONF = __name__
 urlpatterns = [
     path("token", idempotent(order)),
-    *(path(name, idempotent(field="once")(order)) for name in ("field", "script")),
+    *(path(name, idempotent(field="once")(order)) for name in ("field", "app", "script")),
 ]
 
 client = Client()
 client.cookies["csrftoken"] = "b" * 32
 for url, name in (argument.split(":") for argument in sys.argv[1:]):
-    fields = {"csrfmiddlewaretoken": "a" * 32 + "b" * 32, "name": name, "once": name.rjust(32, "0")}
+    fields = {
+        "csrfmiddlewaretoken": "a" * 32 + "b" * 32,
+        "name": name,
+        "once": (url + name).rjust(32, "0"),
+    }
     headers = {"HX-Request": "true"} if url == "/script" else {"Sec-Fetch-Mode": "navigate"}
+    if url == "/app":
+        headers["X-Requested-With"] = "com.example.app"
     response = client.post(url, fields, headers=headers)
     is_received = b"has been received" in response.content
     print("received" if is_received else response.get("Location", response.status_code))
