@@ -125,7 +125,7 @@ class Conf(Source):
     SEKALI_PUBLISH_TIMEOUT = Setting(
         seconds,
         lambda conf: 5.0 if conf.SEKALI_ROLE in {"worker", "dispatcher", "beat"} else 1.0,
-        "The time-out for publishing. Default: 5 in workers and dispatchers, else 1.",
+        "The time-out of Sekali's own broker. Default: 5 in workers and dispatchers, else 1.",
     )
     SEKALI_PUBLISH_PAUSE = Setting(
         seconds, 5, "How long a process leaves publishing to the dispatcher after a failure."

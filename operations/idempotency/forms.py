@@ -286,6 +286,18 @@ class ScriptsFormRequest(FormRequest):
         types = (value for name, value in headers or () if name.lower() == "content-type")
         return headers is not None and not any("json" in each.lower() for each in types)
 
+    def _is_over(self, first: StoredResponse) -> bool:
+        """A form that stays on its page may be edited back to an earlier value, which must run.
+
+        A guest of a cached page can't tell her own later rows from those of other guests.
+        """
+        if super()._is_over(first):
+            return True
+        if first.ended_at is None or (first.status or 500) >= 500 or self._guest():
+            return False
+        same = {name: getattr(first, name) for name in ("key", "owner", "scope", "path")}
+        return StoredResponse.objects.filter(**same, created_at__gt=first.created_at).exists()
+
     def _is_page(self, response: Any) -> bool:
         """The key lasts, unless the response hands it back, as a bound form does.
 

@@ -26,7 +26,8 @@ _began: ContextVar[float | None] = ContextVar("limited_since", default=None)
 @contextmanager
 def limited(backend: Any) -> Iterator[None]:
     """In this block, the backend tries again only within its share of the task's time."""
-    _install(backend.__class__)
+    cls: type = backend.__class__
+    _install(cls)
     token = _began.set(time.monotonic())
     try:
         yield

@@ -54,6 +54,11 @@ def test_only_a_pages_script_may_correct_its_form(browser, headers, status):
     assert (send(browser, headers, name="pen").status_code, saved()) == (status, int(status == 200))
 
 
+def test_a_scripts_form_that_is_edited_back_to_an_earlier_value_runs(browser):
+    browser.serve(keyed(lambda _: save() and HttpResponse("Saved")))
+    assert [is_replay(send(browser, quantity=each)) for each in "22332233"] == [False, True] * 4
+
+
 def test_other_content_is_refused_after_json_and_in_json(browser):
     browser.serve(csrf_exempt(keyed(lambda _: save() and JsonResponse({}))))
     assert [send(browser, name=name).status_code for name in "aab"] == [200, 200, 422]
