@@ -15,7 +15,7 @@ from operations.kinds import Kind, UnknownKind, registry
 from operations.kinds.hidden import Filter
 from operations.models import KindControl, Operation
 from operations.observability.durations import duration
-from operations.states import deployments, loops, rates
+from operations.states import deployments, loops, rates, unknown_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
 
 
@@ -116,6 +116,8 @@ def _rate_holds(kind: Kind, key: str | None) -> bool:
 def _no_worker(operation: Operation) -> Reason:
     if not queues.has_worker(operation):
         return Reason(f"no worker serves its queue {queues.of(operation)}")
+    if operation.epoch is None and operation.deferred_why == unknown_kinds.NOT_ON_WORKER:
+        return Reason("a worker on its queue does not know its kind")
     return Reason("no worker has been free for it yet")
 
 

@@ -15,6 +15,7 @@ from operations import operation, states
 from operations.controls import kind_controls
 from operations.models import Operation
 from operations.observability.running_workers import announce
+from operations.states import unknown_kinds
 from operations.states.ending_types import Defer
 from tests.lab.accepting import accept, operator
 from tests.operations.dead_letters.dead import dead_letter
@@ -69,6 +70,8 @@ def test_its_kind_is_paused_or_limited() -> None:
     assert why(id) == [NO_WORKER]
     announce("one", [KIND])
     assert why(id) == ["no worker has been free for it yet"]
+    unknown_kinds.postpone(id, KIND)
+    assert why(id) == ["a worker on its queue does not know its kind"]
 
 
 def test_a_rate_is_named_only_while_it_holds_the_operation(supplier_fails) -> None:
