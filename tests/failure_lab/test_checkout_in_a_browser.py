@@ -137,7 +137,9 @@ def open_shop(lab, postgres, browser, tmp_path, tmp_path_factory):
         env = {
             "PYTHONPATH": f"{tmp_path}:{Path(__file__).parent / 'checkout'}",
             "DJANGO_SETTINGS_MODULE": "settings",
-            "SESSIONS": sessions, "SAVE_ALWAYS": saves_always, "PROTECTED": is_protected,
+            "SESSIONS": sessions,
+            "SAVE_ALWAYS": saves_always,
+            "PROTECTED": is_protected,
         }
         python = newest_python(tmp_path_factory) if is_newest else sys.executable
         url = postgres.create(f"checkout_{tmp_path.name[-8:]}")

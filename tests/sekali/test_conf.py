@@ -49,7 +49,8 @@ def test_names_without_the_prefix_belong_to_the_project(environ):
 def test_every_setting_follows_override_settings():
     for setting in conf.declared():
         before = getattr(conf, setting.attribute)
-        other = before + ({str: "x", list: ["x"]}.get(type(before)) or before or 1)
+        more = {str: "x", list: ["x"]}.get(type(before)) or before or 1
+        other = True if before is None else before + more
         with override_settings(**{setting.name: other}):
             assert getattr(conf, setting.attribute) == other != before
         assert getattr(conf, setting.attribute) == before
