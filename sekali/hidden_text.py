@@ -37,11 +37,12 @@ _WORD = re.compile(rf"{_UUID}|[^-_.]+")
 #: The margin of a traceback inside an exception group.
 _MARGIN = re.compile(r"(?: *[|+] )?")
 _FRAME = re.compile(r'  File "[^"]+", line [0-9]+(?:, in [\w<>. ]+)?')
-_HEADING = re.compile(
-    r"(?:Exception Group )?Traceback \(most recent call last\):"
-    "|The above exception was the direct cause of the following exception:"
-    "|During handling of the above exception, another exception occurred:"
+_HEADING = re.compile(r"(?:Exception Group )?Traceback \(most recent call last\):")
+_NEXT_IN_CHAIN = (
+    "The above exception was the direct cause of the following exception:",
+    "During handling of the above exception, another exception occurred:",
 )
+_NEXT_IN_GROUP = re.compile(r" *\+(?:-\+)?-+ [0-9]+ -+")
 _ERROR_TYPE = re.compile(r"[^\W\d][\w.<>]*(?=: |\Z)")
 
 _is_hiding: ContextVar[bool] = ContextVar("sekali_hides_text", default=False)
@@ -83,18 +84,26 @@ def error(line: str) -> str:
 
 
 def traceback(text: str) -> str:
-    """Keep the frames and the type of each error. A line of code may hold a text as well."""
+    """Keep the frames and the type of each error. A line of code may hold a text as well.
+
+    A message may quote another traceback, so it lasts until the next error of a chain or a group.
+    """
     if not (text and is_on()):
         return text
-    lines, is_in_frames = [], False
+    lines, is_in_frames, is_in_message = [], False, False
     for whole in text.splitlines():
         line = _MARGIN.sub("", whole, count=1)
-        if _FRAME.fullmatch(line) or _HEADING.fullmatch(line):
+        if line in _NEXT_IN_CHAIN:
+            lines.append(whole)
+            is_in_frames = is_in_message = False
+        elif is_in_message:
+            is_in_message = not _NEXT_IN_GROUP.fullmatch(whole)
+        elif _FRAME.fullmatch(line) or _HEADING.fullmatch(line):
             lines.append(whole)
             is_in_frames = line.startswith(" ")
         elif is_in_frames and not line.startswith(" "):
             lines.append(whole.removesuffix(line) + error(line))
-            is_in_frames = False
+            is_in_frames, is_in_message = False, True
     return "\n".join(lines) or HIDDEN
 
 
@@ -178,7 +187,7 @@ def name(text: str, quoted: Container[str] | None = None) -> str:
 
     def is_known(word: str) -> bool:
         is_plain = re.fullmatch("[A-Za-z]+[0-9]{0,2}", word) and word.lower() not in quoted
-        return bool(is_plain) or word in own
+        return bool(is_plain) or word in own[:1]
 
     return _only_words(text, is_known)
 

@@ -34,7 +34,7 @@ class Unprotected(Enum):
     IN_DISPATCH = ("Its class responds in dispatch(), before the key", "Do the work in post().")
     SCRIPT = (
         "A script sends it without a key of its own",
-        "Use field= and {% idempotency_key %}, and don't cache the page for guests.",
+        "Let it send a new key for each action, as the guide to forms shows.",
     )
     DRF = ("A view of DRF gets it without a key", "Use field= and {% idempotency_key %}.")
     NO_TOKEN = (

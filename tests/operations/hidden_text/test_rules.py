@@ -91,6 +91,7 @@ def test_a_traceback_keeps_its_frames_and_types():
     def fail():
         error = ValueError("secret\n    secret\nsecret: secret")
         error.add_note("secret")
+        error.add_note('Traceback (most recent call last):\n  File "secret", line 1\nsecret: 1')
         raise error
 
     try:
@@ -103,7 +104,15 @@ def test_a_traceback_keeps_its_frames_and_types():
     assert "secret" not in shown
     for kept in (", in fail\nValueError: [hidden]\n", "| ExceptionGroup: [hidden]", "direct cause"):
         assert kept in shown
+    assert shown.count(", in fail\n") == 2
     assert hidden_text.traceback("secret") == HIDDEN
+
+
+def test_an_argument_that_is_joined_to_the_first_word_of_a_name_is_hidden():
+    quoted = hidden_text.words(["jane@example.com"])
+    with hidden_text.hiding(True):
+        names = [hidden_text.name(each, quoted) for each in ("invite-JANE", "invite-guest")]
+    assert names == [HIDDEN, "invite-guest"]
 
 
 def test_the_note_of_a_run_quotes_nothing():
