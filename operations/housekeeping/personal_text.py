@@ -34,14 +34,20 @@ class PersonalText:
             raise ValueError(f"A text must have at least {SHORTEST} characters.")
         #: For each text, the parts that no encoding but Base64 changes.
         self.plain_parts = [re.findall("[A-Za-z0-9]+", text) for text in stripped]
-        # In a URL's query, a plus stands for a space.
-        choices = "|".join(r"[\s+]+".join(map(re.escape, text.split())) for text in stripped)
-        self._anywhere = re.compile(choices, re.IGNORECASE)
-        self._word = re.compile(_WORD.format(choices), re.IGNORECASE)
+        self._anywhere = re.compile(_choices(stripped), re.IGNORECASE)
+        self._word = re.compile(_WORD.format(_choices(stripped)), re.IGNORECASE)
+        # Our own structure has no mail address and no quoted text, so those count anywhere.
+        distinct = [text for text in stripped if re.search('[@"]', text)]
+        self._distinct = distinct and re.compile(_WORD.format(_choices(distinct)), re.IGNORECASE)
 
     def is_in(self, value: Any) -> bool:
         """Whether a column's value has the text as a whole value or word."""
-        return any(map(self._word.search, _readings(value)))
+        return any(map(self._word.search, _readings(value))) or self.is_distinctly_in(value)
+
+    def is_distinctly_in(self, value: Any) -> bool:
+        """Whether it has a text that is users' data even in a place that looks like our own."""
+        pattern = self._distinct
+        return any(map(pattern.search, _readings(value, is_whole=True))) if pattern else False
 
     def is_part_of(self, value: Any) -> bool:
         """Whether a column's value has the text at all, if only as a part of a longer word."""
@@ -62,14 +68,21 @@ class PersonalText:
         return None if isinstance(value, bytes | memoryview) else ERASED
 
 
-def _readings(value: Any) -> Iterator[str]:
+def _choices(texts: list[str]) -> str:
+    """Return a pattern for any of the texts. In a URL's query, a plus stands for a space."""
+    return "|".join(r"[\s+]+".join(map(re.escape, text.split())) for text in texts)
+
+
+def _readings(value: Any, *, is_whole: bool = False) -> Iterator[str]:
     """Yield each string in the value, and each text that those strings may encode.
 
-    Sekali's own structure is left out.
+    :param is_whole: Sekali's own structure is not left out
     """
     waiting = [value]
     while waiting:
         match value := waiting.pop():
+            case dict() if is_whole:
+                waiting += [*value, *value.values()]
             case dict():
                 waiting.append(own_structure.data_in_object(value))
             case list():
@@ -80,8 +93,10 @@ def _readings(value: Any) -> Iterator[str]:
                 yield str(value)
             case str() if (data := own_structure.parsed(value)) is not None:
                 waiting.append(data)
+                if is_whole:
+                    yield value
             case str():
-                yield (text := own_structure.data_in_text(value))
+                yield (text := value if is_whole else own_structure.data_in_text(value))
                 yield html.unescape(unquote(_unescaped(text)))
                 waiting += _from_base64(value)
 

@@ -93,11 +93,12 @@ def _search_table(table: Table, text: PersonalText) -> Iterator[Hit]:
     with unlogged_cursor(table, streams=True) as cursor:
         cursor.connection.execute("SET LOCAL statement_timeout = 0", prepare=False)
         for pk, call_id, *values in cursor.execute(sql, [*patterns, _HINTS]):
-            row = zip(names, values, strict=True)
-            data = {name: data_in_column(model, name, value) for name, value in row}
-            if text.is_part_of(list(data.values())):
+            row = dict(zip(names, values, strict=True))
+            data = {name: data_in_column(model, name, value) for name, value in row.items()}
+            distinct = frozenset(name for name in row if text.is_distinctly_in(row[name]))
+            if distinct or text.is_part_of(list(data.values())):
                 found = frozenset(name for name, value in data.items() if text.is_in(value))
-                yield Hit(table, pk, found, call_id)
+                yield Hit(table, pk, found | distinct, call_id)
 
 
 def _as_text(field: Any) -> str:

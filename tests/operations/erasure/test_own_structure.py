@@ -104,6 +104,18 @@ def test_the_same_words_match_wherever_a_user_has_put_them(echo):
     assert sorted(Operation.objects.get(pk=hit.call).task_id for hit in hits) == sorted(calls)
 
 
+def test_an_address_or_a_quotation_matches_also_where_our_structure_would_be(echo):
+    frame = f'Traceback (most recent call last):\n  File "a.py", line 1, in b\n    send("{ERIN}")'
+    calls = [
+        echo.apply_async(reply_to=ERIN),
+        echo.apply_async(headers={ERIN: 1}),
+        echo.apply_async([frame]),
+        echo.apply_async(['{"customer": 4711}']),
+    ]
+    hits = text_search.search(PersonalText([ERIN, '"customer": 4711']))
+    assert len({hit.call for hit in hits if hit.columns}) == len(calls)
+
+
 def test_a_fraction_in_a_json_text_is_found():
     assert PersonalText(["52.520010"]).is_in('{"latitude": 52.520010}')
 
