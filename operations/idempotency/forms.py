@@ -125,7 +125,7 @@ class FormRequest(PlainRequest):
             return None
         self._cipher = _new_cipher(f"{self._key or self._token} {self._fingerprint}")
         if self._starts_with_key_alone:
-            return self._identity_of(self._key, self._guest())
+            return self._identity_of_key([], self._guest())
         return self._identity_of_form(self._guest())
 
     def _guest(self) -> list[str]:
@@ -151,12 +151,16 @@ class FormRequest(PlainRequest):
             return self._identity_of(key, ["form", self._token, self._fingerprint, *guest])
         # This key is stored, so a secret must hide the content. That may be an earlier secret.
         hashes = (seals.keyed_hash(self._fingerprint, each) for each in seals.known_secrets())
-        current, *earlier = (
-            self._identity_of(self._key, ["form", hash, *guest]) for hash in hashes
-        )
+        current, *earlier = (self._identity_of_key(["form", hash], guest) for hash in hashes)
         stored = StoredResponse.objects.filter(pk__in=[each.id for each in earlier])
         known = set(stored.values_list("pk", flat=True)) if earlier else ()
         return next((each for each in earlier if each.id in known), current)
+
+    def _identity_of_key(self, place: list[str], guest: list[str]) -> Identity:
+        """A key from a cached page is stored with a mark of its guest, so that her rows differ."""
+        identity = self._identity_of(self._key, [*place, *guest])
+        mark = "".join(f" {hashlib.sha256(each.encode()).hexdigest()[:8]}" for each in guest)
+        return identity._replace(key=self._key + mark)
 
     def _take(self, incoming: Incoming) -> TakenKey | StoredResponse:
         self._arrived = time.monotonic()
@@ -289,14 +293,15 @@ class ScriptsFormRequest(FormRequest):
     def _is_over(self, first: StoredResponse) -> bool:
         """A form that stays on its page may be edited back to an earlier value, which must run.
 
-        A guest of a cached page can't tell her own later rows from those of other guests.
+        An edit that has only got its form back, with errors, has changed nothing.
         """
         if super()._is_over(first):
             return True
-        if first.ended_at is None or (first.status or 500) >= 500 or self._guest():
+        if first.ended_at is None or (first.status or 500) >= 500:
             return False
         same = {name: getattr(first, name) for name in ("key", "owner", "scope", "path")}
-        return StoredResponse.objects.filter(**same, created_at__gt=first.created_at).exists()
+        later = StoredResponse.objects.filter(**same, created_at__gt=first.created_at)
+        return later.filter(is_page=False).exists()
 
     def _is_page(self, response: Any) -> bool:
         """The key lasts, unless the response hands it back, as a bound form does.

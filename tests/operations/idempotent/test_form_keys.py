@@ -59,6 +59,12 @@ def test_a_scripts_form_that_is_edited_back_to_an_earlier_value_runs(browser):
     assert [is_replay(send(browser, quantity=each)) for each in "22332233"] == [False, True] * 4
 
 
+def test_an_edit_that_has_got_errors_leaves_the_success_a_repeat(browser):
+    browser.serve(keyed(validating))
+    sent = [is_replay(send(browser, name=name)) for name in ("pen", "typo", "pen")]
+    assert (sent, saved()) == ([False, False, True], 1)
+
+
 def test_other_content_is_refused_after_json_and_in_json(browser):
     browser.serve(csrf_exempt(keyed(lambda _: save() and JsonResponse({}))))
     assert [send(browser, name=name).status_code for name in "aab"] == [200, 200, 422]
@@ -153,6 +159,10 @@ def test_each_guest_of_a_cached_page_has_her_own_form(
     second.load()
     places = [click_twice(each, cached, headers) for each in (second, first, without_secret)]
     assert ([*map(len, places)], saved()) == ([1, 1, 2], 4)
+    later = Browser(first.site, is_guest=True)
+    later.load()
+    click_twice(later, cached, headers)
+    assert [click_twice(each, cached, headers) for each in (second, first)] == places[:2]
 
 
 def test_a_cached_key_is_not_shared_by_guests_who_fetch_their_own_tokens(guests):
