@@ -30,6 +30,8 @@ T = TypeVar("T")
 PATIENCE = 3.0
 #: The same once a server has been slow. Several may be silent at once, and their waits add up.
 SHORT_PATIENCE = 1.0
+#: Seconds for which a dispatcher that stops waits for such steps. One may run a project's callback.
+LAST_PATIENCE = 10.0
 
 
 class _Helper:
@@ -38,7 +40,10 @@ class _Helper:
     def __init__(self) -> None:
         self._jobs: Queue[Callable[[], None] | None] = Queue()
         self.is_busy = self.was_slow = False
-        threading.Thread(target=self._serve, name="sekali-dispatcher-helper", daemon=True).start()
+        self.thread = threading.Thread(
+            target=self._serve, name="sekali-dispatcher-helper", daemon=True
+        )
+        self.thread.start()
 
     def start(self, step: Callable[[], T], db: Any) -> Future[T]:
         outcome: Future[T] = Future()
@@ -89,8 +94,12 @@ class _Helpers:
         return outcome.result()
 
     def stop(self) -> None:
-        for helper in self._by_servers.values():
+        until = time.monotonic() + LAST_PATIENCE
+        for servers, helper in self._by_servers.items():
             helper.stop()
+            helper.thread.join(max(0, until - time.monotonic()))
+            if helper.is_busy:
+                log.warning("dispatcher_step_abandoned", extra={"reason": f"It needs {servers}."})
 
     def _finish_late(self, db: Any, outcome: Future[Any]) -> None:
         with closing(db), as_default(db), self._guard():

@@ -34,6 +34,9 @@ log = logs.get_logger(__name__)
 #: Seconds after which a backlog waits for the next round.
 ROUND = 2.0
 
+#: The calls that this process is reporting. A stalled step may outlast its reservation.
+_in_progress: set[uuid.UUID] = set()
+
 
 def report_due() -> None:
     """Report the successes that wait."""
@@ -43,7 +46,7 @@ def report_due() -> None:
     if expired := [row["id"] for row in due if row["has_expired"]]:
         _give_up(expired)
     report_each = partial(_report_each, until=time.monotonic() + ROUND)
-    waiting = [row for row in due if not row["has_expired"]]
+    waiting = [row for row in due if not row["has_expired"] and row["id"] not in _in_progress]
     # Links may need only the broker, so they don't queue behind the results.
     for needed, has_links in ((servers.BOTH, True), (servers.BACKEND, False)):
         rows = [row for row in waiting if row["has_links"] == has_links]
@@ -55,8 +58,12 @@ def _report_each(ids: list[uuid.UUID], until: float) -> None:
     """Stop when the time is up, or when one of them finds its server still unreachable."""
     for id in ids:
         row = persistently(partial(unreported.reserve, id))
-        if (row and not _try_to_report(row)) or time.monotonic() > until:
-            return
+        _in_progress.add(id)
+        try:
+            if (row and not _try_to_report(row)) or time.monotonic() > until:
+                return
+        finally:
+            _in_progress.discard(id)
 
 
 def _give_up(ids: list[uuid.UUID]) -> None:

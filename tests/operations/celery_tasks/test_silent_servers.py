@@ -305,6 +305,20 @@ def test_a_stalled_step_keeps_its_connection_until_it_ends(helpers):
         wait_until(lambda: helper_threads.run("a server", session))
 
 
+@pytest.mark.parametrize("ends_in_time", [True, False])
+def test_a_shutdown_waits_for_a_stalled_step_or_names_it(
+    helpers, monkeypatch, caplog, ends_in_time
+):
+    monkeypatch.setattr(helper_threads, "LAST_PATIENCE", PATIENCE if ends_in_time else 0)
+    ended = []
+    with helpers.enabled():
+        helper_threads.run("a server", lambda: ended.append(helpers.responds.wait(PATIENCE)))
+        if ends_in_time:
+            threading.Timer(0.2, helpers.responds.set).start()
+    is_named = any(each.msg == "dispatcher_step_abandoned" for each in caplog.records)
+    assert (bool(ended), is_named) == (ends_in_time, not ends_in_time)
+
+
 def test_without_a_new_connection_the_dispatcher_keeps_its_own(helpers):
     def refuse(_db):
         helpers.responds.set()
