@@ -2,6 +2,7 @@
 
 import gc
 import sys
+from contextvars import Context
 from types import FunctionType, ModuleType
 
 import pytest
@@ -37,7 +38,7 @@ def kept_at_commit(call, number):
         for row in range(number):
             call(row)
         hooks = commit_hooks(connection).copy()
-    return size_of(hooks)
+    return hooks
 
 
 @pytest.mark.parametrize(("way", "most"), [("delay", 200), ("delay_on_commit", 1_400)])
@@ -46,9 +47,11 @@ def test_the_bytes_that_each_call_keeps(app, echo, broker, monkeypatch, way, mos
     app.conf.result_backend = broker.url
     monkeypatch.setattr(groups, "MOST_CALLS", packing.PAGE)
     few, many = (packing.PAGE + 1, 2 * packing.PAGE + 1) if is_packed else (20, 40)
-    less, more = (kept_at_commit(getattr(echo, way), number) for number in (few, many))
+    # Earlier tests have left values in the context, and what both loops share may still change.
+    kept = [Context().run(kept_at_commit, getattr(echo, way), number) for number in (few, many)]
+    less, more = map(size_of, kept)
     each = (more - less) / (many - few)
-    assert 0 < each <= most if is_packed else each > 3_000
+    assert 0 < each <= most if is_packed else each > 3_000, each
 
 
 @pytest.mark.parametrize(("way", "inserts"), [("delay", 401), ("delay_on_commit", 1)])

@@ -195,7 +195,8 @@ def test_a_late_start_and_an_early_expiry_are_found(mixed, cut):
 
     assert wrong_with_one_late_and_one_in_time() == []
     cut(next_up, "CLAIM", IS_EXPIRED, "false")
-    cut(expiry, "_OVERDUE", IS_EXPIRED, "o.epoch IS NULL")
+    for statement in ("_EXPIRED", "_OVERDUE"):
+        cut(expiry, statement, IS_EXPIRED, "o.epoch IS NULL")
     wrong = wrong_with_one_late_and_one_in_time()
     assert sum("after its deadline" in line for line in wrong) == 1
     assert sum("was cancelled" in line for line in wrong) == 2

@@ -1,5 +1,6 @@
 """A time limit that interrupts the test's own code, as Celery's soft time limit does."""
 
+import gc
 import os
 import signal
 import threading
@@ -22,10 +23,12 @@ def interrupted_after(seconds: float) -> Iterator[None]:
 
     before = signal.signal(signal.SIGUSR1, interrupt)
     timer = threading.Timer(seconds, os.kill, (os.getpid(), signal.SIGUSR1))
+    gc.disable()  # Python would swallow the error if it arrived in a finalizer of old garbage
     try:
         with pytest.raises(OutOfTimeError):
             timer.start()
             yield
     finally:
         timer.join()
+        gc.enable()
         signal.signal(signal.SIGUSR1, before)

@@ -51,7 +51,11 @@ def test_many_processes_leave_one_series(stack, settings):
         assert client.keys() == [process_counts.KEY.encode()]
     scrape = Scrape(url)
     assert scrape.sum(*SERIES) == 5 + processes
-    assert len(scrape.samples) == len(new.samples) + 1
+    # The gauge of problems gains its series in the background, as each check ends.
+    before, after = (
+        [each for each in one.samples if each.name != "sekali_problems"] for one in (new, scrape)
+    )
+    assert len(after) == len(before) + 1
     wait_until(lambda: exporter.num_fds() <= files, message="files of the exporter stay open")
 
 
