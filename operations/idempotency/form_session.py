@@ -24,7 +24,10 @@ class SessionWatch:
     def __init__(self, request: HttpRequest) -> None:
         self._request, self._session = request, _session_of(request)
         session = self._session
-        self._values = {} if session is None else copy.deepcopy(dict(session.items()))
+        values = () if session is None else session.items()
+        self._values = {
+            name: value if type(value) is str else copy.deepcopy(value) for name, value in values
+        }
         self._was_modified = session is not None and session.modified
         self.reach_handler()
 

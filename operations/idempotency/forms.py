@@ -15,9 +15,11 @@ import uuid
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from django.http import HttpRequest, HttpResponse
+from django.utils.module_loading import import_string
 
 from operations.http.problem import ApiProblem
 from operations.idempotency import (
@@ -39,7 +41,6 @@ from operations.idempotency.responses import Incoming, StillRunning, TakenKey
 from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.models.stored_response import RECEIVED_PAGE
-from sekali import lazy
 
 if TYPE_CHECKING:
     from operations.idempotency.encryption import Cipher
@@ -54,7 +55,12 @@ TEMPLATE = "operations/form_not_run.html"
 _REPLAY_UPLOAD_FOR, _SLOW_UPLOAD = timedelta(minutes=1), 20_000
 #: For so long, a user who has seen no result may come back for it.
 _UNANSWERED_FOR = timedelta(hours=1)
-_new_cipher = lazy.function("operations.idempotency.encryption:Cipher")
+
+
+@cache
+def _cipher_class() -> type["Cipher"]:
+    """Only a form imports ``cryptography``. It does so before its view has done any work."""
+    return import_string("operations.idempotency.encryption.Cipher")  # type: ignore[no-any-return]
 
 
 def token_of(request: HttpRequest, content: Content) -> str | None:
@@ -123,7 +129,7 @@ class FormRequest(PlainRequest):
         self._token = token_of(self._request, self._content) or ""
         if not (self._key or (self._token and self._is_navigation)):
             return None
-        self._cipher = _new_cipher(f"{self._key or self._token} {self._fingerprint}")
+        self._cipher = _cipher_class()(f"{self._key or self._token} {self._fingerprint}")
         if self._starts_with_key_alone:
             return self._identity_of_key([], self._guest())
         return self._identity_of_form(self._guest())
