@@ -193,7 +193,8 @@ def test_a_silent_server_holds_up_no_other_duty(site, silent, make_work):
 
 def test_a_backend_that_falls_silent_after_the_probe_gets_its_result_later(site):
     id = unreported(site)
-    site.backend.drop_request(id.encode())
+    # The id alone is also in the UNSUBSCRIBE with which Celery frees the caller's result.
+    site.backend.drop_request(f'"task_id": "{id}"'.encode())
     with dispatcher_beside(site.backend, has_fallen_silent=is_reserved):
         assert_other_duties_are_done(site, "backend")
         assert UnreportedSuccess.objects.exists()
