@@ -37,8 +37,7 @@ def kept_at_commit(call, number):
     with transaction.atomic():
         for row in range(number):
             call(row)
-        hooks = commit_hooks(connection).copy()
-    return hooks
+        return commit_hooks(connection).copy()
 
 
 @pytest.mark.parametrize(("way", "most"), [("delay", 200), ("delay_on_commit", 1_400)])
