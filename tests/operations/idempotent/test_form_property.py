@@ -203,7 +203,8 @@ def check(site, settings, caplog, seed):
     [
         range(6),
         pytest.param(range(6, 40), marks=pytest.mark.slow),
-        pytest.param(range(40, 400), marks=pytest.mark.release),
+        # Each change of a setting nests Django's overrides deeper, so one test takes few seeds.
+        *(pytest.param(range(n, n + 30), marks=pytest.mark.release) for n in range(40, 400, 30)),
     ],
     ids=str,
 )
