@@ -134,6 +134,7 @@ def test_the_time_that_a_click_has_waited_does_not_make_it_a_new_action(browser,
         second = click()
         wait_until(lambda: waiting_clicks() == 1)
     assert is_replay(second.result())
+    let_pass(600)
     assert not is_replay(browser.submit())
 
 
@@ -362,6 +363,7 @@ def test_the_ten_seconds_begin_after_the_hooks_of_the_view(browser, either_mode,
     browser.serve(with_hook(click_again))
     browser.dropping_responses().submit()
     assert (is_replay(clicks[0].result()), saved()) == (True, 1)
+    let_pass(600)
     assert not is_replay(browser.submit())
 
 
