@@ -1,4 +1,4 @@
-"""What operators are told about a dead letter whose function had finished, and about its links.
+"""What operators are told about the work that a dead letter had finished, and about its links.
 
 An atomic task commits its value with its writes, so its replay doesn't run the function again.
 Its letter says "committed" instead of "finished", because it needs the opposite decision.
@@ -8,6 +8,7 @@ from django.db.models import Count, Q, QuerySet
 from django.template.defaultfilters import pluralize
 
 from operations.choices import LetterState, LinksSent
+from operations.dead_letters import retried_arguments
 from operations.models import DeadLetter
 
 #: How many letters a warning names.
@@ -27,6 +28,10 @@ _COMMITTED = (
     "Its transaction had committed before the error, so its writes have stayed. A replay doesn't "
     "run the function again, and only stores its result and sends its links. Its on_commit hooks "
     "may not have run."
+)
+_RETRIED = (
+    "The task had retried with other arguments for {}. A replay starts with the first ones, so it "
+    "repeats any work that only the later arguments record, such as a charge."
 )
 #: The value that an atomic task commits is a list. A failure that it has reported is an object.
 _HAS_COMMITTED = Q(operation__payload__celery__sekali_returned__startswith="[")
@@ -79,6 +84,8 @@ def before_replay(letters: QuerySet[DeadLetter]) -> tuple[int, list[str]]:
             f"The function had finished for {names}, so a replay does "
             f"the work a second time.{_LINKS[links]}"
         )
+    if changed := list(retried_arguments.letters_among(letters)):
+        warnings.append(_RETRIED.format(_named(letters.filter(pk__in=changed), len(changed))))
     return sum(counts.values()), warnings
 
 
