@@ -1,44 +1,39 @@
 """A form that a browser submits, whose user sees only the response to her last click.
 
-A browser sends no header with a key. But Django masks the CSRF token anew for each page, so the
-token, the URL and the content name one submission, and no template has to change.
-
-:class:`FormRequest` finds the form's key, and tells a repeat from a new action. ``first_click``
-stores the result, if ``form_protection`` decides so, and ``form_result`` repeats it.
+``form_identity`` names the submission, and :class:`FormRequest` tells a repeat from a new action.
+``first_click`` stores the result, if ``form_protection`` decides so, and ``form_result``
+repeats it.
 """
 
-import hashlib
 import html
 import re
 import time
-import uuid
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpResponse
 from django.utils.module_loading import import_string
 
 from operations.http.problem import ApiProblem
 from operations.idempotency import (
+    form_identity,
     form_messages,
     form_pages,
     form_protection,
-    form_tokens,
     responses,
     second_click,
     sent_key,
 )
-from operations.idempotency.content import CSRF_FIELD, BodyTooLarge, Content
 from operations.idempotency.first_click import FirstClick, Form
+from operations.idempotency.form_identity import Sender, SentForm
 from operations.idempotency.form_protection import Ending, Unprotected
 from operations.idempotency.form_result import Before, FormResult
 from operations.idempotency.identity import Identity
 from operations.idempotency.plain import PlainRequest
 from operations.idempotency.responses import Incoming, StillRunning, TakenKey
-from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.models.stored_response import RECEIVED_PAGE
 
@@ -63,15 +58,6 @@ def _cipher_class() -> type["Cipher"]:
     return import_string("operations.idempotency.encryption.Cipher")  # type: ignore[no-any-return]
 
 
-def token_of(request: HttpRequest, content: Content) -> str | None:
-    """Return the CSRF token of the form's page, if it differs from that of other pages."""
-    try:
-        *_, token = None, *content.values_of(CSRF_FIELD, request)
-    except BodyTooLarge:  # Django refuses it
-        return None
-    return token if token and form_tokens.is_of_one_page(token, request) else None
-
-
 class FormRequest(PlainRequest):
     """A form with which the browser leaves its page."""
 
@@ -79,12 +65,9 @@ class FormRequest(PlainRequest):
     _is_navigation = True
 
     _before: Before
+    _sent: SentForm
     _cipher: "Cipher"
     _arrived: float
-    #: The key in the view's ``field``, and the page's CSRF token. Either may be empty.
-    _key = _token = ""
-    #: False for a guest who may share them with others.
-    _is_own_key = True
     #: The name of the cookie that marks this submission as unanswered.
     _cookie = ""
     #: What a repeat has found in its row. A row of 0.11.0 has its response without encryption.
@@ -121,52 +104,21 @@ class FormRequest(PlainRequest):
         That includes the browser of an Android app, whose rows 0.11.0 has stored in that way.
         """
         is_from_app = "HTTP_X_REQUESTED_WITH" in self._request.META
-        return bool(self._key) and (is_from_app or not self._is_navigation)
+        return bool(self._sent.key) and (is_from_app or not self._is_navigation)
 
     def _identify(self) -> Identity | None:
         self._before.session.reach_handler()
-        self._key = sent_key.of(self._handlers_request, self._options, self._content) or ""
-        self._token = token_of(self._request, self._content) or ""
-        if not (self._key or (self._token and self._is_navigation)):
+        key = sent_key.of(self._handlers_request, self._options, self._content) or ""
+        token = form_identity.token_of(self._request, self._content) or ""
+        if not (key or (token and self._is_navigation)):
             return None
-        self._cipher = _cipher_class()(f"{self._key or self._token} {self._fingerprint}")
+        self._cipher = _cipher_class()(f"{key or token} {self._fingerprint}")
+        secret = self._before.csrf_secret
+        sender = Sender.guest(secret, key, token) if self._is_guest() else Sender()
+        self._sent = SentForm(key, token, self._fingerprint, sender, self._identity_of)
         if self._starts_with_key_alone:
-            return self._identity_of_key([], self._guest())
-        return self._identity_of_form(self._guest())
-
-    def _guest(self) -> list[str]:
-        """Return what tells this guest from others who have got the same page from a cache.
-
-        That is nothing if the page was rendered for her, and for a user, who has her own keys.
-        """
-        if not self._is_guest():
-            return []
-        secret, is_from_tag = self._before.csrf_secret, form_tokens.is_rendered(self._key)
-        if not secret:
-            self._is_own_key = bool(self._key) and not is_from_tag
-            return [] if self._is_own_key else [uuid.uuid4().hex]
-        if is_from_tag:
-            return [] if form_tokens.is_rendered_for(secret, self._key) else [secret]
-        return [secret] if self._token and form_tokens.secret_in(self._token) != secret else []
-
-    def _identity_of_form(self, guest: list[str]) -> Identity:
-        """The content belongs to the key, because a form that was edited is a new action."""
-        if not self._key:
-            key = f"form-{hashlib.sha256(self._token.encode()).hexdigest()[:32]}"
-            # The token is not stored, so nobody can recompute a password from the id.
-            return self._identity_of(key, ["form", self._token, self._fingerprint, *guest])
-        # This key is stored, so a secret must hide the content. That may be an earlier secret.
-        hashes = (seals.keyed_hash(self._fingerprint, each) for each in seals.known_secrets())
-        current, *earlier = (self._identity_of_key(["form", hash], guest) for hash in hashes)
-        stored = StoredResponse.objects.filter(pk__in=[each.id for each in earlier])
-        known = set(stored.values_list("pk", flat=True)) if earlier else ()
-        return next((each for each in earlier if each.id in known), current)
-
-    def _identity_of_key(self, place: list[str], guest: list[str]) -> Identity:
-        """A key from a cached page is stored with a mark of its guest, so that her rows differ."""
-        identity = self._identity_of(self._key, [*place, *guest])
-        mark = "".join(f" {hashlib.sha256(each.encode()).hexdigest()[:8]}" for each in guest)
-        return identity._replace(key=self._key + mark)
+            return self._sent.identity_of_key()
+        return self._sent.identity()
 
     def _take(self, incoming: Incoming) -> TakenKey | StoredResponse:
         self._arrived = time.monotonic()
@@ -180,8 +132,7 @@ class FormRequest(PlainRequest):
             if not (is_edited and self._starts_with_key_alone and self._may_be_edited(incoming)):
                 raise
             self._transaction.roll_back_handler()
-            identity = self._identity_of_form(self._guest())
-            found = self._take_after_first(replace(incoming, identity=identity))
+            found = self._take_after_first(replace(incoming, identity=self._sent.identity()))
         if isinstance(found, StoredResponse) and (found.encrypted is not None or found.is_page):
             self._result = self._result_in(found)
             if self._result is None or self._result.body is None:
@@ -213,12 +164,12 @@ class FormRequest(PlainRequest):
         if first.ended_at is None or self._is_unanswered:
             return False
         if not first.is_page:  # a redirect keeps the lasting key of a field
-            return not self._key and first.body is not None and self._is_late(first)
+            return not self._sent.key and first.body is not None and self._is_late(first)
         if self._is_late(first):
             return True
         # A bound form hands its key back. Another token shows that the user has seen that page.
-        result = self._result_in(first) if self._key else None
-        return result is not None and result.token != self._token
+        result = self._result_in(first) if self._sent.key else None
+        return result is not None and result.token != self._sent.token
 
     def _is_late(self, first: Any) -> bool:
         """Whether this has arrived after the ten seconds. Its own wait doesn't use them up.
@@ -241,7 +192,7 @@ class FormRequest(PlainRequest):
             self._view,
             self._request,
             response,
-            has_key=self._is_own_key,
+            has_key=self._sent.sender.is_known,
             has_new_session_key=self._before.session.has_new_key,
         )
         form_protection.report(self._view, self._request, ending)
@@ -256,8 +207,8 @@ class FormRequest(PlainRequest):
             taken.store(response)
             return
         is_page = self._is_page(response)
-        form = Form(self._before, self._token, self._cipher.encrypt, self._decide)
-        is_brief, plain = is_page or not self._key, self._unencrypted(response)
+        form = Form(self._before, self._sent.token, self._cipher.encrypt, self._decide)
+        is_brief, plain = is_page or not self._sent.key, self._unencrypted(response)
         FirstClick(form, taken).store(response, is_page=is_page, is_brief=is_brief, plain=plain)
 
     def _is_page(self, response: Any) -> bool:
@@ -317,8 +268,8 @@ class ScriptsFormRequest(FormRequest):
         if not (super()._is_page(response) and "html" in response.get("Content-Type", "").lower()):
             return False
         page = html.unescape(response.content.decode(errors="replace"))
-        is_value = re.search(f"value=[\"']?{re.escape(self._key)}", page)
-        return bool(is_value) or (self._key in page and str(self._options.field) in page)
+        is_value = re.search(f"value=[\"']?{re.escape(self._sent.key)}", page)
+        return bool(is_value) or (self._sent.key in page and str(self._options.field) in page)
 
     def _unencrypted(self, response: Any) -> tuple[str, bytes | None]:
         return response.get("Content-Type", ""), None

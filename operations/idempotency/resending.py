@@ -28,9 +28,9 @@ from operations.http.idempotency_key import HEADER
 from operations.http.problem import ApiProblem
 from operations.idempotency import (
     dispatching,
+    form_identity,
     form_protection,
     form_tokens,
-    forms,
     misuse,
     responses,
     sent_key,
@@ -45,7 +45,7 @@ from operations.idempotency.senders import Sender, sender_of
 from operations.models import StoredResponse
 
 _dispatch, _run = dispatching.dispatch, dispatching.run
-_take, _token_of, _secret_of = responses.take, forms.token_of, form_tokens.secret_of
+_take, _token_of, _secret_of = responses.take, form_identity.token_of, form_tokens.secret_of
 
 #: In ``request.META``, this stands in for a page's CSRF token, so the test's form is unchanged.
 _TOKEN = "sekali.form_token"  # noqa: S105
@@ -70,7 +70,7 @@ def resending(*, review: bool = False) -> Iterator[list[str]]:
         mock.patch.object(dispatching, "dispatch", partial(_dispatch_twice, resent)),
         mock.patch.object(dispatching, "run", partial(_run_twice, resent)),
         mock.patch.object(responses, "take", _take_noted),
-        mock.patch.object(forms, "token_of", _given_token_of),
+        mock.patch.object(form_identity, "token_of", _given_token_of),
         mock.patch.object(form_tokens, "secret_of", _given_secret_of),
         reviewing() if review else nullcontext(),
     ):

@@ -1,0 +1,85 @@
+"""Which submissions of a form are the same one.
+
+A browser sends no header with a key. But Django masks the CSRF token anew for each page, so the
+token, the URL and the content name one submission, and no template has to change. A key in the
+view's ``field`` takes the place of the token.
+"""
+
+import hashlib
+import uuid
+from collections.abc import Callable
+from typing import NamedTuple
+
+from django.http import HttpRequest
+
+from operations.idempotency import form_tokens
+from operations.idempotency.content import CSRF_FIELD, BodyTooLarge, Content
+from operations.idempotency.identity import Identity
+from operations.kinds import seals
+from operations.models import StoredResponse
+
+
+class Sender(NamedTuple):
+    """Tells a guest from others who have got the same page from a cache.
+
+    The defaults are those of a user, who has her own keys, and of a page that was rendered for her.
+    """
+
+    mark: str = ""
+    #: False if others may have her key or token, and nothing tells her from them.
+    is_known: bool = True
+
+    @classmethod
+    def guest(cls, csrf_secret: str, key: str, token: str) -> "Sender":
+        is_from_tag = form_tokens.is_rendered(key)
+        if not csrf_secret:
+            return cls() if key and not is_from_tag else cls(uuid.uuid4().hex, is_known=False)
+        if is_from_tag:
+            is_hers = form_tokens.is_rendered_for(csrf_secret, key)
+        else:
+            is_hers = not token or form_tokens.secret_in(token) == csrf_secret
+        return cls() if is_hers else cls(csrf_secret)
+
+
+class SentForm(NamedTuple):
+    """What names a submission. It has a key, a token, or both."""
+
+    key: str
+    token: str
+    fingerprint: str
+    sender: Sender
+    #: Adds the user and the scope to a key and its place.
+    identify: Callable[[str, list[str]], Identity]
+
+    def identity(self) -> Identity:
+        """The content belongs to it, because a form that was edited is a new action."""
+        if not self.key:
+            key = f"form-{hashlib.sha256(self.token.encode()).hexdigest()[:32]}"
+            # The token is not stored, so nobody can recompute a password from the id.
+            return self._identity_of(key, ["form", self.token, self.fingerprint])
+        # This key is stored, so a secret must hide the content. That may be an earlier secret.
+        hashes = (seals.keyed_hash(self.fingerprint, each) for each in seals.known_secrets())
+        current, *earlier = (self.identity_of_key("form", hash) for hash in hashes)
+        stored = StoredResponse.objects.filter(pk__in=[each.id for each in earlier])
+        known = set(stored.values_list("pk", flat=True)) if earlier else ()
+        return next((each for each in earlier if each.id in known), current)
+
+    def identity_of_key(self, *place: str) -> Identity:
+        """A key from a cached page is stored with a mark of its guest, so that her rows differ."""
+        identity, mark = self._identity_of(self.key, list(place)), self.sender.mark
+        if not mark:
+            return identity
+        return identity._replace(key=f"{self.key} {hashlib.sha256(mark.encode()).hexdigest()[:8]}")
+
+    def _identity_of(self, key: str, place: list[str]) -> Identity:
+        mark = self.sender.mark
+        return self.identify(key, [*place, mark] if mark else place)
+
+
+def token_of(request: HttpRequest, content: Content) -> str | None:
+    """Return the CSRF token of the form's page, if it differs from that of other pages."""
+    try:
+        *_, token = None, *content.values_of(CSRF_FIELD, request)
+    except BodyTooLarge:  # Django refuses it
+        return None
+    return token if token and form_tokens.is_of_one_page(token, request) else None
