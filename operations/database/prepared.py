@@ -156,24 +156,36 @@ class Plans:
 
     def _prepare(self, plan: _Plan, settings: str) -> None:
         """Preparing locks the statement's tables, so a ``lock_timeout`` must apply to it too."""
-        name = f"sekali_{next(_numbers)}"
-        self._cursor.execute(f"{settings}; PREPARE {name} AS {plan.text}", prepare=False)
-        plan.name = name.encode()
+        for answer in self._wait(self._prepare_after(plan, settings)):
+            if answer.status == ExecStatus.FATAL_ERROR:
+                raise self._error(answer)
+
+    def _prepare_after(self, plan: _Plan, settings: str) -> abc.PQGen[list[PGresult]]:
+        pgconn, name = self._raw.pgconn, _new_name()
+        pgconn.enter_pipeline_mode()
+        pgconn.send_query_params(settings.encode(), None)
+        pgconn.send_prepare(name, plan.text.encode())
+        answers = yield from self._end_pipeline()
+        if not any(answer.status == ExecStatus.FATAL_ERROR for answer in answers):
+            plan.name = name
+        return answers
 
     def _drop(self, repeated: _Repeated | None) -> None:
         if repeated and repeated.plan and repeated.plan.name:
             self._cursor.execute(f"DEALLOCATE {repeated.plan.name.decode()}", prepare=False)
 
-    def _send(self, commands: list[_Command]) -> tuple[list[Result], psycopg.Error | None]:
+    def _wait(self, exchange: abc.PQGen[list[PGresult]]) -> list[PGresult]:
         raw = self._raw
         with raw.lock:
             try:
-                answers = raw.wait(self._exchange(commands))
+                return raw.wait(exchange)
             finally:
                 if not raw.closed and raw.pgconn.pipeline_status:  # answers are still on their way
                     raw.pgconn.finish()
+
+    def _send(self, commands: list[_Command]) -> tuple[list[Result], psycopg.Error | None]:
         results: list[Result] = []
-        for answer in answers:
+        for answer in self._wait(self._exchange(commands)):
             if answer.status == ExecStatus.FATAL_ERROR:
                 # An error behind the last result comes from this statement's own commit.
                 return results[: len(commands) - 1], self._error(answer)
@@ -210,7 +222,7 @@ class Plans:
         pgconn = self._raw.pgconn
         for plan, _ in commands:
             if not plan.name:
-                name = b"sekali_%d" % next(_numbers)
+                name = _new_name()
                 pgconn.send_prepare(name, plan.text.encode(), plan.types)
                 if (answer := (yield from generators.execute(pgconn))[0]).error_message:
                     return [answer]
@@ -218,6 +230,10 @@ class Plans:
         pgconn.enter_pipeline_mode()
         for plan, values in commands:
             pgconn.send_query_prepared(plan.name, values)
+        return (yield from self._end_pipeline())
+
+    def _end_pipeline(self) -> abc.PQGen[list[PGresult]]:
+        pgconn = self._raw.pgconn
         pgconn.pipeline_sync()
         yield from generators.send(pgconn)
         answers: list[PGresult] = []
@@ -247,6 +263,10 @@ class Plans:
             dropped = (f"DEALLOCATE {plan.name.decode()};" for plan in self._plans.values())
             self._cursor.execute("".join(dropped))
             self._plans.clear()
+
+
+def _new_name() -> bytes:
+    return b"sekali_%d" % next(_numbers)
 
 
 def was_cancelled(answers: object) -> bool:

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 #: 60 statements, the node's row 40 (48 in real time), and duties of five seconds or more the rest.
 WITHOUT_PLANS = 388
 #: Each kept plan is made again once a minute.
-WITH_PLANS = 415
+WITH_PLANS = 408
 
 
 @pytest.fixture
