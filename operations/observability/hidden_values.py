@@ -9,7 +9,8 @@ from typing import Any
 from urllib.parse import quote
 from uuid import UUID
 
-from operations.observability.secret_patterns import HIDDEN, is_header, is_secret
+from operations.observability.secret_patterns import is_header, is_secret
+from sekali.hidden_text import HIDDEN
 
 #: Characters. A shorter personal value would be found inside unrelated words.
 SHORTEST = 4

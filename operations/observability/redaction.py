@@ -26,7 +26,6 @@ from operations.observability.hidden_values import (
     texts_of,
 )
 from operations.observability.secret_patterns import (
-    HIDDEN,
     Id,
     Place,
     as_named,
@@ -36,6 +35,7 @@ from operations.observability.secret_patterns import (
     name_as_text,
     without,
 )
+from sekali.hidden_text import HIDDEN
 
 __all__ = [
     "HIDDEN",

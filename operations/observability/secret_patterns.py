@@ -5,7 +5,8 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Any
 
-HIDDEN = "[hidden]"
+from sekali.hidden_text import HIDDEN
+
 #: The start and the end of a part of a text.
 Place = tuple[int, int]
 
