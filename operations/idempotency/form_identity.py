@@ -19,7 +19,7 @@ from operations.kinds import seals
 from operations.models import StoredResponse
 
 
-class Sender(NamedTuple):
+class Visitor(NamedTuple):
     """Tells a guest from others who have got the same page from a cache.
 
     The defaults are those of a user, who has her own keys, and of a page that was rendered for her.
@@ -30,7 +30,7 @@ class Sender(NamedTuple):
     is_known: bool = True
 
     @classmethod
-    def guest(cls, csrf_secret: str, key: str, token: str) -> "Sender":
+    def guest(cls, csrf_secret: str, key: str, token: str) -> "Visitor":
         is_from_tag = form_tokens.is_rendered(key)
         if not csrf_secret:
             return cls() if key and not is_from_tag else cls(uuid.uuid4().hex, is_known=False)
@@ -47,7 +47,7 @@ class SentForm(NamedTuple):
     key: str
     token: str
     fingerprint: str
-    sender: Sender
+    visitor: Visitor
     #: Adds the user and the scope to a key and its place.
     identify: Callable[[str, list[str]], Identity]
 
@@ -66,13 +66,13 @@ class SentForm(NamedTuple):
 
     def identity_of_key(self, *place: str) -> Identity:
         """A key from a cached page is stored with a mark of its guest, so that her rows differ."""
-        identity, mark = self._identity_of(self.key, list(place)), self.sender.mark
+        identity, mark = self._identity_of(self.key, list(place)), self.visitor.mark
         if not mark:
             return identity
         return identity._replace(key=f"{self.key} {hashlib.sha256(mark.encode()).hexdigest()[:8]}")
 
     def _identity_of(self, key: str, place: list[str]) -> Identity:
-        mark = self.sender.mark
+        mark = self.visitor.mark
         return self.identify(key, [*place, mark] if mark else place)
 
 

@@ -28,7 +28,7 @@ from operations.idempotency import (
     sent_key,
 )
 from operations.idempotency.first_click import FirstClick, Form
-from operations.idempotency.form_identity import Sender, SentForm
+from operations.idempotency.form_identity import SentForm, Visitor
 from operations.idempotency.form_protection import Ending, Unprotected
 from operations.idempotency.form_result import Before, FormResult
 from operations.idempotency.identity import Identity
@@ -114,8 +114,8 @@ class FormRequest(PlainRequest):
             return None
         self._cipher = _cipher_class()(f"{key or token} {self._fingerprint}")
         secret = self._before.csrf_secret
-        sender = Sender.guest(secret, key, token) if self._is_guest() else Sender()
-        self._sent = SentForm(key, token, self._fingerprint, sender, self._identity_of)
+        visitor = Visitor.guest(secret, key, token) if self._is_guest() else Visitor()
+        self._sent = SentForm(key, token, self._fingerprint, visitor, self._identity_of)
         if self._starts_with_key_alone:
             return self._sent.identity_of_key()
         return self._sent.identity()
@@ -192,7 +192,7 @@ class FormRequest(PlainRequest):
             self._view,
             self._request,
             response,
-            has_key=self._sent.sender.is_known,
+            has_key=self._sent.visitor.is_known,
             has_new_session_key=self._before.session.has_new_key,
         )
         form_protection.report(self._view, self._request, ending)

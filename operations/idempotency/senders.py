@@ -1,10 +1,8 @@
-"""Tells from its headers whether a browser has sent a request as a form."""
+"""Tells from its headers whether a browser has sent a request, and how."""
 
 from enum import Enum, auto
 
 from django.http import HttpRequest
-
-from operations.idempotency.content import is_form
 
 # Node's ``fetch`` sends ``Sec-Fetch-Mode`` too, so that header doesn't show a browser.
 _OF_SCRIPT = ("HTTP_HX_REQUEST", "HTTP_X_REQUESTED_WITH", "HTTP_SEC_FETCH_SITE", "HTTP_ORIGIN")
@@ -13,9 +11,9 @@ _OF_SCRIPT = ("HTTP_HX_REQUEST", "HTTP_X_REQUESTED_WITH", "HTTP_SEC_FETCH_SITE",
 class Sender(Enum):
     #: The browser is leaving its page, and shows only the response to the last click.
     NAVIGATION = auto()
-    #: A page's script, such as htmx, sends a form. It may use one token many times on purpose.
+    #: A page's script, such as htmx, sends it. That may use one token many times on purpose.
     SCRIPT = auto()
-    #: It is no browser, or a script that sends no form.
+    #: It is no browser.
     OTHER = auto()
 
 
@@ -28,6 +26,6 @@ def sender_of(request: HttpRequest) -> Sender:
     is_ajax = "HTTP_HX_REQUEST" in meta or meta.get("HTTP_X_REQUESTED_WITH") == "XMLHttpRequest"
     if is_navigation and not is_ajax:
         return Sender.NAVIGATION
-    if any(name in meta for name in _OF_SCRIPT) and is_form(request):
+    if any(name in meta for name in _OF_SCRIPT):
         return Sender.SCRIPT
     return Sender.OTHER

@@ -133,6 +133,26 @@ def test_each_exit(browser, settings, caplog, decisions, make, headers, fields, 
         assert [exit.text in str(each.message) for each in caught] == [True] * is_reported
 
 
+@pytest.mark.parametrize("view", [of_class(Open), status(200)], ids=["DRF", "function"])
+@pytest.mark.parametrize("body", ["{}", ""])
+@pytest.mark.parametrize(
+    ("headers", "is_reported"),
+    [
+        ({"Sec-Fetch-Site": "same-origin"}, True),
+        ({"Sec-Fetch-Site": "same-origin", "Idempotency-Key": "a" * 32}, False),
+        ({}, False),
+    ],
+)
+def test_a_script_that_sends_no_form_is_reported_too(
+    browser, caplog, view, body, headers, is_reported
+):
+    browser.serve(view())
+    headers = headers | {"X-CSRFToken": browser.token}
+    response = browser.client.generic("POST", "/act", body, "application/json", headers=headers)
+    assert response.status_code < 300
+    assert [Unprotected.SCRIPT.text in line for line in reports(caplog)] == [True] * is_reported
+
+
 @pytest.mark.parametrize("engine", SESSION_ENGINES)
 @pytest.mark.parametrize("does", ["login", "create", "cycle_key"])
 def test_a_view_that_makes_a_session_key_runs_again(site, settings, caplog, engine, does):
