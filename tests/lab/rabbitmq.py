@@ -200,8 +200,13 @@ class RabbitServer(Server):
             )
 
     def wipe(self) -> None:
-        """Delete all queues, exchanges and messages, and close all connections."""
+        """Close all connections, and delete all queues, exchanges and messages.
+
+        Deleting the host first takes the user's permissions. On an open connection, that would
+        refuse a message for good, which is another fault than a loss of data.
+        """
         self.evaluate(
+            'rabbit_networking:close_all_connections("a test"), '
             'Host = <<"/">>, User = <<"tests">>, All = <<".*">>, '
             "rabbit_vhost:delete(Host, User), rabbit_vhost:add(Host, User), "
             "rabbit_auth_backend_internal:set_permissions(User, Host, All, All, All, User).",
