@@ -18,6 +18,8 @@ from operations.idempotency.identity import Identity
 from operations.kinds import seals
 from operations.models import StoredResponse
 
+_VIEWS = "sekali_earlier_views"
+
 
 class Visitor(NamedTuple):
     """Tells a guest from others who have got the same page from a cache.
@@ -48,6 +50,7 @@ class SentForm(NamedTuple):
     token: str
     fingerprint: str
     visitor: Visitor
+    earlier_views: int
     #: Adds the user and the scope to a key and its place.
     identify: Callable[[str, list[str]], Identity]
 
@@ -72,8 +75,21 @@ class SentForm(NamedTuple):
         return identity._replace(key=f"{self.key} {hashlib.sha256(mark.encode()).hexdigest()[:8]}")
 
     def _identity_of(self, key: str, place: list[str]) -> Identity:
-        mark = self.visitor.mark
-        return self.identify(key, [*place, mark] if mark else place)
+        if self.visitor.mark:
+            place = [*place, self.visitor.mark]
+        if self.earlier_views:
+            place = [*place, f"view {self.earlier_views}"]
+        return self.identify(key, place)
+
+
+def earlier_views(request: HttpRequest) -> int:
+    """How many views have had this form. A page may pass it to the view of each of its parts."""
+    return int(vars(request).get(_VIEWS, 0))
+
+
+def count_view(request: HttpRequest) -> None:
+    """Keep the next view that gets this request from being a repeat of the one that has ended."""
+    vars(request)[_VIEWS] = earlier_views(request) + 1
 
 
 def token_of(request: HttpRequest, content: Content) -> str | None:

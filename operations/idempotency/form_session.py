@@ -29,11 +29,14 @@ class SessionWatch:
             name: value if type(value) is str else copy.deepcopy(value) for name, value in values
         }
         self._was_modified = session is not None and session.modified
-        self.reach_handler()
+        self._key, self._user = self._key_and_user()
 
     def reach_handler(self) -> None:
         """Note the key and the user. Whatever has chosen those by now runs for a repeat too."""
+        had_user = self._user is not None
         self._key, self._user = self._key_and_user()
+        if had_user and self._user is None:  # as after a change of her password
+            self._values = {}
 
     def _key_and_user(self) -> tuple[Any, Any]:
         session = self._session

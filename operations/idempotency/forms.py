@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from django.http import HttpResponse
@@ -78,9 +78,10 @@ class FormRequest(PlainRequest):
 
     def respond(self, dispatch: Callable[[], Any]) -> Any:
         """A user who has got no result may reload minutes later, which must still be a repeat."""
-        self._is_guest()  # loading the user may end her session, which is not the view's doing
         self._before = Before(self._request)
-        response = super().respond(dispatch)
+        response = super().respond(partial(self._despite_missing_page, dispatch))
+        if self._is_navigation and not 300 <= response.status_code < 400:
+            form_identity.count_view(self._request)
         if self._problem:
             self._before.session.restore()
         if self._is_navigation and (isinstance(self._problem, StillRunning) or self._awaits_page):
@@ -88,6 +89,17 @@ class FormRequest(PlainRequest):
         elif self._is_unanswered:
             response.delete_cookie(self._cookie, samesite="Lax")
         return response
+
+    def _despite_missing_page(self, dispatch: Callable[[], Any]) -> Any:
+        """A class's ``dispatch()`` may expect its handler's page, as for ``context_data``."""
+        try:
+            return dispatch()
+        except (AttributeError, KeyError, TypeError):
+            if self._problem:
+                return self._response_to(self._problem)
+            if self._first:
+                return self._instead_of_repeat()
+            raise
 
     @property
     def _is_unanswered(self) -> bool:
@@ -107,6 +119,7 @@ class FormRequest(PlainRequest):
         return bool(self._sent.key) and (is_from_app or not self._is_navigation)
 
     def _identify(self) -> Identity | None:
+        is_guest = self._is_guest()  # loading her may end her session, which the view has not done
         self._before.session.reach_handler()
         key = sent_key.of(self._handlers_request, self._options, self._content) or ""
         token = form_identity.token_of(self._request, self._content) or ""
@@ -114,8 +127,9 @@ class FormRequest(PlainRequest):
             return None
         self._cipher = _cipher_class()(f"{key or token} {self._fingerprint}")
         secret = self._before.csrf_secret
-        visitor = Visitor.guest(secret, key, token) if self._is_guest() else Visitor()
-        self._sent = SentForm(key, token, self._fingerprint, visitor, self._identity_of)
+        visitor = Visitor.guest(secret, key, token) if is_guest else Visitor()
+        earlier = form_identity.earlier_views(self._request)
+        self._sent = SentForm(key, token, self._fingerprint, visitor, earlier, self._identity_of)
         if self._starts_with_key_alone:
             return self._sent.identity_of_key()
         return self._sent.identity()
@@ -250,7 +264,8 @@ class ScriptsFormRequest(FormRequest):
     def _is_over(self, first: StoredResponse) -> bool:
         """A form that stays on its page may be edited back to an earlier value, which must run.
 
-        An edit that has only got its form back, with errors, has changed nothing.
+        An edit that has only got its form back has had errors, unless the first response was such a
+        form too. A view that saves as the user types may always respond with its form.
         """
         if super()._is_over(first):
             return True
@@ -258,7 +273,7 @@ class ScriptsFormRequest(FormRequest):
             return False
         same = {name: getattr(first, name) for name in ("key", "owner", "scope", "path")}
         later = StoredResponse.objects.filter(**same, created_at__gt=first.created_at)
-        return later.filter(is_page=False).exists()
+        return (later if first.is_page else later.filter(is_page=False)).exists()
 
     def _is_page(self, response: Any) -> bool:
         """The key lasts, unless the response hands it back, as a bound form does.

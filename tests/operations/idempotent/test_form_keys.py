@@ -59,6 +59,11 @@ def test_a_scripts_form_that_is_edited_back_to_an_earlier_value_runs(browser):
     assert [is_replay(send(browser, quantity=each)) for each in "22332233"] == [False, True] * 4
 
 
+def test_so_does_one_whose_view_always_responds_with_the_form(browser):
+    browser.serve(keyed(lambda _: save() and HttpResponse(f'Saved <input value="{KEY}">')))
+    assert [is_replay(send(browser, quantity=each)) for each in "112211"] == [False, True] * 3
+
+
 def test_an_edit_that_has_got_errors_leaves_the_success_a_repeat(browser):
     browser.serve(keyed(validating))
     sent = [is_replay(send(browser, name=name)) for name in ("pen", "typo", "pen")]
