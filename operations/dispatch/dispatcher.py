@@ -335,6 +335,7 @@ def _errors_logged(
         else:  # a bug in one step must not keep the others from being done
             log.exception("dispatcher_step_failed")
         connection.close()
+        helper_threads.close_failed_connections()
 
 
 def _is_only_the_statement(error: BaseException) -> bool:

@@ -11,13 +11,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from queue import Queue
 from typing import Any, TypeVar
 
-from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
+from django.db import DEFAULT_DB_ALIAS, Error, OperationalError, connections
 
 from operations.database.swapping import as_default, make_default
 from operations.observability import logs
@@ -66,6 +66,7 @@ class _Helper:
                 finish = partial(outcome.set_result, step())
         except BaseException as error:  # noqa: BLE001  (whoever reads the outcome gets it)
             finish = partial(outcome.set_exception, error)
+        close_failed_connections()
         self.was_slow, self.is_busy = time.monotonic() - began > PATIENCE, False
         finish()
 
@@ -138,6 +139,17 @@ def run(servers: str, step: Callable[[], T]) -> T | None:
     """
     helpers = _current.get()
     return helpers.run(servers, step) if helpers else step()
+
+
+def close_failed_connections() -> None:
+    """Close this thread's connections to other databases after an error, which may have cut them.
+
+    Django does that only at the end of a request, so the next step would fail again for ever.
+    """
+    for db in connections.all(initialized_only=True):
+        if db.alias != DEFAULT_DB_ALIAS and db.errors_occurred:
+            with suppress(Error):
+                db.close()
 
 
 def _copy_of(db: Any) -> Any:

@@ -4,8 +4,9 @@ Each server stays silent until its test ends, and no time-out is shorter than th
 happens meanwhile has not waited for that server.
 """
 
+import sys
 import threading
-import time
+import traceback
 from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
@@ -245,8 +246,11 @@ def test_without_helper_threads_the_rounds_stand_still(site, monkeypatch):
     unreported(site)
     site.backend.black_hole()
     with dispatcher_beside(site.backend, has_fallen_silent=is_reserved):
+        wait_until(lambda: site.backend.swallowed)
         countdown(site.remind, "later")
-        time.sleep(1)
+        (thread,) = (each for each in threading.enumerate() if each.name == "sekali-dispatcher")
+        frames = traceback.extract_stack(sys._current_frames()[thread.ident])
+        assert "_report_each" in [frame.name for frame in frames]
         assert not site.broker.llen("later")
 
 
@@ -330,6 +334,24 @@ def test_without_a_new_connection_the_dispatcher_keeps_its_own(helpers):
         with mock.patch.object(type(connections["default"]), "ensure_connection", refuse):
             assert helper_threads.run("a server", lambda: helpers.responds.wait(PATIENCE))
         assert session() == first
+
+
+def test_a_cut_connection_to_another_database_fails_only_one_step(helpers, monkeypatch):
+    monkeypatch.setattr(helper_threads, "PATIENCE", PATIENCE)
+    monkeypatch.setitem(connections.settings, "other", connection.settings_dict)
+
+    def other_session():
+        with connections["other"].cursor() as cursor:
+            return cursor.execute("SELECT pg_backend_pid()").fetchone()[0]
+
+    with helpers.enabled():
+        first = helper_threads.run("the cache", other_session)
+        assert helper_threads.run("the cache", other_session) == first
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT pg_terminate_backend(%s, %s)", [first, int(PATIENCE * 1000)])
+        with pytest.raises(OperationalError):
+            helper_threads.run("the cache", other_session)
+        assert helper_threads.run("the cache", other_session) != first
 
 
 def test_a_step_has_the_current_application_of_the_dispatcher(helpers, monkeypatch):
