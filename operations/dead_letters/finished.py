@@ -30,8 +30,9 @@ _COMMITTED = (
     "may not have run."
 )
 _RETRIED = (
-    "The task had retried with other arguments for {}. A replay starts with the first ones, so it "
-    "repeats any work that only the later arguments record, such as a charge."
+    "The task had retried with other arguments, or with some that can't be compared, for {}. A "
+    "replay starts with the first ones, so it repeats any work that only the later arguments "
+    "record, such as a charge."
 )
 #: The value that an atomic task commits is a list. A failure that it has reported is an object.
 _HAS_COMMITTED = Q(operation__payload__celery__sekali_returned__startswith="[")

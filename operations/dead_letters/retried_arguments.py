@@ -18,7 +18,7 @@ COMPARED = 1_000
 
 
 def letters_among(letters: QuerySet[DeadLetter]) -> Iterator[int]:
-    """Yield the primary keys of the open letters whose last retry had other arguments."""
+    """Yield the primary keys of the open letters whose last retry may have had other arguments."""
     retries = Attempt.objects.filter(
         operation=OuterRef("operation"), outcome=Outcome.RETRY, details__has_key=KEY
     )
@@ -27,5 +27,5 @@ def letters_among(letters: QuerySet[DeadLetter]) -> Iterator[int]:
     rows = retried.order_by("pk").values_list("pk", "operation__payload", "retry")
     for pk, payload, details in rows[:COMPARED]:
         first, retry = StoredCall(payload), StoredCall(AttemptNote.of(details).next or payload)
-        if (first.args, first.kwargs) != (retry.args, retry.kwargs):
+        if first.is_opaque or (first.args, first.kwargs) != (retry.args, retry.kwargs):
             yield pk

@@ -167,5 +167,5 @@ def test_a_preview_says_that_a_replay_loses_the_arguments_of_a_retry(
         read(chief, f"{LETTERS}decide/?action=replay&id={letter.pk}"),
         command("replay", letter.pk),
     ]
-    warning = f"retried with other arguments for letter {letter.pk}."
+    warning = f"be compared, for letter {letter.pk}. A replay starts with the first ones"
     assert [warning in text for text in reports] == [is_warned] * 3
