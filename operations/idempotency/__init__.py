@@ -4,8 +4,9 @@
   picks the requests that may have a key.
 - ``request`` follows one such request from ``dispatch()`` to its response. Start there.
 - ``rest`` adapts it to DRF, and ``plain`` to Django's own views and, with ``ninja``, to Ninja's.
-- ``forms`` adapts it to a browser's form, which ``senders`` recognizes. ``form_identity`` names
-  a submission, and ``form_tokens`` tells whose key that has.
+- ``forms`` adapts it to a browser's form, and ``script_forms`` to one that a script sends.
+  ``senders`` recognizes them. ``form_identity`` names a submission, and ``form_tokens`` tells whose
+  key that has.
 - ``form_protection`` decides whether a form counts once, or else reports it.
 - ``first_click`` stores its ``form_result`` with ``encryption``, and ``request_end`` tells when
   the request is over. That result includes ``form_session`` and ``form_messages``.

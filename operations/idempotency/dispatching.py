@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from django.http import HttpRequest, HttpResponseBase
 from rest_framework.views import APIView
 
-from operations.idempotency import form_protection, forms, sent_key
+from operations.idempotency import form_protection, forms, script_forms, sent_key
 from operations.idempotency.content import is_form
 from operations.idempotency.misuse import IS_ASYNC
 from operations.idempotency.options import ATTRIBUTE, UNSAFE_METHODS, Options, options_for
@@ -96,7 +96,7 @@ def _adapter_for(
         if sender is Sender.NAVIGATION:
             return forms.FormRequest
         if sender is Sender.SCRIPT and may_have_key and ninja_api is None:
-            return forms.ScriptsFormRequest
+            return script_forms.ScriptsFormRequest
     return PlainRequest if may_have_key else None
 
 

@@ -111,9 +111,12 @@ def report(view: Any, request: HttpRequest, ending: Ending | Unprotected) -> Non
 
 
 def _owner_and_name(view: Any) -> tuple[Any, str]:
-    """A method is named after its object's class, since all admins inherit ``changeform_view``."""
+    """A method is named after its object's class, since all admins inherit ``changeform_view``.
+
+    Each action of a ``ViewSet`` counts as a view, because it needs a key of its own.
+    """
     if inspect.isfunction(view) and misuse.instance_of(view) is None:
         return view, f"{view.__module__}.{view.__qualname__}"
     cls = type(misuse.instance_of(view) or view)
-    name = f"{cls.__module__}.{cls.__qualname__}.{getattr(view, '__name__', '')}"
-    return cls, name.removesuffix(".")
+    method = getattr(view, "action" if isinstance(view, APIView) else "__name__", None) or ""
+    return cls, f"{cls.__module__}.{cls.__qualname__}.{method}".removesuffix(".")

@@ -5,8 +5,6 @@
 repeats it.
 """
 
-import html
-import re
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -245,46 +243,3 @@ class FormRequest(PlainRequest):
 
     def _response_to(self, problem: ApiProblem) -> HttpResponse:
         return form_pages.page_for(problem, self._request, TEMPLATE)
-
-
-class ScriptsFormRequest(FormRequest):
-    """A form that a page's script sends with a key in the view's ``field``."""
-
-    _renders_in_transaction = True
-    _is_navigation = False
-    _response_to = PlainRequest._response_to  # a script would take a page with 202 for a success
-
-    def _may_be_edited(self, incoming: Incoming) -> bool:
-        """Whether the key's first response is known, and is not JSON, which programs read."""
-        first = StoredResponse.objects.filter(pk=incoming.identity.id)
-        headers = first.values_list("headers", flat=True).first()
-        types = (value for name, value in headers or () if name.lower() == "content-type")
-        return headers is not None and not any("json" in each.lower() for each in types)
-
-    def _is_over(self, first: StoredResponse) -> bool:
-        """A form that stays on its page may be edited back to an earlier value, which must run.
-
-        An edit that has only got its form back has had errors, unless the first response was such a
-        form too. A view that saves as the user types may always respond with its form.
-        """
-        if super()._is_over(first):
-            return True
-        if first.ended_at is None or (first.status or 500) >= 500:
-            return False
-        same = {name: getattr(first, name) for name in ("key", "owner", "scope", "path")}
-        later = StoredResponse.objects.filter(**same, created_at__gt=first.created_at)
-        return (later if first.is_page else later.filter(is_page=False)).exists()
-
-    def _is_page(self, response: Any) -> bool:
-        """The key lasts, unless the response hands it back, as a bound form does.
-
-        A success may show the key too, for example as the id of an order. That has no field for it.
-        """
-        if not (super()._is_page(response) and "html" in response.get("Content-Type", "").lower()):
-            return False
-        page = html.unescape(response.content.decode(errors="replace"))
-        is_value = re.search(f"value=[\"']?{re.escape(self._sent.key)}", page)
-        return bool(is_value) or (self._sent.key in page and str(self._options.field) in page)
-
-    def _unencrypted(self, response: Any) -> tuple[str, bytes | None]:
-        return response.get("Content-Type", ""), None

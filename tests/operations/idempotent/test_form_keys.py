@@ -64,6 +64,18 @@ def test_so_does_one_whose_view_always_responds_with_the_form(browser):
     assert [is_replay(send(browser, quantity=each)) for each in "112211"] == [False, True] * 3
 
 
+@pytest.mark.parametrize(
+    ("response", "seconds", "is_reported"),
+    [(HttpResponse, 600, True), (HttpResponse, 0, False), (JsonResponse, 600, False)],
+)
+def test_a_late_repeat_of_html_is_reported(browser, caplog, response, seconds, is_reported):
+    browser.serve(keyed(lambda _: save() and response({})))
+    send(browser)
+    let_pass(seconds)
+    assert (is_replay(send(browser)), saved()) == (True, 1)
+    assert ("form_repeated_late" in caplog.text) is is_reported
+
+
 def test_an_edit_that_has_got_errors_leaves_the_success_a_repeat(browser):
     browser.serve(keyed(validating))
     sent = [is_replay(send(browser, name=name)) for name in ("pen", "typo", "pen")]

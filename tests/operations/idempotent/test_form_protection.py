@@ -14,6 +14,7 @@ from django.template.response import TemplateResponse
 from django.utils.decorators import method_decorator
 from django.views import View
 from django.views.decorators.csrf import csrf_exempt
+from rest_framework.viewsets import ViewSetMixin
 
 from operations.api import idempotent
 from operations.api.checks import check_views
@@ -151,6 +152,18 @@ def test_a_script_that_sends_no_form_is_reported_too(
     response = browser.client.generic("POST", "/act", body, "application/json", headers=headers)
     assert response.status_code < 300
     assert [Unprotected.SCRIPT.text in line for line in reports(caplog)] == [True] * is_reported
+
+
+def test_each_action_of_a_viewset_is_reported(browser, caplog):
+    def act(_self, _request):
+        return HttpResponse()
+
+    cls = idempotent(type("Likes", (ViewSetMixin, Open), {"like": act, "share": act}))
+    for action in ("like", "share", "like"):
+        browser.serve(cls.as_view({"post": action}))
+        browser.submit(HTMX)
+    names = [each.view for each in caplog.records if each.msg == "form_not_protected"]
+    assert [name.rpartition("Likes.")[2] for name in names] == ["like", "share"]
 
 
 @pytest.mark.parametrize("engine", SESSION_ENGINES)
