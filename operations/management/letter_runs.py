@@ -57,7 +57,7 @@ def start(
     write_remarks(command, letters.remarks())
     if action == RunAction.REPLAY:
         _, warnings = finished.before_replay(letters.letters())
-        write_remarks(command, warnings)
+        write_remarks(command, [*warnings, *prospects.after_replay(letters.letters())])
     elif action == RunAction.DISCARD:
         write_remarks(command, finished.before_discard(letters.letters()))
     run, is_new = runs.start(

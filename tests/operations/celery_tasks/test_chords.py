@@ -1,6 +1,7 @@
 """When every part of a chord has succeeded, its body runs once, with the results in order."""
 
 from datetime import timedelta
+from io import StringIO
 from unittest import mock
 from uuid import uuid4
 
@@ -8,6 +9,7 @@ import pytest
 from celery import chain, chord, group
 from celery.app.task import Context
 from celery.exceptions import ChordError
+from django.core.management import call_command
 from django.db.models import F
 from django.db.models.functions import Now
 from django.utils import translation
@@ -368,6 +370,8 @@ def test_a_failed_chord_loses_its_results_after_result_expires(tasks, shape):
     review()
     assert kept_results()[0] == 0
     assert "after result_expires" in str(prospects.after_replay(DeadLetter.objects.all()))
+    call_command("dead_letters", "replay", DeadLetter.objects.get().pk, stderr=(said := StringIO()))
+    assert "after result_expires" in said.getvalue()
     tasks.replay("b")
     tasks.work()
     assert (tasks.bodies, tasks.runs["['b']"]) == ([], 0)
