@@ -115,7 +115,7 @@ RUN_LETTERS = _metric(
 DISPATCHER_SILENT = _metric(
     "sekali_dispatcher_silent_seconds",
     "gauge",
-    "Time since a dispatcher last reached the broker.",
+    "Time since a dispatcher's last round. With operations, it must reach their broker.",
 )
 NODES = _metric(
     "sekali_nodes",
