@@ -78,7 +78,7 @@ class FormRequest(PlainRequest):
         """A user who has got no result may reload minutes later, which must still be a repeat."""
         self._before = Before(self._request)
         response = super().respond(partial(self._despite_missing_page, dispatch))
-        if self._is_navigation and not 300 <= response.status_code < 400:
+        if self._is_navigation and self.has_found_key and not 300 <= response.status_code < 400:
             form_identity.count_view(self._request)
         if self._problem:
             self._before.session.restore()
