@@ -156,19 +156,18 @@ class Plans:
 
     def _prepare(self, plan: _Plan, settings: str) -> None:
         """Preparing locks the statement's tables, so a ``lock_timeout`` must apply to it too."""
-        for answer in self._wait(self._prepare_after(plan, settings)):
+        name = _new_name()
+        for answer in self._wait(self._prepare_after(settings, name, plan.text)):
             if answer.status == ExecStatus.FATAL_ERROR:
                 raise self._error(answer)
+        plan.name = name
 
-    def _prepare_after(self, plan: _Plan, settings: str) -> abc.PQGen[list[PGresult]]:
-        pgconn, name = self._raw.pgconn, _new_name()
+    def _prepare_after(self, settings: str, name: bytes, text: str) -> abc.PQGen[list[PGresult]]:
+        pgconn = self._raw.pgconn
         pgconn.enter_pipeline_mode()
         pgconn.send_query_params(settings.encode(), None)
-        pgconn.send_prepare(name, plan.text.encode())
-        answers = yield from self._end_pipeline()
-        if not any(answer.status == ExecStatus.FATAL_ERROR for answer in answers):
-            plan.name = name
-        return answers
+        pgconn.send_prepare(name, text.encode())
+        return (yield from self._end_pipeline())
 
     def _drop(self, repeated: _Repeated | None) -> None:
         if repeated and repeated.plan and repeated.plan.name:
