@@ -153,6 +153,37 @@ def test_the_test_fails_that_leaves_the_connection_changed(tmp_path):
     assert "ERROR at teardown of test_leaking" in done.stdout
 
 
+def test_no_test_gets_a_connection_to_a_database_that_was_killed_since(tmp_path):
+    (tmp_path / "conftest.py").write_text(
+        textwrap.dedent("""
+            def pytest_collection_modifyitems(items):
+                items.sort(key=lambda item: item.name)  # pytest-django puts those with db first
+        """)
+    )
+    (tmp_path / "test_killing.py").write_text(
+        textwrap.dedent("""
+            from django.contrib.auth.models import User
+
+            def test_1(db):
+                assert not User.objects.exists()
+
+            def test_2(postgres):
+                postgres.kill()
+
+            def test_3(db):
+                assert not User.objects.exists()
+        """)
+    )
+    command = [sys.executable, "-m", "pytest", "-c", "pyproject.toml", "-p", "no:cacheprovider"]
+    done = subprocess.run(
+        [*command, "-v", str(tmp_path)], cwd=TREE, capture_output=True, text=True, check=False
+    )
+
+    assert re.findall(r"::(test_\d) PASSED", done.stdout) == ["test_1", "test_2", "test_3"], (
+        done.stdout
+    )
+
+
 def test_no_time_out_ends_the_run_while_a_failure_is_reported(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(
         textwrap.dedent("""

@@ -33,6 +33,7 @@ _KEPT = {_ONE: "database", API_DATABASE: "api_stack"}
 #: none of the lab's sessions is in it.
 _WITH_PROCESSES = {"stack", "platform", "pooler"}
 _LAST_FILE = pytest.StashKey[object]()
+_LAST_ENDS = pytest.StashKey[int]()
 
 hash_passwords_quickly()
 # Otherwise each test client lists all static files before its first request.
@@ -50,7 +51,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Django stays connected only for the next test of the file, if that has the same database."""
+    """Django stays connected only for the next test of the file, if that has the same database.
+
+    pytest-django keeps its own connection for all files. That is closed once its server has ended.
+    """
+    ends = plugin.lab().postgres.ends
+    if item.config.stash.get(_LAST_ENDS, 0) != ends:
+        item.config.stash[_LAST_ENDS] = ends
+        connections["default"].close()
     is_next = item.config.stash.get(_LAST_FILE, None) == item.path
     item.config.stash[_LAST_FILE] = item.path
     fixture = _KEPT.get(_current_database())

@@ -41,6 +41,8 @@ class Server:
         self._process: subprocess.Popen[bytes] | None = None
         self._record: ProcessRecord | None = None
         self._frozen = False
+        #: How often it was killed or shut down, which ends all connections to it.
+        self.ends = 0
 
     @property
     def pid(self) -> int:
@@ -125,5 +127,6 @@ class Server:
     def _forget(self) -> None:
         if self._record:
             self._launcher.ended(self._record)
+        self.ends += 1
         self._process = self._record = None
         self._frozen = False
