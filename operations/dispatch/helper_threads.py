@@ -30,8 +30,6 @@ T = TypeVar("T")
 PATIENCE = 3.0
 #: The same once a server has been slow. Several may be silent at once, and their waits add up.
 SHORT_PATIENCE = 1.0
-#: Seconds for which a dispatcher that stops waits for such steps. One may run a project's callback.
-LAST_PATIENCE = 10.0
 
 
 class _Helper:
@@ -95,12 +93,14 @@ class _Helpers:
         return outcome.result()
 
     def stop(self) -> None:
-        until = time.monotonic() + LAST_PATIENCE
+        """Wait for the steps that still run, because one may be in a callback of the project."""
         for servers, helper in self._by_servers.items():
             helper.stop()
-            helper.thread.join(max(0, until - time.monotonic()))
             if helper.is_busy:
-                log.warning("dispatcher_step_abandoned", extra={"reason": f"It needs {servers}."})
+                reason = f"The dispatcher waits for a step that needs {servers}."
+                log.warning("shutdown_delayed", extra={"count": 1, "reason": reason})
+        for helper in self._by_servers.values():
+            helper.thread.join()
 
     def _finish_late(self, db: Any, outcome: Future[Any]) -> None:
         with closing(db), as_default(db), self._guard():

@@ -56,9 +56,9 @@ def take_turns(
             return
         dispatcher = Dispatcher(broker, presence)
         with (
+            dispatcher.with_helper_threads(),  # its end may wait, so the turn ends before it
             presence.able_to_dispatch(lambda: [*_abilities(presence, broker)]),
             listed(presence),
-            dispatcher.with_helper_threads(),
         ):
             while not stopping(0):
                 if has_turn := presence.dispatches:

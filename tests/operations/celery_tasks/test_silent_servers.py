@@ -25,7 +25,7 @@ from operations.celery.calls import servers
 from operations.celery.dispatcher import dispatching
 from operations.dispatch import helper_threads, turns
 from operations.dispatch.presence import Presence, in_background
-from operations.models import Chord, Operation, StoredSchedule, UnreportedSuccess
+from operations.models import Chord, Node, Operation, StoredSchedule, UnreportedSuccess
 from tests.lab.accepting import accept
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until
@@ -240,6 +240,21 @@ def test_a_result_does_not_wait_for_a_silent_broker(site):
         wait_until(lambda: not UnreportedSuccess.objects.exists())
 
 
+def test_a_node_that_stops_gives_up_its_turn_before_it_waits_for_a_silent_server(site):
+    id = unreported(site)
+    site.backend.drop_request(f'"task_id": "{id}"'.encode())
+    stop, presence = threading.Event(), Presence("dispatcher", "only")
+    with in_background("sekali-dispatcher", lambda _: turns.take_turns(presence, None, stop.wait)):
+        try:
+            wait_until(is_reserved)
+            stop.set()
+            wait_until(Node.objects.filter(stopped=True).exists)
+            assert "sekali-dispatcher" in [thread.name for thread in threading.enumerate()]
+        finally:
+            stop.set()
+            site.backend.reset_all()
+
+
 def test_without_helper_threads_the_rounds_stand_still(site, monkeypatch):
     """The negative control."""
     monkeypatch.setattr(helper_threads, "enabled", lambda *_, **__: nullcontext())
@@ -310,18 +325,17 @@ def test_a_stalled_step_keeps_its_connection_until_it_ends(helpers):
         wait_until(lambda: helper_threads.run("a server", session))
 
 
-@pytest.mark.parametrize("ends_in_time", [True, False])
-def test_a_shutdown_waits_for_a_stalled_step_or_names_it(
-    helpers, monkeypatch, caplog, ends_in_time
-):
-    monkeypatch.setattr(helper_threads, "LAST_PATIENCE", PATIENCE if ends_in_time else 0)
+def test_a_shutdown_waits_for_a_stalled_step_and_says_so(helpers, caplog):
+    def step():
+        wait_until(lambda: "shutdown_delayed" in caplog.text)
+        ended.append(True)
+
     ended = []
     with helpers.enabled():
-        helper_threads.run("a server", lambda: ended.append(helpers.responds.wait(PATIENCE)))
-        if ends_in_time:
-            threading.Timer(0.2, helpers.responds.set).start()
-    is_named = any(each.msg == "dispatcher_step_abandoned" for each in caplog.records)
-    assert (bool(ended), is_named) == (ends_in_time, not ends_in_time)
+        helper_threads.run("a quick server", session)
+        helper_threads.run("a slow server", step)
+    reasons = [each.reason for each in caplog.records if each.msg == "shutdown_delayed"]
+    assert (ended, ["a slow server" in reason for reason in reasons]) == ([True], [True])
 
 
 def test_without_a_new_connection_the_dispatcher_keeps_its_own(helpers):
