@@ -3,18 +3,34 @@
 import json
 from collections import defaultdict
 from dataclasses import dataclass
+from functools import cache
 from pkgutil import resolve_name
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from django.http import HttpRequest, HttpResponse
 from django.template.response import SimpleTemplateResponse
 
 from operations.idempotency import form_messages, form_tokens, responses
 from operations.idempotency.form_session import SessionWatch
+from operations.models import StoredResponse
 from sekali import lazy
+
+if TYPE_CHECKING:
+    from operations.idempotency.encryption import Cipher
 
 #: Stands in JSON for the object with which a policy of django-csp asks for the nonce.
 _CSP_NONCE = {"django-csp": "nonce"}
+
+
+def cipher_for(key: str, fingerprint: str) -> "Cipher":
+    """Return the cipher for the result of a form with this key or token, and this content."""
+    return _cipher_class()(f"{key} {fingerprint}")
+
+
+@cache
+def _cipher_class() -> type["Cipher"]:
+    """Only a form and its repeats import ``cryptography``."""
+    return resolve_name("operations.idempotency.encryption:Cipher")  # type: ignore[no-any-return]
 
 
 class Before:
@@ -82,7 +98,11 @@ class FormResult:
         return b"\n".join([head.encode(), self.body or b""])
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Self:
+    def stored_in(cls, first: StoredResponse, cipher: "Cipher") -> Self | None:
+        """Return None if the row has no result, or one that this cipher can't decrypt."""
+        data = first.encrypted and cipher.decrypt(bytes(first.encrypted))
+        if not data:
+            return None
         head, _, body = data.partition(b"\n")
         values = json.loads(head, object_hook=_from_json)
         values["body"] = body if values["body"] else None

@@ -9,11 +9,10 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.http import HttpResponse
-from django.utils.module_loading import import_string
 
 from operations.http.problem import ApiProblem
 from operations.idempotency import (
@@ -28,7 +27,7 @@ from operations.idempotency import (
 from operations.idempotency.first_click import FirstClick, Form
 from operations.idempotency.form_identity import SentForm, Visitor
 from operations.idempotency.form_protection import Ending, Unprotected
-from operations.idempotency.form_result import Before, FormResult
+from operations.idempotency.form_result import Before, FormResult, cipher_for
 from operations.idempotency.identity import Identity
 from operations.idempotency.plain import PlainRequest
 from operations.idempotency.responses import Incoming, StillRunning, TakenKey
@@ -48,12 +47,6 @@ TEMPLATE = "operations/form_not_run.html"
 _REPLAY_UPLOAD_FOR, _SLOW_UPLOAD = timedelta(minutes=1), 20_000
 #: For so long, a user who has seen no result may come back for it.
 _UNANSWERED_FOR = timedelta(hours=1)
-
-
-@cache
-def _cipher_class() -> type["Cipher"]:
-    """Only a form imports ``cryptography``. It does so before its view has done any work."""
-    return import_string("operations.idempotency.encryption.Cipher")  # type: ignore[no-any-return]
 
 
 class FormRequest(PlainRequest):
@@ -123,7 +116,7 @@ class FormRequest(PlainRequest):
         token = form_identity.token_of(self._request, self._content) or ""
         if not (key or (token and self._is_navigation)):
             return None
-        self._cipher = _cipher_class()(f"{key or token} {self._fingerprint}")
+        self._cipher = cipher_for(key or token, self._fingerprint)  # before the view does any work
         secret = self._before.csrf_secret
         visitor = Visitor.guest(secret, key, token) if is_guest else Visitor()
         earlier = form_identity.earlier_views(self._request)
@@ -138,19 +131,19 @@ class FormRequest(PlainRequest):
             self._cookie = f"sekali_form_{incoming.identity.id.hex[:12]}"
         incoming = replace(incoming, is_form=self._is_navigation, is_over=self._is_over, waits=True)
         try:
-            found = self._take_after_first(incoming)
+            return self._take_after_first(incoming)
         except ApiProblem as problem:
             is_edited = problem.default_code == "idempotency_key_reused"
             if not (is_edited and self._starts_with_key_alone and self._may_be_edited(incoming)):
                 raise
             self._transaction.roll_back_handler()
-            found = self._take_after_first(replace(incoming, identity=self._sent.identity()))
-        if isinstance(found, StoredResponse) and (found.encrypted is not None or found.is_page):
-            self._result = self._result_in(found)
-            if self._result is None or self._result.body is None:
-                self._awaits_page = found.ended_at is None
-                raise StillRunning() if responses.is_busy(found) else responses.not_stored(found)
-        return found
+            return self._take_after_first(replace(incoming, identity=self._sent.identity()))
+
+    def _decrypt(self, first: StoredResponse, _key: str) -> None:
+        self._result = FormResult.stored_in(first, self._cipher)
+        if self._result is None or self._result.body is None:
+            self._awaits_page = first.ended_at is None
+            raise StillRunning() if responses.is_busy(first) else responses.not_stored(first)
 
     def _may_be_edited(self, incoming: Incoming) -> bool:  # noqa: ARG002
         return True
@@ -167,10 +160,6 @@ class FormRequest(PlainRequest):
                 has_ended = second_click.wait_for_first(incoming.identity, self._arrived)
                 incoming = replace(incoming, waits=has_ended)
 
-    def _result_in(self, first: StoredResponse) -> FormResult | None:
-        data = first.encrypted and self._cipher.decrypt(bytes(first.encrypted))
-        return FormResult.from_bytes(data) if data else None
-
     def _is_over(self, first: StoredResponse) -> bool:
         """Whether the same form is a new action now."""
         if first.ended_at is None or self._is_unanswered:
@@ -180,7 +169,7 @@ class FormRequest(PlainRequest):
         if self._is_late(first):
             return True
         # A bound form hands its key back. Another token shows that the user has seen that page.
-        result = self._result_in(first) if self._sent.key else None
+        result = FormResult.stored_in(first, self._cipher) if self._sent.key else None
         return result is not None and result.token != self._sent.token
 
     def _is_late(self, first: Any) -> bool:

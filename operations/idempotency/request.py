@@ -32,6 +32,7 @@ from operations.http.middleware import add_log_fields
 from operations.http.problem import ApiProblem
 from operations.idempotency import responses, sent_key
 from operations.idempotency.content import Content, fingerprint
+from operations.idempotency.form_result import FormResult, cipher_for
 from operations.idempotency.identity import Identity, identify
 from operations.idempotency.options import NEEDS_MARK, Options, is_marked_non_atomic
 from operations.idempotency.responses import Incoming, TakenKey
@@ -219,6 +220,8 @@ class KeyedRequest(ABC):
             raise ImproperlyConfigured(f"{self.view_name}: {NEEDS_MARK}")
         found = self._take(incoming)
         if isinstance(found, StoredResponse):
+            if found.encrypted is not None or found.is_page:
+                self._decrypt(found, identity.key)
             self._first = found
             log.info("request_replayed", extra={"status": found.status})
             self._count(metrics.SUBMISSIONS.name, "replayed")
@@ -246,6 +249,16 @@ class KeyedRequest(ABC):
         if self._is_atomic:
             self._transaction.begin()
         return responses.take(incoming)
+
+    def _decrypt(self, first: StoredResponse, key: str) -> None:
+        """Read what a form has stored. Its repeat may be no form, as with its key in a header.
+
+        :raises ApiProblem: there is no response to repeat
+        """
+        result = FormResult.stored_in(first, cipher_for(key, self._fingerprint))
+        if result is None or result.body is None:
+            raise responses.not_stored(first)
+        first.headers, first.body = responses.without_cookies(result.headers), result.body
 
     def _roll_back_if_failed(self, outcome: Any) -> None:
         """Roll back as soon as that is certain, so that the project can still record the failure.

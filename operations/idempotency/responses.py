@@ -180,7 +180,7 @@ def take(incoming: Incoming) -> "TakenKey | StoredResponse":
         if taken := _insert(incoming):
             return taken
         raise StillRunning
-    if first.body is None and not (is_over and first.encrypted is not None):
+    if first.body is None and first.encrypted is None:
         raise _without_response(first)
     return first
 

@@ -9,7 +9,7 @@ from django.views.decorators.csrf import csrf_exempt
 
 from operations.api import idempotent
 from operations.idempotency import second_click
-from operations.models import Requests
+from operations.models import Requests, StoredResponse
 from tests.operations.idempotent.browser import (
     HTMX,
     NAVIGATION,
@@ -120,6 +120,31 @@ def test_the_form_of_an_android_app_can_be_edited_under_its_key(browser):
     app = NAVIGATION | {"X-Requested-With": "com.example.app"}
     browser.serve(keyed(add))
     assert [is_replay(send(browser, app, name=name)) for name in "aabb"] == [False, True] * 2
+
+
+@pytest.mark.parametrize("first", [HTMX, NAVIGATION | {"X-Requested-With": "com.example.app"}])
+@pytest.mark.parametrize("again", [{}, HTMX | {"Idempotency-Key": KEY}])
+def test_a_repeat_that_comes_as_no_form_gets_the_response_without_cookies(browser, first, again):
+    def view(request):
+        response = add(request)
+        response.content = b"Order 7"
+        response.set_cookie("voucher", "secret")
+        return response
+
+    browser.serve(keyed(view))
+    location = send(browser.dropping_responses(), first)["Location"]
+    repeat = send(browser, again)
+    assert (repeat.status_code, repeat["Location"], repeat.text) == (302, location, "Order 7")
+    assert (is_replay(repeat), saved(), "voucher" in repeat.cookies) == (True, 1, False)
+    assert send(browser, again, name="other").status_code == 422
+    assert not StoredResponse.objects.filter(headers__icontains=location).exists()
+
+
+def test_such_a_repeat_does_not_run_if_it_cannot_decrypt_the_response(browser):
+    browser.serve(keyed(add))
+    send(browser)
+    StoredResponse.objects.update(encrypted=b"x" * 40)
+    assert (code_of(send(browser, {})), saved()) == ((409, "response_not_stored"), 1)
 
 
 def test_a_scripts_form_that_streams_counts_once(browser):
