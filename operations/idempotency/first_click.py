@@ -41,7 +41,7 @@ class FirstClick:
 
     def store(
         self, response: Any, *, is_page: bool, is_brief: bool, plain: tuple[str, bytes | None]
-    ) -> None:
+    ) -> FormResult:
         """
         :param is_brief: the key is new again after the ten seconds
         :param plain: the content type and the body that are stored without encryption
@@ -52,7 +52,7 @@ class FirstClick:
         is_busy = result.body is None or before.session.will_be_saved
         is_busy = is_busy and request_end.is_expected(before.request) and not is_in_test
         self._has_run_hooks = not connection.in_atomic_block or is_in_test
-        needs_end = is_brief or bool(result.cookies or result.session_changes)
+        needs_end = is_brief or result.changes_browser
         has_ended = not is_busy and (self._has_run_hooks or not needs_end)
         encrypted = self._encrypted(response, result)
         taken.store_form(encrypted, *plain, is_page=is_page, is_busy=is_busy, has_ended=has_ended)
@@ -64,6 +64,7 @@ class FirstClick:
                 connection.on_commit(self._note_hooks)
         elif not has_ended:
             connection.on_commit(taken.store_end, robust=True)
+        return result
 
     def _encrypted(self, response: Any, result: FormResult) -> Encrypted:
         data = self._form.encrypt(result.to_bytes())

@@ -82,14 +82,23 @@ class SentForm(NamedTuple):
         return self.identify(key, place)
 
 
-def earlier_views(request: HttpRequest) -> int:
-    """How many views have had this form. A page may pass it to the view of each of its parts."""
-    return int(vars(request).get(_VIEWS, 0))
+class Turn:
+    """A view's place among those that get one form, as when a page calls the views of its parts.
 
+    Each place has its own row, so that no view is skipped as the repeat of another.
+    """
 
-def count_view(request: HttpRequest) -> None:
-    """Keep the next view that gets this request from being a repeat of the one that has ended."""
-    vars(request)[_VIEWS] = earlier_views(request) + 1
+    def __init__(self, request: HttpRequest, view: str) -> None:
+        self._request, self._view = request, view
+        #: For each view that has ended, its name if a further call of it is a repeat.
+        self._ended: tuple[str, ...] = vars(request).get(_VIEWS, ())
+        #: Whether this request itself has the row, and so must not wait for it.
+        self.is_repeat = view in self._ended
+        self.earlier_views = self._ended.index(view) if self.is_repeat else len(self._ended)
+
+    def end(self, *, may_run_again: bool) -> None:
+        if not self.is_repeat:
+            vars(self._request)[_VIEWS] = (*self._ended, "" if may_run_again else self._view)
 
 
 def token_of(request: HttpRequest, content: Content) -> str | None:

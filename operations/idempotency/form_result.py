@@ -93,6 +93,10 @@ class FormResult:
             result.cookies, result.csrf_secrets = [], [secret, secret]
         return result
 
+    @property
+    def changes_browser(self) -> bool:
+        return bool(self.cookies or self.session_changes)
+
     def to_bytes(self) -> bytes:
         head = json.dumps(vars(self) | {"body": self.body is not None}, default=_as_json)
         return b"\n".join([head.encode(), self.body or b""])
@@ -121,7 +125,7 @@ class FormResult:
         headers = self.headers if is_second_click else responses.without_cookies(self.headers)
         response = HttpResponse()
         if self.template is not None:
-            response = SimpleTemplateResponse(self.template, defaultdict(_Unused))
+            response = SimpleTemplateResponse(self.template, _UnusedContext(_Unused))
         responses.repeated(response, status, headers, self.body)
         vars(response).update(self.marks)
         if self.nonce:
@@ -168,6 +172,11 @@ class _Unused(str):
 
     def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
         return _Unused()
+
+
+class _UnusedContext(defaultdict[str, Any]):
+    def get(self, key: str, default: Any = None) -> Any:
+        return self[key] if default is None else super().get(key, default)
 
 
 def _is_mark(attribute: str) -> bool:

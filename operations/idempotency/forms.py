@@ -25,7 +25,7 @@ from operations.idempotency import (
     sent_key,
 )
 from operations.idempotency.first_click import FirstClick, Form
-from operations.idempotency.form_identity import SentForm, Visitor
+from operations.idempotency.form_identity import SentForm, Turn, Visitor
 from operations.idempotency.form_protection import Ending, Unprotected
 from operations.idempotency.form_result import Before, FormResult, cipher_for
 from operations.idempotency.identity import Identity
@@ -56,12 +56,13 @@ class FormRequest(PlainRequest):
     _is_navigation = True
 
     _before: Before
+    _turn: Turn
     _sent: SentForm
     _cipher: "Cipher"
     _arrived: float
     #: The name of the cookie that marks this submission as unanswered.
     _cookie = ""
-    #: What a repeat has found in its row. A row of 0.11.0 has its response without encryption.
+    #: What it has stored, or has found in its row. A row of 0.11.0 has only a plain response.
     _result: FormResult | None = None
     #: Its first click has committed, but has neither stored its page nor ended.
     _awaits_page = False
@@ -70,9 +71,11 @@ class FormRequest(PlainRequest):
     def respond(self, dispatch: Callable[[], Any]) -> Any:
         """A user who has got no result may reload minutes later, which must still be a repeat."""
         self._before = Before(self._request)
+        # A script's key has one place for all views, since a further row would count as an edit.
+        self._turn = Turn(self._request, self.view_name if self._is_navigation else "any view")
         response = super().respond(partial(self._despite_missing_page, dispatch))
-        if self._is_navigation and self.has_found_key and not 300 <= response.status_code < 400:
-            form_identity.count_view(self._request)
+        if self.has_found_key:
+            self._turn.end(may_run_again=self._may_run_again(response))
         if self._problem:
             self._before.session.restore()
         if self._is_navigation and (isinstance(self._problem, StillRunning) or self._awaits_page):
@@ -80,6 +83,11 @@ class FormRequest(PlainRequest):
         elif self._is_unanswered:
             response.delete_cookie(self._cookie, samesite="Lax")
         return response
+
+    def _may_run_again(self, response: Any) -> bool:
+        """Whether this view runs if the same request calls it again, as for each item of a cart."""
+        changes_browser = self._result is not None and self._result.changes_browser
+        return self._is_navigation and (changes_browser or not 300 <= response.status_code < 400)
 
     def _despite_missing_page(self, dispatch: Callable[[], Any]) -> Any:
         """A class's ``dispatch()`` may expect its handler's page, as for ``context_data``."""
@@ -119,7 +127,7 @@ class FormRequest(PlainRequest):
         self._cipher = cipher_for(key or token, self._fingerprint)  # before the view does any work
         secret = self._before.csrf_secret
         visitor = Visitor.guest(secret, key, token) if is_guest else Visitor()
-        earlier = form_identity.earlier_views(self._request)
+        earlier = self._turn.earlier_views
         self._sent = SentForm(key, token, self._fingerprint, visitor, earlier, self._identity_of)
         if self._starts_with_key_alone:
             return self._sent.identity_of_key()
@@ -129,7 +137,12 @@ class FormRequest(PlainRequest):
         self._arrived = time.monotonic()
         if self._is_navigation:
             self._cookie = f"sekali_form_{incoming.identity.id.hex[:12]}"
-        incoming = replace(incoming, is_form=self._is_navigation, is_over=self._is_over, waits=True)
+        incoming = replace(
+            incoming,
+            is_form=self._is_navigation,
+            is_over=self._is_over,
+            waits=not self._turn.is_repeat,
+        )
         try:
             return self._take_after_first(incoming)
         except ApiProblem as problem:
@@ -210,7 +223,8 @@ class FormRequest(PlainRequest):
         is_page = self._is_page(response)
         form = Form(self._before, self._sent.token, self._cipher.encrypt, self._decide)
         is_brief, plain = is_page or not self._sent.key, self._unencrypted(response)
-        FirstClick(form, taken).store(response, is_page=is_page, is_brief=is_brief, plain=plain)
+        click = FirstClick(form, taken)
+        self._result = click.store(response, is_page=is_page, is_brief=is_brief, plain=plain)
 
     def _is_page(self, response: Any) -> bool:
         """A page may say "try again", so it is repeated for only ten seconds."""

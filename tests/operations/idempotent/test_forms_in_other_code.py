@@ -1,9 +1,11 @@
 """A form's view inside a mixin's ``dispatch()``, or beside another view that gets its request."""
 
 import pytest
+from django import forms
 from django.contrib.auth.backends import ModelBackend
 from django.contrib.auth.mixins import LoginRequiredMixin
 from django.http import HttpResponse
+from django.shortcuts import redirect
 from django.template.response import TemplateResponse
 from django.views import View
 
@@ -11,7 +13,7 @@ from operations.api import idempotent
 from operations.idempotency import second_click
 from operations.models import StoredResponse
 from operations.testing import resend_requests
-from tests.operations.idempotent.browser import add, use_templates
+from tests.operations.idempotent.browser import HTMX, NAVIGATION, add, use_templates
 from tests.operations.idempotent.site import is_replay, save, saved
 
 
@@ -73,6 +75,20 @@ def test_a_mixin_that_expects_a_template_does_not_break_the_repeat(with_sidebar)
     assert first.text.startswith("News")
 
 
+def test_a_decorator_that_reads_the_context_does_not_break_the_repeat(browser, settings):
+    def outer(request):
+        response = view(request)
+        seen.append((response.context_data.get("form").errors, response.context_data.get("n", 7)))
+        return response
+
+    view = idempotent(lambda r: save() and TemplateResponse(r, "thanks", {"form": forms.Form()}))
+    seen = []
+    use_templates(settings, thanks="Thanks")
+    browser.serve(outer)
+    assert ([browser.submit().text for _ in range(2)], saved()) == (["Thanks"] * 2, 1)
+    assert [(bool(errors), n) for errors, n in seen] == [(False, 7)] * 2
+
+
 def test_nor_the_page_of_a_click_that_could_not_wait(with_sidebar, monkeypatch):
     monkeypatch.setattr(second_click, "LONGEST_WAIT", 0)
     with_sidebar.submit()
@@ -100,3 +116,56 @@ def test_each_view_that_gets_one_request_runs_once(browser, is_resent):
         pages = [browser.submit(b="Hello").text for _ in range(2)]
     (page,) = set(pages)
     assert (page.startswith("[a empty][b "), saved()) == (True, 1)
+
+
+@idempotent(field="once")
+def add_to_cart(request, place):
+    save()
+    response = redirect("/cart")
+    if place == "session":
+        request.session["items"] = request.session.get("items", 0) + 1
+    elif place == "cookie":
+        response.set_cookie("has_cart", "1")
+    return response
+
+
+@pytest.fixture
+def no_waiting(monkeypatch):
+    """Both clicks of these tests are in one thread, so a request could only wait for itself."""
+    monkeypatch.setattr(second_click, "wait_for_first", lambda *_: pytest.fail("It has waited."))
+
+
+@pytest.mark.usefixtures("no_waiting")
+@pytest.mark.parametrize("place", ["session", "cookie", "database"])
+def test_another_view_runs_after_a_redirect(browser, place):
+    browser.serve(lambda request: add_to_cart(request, place) and idempotent(add)(request))
+    first, second = browser.dropping_responses().submit(), browser.submit()
+    assert (first.url.startswith("/rows/"), second.url, saved()) == (True, first.url, 2)
+    assert browser.session() == ({"items": 1} if place == "session" else {})
+
+
+@pytest.mark.usefixtures("no_waiting")
+def test_a_scripts_key_runs_only_the_first_view_as_a_key_in_a_header_does(browser):
+    checkout = idempotent(field="once")(add)
+    browser.serve(lambda request: add_to_cart(request, "session") and checkout(request))
+    assert [browser.submit(HTMX, once="a").url for _ in range(2)] == ["/cart"] * 2
+    assert (saved(), browser.session()) == (1, {"items": 1})
+
+
+@pytest.mark.usefixtures("no_waiting")
+@pytest.mark.parametrize(
+    ("place", "headers", "key", "runs"),
+    [
+        ("session", NAVIGATION, {}, 3),
+        ("cookie", NAVIGATION, {}, 3),
+        ("database", NAVIGATION, {}, 1),
+        ("session", HTMX, {"once": "a"}, 1),
+    ],
+)
+def test_the_same_view_runs_as_often_on_one_request_as_in_0_11(
+    browser, settings, place, headers, key, runs
+):
+    settings.SESSION_SAVE_EVERY_REQUEST = True  # which keeps a row busy until its request ends
+    browser.serve(lambda request: [add_to_cart(request, place) for _ in range(3)][-1])
+    assert [browser.submit(headers, **key).url for _ in range(2)] == ["/cart"] * 2
+    assert (saved(), browser.session()) == (runs, {"items": runs} if place == "session" else {})
