@@ -86,19 +86,21 @@ class Turn:
     """A view's place among those that get one form, as when a page calls the views of its parts.
 
     Each place has its own row, so that no view is skipped as the repeat of another.
+
+    :param view: a function or a class
     """
 
-    def __init__(self, request: HttpRequest, view: str) -> None:
+    def __init__(self, request: HttpRequest, view: object) -> None:
         self._request, self._view = request, view
-        #: For each view that has ended, its name if a further call of it is a repeat.
-        self._ended: tuple[str, ...] = vars(request).get(_VIEWS, ())
+        #: For each view that has ended, that view if a further call of it is a repeat, or None.
+        self._ended: tuple[object, ...] = vars(request).get(_VIEWS, ())
         #: Whether this request itself has the row, and so must not wait for it.
         self.is_repeat = view in self._ended
         self.earlier_views = self._ended.index(view) if self.is_repeat else len(self._ended)
 
     def end(self, *, may_run_again: bool) -> None:
         if not self.is_repeat:
-            vars(self._request)[_VIEWS] = (*self._ended, "" if may_run_again else self._view)
+            vars(self._request)[_VIEWS] = (*self._ended, None if may_run_again else self._view)
 
 
 def token_of(request: HttpRequest, content: Content) -> str | None:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.http import HttpResponse
+from django.views import View
 
 from operations.http.problem import ApiProblem
 from operations.idempotency import (
@@ -71,8 +72,9 @@ class FormRequest(PlainRequest):
     def respond(self, dispatch: Callable[[], Any]) -> Any:
         """A user who has got no result may reload minutes later, which must still be a repeat."""
         self._before = Before(self._request)
+        view = type(self._view) if isinstance(self._view, View) else self._view
         # A script's key has one place for all views, since a further row would count as an edit.
-        self._turn = Turn(self._request, self.view_name if self._is_navigation else "any view")
+        self._turn = Turn(self._request, view if self._is_navigation else "any view")
         response = super().respond(partial(self._despite_missing_page, dispatch))
         if self.has_found_key:
             self._turn.end(may_run_again=self._may_run_again(response))

@@ -144,6 +144,12 @@ def test_another_view_runs_after_a_redirect(browser, place):
     assert browser.session() == ({"items": 1} if place == "session" else {})
 
 
+def test_two_views_of_one_name_are_told_apart(browser):
+    one, other = (idempotent(lambda _, to=to: save() and redirect(to)) for to in ("/a", "/b"))
+    browser.serve(lambda request: one(request) and other(request))
+    assert ([browser.submit().url for _ in range(2)], saved()) == (["/b"] * 2, 2)
+
+
 @pytest.mark.usefixtures("no_waiting")
 def test_a_scripts_key_runs_only_the_first_view_as_a_key_in_a_header_does(browser):
     checkout = idempotent(field="once")(add)
