@@ -132,6 +132,14 @@ def test_ci_accepts_only_known_skips(tmp_path: Path, ci: str, code: int) -> None
     assert ("test_skipping.py::test_it: no such tool here" in done.stdout) == (ci == "true")
 
 
+def run_tests(directory, *options):
+    """Run the tests of a directory with the project's configuration, and so with a lab."""
+    command = [sys.executable, "-m", "pytest", "-c", "pyproject.toml", "-p", "no:cacheprovider"]
+    return subprocess.run(
+        [*command, *options, str(directory)], cwd=TREE, capture_output=True, text=True, check=False
+    )
+
+
 def test_the_test_fails_that_leaves_the_connection_changed(tmp_path):
     (tmp_path / "test_leaking.py").write_text(
         textwrap.dedent("""
@@ -144,10 +152,7 @@ def test_the_test_fails_that_leaves_the_connection_changed(tmp_path):
                 pass
         """)
     )
-    command = [sys.executable, "-m", "pytest", "-c", "pyproject.toml", "-p", "no:cacheprovider"]
-    done = subprocess.run(
-        [*command, str(tmp_path)], cwd=TREE, capture_output=True, text=True, check=False
-    )
+    done = run_tests(tmp_path)
 
     assert "2 passed, 1 error" in done.stdout, done.stdout
     assert "ERROR at teardown of test_leaking" in done.stdout
@@ -174,10 +179,7 @@ def test_no_test_gets_a_connection_to_a_database_that_was_killed_since(tmp_path)
                 assert not User.objects.exists()
         """)
     )
-    command = [sys.executable, "-m", "pytest", "-c", "pyproject.toml", "-p", "no:cacheprovider"]
-    done = subprocess.run(
-        [*command, "-v", str(tmp_path)], cwd=TREE, capture_output=True, text=True, check=False
-    )
+    done = run_tests(tmp_path, "-v")
 
     assert re.findall(r"::(test_\d) PASSED", done.stdout) == ["test_1", "test_2", "test_3"], (
         done.stdout
@@ -198,15 +200,8 @@ def test_no_time_out_ends_the_run_while_a_failure_is_reported(tmp_path: Path) ->
         """)
     )
     (tmp_path / "test_failing.py").write_text("def test_it():\n    assert False\n")
-    command = [sys.executable, "-m", "pytest", "-c", "pyproject.toml", "-p", "no:cacheprovider"]
-    command += ["--disable-plugin-autoload", "-p", "pytest_django.plugin", "-p", "pytest_timeout"]
-    done = subprocess.run(
-        [*command, "--timeout", "5", str(tmp_path)],
-        cwd=TREE,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    plugins = ["--disable-plugin-autoload", "-p", "pytest_django.plugin", "-p", "pytest_timeout"]
+    done = run_tests(tmp_path, *plugins, "--timeout", "5")
 
     assert done.returncode == pytest.ExitCode.TESTS_FAILED, done.stdout
     assert "1 failed" in done.stdout
