@@ -17,6 +17,7 @@ COMMITS = {
     "0.9.0": "b689e6f5",
     "0.10.0": "f2ec4162",
     "0.11.0": "df199d44",
+    "0.12.0": "a19d5326",
 }
 OLDEST, *BETWEEN, PREVIOUS = COMMITS.values()
 #: Apps that were written for them.
