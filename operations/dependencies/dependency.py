@@ -3,7 +3,7 @@
 import secrets
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from billiard.exceptions import SoftTimeLimitExceeded
@@ -18,6 +18,7 @@ from operations.dependencies.deadline import within
 from operations.dependencies.deferral_delay import delay_after_full_bulkhead, delay_until_allowed
 from operations.dependencies.retry_budget import RetryBudget
 from operations.dependencies.status import DependencyStatus, status_from
+from operations.dependencies.uncounted_errors import UncountedErrors
 from operations.errors import DependencyError, NotReady, Refused
 from operations.observability import logs, traces
 from operations.observability.traces import Span
@@ -44,15 +45,19 @@ class Dependency:
         with payments.call():
             response = ...
 
-    The call failed if it raises :class:`DependencyError`, or if a soft time limit ends it. The
-    service responded if the call returns, or raises :class:`Refused`, :class:`NotReady` or one of
-    ``answers``. Other exceptions say nothing about the service.
+    The call failed if it raises :class:`DependencyError` or one of ``failures``, or if a soft time
+    limit ends it. The service responded if the call returns, or raises :class:`Refused`,
+    :class:`NotReady` or one of ``answers``. Other exceptions say nothing about the service. After
+    ten of those in a row, a process logs the warning ``errors_not_counted``, once.
 
     :param name: as in ``dependencies`` of a kind; each name may be used once
     :param connect_timeout: seconds; for the client that makes the calls
     :param total_timeout: seconds that a call may take. A
         :class:`~operations.dependencies.http_client.BoundedClient` ends its requests in time
-    :param answers: exceptions by which the client reports a response of the service
+    :param failures: exceptions by which the client reports an outage, such as ``httpx.HTTPError``.
+        They reach the caller unchanged, so also list them in ``autoretry_for``
+    :param answers: exceptions by which the client reports a response of the service. An exception
+        that matches both lists counts as a response
     :param share: part of a worker's processes, or of each process's threads, that may call at once;
         above 0 and at most 1, rounded up. The default is 0.75 on ``sekali_worker``, and no limit on
         your own Celery worker
@@ -64,6 +69,7 @@ class Dependency:
         *,
         connect_timeout: float,
         total_timeout: float,
+        failures: Sequence[type[Exception]] = (),
         answers: Sequence[type[Exception]] = (),
         breaker: BreakerPolicy | None = None,
         budget: RetryBudget | None = None,
@@ -75,10 +81,16 @@ class Dependency:
         is_share_valid = share is None or 0 < share <= 1
         if not is_share_valid or not 0 < connect_timeout <= total_timeout:
             raise ValueError(f"Dependency {name!r}: a share or a time-out is out of range.")
+        if not isinstance(failures, Collection) or not all(
+            isinstance(each, type) and issubclass(each, BaseException) for each in failures
+        ):
+            raise TypeError(f"Dependency {name!r}: failures must be a list of exception classes.")
         self.name = name
         self.connect_timeout = connect_timeout
         self.total_timeout = total_timeout
         self._answers: tuple[type[Exception], ...] = (Refused, NotReady, *answers)
+        self._failures = tuple(failures)
+        self._uncounted_errors = UncountedErrors(name)
         policy, budget = breaker or BreakerPolicy(), budget or RetryBudget()
         # Longer than any call, so that there are never two probes at once.
         probe_timeout = 1.5 * total_timeout + 2
@@ -122,6 +134,12 @@ class Dependency:
             except SoftTimeLimitExceeded as error:
                 result = "bad"
                 error.dependency = self.name
+                raise
+            except self._failures:
+                result = "bad"
+                raise
+            except Exception as error:
+                self._uncounted_errors.add(error)
                 raise
             finally:
                 attempt.note(self.name, result, since=began)
@@ -195,6 +213,8 @@ class Dependency:
             return self._local_breaker.admit(call_id, first=first, retry=retry)
 
     def _record_result(self, call_id: str, result: str, retry_after: float) -> None:
+        if result != "none":
+            self._uncounted_errors.reset()
         # The local breaker learns every result, since it decides when the shared one cannot.
         changed = self._local_breaker.record_result(call_id, result, retry_after=retry_after)
         places, worker = self._bulkhead.places, bulkhead.worker()

@@ -53,6 +53,40 @@ def test_only_failures_of_the_dependency_open_it(
     assert succeed(dependency) is not sick
 
 
+def test_named_failures_open_it_and_reach_the_caller_unchanged(either, make):
+    dependency, error = make(failures=[ConnectionError]), ConnectionRefusedError("down")
+    with pytest.raises(ConnectionRefusedError) as raised, dependency.call():
+        raise error
+    assert raised.value is error
+    assert vars(error) == {}
+    assert fail(dependency, 12, error) == 4
+
+
+@pytest.mark.parametrize("error", [FileNotFoundError(), Refused("declined")])
+def test_an_answer_is_no_failure_although_its_base_class_is(locks, make, error):
+    assert fail(make(failures=[Exception], answers=[FileNotFoundError]), 12, error) == 12
+
+
+@pytest.mark.parametrize("failures", [OSError, "OSError", [OSError()], [int]])
+def test_failures_must_be_exception_classes(make, failures):
+    with pytest.raises(TypeError, match="a list of exception classes"):
+        make(failures=failures)
+
+
+def test_one_warning_names_an_error_that_keeps_passing_through(locks, make, caplog):
+    dependency = make()
+    for _ in range(2):
+        fail(dependency, 9, KeyError())
+        succeed(dependency)
+    assert not caplog.records
+    for _ in range(2):
+        assert fail(dependency, 25, ConnectionRefusedError()) == 25
+        succeed(dependency)
+    (warning,) = caplog.records
+    assert "raised ConnectionRefusedError, which" in warning.reason
+    assert "failures=" in warning.reason
+
+
 def test_slow_failures_in_a_row_open_it_too(either: None, make: Make) -> None:
     """Though a window never contains the minimum of calls."""
     dependency = make(BreakerPolicy(window=0.2, minimum=5, cooldown=60))
