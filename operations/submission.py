@@ -31,6 +31,7 @@ from operations.states.acceptance import Accepted
 from operations.states.messages import Envelope
 from sekali import lazy
 from sekali.crashpoints import crash_point
+from sekali.stored_call import MEMBERS, StoredCall
 
 _publish_on_commit = lazy.function("operations.broker.after_commit:publish_on_commit")
 
@@ -284,6 +285,9 @@ class Submission:
         if found.fingerprint_version == 1:
             represented = represent(shape, self.input.data) if self.input else drf.empty
         sent = self.input.sent if self.input else self.sent or {}
+        # The copies of a task's arguments change with its options.
+        if self.kind.task and stored and not StoredCall(stored).is_erased:
+            sent, stored = ({name: each.get(name) for name in MEMBERS} for each in (sent, stored))
         return stored is not None and means_the_same(
             shape, essential(self.kind, sent), essential(self.kind, stored), represented=represented
         )

@@ -37,6 +37,7 @@ class Notes(TypedDict, total=False):
     chosen: list[str]
     canvas: str
     is_next: bool
+    personal: list[str]
     list: bool
 
 
@@ -178,6 +179,27 @@ class StoredCall:
     def is_next(self) -> bool:
         """Whether it is the link of its parent, although it lacks Sekali's key for links."""
         return self._notes.get("is_next", False)
+
+    @property
+    def copies(self) -> Payload:
+        """The arguments that the task's options named when the call was stored."""
+        return _without(self.payload, MEMBERS)
+
+    def personal_copies(self, still_named: Iterable[str]) -> Payload:
+        """Return the copies of the arguments that were stored as ``personal``.
+
+        Releases before 0.13 did not note which those are. In their calls, each copy counts whose
+        option is gone, because that option may have been ``personal``.
+
+        :param still_named: the parameters that the task's options name today
+        """
+        if (noted := self._notes.get("personal")) is None:
+            return _without(self.payload, (*MEMBERS, *still_named))
+        return {name: self.payload[name] for name in noted if name in self.payload}
+
+    def note_personal(self, names: Iterable[str]) -> None:
+        """Note which copies are personal, so that they stay hidden if the option is removed."""
+        self.note(personal=sorted(self.copies.keys() & names))
 
     @property
     def returned(self) -> str | None:

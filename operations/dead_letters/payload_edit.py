@@ -1,5 +1,6 @@
 """New payloads for dead operations: edited by an operator, or for what was undone by hand."""
 
+import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -87,7 +88,9 @@ def _kind_of(letter: DeadLetter) -> Kind:
 
 def _checked(kind: Kind, letter: DeadLetter, data: dict[str, Any]) -> Payload:
     payload = input_of(kind, letter, data).sent
-    if unknown := data.keys() - payload.keys():
+    assert letter.operation is not None
+    copies = StoredCall(letter.operation.payload).copies if kind.task else {}
+    if unknown := data.keys() - payload.keys() - copies.keys():  # a copy may outlive its option
         raise drf.ValidationError({name: ["There is no such field."] for name in sorted(unknown)})
     return payload
 
@@ -105,10 +108,15 @@ def input_of(kind: Kind, letter: DeadLetter, payload: Payload) -> Input:
         payload = kind.task.edited(payload) if kind.task else payload
     try:
         with chain.around_stored(letter.operation):
-            return revalidate(kind, letter.operation, payload)
+            input = revalidate(kind, letter.operation, payload)
     except NotReady as error:
         raise CannotReplay(error.why) from error
     except (BadPayload, *MISMATCH) as error:
         raise CannotReplay(
             f"The payload cannot be validated without the original request: {error!r}"
         ) from error
+    if not kind.task:
+        return input
+    # Validation drops the copies for removed options, but the personal ones say what to hide.
+    kept = StoredCall(letter.operation.payload).personal_copies(kind.task.members) | input.sent
+    return input if kept == input.sent else Input(kept, json.dumps(kept), "", kept)

@@ -29,7 +29,7 @@ _OPTIONS: dict[str, Shape] = {
     **_ours("queue", "exchange", "exchange_type", "routing_key", "serializer", "compression"),
     **_ours("sekali_quoted", "stamped_headers"),
     "sekali": {
-        **_ours("queue", "app", "format", "loops_over", "order", "chosen"),
+        **_ours("queue", "app", "format", "loops_over", "order", "chosen", "personal"),
         **_ours("kind", "line", "deployment"),
         "options": _ours("exchange_type", "compression"),
         "packed": {},

@@ -54,7 +54,8 @@ def call(kind: Kind, claim: Any) -> Any:
     if signature is None:
         result = kind.handler(claim, claim.payload)
     else:
-        check_arguments(kind, claim.payload)
+        if not kind.task:  # a task gets only ``args`` and ``kwargs``, whatever else is stored
+            check_arguments(kind, claim.payload)
         result = kind.handler(*([claim] if signature.takes_claim else []), **claim.payload)
     return claim.result_of(result)
 
@@ -64,10 +65,7 @@ def check_arguments(kind: Kind, arguments: dict[str, Any]) -> None:
     assert kind.signature is not None
     if unknown := arguments.keys() - kind.signature.annotations.keys():
         raise _left_to_a_newer_worker(f"This worker's handler has no parameter {min(unknown)!r}.")
-    missing = kind.signature.required - arguments.keys()
-    if missing and kind.task:  # a call lacks the copies for options that its task got later
-        missing -= kind.task.signature().parameters.keys()
-    if missing:
+    if missing := kind.signature.required - arguments.keys():
         raise BadPayload(f"The stored arguments lack {min(missing)!r}. Give it a default.")
 
 
@@ -178,8 +176,13 @@ def invalidated_keys(kind: Kind, claim: Any) -> list[str]:
 
 
 def _template_values(kind: Kind, claim: Any) -> dict[str, Any]:
+    names = kind.field_names & {name for target in kind.invalidates for name in target.fields}
+    if kind.task:
+        given = kind.task.for_templates(claim.payload)
+        values = without_markers({name: given[name] for name in names & given.keys()})
+        return kind.with_own_fields(values, claim.id, claim.owner_id)
     values = {}
-    for name in kind.field_names & {name for target in kind.invalidates for name in target.fields}:
+    for name in names:
         if kind.signature and name in claim.payload:
             value = claim.payload[name]
         else:
@@ -191,6 +194,4 @@ def _template_values(kind: Kind, claim: Any) -> dict[str, Any]:
         if isinstance(value, Model):  # ``delete()`` clears its primary key
             value = claim.row.payload.get(name) if value.pk is None else value.pk
         values[name] = value
-    if kind.task:  # a Celery task's values are as its message has them
-        values = without_markers(values)
     return kind.with_own_fields(values, claim.id, claim.owner_id)

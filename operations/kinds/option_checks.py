@@ -79,7 +79,7 @@ def _timing(kind: Kind) -> Iterator[str]:
         yield "rate_key needs rate."
     for option in ("expires", "debounce", "max_delay"):
         if getattr(kind, option) is not None and not is_duration(getattr(kind, option)):
-            yield f"{option} is not a positive timedelta of at most 1,000 years."
+            yield f"{option} is not a positive timedelta or number of seconds, within 1,000 years."
             return
     if kind.expires and kind.expires.total_seconds() <= kind.batch_wait:
         yield "expires must be longer than batch_wait, or items would expire while they wait."

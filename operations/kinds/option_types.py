@@ -48,6 +48,12 @@ def _seconds(value: Any) -> Any:
     return value.total_seconds() if isinstance(value, timedelta) else _number(value)
 
 
+def _duration(value: Any) -> Any:
+    """Read a number as seconds. ``option_checks`` rejects what doesn't become a timedelta."""
+    is_seconds = isinstance(value, int | float) and not isinstance(value, bool)
+    return timedelta(seconds=value) if is_seconds and abs(value) < 1e12 else value
+
+
 def _batch_size(value: Any) -> int:
     if type(value) is not int or not 1 <= value <= LARGEST_BATCH:
         raise ValueError
@@ -94,6 +100,7 @@ _READERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
         (("payload_revision",), "a whole number", _instance_of(int)),
         (("soft_time_limit", "time_limit", "batch_wait"), "seconds or a timedelta", _seconds),
         (("retry_backoff",), "a list of delays in seconds, or a factor", _backoff),
+        (("debounce", "max_delay", "expires"), "seconds or a timedelta", _duration),
         (("key_retention", "retention"), "a timedelta", _instance_of(timedelta)),
         (("dependencies", "aliases"), "a list of names", _names),
         (("incidental", "personal"), "a list of names", lambda value: frozenset(_names(value))),

@@ -33,9 +33,9 @@ class Options(TypedDict, total=False):
     resource: str
     concurrency: int
     unique: str
-    debounce: timedelta | None
-    max_delay: timedelta | None
-    expires: timedelta | None
+    debounce: float | timedelta | None
+    max_delay: float | timedelta | None
+    expires: float | timedelta | None
     rate: str
     rate_key: str
     atomic: bool

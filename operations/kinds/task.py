@@ -38,6 +38,9 @@ class Task:
     by_confirmed_name: Callable[[Payload], dict[str, Any] | None]
     #: For a task under a decorator: the names by which a payload must not be selected.
     doubtful_names: Callable[[Payload], set[str]] | None
+    #: Returns the arguments that today's options name, for a payload that may be older than those
+    #: options. The result may have further members. Only for workers, since it may unpickle.
+    for_templates: Callable[[Payload], Payload] = dict
     #: Completes a payload that an operator has edited. It raises TypeError if that does not fit.
     edited: Callable[[Payload], Payload]
     #: Takes the payload and the deployment of a call that is replayed or run again. Returns the

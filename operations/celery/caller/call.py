@@ -93,6 +93,8 @@ class OutgoingCall:
         submission.sent = self.named | self.message.payload()
         stored = StoredCall(submission.sent)
         stored.note(chosen=renewal.chosen_in(self.task, self.options))
+        if self.named:
+            stored.note_personal(self.kind.personal)
         if canvas := submission.canvas:
             stored.note(canvas=canvas["id"])
             if self.cause.is_follow_up and not automatic_key and self._is_awaited():

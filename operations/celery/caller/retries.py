@@ -29,6 +29,9 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
     assert submission.sent is not None
     for mask in first.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them
         StoredCall(submission.sent).request.setdefault(mask, first[mask])
+    if personal := StoredCall(run.claim.payload).personal_copies(call.named):
+        submission.sent = personal | submission.sent  # a deploy may have removed the option
+        StoredCall(submission.sent).note_personal({*personal, *call.kind.personal})
     payload = {name: submission.sent[name] for name in MEMBERS}
     eta = call.message.time("eta", call.task.app)
     has_same_id = call.task_id == str(run.request["id"])

@@ -15,7 +15,7 @@ from operations.kinds.hidden_parameters import Parameters
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
 from sekali import celery_kinds
-from sekali.stored_call import MEMBERS, REQUEST, StoredCall
+from sekali.stored_call import MEMBERS, REQUEST, StoredCall, unpacked
 
 #: Other headers may repeat the arguments, and the canvas has the arguments of further calls.
 _SHOWN = ("id", "task", "retries", "eta", "expires", "group", "root_id", "parent_id", "origin")
@@ -25,17 +25,27 @@ _LONGEST_MASK = 10_000
 
 
 def shown(
-    task: Any, personal: Collection[str], payload: dict[str, Any], *, with_personal: bool = False
+    task: Any,
+    personal: Collection[str],
+    members: Collection[str],
+    payload: dict[str, Any],
+    *,
+    with_personal: bool = False,
 ) -> dict[str, Any]:
-    """Return the payload without its hidden arguments."""
+    """Return the payload without its hidden arguments.
+
+    :param members: those of a payload that is stored today
+    """
     stored, call = StoredCall(payload), arguments.read(payload)
-    personal = () if with_personal else personal
+    personal = () if with_personal else _personal_in(stored, personal, members)
     seen: dict[str, Any] = {"args": HIDDEN, "kwargs": HIDDEN}
     if call:
         seen = _without_hidden(task, personal, stored, *call, with_personal=with_personal)
     for name in payload.keys() - MEMBERS:  # the copies for templates such as ``resource``
         named = arguments.by_name(task, seen)
-        is_hidden = named is None or name in personal
+        # The parameter of a copy may have been renamed, and its argument may be hidden.
+        is_renamed = name not in arguments.parameters(task).parameters
+        is_hidden = named is None or name in personal or (is_renamed and HIDDEN in repr(named))
         seen[name] = HIDDEN if is_hidden else (named or {}).get(name, payload[name])
     request = stored.request
     return seen | {REQUEST: {name: request[name] for name in _SHOWN if name in request}}
@@ -48,8 +58,18 @@ def hide_in_texts(task: Any, claim: Any, args: Sequence[Any], kwargs: dict[str, 
     """
     stored = StoredCall(claim.payload)
     if claim.attempt > 1 or stored.is_opaque:
-        seen = _without_hidden(task, claim.kind.personal, stored, args, kwargs)
+        personal = _personal_in(stored, claim.kind.personal, claim.kind.task.members)
+        seen = _without_hidden(task, personal, stored, args, kwargs)
         redaction.hide_too(redaction.hidden_in({"args": args, "kwargs": kwargs}, seen))
+
+
+def _personal_in(
+    stored: StoredCall, declared: Collection[str], members: Collection[str]
+) -> Collection[str]:
+    """Return the parameters that are personal today, or were when the call was stored."""
+    if len(stored.payload) <= len(MEMBERS):
+        return declared
+    return {*declared, *stored.personal_copies(members)}
 
 
 @cache
@@ -71,9 +91,17 @@ def _without_hidden(
     else:
         seen = _parameters(task).without_hidden(personal, args, kwargs)
     of_args, of_kwargs = (_mask(stored, header) for header in _MASKS)
+    # After a personal parameter was renamed, only its copy tells which argument it was.
+    renamed = [
+        unpacked(stored.payload[name])
+        for name in personal
+        if name in stored.copies and name not in arguments.parameters(task).parameters
+    ]
 
     def unless_masked(part: str, place: Any, value: Any, mask: dict[Any, Any] | None) -> Any:
         if mask is not None and not (place in mask and repr(mask[place]) == repr(value)):
+            return HIDDEN
+        if renamed and not stored.is_opaque and unpacked(value) in renamed:
             return HIDDEN
         return _without_inner_secrets(seen[part][place], with_personal)
 

@@ -120,6 +120,8 @@ def _columns(task: Any, kind: Kind, id: uuid.UUID, received: Any, queue: str) ->
     message = Message.received(task.app, received, queue)
     args, kwargs, request = message.request(task.app)
     payload = declaration.named_arguments(task, args, kwargs) | message.payload()
+    if StoredCall(payload).copies:
+        StoredCall(payload).note_personal(kind.personal)
     canvas = places.place_of(message.headers, request | {"link": request.get("callbacks")})
     if canvas:
         StoredCall(payload).note(canvas=canvas["id"])

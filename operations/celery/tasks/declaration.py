@@ -3,6 +3,7 @@
 import hashlib
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -104,7 +105,8 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     if not described.runs_on_celery_worker:  # which would enforce them itself
         options |= _limits(task, options)
     fields: Any = dict.fromkeys({"time_limit", "soft_time_limit"} - options.keys(), NO_LIMIT)
-    fields["shown"] = partial(hiding.shown, task, frozenset(options.get("personal", ())))
+    personal = frozenset(options.get("personal", ()))
+    fields["shown"] = partial(hiding.shown, task, personal, described.members)
     if options.get("personal"):
         options["personal"] = [*options["personal"], *MEMBERS]
 
@@ -141,6 +143,7 @@ def _described(task: Any) -> Task:
         # ``autoretry_for``, ``atomic`` and Sentry wrap ``run`` on the instance.
         function=task.__class__.run,
         members=(*MEMBERS, *sorted(_copied(task))),
+        for_templates=partial(_for_templates, task, _copied(task)),
         signature=partial(arguments.parameters, task),
         by_name=partial(arguments.by_name, task),
         by_confirmed_name=partial(arguments.by_name, task, is_confirmed=True),
@@ -249,6 +252,20 @@ def named_arguments(task: Any, args: Any, kwargs: Any) -> dict[str, Any]:
     bound.apply_defaults()
     values = codec.encode({name: bound.arguments[name] for name in names}, task.serializer)
     return {name: codec.packed(value) for name, value in values.items()}
+
+
+def _for_templates(task: Any, names: set[str], payload: dict[str, Any]) -> dict[str, Any]:
+    """Return a stored call's values for the parameters ``names``.
+
+    The copies in the payload may date from other options and parameters, so ``args`` and ``kwargs``
+    decide. A copy counts only if a decorator may move the arguments, or if they no longer fit.
+    """
+    named = arguments.by_name(task, payload) or {}
+    if not names <= named.keys():  # a default applies, or the arguments are pickled
+        with suppress(Exception):  # the attempt reports arguments that don't fit or load
+            args, kwargs, _ = Message.stored(task, payload).request(task.app)
+            named = named_arguments(task, args, kwargs)
+    return named | payload if arguments.is_decorated(task) else payload | named
 
 
 def _with_copies(task: Any, payload: dict[str, Any]) -> dict[str, Any]:

@@ -20,9 +20,9 @@ class TaskOptions(TypedDict, total=False):
     order: Literal["any", "fifo"]
     on_dead: Literal["continue", "block"]
     unique: str
-    debounce: timedelta | None
-    max_delay: timedelta | None
-    expires: timedelta | None
+    debounce: float | timedelta | None
+    max_delay: float | timedelta | None
+    expires: float | timedelta | None
     rate: str
     rate_key: str
     dependencies: Sequence[str]

@@ -8,7 +8,7 @@ from operations.celery import task_options
 
 task_options(dependences=["supplier"])  # reportCallIssue
 task_options(order="lifo")  # reportArgumentType
-task_options(debounce=5)  # reportArgumentType
+task_options(debounce="5")  # reportArgumentType
 
 count_stock.delay(7)  # reportArgumentType
 count_stock.delay()  # reportCallIssue
