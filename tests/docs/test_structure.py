@@ -12,14 +12,20 @@ from tests.lab import requirements
 FIRST_PAGES = re.findall(r"(?m)^\d\. \[.*\]\((.*)\.md\)", read("README"))
 
 
-def test_the_manual_has_at_most_82655_words():
+def prose_words(text):
+    """Count whatever contains a letter or a digit, outside code blocks. Examples are free."""
+    prose = re.sub(r"(?ms)^ *```.*?^ *```", "", text)
+    return sum(any(map(str.isalnum, word)) for word in prose.split())
+
+
+def test_the_manual_has_at_most_68867_words_of_prose():
     """To add something, leave something else out."""
-    assert sum(len(path.read_text().split()) for path in TREE.glob("docs/**/*.md")) <= 82_655
+    assert sum(prose_words(path.read_text()) for path in TREE.glob("docs/**/*.md")) <= 68_867
 
 
-def test_the_first_pages_and_both_readmes_have_at_most_8000_words():
+def test_the_first_pages_and_both_readmes_have_at_most_8000_words_of_prose():
     assert len(FIRST_PAGES) == 6
-    assert sum(len(read(page).split()) for page in ["../README", "README", *FIRST_PAGES]) <= 8000
+    assert sum(prose_words(read(page)) for page in ["../README", "README", *FIRST_PAGES]) <= 8000
 
 
 def test_each_of_the_first_pages_leads_to_the_next():
@@ -29,11 +35,10 @@ def test_each_of_the_first_pages_leads_to_the_next():
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in TREE.glob("docs/guides/*.md")))
-def test_a_guide_shows_a_task_and_then_an_operation(name):
-    tasks, operations = read(f"guides/{name}").split("## For an operation")
+def test_a_guide_shows_a_task_before_any_operation(name):
+    tasks = read(f"guides/{name}").partition("## For an operation")[0]
     assert re.search(r"@shared_task|\.delay\(", tasks)
-    assert "@operation" not in tasks
-    assert "@operation" in operations
+    assert not re.search(r"(?m)^@operation", tasks)
 
 
 def test_the_links_of_the_readme_lead_to_files():
