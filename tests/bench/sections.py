@@ -683,6 +683,24 @@ def loop_memory(side, _options):
     return cases, comparisons
 
 
+def worker_memory(side, _options):
+    """A ``celery worker`` as installed, with two children and 50 tasks."""
+    env = _AS_INSTALLED | {"BENCH_TASKS": "50", "PYTHONPATH": ""}
+    sides = {"Sekali": _durable(side, **env), "plain Celery": side("celery", **env)}
+    old, new = (
+        {f"{title} with {name}": Case(one, measure) for name, one in sides.items()}
+        for title, measure in [
+            ("An old worker", footprint.old_worker),
+            ("Replacing a child", footprint.new_child),
+        ]
+    )
+    return old | new, [
+        _main(*old, 1.0, 0.9, unit=footprint.WORKER_PSS),
+        _main(*old, 0.8, 0.6, unit=footprint.CHILD_USS),
+        _main(*new, 1.0, 0.8, unit=CPU),
+    ]
+
+
 def start_up(side, _options):
     """``manage.py check`` in a project with the admin and 50 tasks."""
     ours, plain = "`manage.py check` with Sekali", "`manage.py check` with plain Celery"
@@ -746,6 +764,7 @@ SECTIONS = {
     "loops": Section("Many calls in one transaction, with distant servers", loops, 60),
     "idle": Section("One second of an idle worker", idle, 150),
     "loop-memory": Section("The memory of many calls in one transaction", loop_memory, 60),
+    "worker-memory": Section("A worker's memory, and a new child", worker_memory, 150),
     "start-up": Section("Start-up", start_up, 50),
     "processes": Section("Empty jobs on few and many processes", processes, 45),
     "batches": Section("Jobs that store a row each, in batches", batches, 110),

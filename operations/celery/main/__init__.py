@@ -19,4 +19,5 @@ Start with ``consuming``, which every message passes before Celery handles it.
    - ``tickets`` lets them read which calls the worker holds.
 
 ``writes`` is how the main process reaches the database, and says what happens in an outage.
+``shared_memory`` prepares the main process for its first fork.
 """

@@ -21,7 +21,7 @@ from kombu.utils.objects import cached_property
 from operations.celery.caller import left_out, revoking
 from operations.celery.calls import own_connection, receipts, running
 from operations.celery.calls.publishing import Ticket
-from operations.celery.main import writes
+from operations.celery.main import shared_memory, writes
 from operations.celery.main.tickets import snapshot, tickets_of
 from operations.celery.tasks import declaration, selection
 from operations.controls import pauses
@@ -74,6 +74,7 @@ class Upkeep(bootsteps.StartStopStep):
         if parent.pool_cls.__module__ in _POOLS_WITHOUT_LIMITS:
             declaration.ignoring_limits.add(app)
         _prepare_bulkheads(parent)
+        shared_memory.freeze_before_first_fork()
         log.info("tasks_durable", extra={"count": len(selected), "of": len(tasks)})
         return True
 

@@ -1,5 +1,6 @@
 """The bodies of the jobs, which all tools share."""
 
+import gc
 import os
 from functools import cache
 
@@ -56,6 +57,13 @@ def sell(sku, quantity):
 
 
 def noop(number: int):
+    count_job()
+
+
+def collect(number: int):
+    """A query and a full garbage collection, which a task that reads many rows would cause."""
+    Product.objects.exists()
+    gc.collect()
     count_job()
 
 

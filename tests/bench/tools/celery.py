@@ -49,7 +49,7 @@ def record_all(requests):
     work.record_all([request.args[0] for request in requests])
 
 
-_FUNCTIONS = (work.purchase, work.noop, work.waiting, work.record, locked)
+_FUNCTIONS = (work.purchase, work.noop, work.waiting, work.record, work.collect, locked)
 JOBS = {job.__name__: app.task(job) for job in _FUNCTIONS}
 MORE_TASKS = [
     app.task(work.noop, name=f"more_{number}")
