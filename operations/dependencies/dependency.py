@@ -142,6 +142,8 @@ class Dependency:
                 self._uncounted_errors.add(error)
                 raise
             finally:
+                if result != "none":
+                    self._uncounted_errors.reset()
                 attempt.note(self.name, result, since=began)
                 self._record_result(call_id, result, retry_after)
 
@@ -213,8 +215,6 @@ class Dependency:
             return self._local_breaker.admit(call_id, first=first, retry=retry)
 
     def _record_result(self, call_id: str, result: str, retry_after: float) -> None:
-        if result != "none":
-            self._uncounted_errors.reset()
         # The local breaker learns every result, since it decides when the shared one cannot.
         changed = self._local_breaker.record_result(call_id, result, retry_after=retry_after)
         places, worker = self._bulkhead.places, bulkhead.worker()
