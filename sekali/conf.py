@@ -272,7 +272,11 @@ class Conf(Source):
     CACHE_LOADS_TOGETHER = Setting(
         whole, 16, "The same for all processes, for values that cannot be stored.", least=1
     )
-    CACHE_LOAD_WAIT = Setting(seconds, 2, "How long a reader waits to load before it gets 503.")
+    CACHE_LOAD_WAIT = Setting(
+        seconds,
+        2,
+        "How long a reader waits to load. Setting any of these three makes the limits strict.",
+    )
     CACHE_AUDIT_INTERVAL = Setting(
         seconds, 60, "How often a sample of cached values is compared with the database."
     )

@@ -6,13 +6,14 @@ value without an invalidation, or that an invalidation got lost for good.
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from locks.cache import counters
 from locks.cache.definition import EntryDefinition, definition_of, definitions
 from locks.cache.errors import CacheUnavailable
+from locks.cache.metrics import shared_totals
 from locks.cache.read_through import read_fresh
 from locks.cache.server import CacheServer
 from sekali.reporting import GuardedLogger
@@ -63,10 +64,13 @@ class Comparison:
             self.compared[entry.name] += len(served)
             counters.add(entry.name, {"audited": len(served)})
 
-    def compare_sample(self, size: int) -> None:
-        """Compare the values among ``size`` random keys, and delete the wrong ones."""
+    def compare_sample(self, size: int, skipped: Container[str] = ()) -> None:
+        """Compare the values among ``size`` random keys, and delete the wrong ones.
+
+        :param skipped: the names of entries whose values are left alone
+        """
         for key in sorted(set(CacheServer().random_keys(size))):
-            if entry := definition_of(key):
+            if (entry := definition_of(key)) and entry.name not in skipped:
                 self.compare(entry, [key])
         self.delete_wrong_values()
 
@@ -93,10 +97,25 @@ def audit(sample: int = 100) -> Audit:
         return Audit({}, {})
     comparison = Comparison()
     try:
-        comparison.compare_sample(sample)
+        totals = shared_totals()
+        skipped = {
+            name for name, entry in definitions.items() if _is_skipped(entry, totals.get(name, {}))
+        }
+        comparison.compare_sample(sample, skipped)
     except CacheUnavailable as error:
         log.warning("cache_audit_stopped", extra={"reason": str(error)})
     return Audit(dict(comparison.compared), dict(comparison.mismatched))
+
+
+def _is_skipped(entry: EntryDefinition[Any], totals: Mapping[str, int]) -> bool:
+    """Whether the periodic audit leaves an entry alone.
+
+    The values of an entry that nothing invalidates are meant to differ until they expire. A slow
+    loader costs too much to run it only for a check.
+    """
+    is_invalidated = entry.invalidated_by or totals.get("invalidated") or totals.get("reapplied")
+    is_slow = totals.get("load_us", 0) > counters.SLOW_LOAD_US * totals.get("load", 0)
+    return is_slow or not is_invalidated
 
 
 def _served(entry: EntryDefinition[Any], key: str) -> bytes | None:

@@ -35,6 +35,8 @@ Name = Literal[
 
 #: Seconds between two sendings of a process.
 INTERVAL = 1.0
+#: The periodic audit skips an entry whose average load takes more microseconds than this.
+SLOW_LOAD_US = 500_000
 
 
 class _UnsentCounts(UnsentCounts[tuple[str, str]]):
@@ -43,6 +45,9 @@ class _UnsentCounts(UnsentCounts[tuple[str, str]]):
     def _reset(self) -> None:
         super()._reset()
         self._send_at = time.monotonic() + INTERVAL
+
+    def make_due(self) -> None:
+        self._send_at = time.monotonic()
 
     def take_due(self) -> dict[tuple[str, str], int]:
         if time.monotonic() < self._send_at:
@@ -58,6 +63,13 @@ _unsent = _UnsentCounts()
 
 def add(entry: str, counts: Mapping[Name, int]) -> None:
     _unsent.add({(entry, name): amount for name, amount in counts.items()})
+
+
+def add_load(entry: str, microseconds: int) -> None:
+    """Count a load. A slow one is sent along with its value, before the audit can find that."""
+    add(entry, {"load": 1, "load_us": microseconds})
+    if microseconds > SLOW_LOAD_US:
+        _unsent.make_due()
 
 
 def take_due() -> dict[str, int]:

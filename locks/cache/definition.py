@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import timedelta
 from typing import Any, ClassVar, Generic, TypeVar
 
 from billiard.exceptions import SoftTimeLimitExceeded
@@ -11,6 +12,9 @@ from locks.cache.keys import Keys, name_of
 
 T = TypeVar("T")
 
+#: Seconds that a load may take at first. A killed loader keeps its value uncached for so long.
+DEFAULT_LEASE = 5
+
 #: Every definition, by name.
 definitions: dict[str, "EntryDefinition[Any]"] = {}
 
@@ -18,7 +22,7 @@ definitions: dict[str, "EntryDefinition[Any]"] = {}
 class EntryDefinition(Generic[T]):
     """What is cached, where it comes from, and how long it may be used.
 
-    :param name: small letters, digits and dashes; part of keys and metrics
+    :param name: small letters, digits, dashes and underscores; part of keys and metrics
     :param key: everything that the value depends on, as ``{owner}:{id}``: exactly the
         parameters of ``load``, which must be annotated with ``int``, ``str`` or ``UUID``
     :param load: reads the value from its source, if possible in one statement. A value is
@@ -32,16 +36,18 @@ class EntryDefinition(Generic[T]):
         process loads it again or while loading fails
     :param negative: seconds for which it is cached that a value does not exist; 0: not at all
     :param tolerates: the longest time in seconds for which a reader may get an old value after
-        a change without an invalidation. ``ttl`` and ``stale`` must not exceed it
+        a change without an invalidation. ``ttl`` and ``stale`` must not exceed it. By default
+        they have no limit
     :param wait: seconds for which a reader waits for the load of another reader, before it
         loads the value itself
-    :param lease: longest time of a load in seconds; the value of a longer one is not stored
+    :param lease: longest time of a load in seconds; the value of a longer one is not stored.
+        The default is 5, and grows after a longer load, so that the next one is stored
     :param versioned: whether all values can be invalidated together, in one step
     :param revision: increase it when the form of the values changes
-    :param source: the source of truth, for the documentation
+    :param source: the source of truth, for the documentation; by default the loader's name
     :param fallback: what happens without the cache, for the documentation
     :param invalidated_by: events that invalidate it, for the documentation. Kinds of operation
-        that declare it are added
+        that declare it are added. The periodic audit skips an entry that nothing invalidates
     :param hot: dimensions of the values that ``manage.py warm_cache`` loads
     :param in_transactions: use the cache inside a transaction too, as views under
         ``ATOMIC_REQUESTS`` need. A cached value may then predate the reader's own write or row
@@ -58,16 +64,16 @@ class EntryDefinition(Generic[T]):
         *,
         key: str,
         load: Callable[..., T | None],
-        ttl: float,
-        tolerates: float,
-        source: str,
+        ttl: float | timedelta,
+        tolerates: float | timedelta | None = None,
+        source: str | None = None,
         fallback: str = "read from the source, a few at a time",
         load_many: Callable[[Sequence[Mapping[str, Any]]], Sequence[T | None]] | None = None,
-        stale: float = 0,
+        stale: float | timedelta = 0,
         jitter: float = 0.1,
-        negative: float = 0,
-        wait: float = 1,
-        lease: float = 5,
+        negative: float | timedelta = 0,
+        wait: float | timedelta = 1,
+        lease: float | timedelta | None = None,
         versioned: bool = False,
         revision: int = 1,
         invalidated_by: Sequence[str] = (),
@@ -76,14 +82,16 @@ class EntryDefinition(Generic[T]):
     ) -> None:
         self.name = name
         self.key_template = key
-        self.ttl = ttl
-        self.stale = stale
+        self.ttl = _seconds(ttl)
+        self.stale = _seconds(stale)
         self.jitter = jitter
-        self.negative = negative
-        self.tolerates = tolerates
-        self.wait = wait
-        self.lease = lease
-        self.source = source
+        self.negative = _seconds(negative)
+        self.tolerates = self._oldest_served if tolerates is None else _seconds(tolerates)
+        self.wait = _seconds(wait)
+        self.lease = DEFAULT_LEASE if lease is None else _seconds(lease)
+        #: Whether a load that exceeds ``lease`` gives later loads more time.
+        self.learns_lease = lease is None
+        self.source = getattr(load, "__name__", "") if source is None else source
         self.fallback = fallback
         self.invalidated_by = list(invalidated_by)
         self.hot = hot
@@ -120,6 +128,10 @@ class EntryDefinition(Generic[T]):
         """Seconds for which an unused version is kept: longer than any value."""
         return 2 * (self.ttl + self.stale + self.negative + self.lease)
 
+    @property
+    def _oldest_served(self) -> float:
+        return max(self.ttl + self.stale, self.negative)
+
     def _problem(self) -> str | None:
         if self.name in definitions:
             return "is declared twice."
@@ -129,12 +141,16 @@ class EntryDefinition(Generic[T]):
             return "stale, negative and wait cannot be below 0 seconds."
         if not 0 <= self.jitter < 1:
             return "jitter must be at least 0 and less than 1."
-        if max(self.ttl + self.stale, self.negative) > self.tolerates:
+        if self._oldest_served > self.tolerates:
             return f"ttl and stale exceed the {self.tolerates} s that are tolerated."
         return None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
+
+
+def _seconds(time: float | timedelta) -> float:
+    return time.total_seconds() if isinstance(time, timedelta) else time
 
 
 def definition_of(key: str) -> EntryDefinition[Any] | None:

@@ -17,11 +17,10 @@ class CacheEntry(EntryDefinition[T]):
 
     Declare it once, in ``caches.py`` of an app::
 
-        PRODUCT = CacheEntry(
-            "product", key="{sku}", load=load_product, ttl=60, stale=30, tolerates=90,
-            source="inventory_product", fallback="the database",
-        )
+        PRODUCT = CacheEntry("product", key="{sku}", load=load_product, ttl=60)
         PRODUCT.get(sku="sku-1")
+
+    Each time is a number of seconds or a ``timedelta``.
     """
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -40,7 +39,8 @@ class CacheEntry(EntryDefinition[T]):
 
         Inside a transaction it is read from the source, unless the entry has ``in_transactions``.
 
-        :raises Overloaded: it is not cached, and too many loads are running
+        :raises Overloaded: too many loads are running, and either Redis is down or the project has
+            set a limit for loads
         """
         converted = self.keys.converted(dimensions)
         key = self.keys.rendered(converted)

@@ -15,7 +15,7 @@ from sekali.annotations import type_hints
 MAX_LENGTH = 512
 
 _TEMPLATE = re.compile(r"(\{\w+\}(:\{\w+\})*)?", re.ASCII)
-_NAME = re.compile(r"[a-z][a-z0-9-]*", re.ASCII)
+_NAME = re.compile(r"[a-z][a-z0-9_-]*", re.ASCII)
 
 
 def _int(value: Any) -> int:
@@ -65,7 +65,8 @@ class Keys:
         if set(hints) != set(self.dimensions):
             raise ImproperlyConfigured(
                 f"Cache entry {name!r}: the key has {sorted(self.dimensions)}, but what is "
-                f"loaded depends on {sorted(hints)}."
+                f"loaded depends on {sorted(hints)}. The key must name each parameter of the "
+                "loader, and each must be annotated as int, str or UUID."
             )
         self.types: dict[str, type] = hints
         try:
@@ -116,6 +117,11 @@ def token_of(key: str) -> str:
 def revisions_of(key: str) -> str:
     """The key that lists the revisions of which the entry of ``key`` may have values."""
     return name_of(key) + "!revisions"
+
+
+def lease_of(key: str) -> str:
+    """The key that says how much time the slow loads of the entry of ``key`` need."""
+    return name_of(key) + "!lease"
 
 
 def prefix_of(key: str) -> str:

@@ -6,6 +6,13 @@ process has a few slots for loads (``settings.CACHE_LOADS``).
 A reader that has waited too long for the load of another reader loads the value itself. Such
 loads also need one of the slots that all processes share (``settings.CACHE_LOADS_TOGETHER``).
 The cache server counts these, so while it is down only the limit of each process remains.
+
+Readers get the slots of a process in the order of their arrival. All entries share the slots, so a
+few hanging loaders must not stop every other read. The wait for a slot therefore ends:
+
+- While the cache is up, a reader loads without a slot after two seconds.
+- While the cache is down, a reader gets ``Overloaded`` once no load has ended for two seconds.
+- If the project has set a limit itself, a reader gets ``Overloaded`` after ``CACHE_LOAD_WAIT``.
 """
 
 import os
@@ -13,9 +20,11 @@ import random
 import secrets
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 
+from locks.cache import budget
 from locks.cache.errors import CacheUnavailable, Overloaded
 from locks.cache.server import CacheServer
 from sekali.conf import conf
@@ -30,7 +39,10 @@ class _ProcessSlots:
         os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
-        self._changed = threading.Condition()
+        self._lock = threading.Lock()
+        #: An event for each waiting reader, which is set when that reader may load.
+        self._line: deque[threading.Event] = deque()
+        self._last_load_ended = float("-inf")
         self._taken = 0
         self._thread = threading.local()
 
@@ -43,29 +55,52 @@ class _ProcessSlots:
             self._thread.has_slot = had_slot
 
     @contextmanager
-    def one(self) -> Iterator[None]:
+    def one(self, *, is_cache_down: bool = False, waited: float = 0) -> Iterator[None]:
         if self.has_own:
             yield
             return
-        with self._changed:
-            if not self._changed.wait_for(self._is_free, timeout=_max_wait()):
-                raise Overloaded("All slots for loads in this process are taken.")
-            self._taken += 1
+        turn = threading.Event()
         try:
+            with self._lock:
+                self._line.append(turn)
+                self._fill_free_slots()
+            self._wait(turn, time.monotonic() - waited, is_cache_down=is_cache_down)
             with self.extra():
                 yield
         finally:
-            with self._changed:
-                self._taken -= 1
-                self._changed.notify()
+            with self._lock:
+                if turn.is_set():
+                    self._taken -= 1
+                    self._last_load_ended = time.monotonic()
+                    self._fill_free_slots()
+                elif turn in self._line:
+                    self._line.remove(turn)
+
+    def _wait(self, turn: threading.Event, since: float, *, is_cache_down: bool) -> None:
+        while not turn.wait(max(0, since + conf.CACHE_LOAD_WAIT - time.monotonic())):
+            with self._lock:
+                if turn.is_set():
+                    return
+                if _has_own_limits() or (is_cache_down and self._last_load_ended <= since):
+                    raise Overloaded("All slots for loads in this process are taken.")
+                if is_cache_down:
+                    since = self._last_load_ended
+                else:
+                    self._admit(turn)
+
+    def _fill_free_slots(self) -> None:
+        while self._line and self._taken < conf.CACHE_LOADS:
+            self._admit(self._line[0])
+
+    def _admit(self, turn: threading.Event) -> None:
+        self._line.remove(turn)
+        self._taken += 1
+        turn.set()
 
     @property
     def has_own(self) -> bool:
         """Whether this thread has a slot."""
         return getattr(self._thread, "has_slot", False)
-
-    def _is_free(self) -> bool:
-        return self._taken < conf.CACHE_LOADS
 
 
 _process_slots = _ProcessSlots()
@@ -77,11 +112,20 @@ def is_loading() -> bool:
 
 
 def process_slot() -> AbstractContextManager[None]:
-    """Wait for a slot of this process and hold it.
+    """Wait for a slot of this process and hold it, while the cache is up.
 
-    :raises Overloaded: none became free within ``settings.CACHE_LOAD_WAIT`` seconds
+    :raises Overloaded: the project has set a limit, and no slot became free in time
     """
     return _process_slots.one()
+
+
+def slot_without_cache(server: CacheServer) -> AbstractContextManager[None]:
+    """Wait for a slot of this process and hold it, after ``CacheUnavailable``.
+
+    :raises Overloaded: no slot became free in time
+    """
+    # A request can use up its time for the cache with many calls to a healthy server.
+    return _process_slots.one(is_cache_down=server.breaker_is_open or not budget.is_spent())
 
 
 def extra_slot() -> AbstractContextManager[None]:
@@ -94,20 +138,21 @@ def shared_slot(server: CacheServer, lease: float) -> Iterator[None]:
     """Wait for a slot of all processes, and for one of this process, and hold both.
 
     :param lease: seconds after which the shared slot is free again in any case
-    :raises Overloaded: none became free within ``settings.CACHE_LOAD_WAIT`` seconds
+    :raises Overloaded: as :func:`process_slot`, or as :func:`slot_without_cache` in an outage
     """
     name = secrets.token_hex(8)
     slots = conf.CACHE_LOADS_TOGETHER
+    began = time.monotonic()
     try:
         taken = _wait_for(lambda: server.take_load_slot(name, lease, slots))
     except CacheUnavailable:
-        with _process_slots.one():
+        with slot_without_cache(server):
             yield
         return
-    if not taken:
+    if not taken and _has_own_limits():
         raise Overloaded("All slots for loads that the processes share are taken.")
     try:
-        with _process_slots.one():
+        with _process_slots.one(waited=0 if _has_own_limits() else time.monotonic() - began):
             yield
     finally:
         with suppress(CacheUnavailable):  # the slot then ends with its lease
@@ -115,7 +160,7 @@ def shared_slot(server: CacheServer, lease: float) -> Iterator[None]:
 
 
 def _wait_for(condition: Callable[[], bool]) -> bool:
-    deadline = time.monotonic() + _max_wait()
+    deadline = time.monotonic() + conf.CACHE_LOAD_WAIT
     pause = 0.005
     while not condition():
         if time.monotonic() >= deadline:
@@ -125,5 +170,5 @@ def _wait_for(condition: Callable[[], bool]) -> bool:
     return True
 
 
-def _max_wait() -> float:
-    return conf.CACHE_LOAD_WAIT
+def _has_own_limits() -> bool:
+    return any(map(conf.is_given, ("CACHE_LOAD_WAIT", "CACHE_LOADS", "CACHE_LOADS_TOGETHER")))

@@ -23,7 +23,13 @@ from locks.cache import counters, in_transactions, stored_value
 from locks.cache.definition import EntryDefinition
 from locks.cache.errors import CacheUnavailable, Overloaded
 from locks.cache.keys import MAX_LENGTH
-from locks.cache.load_limits import extra_slot, is_loading, process_slot, shared_slot
+from locks.cache.load_limits import (
+    extra_slot,
+    is_loading,
+    process_slot,
+    shared_slot,
+    slot_without_cache,
+)
 from locks.cache.server import AlreadyLoaded, CacheServer, Fill, LoadGranted, LoadRunning
 from locks.cache.stored_value import StoredValue
 from sekali.reporting import GuardedLogger
@@ -166,6 +172,7 @@ def _ask_to_load(
         version_key=entry.version_key,
         new_version=secrets.token_hex(8),
         version_ttl=entry.version_ttl,
+        learns_lease=entry.learns_lease,
     )
     versions: dict[str, bytes] = {}
     for key, answer in zip(tuple(missing), answers, strict=True):
@@ -230,16 +237,20 @@ def _load_and_store(
     if not_stored:
         _abandon(server, not_stored, token)
     if fills:
-        _store(entry, server, fills, token)
+        _store(entry, server, fills, token, age)
     return found
 
 
-def _store(entry: Entry, server: CacheServer, fills: list[Fill], token: str) -> None:
+def _store(entry: Entry, server: CacheServer, fills: list[Fill], token: str, age: float) -> None:
     try:
         stored = sum(server.fill(fills, token, entry.version_key))
     except CacheUnavailable:
         stored = 0
     counters.add(entry.name, {"filled": stored, "rejected": len(fills) - stored})
+    if entry.learns_lease and age > entry.lease:
+        # A load that takes longer than the TTL is never stored, so more time would not help.
+        with suppress(CacheUnavailable):
+            server.lengthen_lease([fill.key for fill in fills], min(2 * age, entry.longest_ttl))
 
 
 def _abandon(server: CacheServer, keys: Iterable[str], token: str) -> None:
@@ -249,7 +260,7 @@ def _abandon(server: CacheServer, keys: Iterable[str], token: str) -> None:
 
 def _load_without_cache(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
     counters.add(entry.name, {"unavailable": len(wanted)})
-    with process_slot():
+    with slot_without_cache(server):
         return _load(entry, server, wanted)
 
 
@@ -262,7 +273,7 @@ def _load(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
         name: counters.Name = "overloaded" if isinstance(error, Overloaded) else "load_error"
         counters.add(entry.name, {name: 1})
         raise
-    counters.add(entry.name, {"load": 1, "load_us": _us_since(started)})
+    counters.add_load(entry.name, _us_since(started))
     return {
         key: server.decoded(server.encoded(value))
         for key, value in zip(wanted, values, strict=True)

@@ -8,6 +8,8 @@
 ``<name>@<revision>``  string  the random version of all values of a versioned entry
 ``<name>!revisions``   zset    each ``<name>@<revision>`` that may have values, scored by
                                the time at which the last of them expires
+``<name>!lease``       zset    the member ``ms``, scored by the time that a load may take;
+                               exists for a day after a load has exceeded the default
 ``loads``              zset    running loads whose values are not stored, scored by the
                                time at which they end at the latest
 ``cache-counts``       hash    the counters of all processes (``counters.py``); never
@@ -34,7 +36,7 @@ from redis.exceptions import RedisError, ResponseError
 from locks.cache import budget, counters
 from locks.cache.breaker import breaker_for
 from locks.cache.errors import CacheUnavailable
-from locks.cache.keys import prefix_of, revisions_of, token_of
+from locks.cache.keys import lease_of, prefix_of, revisions_of, token_of
 from locks.connections import Command, send_or_reconnect
 from locks.lua_script import LuaScript
 from locks.sentinel import place_of
@@ -46,6 +48,8 @@ log = GuardedLogger(__name__)
 
 _LOADS = "loads"
 _COUNTS = "cache-counts"
+#: Seconds for which a lengthened lease applies, so that one slow spell doesn't count for ever.
+_LEASE_KEPT = 86_400
 
 _BEGIN = LuaScript(__file__, "begin")
 _FILL = LuaScript(__file__, "fill")
@@ -143,15 +147,21 @@ class CacheServer:
         version_key: str = "",
         new_version: str = "",
         version_ttl: float = 0,
+        learns_lease: bool = False,
     ) -> list[LoadAnswer]:
         """Ask for the right to load each value (``lua/begin.lua``). Times are in seconds."""
         rest = (token, _ms(lease), _ms(ttl), int(stale * 1000), new_version, _ms(version_ttl))
         answers = self._pipeline(
             [
                 _BEGIN.command(
-                    [self._full_key(revisions_of(key)), *self._script_keys(key, version_key)],
+                    [
+                        self._full_key(revisions_of(key)),
+                        self._full_key(lease_of(key)),
+                        *self._script_keys(key, version_key),
+                    ],
                     *rest,
                     prefix_of(key),
+                    int(learns_lease),
                 )
                 for key in keys
             ]
@@ -171,6 +181,20 @@ class CacheServer:
             for fill in fills
         ]
         return [answer == 1 for answer in self._pipeline(commands)]
+
+    def lengthen_lease(self, keys: Sequence[str], seconds: float) -> None:
+        """Give at least this time to running loads of these keys, and to their entry's later loads.
+
+        The server keeps the time, because the next load is often made by another process.
+        """
+        name = self._full_key(lease_of(keys[0]))
+        self._pipeline(
+            [
+                ("ZADD", name, "GT", _ms(seconds), "ms"),
+                ("EXPIRE", name, _LEASE_KEPT, "NX"),
+                *(("PEXPIRE", self._full_key(token_of(key)), _ms(seconds), "GT") for key in keys),
+            ]
+        )
 
     def abandon_loads(self, keys: Sequence[str], token: str) -> None:
         """Let other readers load these values."""

@@ -43,6 +43,8 @@ def _marked_timeouts(request, monkeypatch):
     """
     if request.node.get_closest_marker("production_timeouts"):
         request.getfixturevalue("_production_timeouts")
+    else:  # on a busy machine, the audit would skip a quick loader
+        monkeypatch.setattr("locks.cache.counters.SLOW_LOAD_US", 120_000_000)
     if short := request.node.get_closest_marker("short_timeouts"):
         settings = request.getfixturevalue("settings")
         for name, seconds in (SHORT | short.kwargs).items():

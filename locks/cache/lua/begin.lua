@@ -1,9 +1,10 @@
 -- Begin the load of a value, unless the value is there or another reader is loading it.
 --
 -- KEYS[1]  the revisions of the entry that may have values (zset)
--- KEYS[2]  the value (string, see locks/cache/stored_value.py)
--- KEYS[3]  the token of the reader that is loading it (string)
--- KEYS[4]  the version of the entry (string); absent for an entry without versions
+-- KEYS[2]  the time that slow loads of the entry need, ms (zset with the member "ms")
+-- KEYS[3]  the value (string, see locks/cache/stored_value.py)
+-- KEYS[4]  the token of the reader that is loading it (string)
+-- KEYS[5]  the version of the entry (string); absent for an entry without versions
 -- ARGV[1]  the random token of the caller
 -- ARGV[2]  how long the load may take, ms
 -- ARGV[3]  the longest time for which a value of the entry can be fresh, ms
@@ -11,6 +12,7 @@
 -- ARGV[5]  a random version, in case the entry has none at present
 -- ARGV[6]  for how long an unused version is kept, ms
 -- ARGV[7]  the name and revision of the entry
+-- ARGV[8]  '1' if KEYS[2] may lengthen ARGV[2]
 --
 -- Returns  {'fresh', value}     another reader has loaded it meanwhile
 --          {'mine', version}    the caller loads it, then calls fill.lua with token and version
@@ -28,17 +30,17 @@ local clock = redis.call('TIME')
 local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
 
 local version = '-'
-if KEYS[4] then
-  version = text(KEYS[4])
+if KEYS[5] then
+  version = text(KEYS[5])
   if version and string.match(version, '^%x+$') then
-    redis.call('PEXPIRE', KEYS[4], ARGV[6])
+    redis.call('PEXPIRE', KEYS[5], ARGV[6])
   else
     version = ARGV[5]
-    redis.call('SET', KEYS[4], version, 'PX', ARGV[6])
+    redis.call('SET', KEYS[5], version, 'PX', ARGV[6])
   end
 end
 
-local value = text(KEYS[2])
+local value = text(KEYS[3])
 local left -- for how long it is still fresh, ms
 if value then
   local fresh_until, of = string.match(value, '^(%d+) (%S+)\n')
@@ -51,18 +53,20 @@ if value then
 end
 
 -- If the token is the caller's own, the answer to its first call was lost.
-local token = text(KEYS[3])
+local token = text(KEYS[4])
 if token and token ~= ARGV[1] then
   local may_be_served = left and left <= 0 and left > -tonumber(ARGV[4])
   return {'taken', may_be_served and value or ''}
 end
-redis.call('SET', KEYS[3], ARGV[1], 'PX', ARGV[2])
+local needed = ARGV[8] == '1' and tonumber(redis.pcall('ZSCORE', KEYS[2], 'ms')) or 0
+local lease = math.max(ARGV[2], needed)
+redis.call('SET', KEYS[4], ARGV[1], 'PX', lease)
 
 -- From now on, the invalidations of other revisions find this one.
 if type(redis.pcall('ZREMRANGEBYSCORE', KEYS[1], '-inf', now)) ~= 'number' then
   redis.call('DEL', KEYS[1])
 end
-local life = ARGV[2] + ARGV[3] + ARGV[4]
+local life = lease + ARGV[3] + ARGV[4]
 redis.call('ZADD', KEYS[1], 'GT', now + life, ARGV[7])
 redis.call('PEXPIRE', KEYS[1], math.max(life, redis.call('PTTL', KEYS[1])))
 return {'mine', version}

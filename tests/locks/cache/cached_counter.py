@@ -49,6 +49,7 @@ class CachedCounter:
                 "ttl": 60,
                 "tolerates": 600,
                 "source": "scripted_counter",
+                "invalidated_by": ["count_up"],
                 **options,
             },
         )

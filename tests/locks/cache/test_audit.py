@@ -7,7 +7,8 @@ import pytest
 
 from locks.cache import counters, invalidation_records
 from locks.cache.breaker import breaker_for
-from locks.cache.consistency_audit import audit
+from locks.cache.consistency_audit import Comparison, audit
+from locks.cache.counters import SLOW_LOAD_US
 from locks.cache.metrics import totals
 from locks.cache.read_through import read_fresh
 from locks.cache.server import CacheServer
@@ -80,6 +81,33 @@ def test_the_audit_ignores_keys_that_hold_no_cached_values(
     cached.gate.set()
     late.result(60)
     assert audit().compared == {cached.entry.name: 1}
+
+
+def test_an_entry_is_audited_only_once_something_invalidates_it(source, wire, hasty_audit):
+    cached = CachedCounter(invalidated_by=[])
+    cached.put()
+    cached.get()
+    cached.put(value=2)
+    assert audit().compared == {}
+    assert (cached.get(), cached.loads) == (1, ["a"])
+    cached.entry.invalidate(name="b")
+    assert audit().mismatched == {cached.entry.name: 1}
+
+
+def test_a_slow_loader_runs_only_for_a_comparison_on_request(cached, hasty_audit, monkeypatch):
+    monkeypatch.setattr(counters, "SLOW_LOAD_US", SLOW_LOAD_US)  # the lab raises it
+    monkeypatch.setattr(counters._unsent, "_send_at", float("inf"))
+    cached.put()
+    read = cached.held_up()
+    time.sleep(0.51)
+    cached.gate.set()
+    read.result(60)
+    assert CacheServer().totals()[f"{cached.entry.name}:load"] == 1  # other processes know of it
+    cached.put(value=2)
+    assert (audit().compared, cached.loads) == ({}, ["a"])
+    comparison = Comparison()
+    comparison.compare_sample(100)
+    assert comparison.mismatched == {cached.entry.name: 1}
 
 
 def test_without_a_cache_there_is_nothing_to_compare(cached: CachedCounter, wire: Proxy) -> None:
