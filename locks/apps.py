@@ -1,7 +1,7 @@
 from django.apps import AppConfig
 from django.core import checks
 
-from sekali import lazy, query_caches, unmigrated
+from sekali import in_memory, lazy, query_caches, unmigrated
 from sekali.discovery import discover
 
 
@@ -12,6 +12,7 @@ class LocksApp(AppConfig):
     def ready(self) -> None:
         checks.register(lazy.function("locks.leases.checks:check_lease_server"), "locks")
         checks.register(lazy.function("locks.cache.checks:check_cache"), "locks")
+        checks.register(in_memory.check_servers, "locks", deploy=True)
         unmigrated.connect(self)
         query_caches.exempt(self)
         discover("caches")

@@ -17,7 +17,7 @@ from sekali.env import flag, number, seconds, seconds_list, secret, text, topic,
 from sekali.setting import Setting, Source
 
 _DAY = 86_400
-_REDIS = ("redis", "rediss", "sentinel", "sentinels", "unix")
+_REDIS = ("redis", "rediss", "sentinel", "sentinels", "unix", "memory")
 
 
 class Conf(Source):
@@ -25,7 +25,8 @@ class Conf(Source):
     SEKALI_REDIS_URL = Setting(
         url,
         lambda conf: "" if conf.has_short_names else os.getenv("REDIS_URL") or _local(0),
-        "Redis or Valkey for messages, leases and the cache. Default: $REDIS_URL, else localhost.",
+        "Redis or Valkey for messages, leases and the cache. Default: $REDIS_URL, else localhost. "
+        "Tests can use memory://.",
         schemes=_REDIS,
     )
     SEKALI_RETRY_BACKOFF = Setting(

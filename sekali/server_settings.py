@@ -6,6 +6,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from sekali.conf import environment
+from sekali.in_memory import is_in_memory
 from sekali.redis_urls import completed
 
 _server_settings = {
@@ -67,3 +68,5 @@ CACHES: dict[str, Any] = {
         },
     }
 }
+if is_in_memory(environment.CACHE_URL):
+    CACHES["default"] = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}

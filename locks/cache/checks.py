@@ -12,6 +12,7 @@ from django.utils.module_loading import import_string
 from locks.cache.definition import definitions
 from sekali import lazy
 from sekali.conf import conf
+from sekali.in_memory import is_in_memory
 
 _BACKEND = "django_redis.cache:RedisCache"
 #: The default of django-redis.
@@ -23,7 +24,7 @@ def check_cache(
     **_kwargs: Any,
 ) -> list[checks.CheckMessage]:
     alias = conf.CACHE_ALIAS
-    if not alias or not definitions:
+    if not alias or not definitions or is_in_memory(conf.CACHE_URL):
         return []
     if alias not in settings.CACHES or not lazy.is_instance(caches[alias], _BACKEND):
         return [

@@ -14,7 +14,7 @@ Name = Literal[
     "hit",  # values found fresh in the cache
     "stale",  # values served after their TTL, while another reader loaded them or a load failed
     "miss",  # values that were not in the cache
-    "bypassed",  # values read from the source inside a transaction or a load
+    "bypassed",  # values read from the source inside a transaction or a load, or with memory://
     "unavailable",  # values read from the source because the cache did not respond
     "read",  # calls that looked for values in the cache
     "read_us",  # total time of those calls, microseconds

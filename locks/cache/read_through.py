@@ -57,7 +57,7 @@ def read(entry: Entry, wanted: Wanted) -> Found:
     :raises Overloaded: too many loads are running
     """
     server = CacheServer()
-    if is_loading():
+    if is_loading() or server.stores_nothing:
         return _bypass(entry, server, wanted)
     if not in_transactions.is_open():
         return _read(entry, server, wanted)

@@ -42,6 +42,7 @@ from locks.lua_script import LuaScript
 from locks.sentinel import place_of
 from locks.shared_pool import in_turns, shared_pool
 from sekali.conf import conf
+from sekali.in_memory import is_in_memory
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
@@ -105,10 +106,16 @@ class CacheServer:
 
     Every call raises :class:`CacheUnavailable` if the server does not answer or refuses. While
     the circuit breaker is open, it does so at once.
+
+    With ``memory://`` there is no server. The cache is then always empty, and readers bypass it.
     """
 
     def __init__(self) -> None:
-        if alias := conf.CACHE_ALIAS:
+        self.stores_nothing = is_in_memory(conf.CACHE_URL)
+        if self.stores_nothing:
+            url = conf.CACHE_URL
+            self._client = _own_client(url)  # for its serializer
+        elif alias := conf.CACHE_ALIAS:
             location = cast("Any", settings.CACHES)[alias]["LOCATION"]
             url = location if isinstance(location, str) else location[0]
             self._client = cast("Any", caches[alias]).client
@@ -206,6 +213,8 @@ class CacheServer:
         During a deploy, another release may keep the same value under another revision. Only then
         does this take a second round trip.
         """
+        if self.stores_nothing:
+            return
         lists = list(dict.fromkeys(map(revisions_of, keys)))
         questions = [("ZRANGE", self._full_key(name), 0, -1) for name in lists]
         _, *answers = self._pipeline([self._deletion(keys), *questions])
@@ -244,6 +253,8 @@ class CacheServer:
 
     def random_keys(self, number: int) -> list[str]:
         """Random keys from the server. Some may be repeated, or hold no cached values."""
+        if self.stores_nothing:
+            return []
         prefix = self._full_key("")
         found = self._pipeline([("RANDOMKEY",)] * number)
         names = [name.decode(errors="replace") for name in found if name]
@@ -254,6 +265,8 @@ class CacheServer:
 
         :raises ImproperlyConfigured: the keys can't be read back from their names on the server
         """
+        if self.stores_nothing:
+            return
         prefix = self._full_key("")
         if self._full_key("entry@1") != f"{prefix}entry@1":
             raise ImproperlyConfigured(
@@ -269,11 +282,11 @@ class CacheServer:
 
     def key_count(self) -> int:
         """How many keys the Redis database has, including those of other programs."""
-        return int(self._call("DBSIZE"))
+        return 0 if self.stores_nothing else int(self._call("DBSIZE"))
 
     def totals(self) -> dict[str, int]:
         """The counters that all processes have sent, by ``entry:name``."""
-        flat = self._call("HGETALL", self._full_key(_COUNTS))
+        flat = [] if self.stores_nothing else self._call("HGETALL", self._full_key(_COUNTS))
         return {
             name.decode(): int(amount) for name, amount in zip(flat[::2], flat[1::2], strict=True)
         }
@@ -293,6 +306,8 @@ class CacheServer:
         return self._pipeline([command])[0]
 
     def _pipeline(self, commands: list[Command]) -> list[Any]:
+        if self.stores_nothing:
+            raise CacheUnavailable("Nothing is cached with memory://.")
         if budget.is_spent():
             raise CacheUnavailable("It has responded too slowly during this request.")
         if not self._breaker.may_ask():

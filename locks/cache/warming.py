@@ -6,6 +6,7 @@ from typing import Any
 
 from locks.cache.entry import CacheEntry
 from locks.cache.read_through import read_fresh
+from locks.cache.server import CacheServer
 
 #: Number of values that are loaded together.
 BATCH = 100
@@ -15,7 +16,8 @@ BATCH = 100
 class Warmed:
     """Numbers of values: ``hot`` were wanted, ``before`` were cached already, ``cached`` are now.
 
-    ``nothing`` do not exist in the source, and the entry does not cache that.
+    ``nothing`` do not exist in the source, and the entry does not cache that. With ``memory://``
+    every value counts as such.
     """
 
     hot: int = 0
@@ -40,6 +42,9 @@ def warm(entry: CacheEntry[Any]) -> Warmed:
     """
     assert entry.hot is not None
     hot = {entry.key(**dimensions): dimensions for dimensions in entry.hot()}
+    if CacheServer().stores_nothing:
+        entry.get_many(hot.values())  # a test should still see a loader's error
+        return Warmed(hot=len(hot), nothing=len(hot))
     keys = list(hot)
     before = cached = nothing = 0
     for first in range(0, len(keys), BATCH):

@@ -16,6 +16,7 @@ _REDIS, _RABBIT = "operations.broker.redis:RedisBroker", "operations.broker.rabb
 _BROKERS = {
     **dict.fromkeys(("redis", "rediss", "sentinel", "sentinels", "unix"), _REDIS),
     **dict.fromkeys(("amqp", "amqps"), _RABBIT),
+    "memory": "operations.broker.memory:MemoryBroker",
 }
 
 #: By process id and URL. A forked child keeps its parent's entry as well: if that were deleted, the

@@ -17,7 +17,7 @@ from operations.celery.canvas import chords
 from operations.celery.tasks import declaration, discovery, other_applications, selection
 from operations.celery.tasks.selection import Selection
 from operations.observability import logs
-from sekali import celery_hooks, lazy
+from sekali import celery_hooks, in_memory, lazy
 
 log = logs.get_logger(__name__)
 
@@ -143,7 +143,7 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
     is_reached = not left_out.why_without_store(app) and other_applications.shares_broker(app)
     if is_durable or is_reached:
         celery_hooks.require(celery_hooks.CELERY_WORKER, app=app)
-    warnings = [*_check_versions(), *checks.check_applications()]
+    warnings = [*_check_versions(), *checks.check_applications(), *in_memory.check_servers()]
     if is_reached and not is_durable:
         # It would run stored calls without recording that, and they would be sent again.
         make_durable(app, only=[], reuse_connections=False)

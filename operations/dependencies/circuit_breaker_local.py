@@ -8,7 +8,12 @@ import threading
 import time
 from collections import deque
 
-from operations.dependencies.circuit_breaker import BreakerPolicy, BreakerState, Decision
+from operations.dependencies.circuit_breaker import (
+    BreakerPolicy,
+    BreakerState,
+    BreakerStatistics,
+    Decision,
+)
 from operations.dependencies.retry_budget import RetryBudget
 
 
@@ -81,6 +86,23 @@ class LocalBreaker:
             wait = self._wait(now)
             return BreakerState("open" if wait > 0 else "half-open", wait=wait, shared=False)
 
+    def read_statistics(self) -> BreakerStatistics:
+        """The counts of this process alone, which doesn't track the calls under way."""
+        state, now = self.read_state(), time.monotonic()
+        with self._lock:
+            results = [ok for at, ok in self._calls if at >= now - self._breaker.window]
+            attempts = [retry for at, retry in self._attempts if at >= now - self._budget.window]
+        return BreakerStatistics(
+            state=state.state,
+            wait=state.wait,
+            shared=False,
+            succeeded=results.count(True),
+            failed=results.count(False),
+            retries=attempts.count(True),
+            retries_allowed=self._retries_allowed(attempts.count(False)),
+            calls=[],
+        )
+
     def _wait(self, now: float) -> float:
         """Seconds until the open breaker allows a probe."""
         assert self._open_until is not None
@@ -113,7 +135,9 @@ class LocalBreaker:
         ) or (self._failures_in_a_row >= breaker.minimum and now - self._last_ok > breaker.window)
 
     def _within_budget(self) -> bool:
-        budget = self._budget
         retries = sum(retry for _, retry in self._attempts)
         firsts = len(self._attempts) - retries
-        return retries + 1 <= budget.floor * budget.window + budget.share * firsts
+        return retries + 1 <= self._retries_allowed(firsts)
+
+    def _retries_allowed(self, first_attempts: int) -> float:
+        return self._budget.floor * self._budget.window + self._budget.share * first_attempts

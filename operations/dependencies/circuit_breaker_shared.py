@@ -19,6 +19,7 @@ from operations.dependencies.retry_budget import RetryBudget
 from operations.observability import logs
 from sekali import lazy
 from sekali.conf import conf
+from sekali.in_memory import is_in_memory
 
 shared_pool = lazy.function("locks.shared_pool:shared_pool")
 send_or_reconnect = lazy.function("locks.connections:send_or_reconnect")
@@ -140,7 +141,7 @@ class SharedBreaker:
         url = conf.LOCKS_URL
         command = _SCRIPTS[script].command(self._keys, self._policy, *arguments)
         breaker = breaker_for(url, "dependencies", lambda: PAUSE)
-        if not breaker.may_ask():
+        if is_in_memory(url) or not breaker.may_ask():
             raise SharedStateUnavailable
         try:
             (reply,) = send_or_reconnect(shared_pool(url, conf.LOCKS_TIMEOUT), [command])

@@ -22,7 +22,9 @@ from operations.dependencies.uncounted_errors import UncountedErrors
 from operations.errors import DependencyError, NotReady, Refused
 from operations.observability import logs, traces
 from operations.observability.traces import Span
+from sekali.conf import conf
 from sekali.deprecated import renamed
+from sekali.in_memory import is_in_memory
 from sekali.names import name_of
 
 log = logs.get_logger(__name__)
@@ -167,7 +169,8 @@ class Dependency:
 
         :raises SharedStateUnavailable: the server of the shared state does not respond
         """
-        return status_from(self.name, self._shared_breaker.read_statistics(), self._window)
+        breaker = self._local_breaker if is_in_memory(conf.LOCKS_URL) else self._shared_breaker
+        return status_from(self.name, breaker.read_statistics(), self._window)
 
     look = deprecated.look
     state = renamed("state", "status")

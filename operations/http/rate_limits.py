@@ -5,6 +5,7 @@ server shares the circuit breaker, so a request waits for one time-out and not f
 """
 
 import math
+import threading
 import time
 from functools import cache
 from typing import NamedTuple
@@ -18,6 +19,7 @@ from locks.cache.breaker import breaker_for
 from locks.shared_pool import shared_client
 from operations.observability import logs
 from sekali.conf import conf
+from sekali.in_memory import is_in_memory
 
 log = logs.get_logger(__name__)
 
@@ -74,6 +76,25 @@ class Counters:
             budget.spend(time.monotonic() - began)
         breaker.succeeded()
         return int(count), int(left) / 1000
+
+
+class ProcessCounters:
+    """The request counters of this process alone, for ``memory://``."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        #: By key: the requests in the window, and its end by the monotonic clock.
+        self._windows: dict[str, tuple[int, float]] = {}
+
+    def count(self, key: str, window: float, number: int = 1) -> tuple[int, float]:
+        """See :meth:`Counters.count`."""
+        with self._lock:
+            now = time.monotonic()
+            count, end = self._windows.get(key, (0, now))
+            if end <= now:
+                count, end = 0, now + window
+            self._windows[key] = count + number, end
+            return count + number, end - now
 
 
 def count_write(owner: object, kind: str) -> float | None:
@@ -145,4 +166,6 @@ def _count(key: str, limit: int) -> float | None:
     return seconds if count > limit else None
 
 
-_counters = cache(Counters)
+@cache
+def _counters(url: str, timeout: float) -> Counters | ProcessCounters:
+    return ProcessCounters() if is_in_memory(url) else Counters(url, timeout)

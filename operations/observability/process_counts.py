@@ -13,6 +13,7 @@ from locks.leases import counters as lease_counters
 from locks.unsent_counts import UnsentCounts
 from sekali import lazy, redis_use
 from sekali.conf import conf
+from sekali.in_memory import is_in_memory
 from sekali.reporting import Guard
 
 server_for = lazy.function("locks.leases.backends.valkey.server:server_for")
@@ -75,6 +76,8 @@ def send() -> None:
 
 
 def _send() -> None:
+    if is_in_memory(conf.LOCKS_URL):
+        return
     taken = _unsent.take()
     if conf.LOCKS_BACKEND == "postgres":
         taken.update({(LEASES, name): n for name, n in lease_counters.take().items()})
@@ -93,6 +96,8 @@ def totals() -> dict[Series, int]:
 
     :raises LeaseUnavailable: the server of the leases does not answer
     """
+    if is_in_memory(conf.LOCKS_URL):
+        return dict(_unsent.read())
     answer = server_for().call("HGETALL", KEY)
     return {
         tuple(name.decode().split(_SEPARATOR)): int(total)

@@ -14,6 +14,8 @@ from typing import NamedTuple
 from locks import LeaseUnavailable
 from operations.observability import logs
 from sekali import lazy
+from sekali.conf import conf
+from sekali.in_memory import is_in_memory
 
 server_for = lazy.function("locks.leases.backends.valkey.server:server_for")
 
@@ -64,6 +66,9 @@ def announced(
     worker: str, queues: Callable[[], list[str]], capacity: Capacity | None = None
 ) -> Iterator[None]:
     """List a worker during the block. A thread does it, since the server may be slow."""
+    if is_in_memory(conf.LOCKS_URL):
+        yield
+        return
     stopping = threading.Event()
 
     def repeat() -> None:
@@ -112,6 +117,8 @@ def workers() -> list[Worker]:
 
     :raises LeaseUnavailable: the server does not answer
     """
+    if is_in_memory(conf.LOCKS_URL):
+        return []
     found: dict[str, Worker] = {}
     for member in server_for().call("ZREVRANGEBYSCORE", KEY, "+inf", _now() - EXPIRY):
         name, _, queue = member.decode().partition(_SEPARATOR)

@@ -1,11 +1,14 @@
 """Which backend a lease uses: the one that the caller names, or ``settings.LOCKS_BACKEND``."""
 
 from locks.leases.backends.interface import Backend
+from locks.leases.backends.memory import MemoryBackend
 from locks.leases.backends.postgres import PostgresBackend
 from locks.leases.backends.valkey.backend import ValkeyBackend
 from sekali.conf import conf
+from sekali.in_memory import is_in_memory
 
 _BACKENDS: dict[str, Backend] = {"valkey": ValkeyBackend(), "postgres": PostgresBackend()}
+_IN_MEMORY = MemoryBackend()
 
 
 def backend_for(choice: "Backend | str | None") -> Backend:
@@ -17,6 +20,8 @@ def backend_for(choice: "Backend | str | None") -> Backend:
         choice = conf.LOCKS_BACKEND
     if not isinstance(choice, str):
         return choice
+    if choice == "valkey" and is_in_memory(conf.LOCKS_URL):
+        return _IN_MEMORY
     try:
         return _BACKENDS[choice]
     except KeyError:

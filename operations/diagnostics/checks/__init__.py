@@ -19,7 +19,7 @@ from operations.kinds.cron import ambiguity
 from operations.kinds.kind import NO_LIMIT
 from operations.middleware import chain
 from operations.observability import logs
-from sekali import discovery, env, lazy
+from sekali import discovery, env, in_memory, lazy
 from sekali.conf import conf, environment
 from sekali.database import require_postgres
 from sekali.setting import PREFIX
@@ -39,6 +39,10 @@ def exit_on_error() -> None:
     """
     for module, reason in discovery.skipped.items():
         log.warning("module_skipped", extra={"skipped": module, "reason": reason})
+    for each in in_memory.check_servers():
+        if not each.is_silenced():
+            about = {"check": each.id, "reason": each.msg, "hint": each.hint}
+            log.warning("system_check", extra=about)
     if os.environ.get("CELERY_SKIP_CHECKS"):
         return
     exit_without_postgres()

@@ -13,6 +13,7 @@ from operations.broker import BrokerUnavailable, get_broker
 from operations.observability import logs
 from operations.observability.redaction import redact
 from sekali.conf import conf
+from sekali.in_memory import is_in_memory
 
 log = logs.get_logger(__name__)
 
@@ -48,7 +49,7 @@ def refusals(besides: Collection[str] = ()) -> Iterator[Refusal]:
         ("CACHE_URL", conf.CACHE_URL, lambda: _ask_valkey(conf.CACHE_URL)),
     )
     for setting, address, ask in servers:
-        if setting in besides:
+        if setting in besides or is_in_memory(address):
             continue
         try:
             ask()

@@ -29,6 +29,7 @@ from operations.kinds import registry
 from operations.observability.running_workers import capacities, queues_by_worker
 from sekali.conf import conf
 from sekali.database import sql_cursor
+from sekali.in_memory import check_servers, is_in_memory
 
 #: Seconds by which two clocks may differ.
 CLOCK_TOLERANCE = 1.0
@@ -40,7 +41,7 @@ MOST_MEMORY = 0.8
 
 def check_settings() -> Iterator[Finding]:
     """The system checks of the platform: the order of time-outs, the eviction policy of leases."""
-    for message in checks.run_checks(tags=TAGS):
+    for message in (*checks.run_checks(tags=TAGS), *check_servers()):
         if not message.is_silenced():
             yield Finding(
                 f"{message.msg} ({message.id})",
@@ -155,7 +156,7 @@ def check_broker() -> Iterator[Finding]:
     if not needs_own_broker():
         return
     get_broker().ping()
-    if _is_rabbitmq():
+    if not _is_broker_redis():
         return
     with connect(conf.BROKER_URL) as client:
         policy = _memory(client).get("maxmemory_policy")
@@ -204,7 +205,7 @@ def _refuses_writes(broker: str, reason: str) -> Finding:
 def check_layout() -> Iterator[Finding]:
     """When one Redis server stops being enough."""
     cache, *others = map(place_of, (conf.CACHE_URL, conf.BROKER_URL, conf.LOCKS_URL))
-    if cache not in others or not uses_redis():
+    if cache not in others or not uses_redis() or is_in_memory(conf.CACHE_URL):
         return
     with client_for(conf.CACHE_URL, socket_timeout=2, socket_connect_timeout=2) as client:
         memory = _memory(client)
@@ -260,9 +261,9 @@ def check_cache() -> Iterator[Finding]:
 def check_clocks() -> Iterator[Finding]:
     """The clocks of this host and of all servers agree. RabbitMQ does not tell its time."""
     clocks = {"PostgreSQL": _database_time}
-    if uses_redis():
+    if uses_redis() and not is_in_memory(conf.LOCKS_URL):
         clocks["the lease server"] = _lease_server_time
-    if needs_own_broker() and not _is_rabbitmq():
+    if needs_own_broker() and _is_broker_redis():
         clocks["the broker"] = _broker_time
     for server, read in clocks.items():
         read()  # connects, which takes time
@@ -295,5 +296,7 @@ def _broker_time() -> float:
     return int(seconds) + int(microseconds) / 1e6
 
 
-def _is_rabbitmq() -> bool:
-    return urlsplit(conf.BROKER_URL).scheme.startswith("amqp")
+def _is_broker_redis() -> bool:
+    return not (
+        urlsplit(conf.BROKER_URL).scheme.startswith("amqp") or is_in_memory(conf.BROKER_URL)
+    )

@@ -28,6 +28,7 @@ from operations.states.shared_sql import CLAIM_IS_ALIVE, RUNNING
 from sekali import hidden_text
 from sekali.conf import conf
 from sekali.database import sql_cursor
+from sekali.in_memory import is_in_memory
 
 #: Seconds after which something that should have happened is late.
 GRACE = 30
@@ -199,7 +200,7 @@ def leases_are_quick_to_check() -> bool:
 
     :raises LeaseUnavailable: that Redis does not respond
     """
-    if conf.LOCKS_BACKEND == "postgres" or not needs_redis():
+    if conf.LOCKS_BACKEND == "postgres" or is_in_memory(conf.LOCKS_URL) or not needs_redis():
         return True
     return bool(server_for().call("DBSIZE") <= SCANNED_KEYS)
 

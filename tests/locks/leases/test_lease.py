@@ -9,10 +9,23 @@ import pytest
 from django.db import connections
 
 from locks import Lease, LeaseError, LeaseHeld, LeaseLost, release
+from locks.leases.backends import selection
+from locks.leases.backends.memory import MemoryBackend
 from locks.leases.backends.postgres import PostgresBackend
 from locks.leases.metrics import totals
 from tests.lab.waiting import PATIENCE, poll, wait_until
 from tests.locks.cache.cached_counter import in_thread
+
+
+@pytest.fixture(params=["valkey", "postgres", "memory"])
+def store(request, fences, locks, settings, monkeypatch):
+    """These tests use one process, so they also apply to ``memory://``."""
+    if request.param == "memory":
+        settings.LOCKS_URL = "memory://"
+        monkeypatch.setattr(selection, "_IN_MEMORY", MemoryBackend())
+    else:
+        settings.LOCKS_BACKEND = request.param
+    return request.param
 
 
 @pytest.mark.parametrize("ttl", [0, -1, 0.0005, 90_000, float("nan"), float("inf")])
@@ -186,13 +199,14 @@ def test_a_lease_with_a_named_owner_has_no_fence(store: str) -> None:
 
 def test_a_waiter_gets_the_lease_when_it_is_released(store, locks, monkeypatch):
     # Postgres has no list of waiters that the test could look at.
-    has_waited, wait = threading.Event(), PostgresBackend.wait
+    backend = MemoryBackend if store == "memory" else PostgresBackend
+    has_waited, wait = threading.Event(), backend.wait
 
     def wait_visibly(*arguments):
         has_waited.set()
         wait(*arguments)
 
-    monkeypatch.setattr(PostgresBackend, "wait", wait_visibly)
+    monkeypatch.setattr(backend, "wait", wait_visibly)
     Lease("a", ttl=600, owner="holder").acquire()
     waiter = in_thread(Lease("a", ttl=600, wait=60).acquire)
     if store == "valkey":
