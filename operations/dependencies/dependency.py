@@ -83,9 +83,7 @@ class Dependency:
         is_share_valid = share is None or 0 < share <= 1
         if not is_share_valid or not 0 < connect_timeout <= total_timeout:
             raise ValueError(f"Dependency {name!r}: a share or a time-out is out of range.")
-        if not isinstance(failures, Collection) or not all(
-            isinstance(each, type) and issubclass(each, BaseException) for each in failures
-        ):
+        if not _are_exception_classes(failures):
             raise TypeError(f"Dependency {name!r}: failures must be a list of exception classes.")
         self.name = name
         self.connect_timeout = connect_timeout
@@ -227,6 +225,12 @@ class Dependency:
             )
         if changed:
             log.warning("circuit_breaker_changed", extra={"dependency": self.name, "to": changed})
+
+
+def _are_exception_classes(given: object) -> bool:
+    return isinstance(given, Collection) and all(
+        isinstance(each, type) and issubclass(each, BaseException) for each in given
+    )
 
 
 def registered(names: Iterable[str]) -> list[Dependency]:
