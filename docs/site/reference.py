@@ -5,7 +5,6 @@ import dataclasses
 import inspect
 import os
 import re
-from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from importlib import import_module
 from io import StringIO
@@ -49,6 +48,23 @@ TYPES = {
 }
 #: Classes that users get from Sekali, and never create.
 NOT_CREATED = {"Claim", "Enqueuer", "Handle", "Schedule", "SubmitView", "Target"}
+#: The purpose of each REST route. The manual leaves parameters and fields to the OpenAPI schema.
+ROUTES = {
+    "GET operations": "List the user's calls, newest first.",
+    "GET operations/{id}": "Read a call's status.",
+    "POST operations/{id}/cancel": "Cancel a call. A call that has started must be `cancellable`.",
+    "GET ops/dead-letter-groups": "List the 100 causes with the most open dead letters.",
+    "GET ops/dead-letters": "List and filter dead letters, newest first.",
+    "GET ops/dead-letters/{id}": "Read a dead letter's arguments, traceback and attempts.",
+    "GET ops/kinds": "List tasks and operations, with their limits and backlogs.",
+    "GET ops/kinds/{kind}": "Read the limits and backlog of one task or operation.",
+    "PATCH ops/kinds/{kind}": "Pause or limit a task or operation, or stop accepting its calls.",
+    "GET ops/replay-runs": "List the latest 100 bulk actions.",
+    "POST ops/replay-runs": "Start a bulk action that replays or discards dead letters.",
+    "GET ops/replay-runs/{id}": "Read a bulk action's progress.",
+    "PATCH ops/replay-runs/{id}": "Pause, resume, slow down or cancel a bulk action.",
+    "GET ops/replay-runs/preview": "See what a bulk action would do, without starting it.",
+}
 
 
 def table(head: str, rows: Iterable[Iterable[str]]) -> str:
@@ -181,57 +197,16 @@ def settings() -> list[str]:
     return re.split(r"\n+(?=## Settings\n)", text)
 
 
-def type_of(schema: Any) -> str:
-    """Describe a type of the OpenAPI document, with a link if it has a name."""
-    if named := re.search(r"#/components/schemas/(\w+)", str(schema)):
-        return "list of " * ("items" in schema) + f"[{named[1]}](#{named[1].lower()})"
-    return str(schema.get("format") or schema.get("type", "JSON"))
-
-
 def rest() -> Iterator[str]:
+    """List the routes of the OpenAPI schema. A route that ``ROUTES`` lacks raises ``KeyError``."""
     generator = import_string("drf_spectacular.generators.SchemaGenerator")
-    document = generator().get_schema(public=True)
-    paths = {path: each for path, each in document["paths"].items() if "/v1/op" in path}
-    explained: set[tuple[str, str]] = set()
-    yield "## Routes"
-    for path, methods in paths.items():
-        for method, route in methods.items():
-            yield f"### {method.upper()} {path.removeprefix('/api/v1/')}"
-            yield from prose(route.get("description", ""))
-            bodies = {"Body": route.get("requestBody", {})} | route["responses"]
-            yield " ".join(
-                f"{label}: {type_of(body['content']['application/json']['schema'])}."
-                for label, body in bodies.items()
-                if "application/json" in body.get("content", ())
-            )
-            query = [each for each in route.get("parameters", ()) if each["in"] == "query"]
-            rows = [(f"`{each['name']}`", each.get("description", "")) for each in query]
-            yield table("Query parameter | Meaning", (row for row in rows if row not in explained))
-            if known := [row[0] for row in rows if row in explained]:
-                yield f"It also takes {', '.join(known)}, as above."
-            explained.update(rows)
-    yield "## Objects"
-    schemas, reached = document["components"]["schemas"], str(paths)
-    left = dict(schemas)
-    while name := next((name for name in left if f"/schemas/{name}'" in reached), None):
-        reached += str(left.pop(name))
-        yield f"### {name}"
-        yield from object_of(schemas[name], schemas)
-
-
-def object_of(schema: Any, schemas: dict[str, Any]) -> Iterator[str]:
-    yield ", ".join(f"`{value!r}`" for value in schema.get("enum", ()))
-    fields = schema.get("properties", {})
-    for name, other in schemas.items():
-        inherited = other.get("properties", {})
-        if len(inherited) > 5 and inherited.items() < fields.items():
-            yield f"It has the fields of [{name}](#{name.lower()}), and these:"
-            fields = {key: value for key, value in fields.items() if key not in inherited}
-    # Fields of one type whose names say it all share a row.
-    rows = defaultdict(list)
-    for name, field in fields.items():
-        rows[type_of(field), field.get("description", "").split("\n")[0]].append(f"`{name}`")
-    yield table("Field | Type | Meaning", ((", ".join(names), *row) for row, names in rows.items()))
+    routes = [
+        f"{method.upper()} {path.removeprefix('/api/v1/')}"
+        for path, methods in generator().get_schema(public=True)["paths"].items()
+        if "/v1/op" in path
+        for method in methods
+    ]
+    yield table("Route | Purpose", ((f"`{route}`", ROUTES[route]) for route in routes))
 
 
 def main() -> None:
