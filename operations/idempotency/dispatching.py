@@ -42,15 +42,21 @@ def dispatch(view: Any, /, request: HttpRequest, *args: Any, **kwargs: Any) -> A
     options = options_for(view, method)
     if IS_RUNNING in request.META:
         return call()
+    if lacks_handler(view, method):
+        return _reported(view, request, call(), has_reached_handler=False)
     if not options:
-        lacks_handler = method in UNSAFE_METHODS and not hasattr(view, method)
-        is_covered = lacks_handler and getattr(view, ATTRIBUTE).covers(method)
-        return _reported(view, request, call(), has_reached_handler=False) if is_covered else call()
+        return call()
     if not (adapter := _adapter_for(view, request, options)):
         return _reported(view, request, call())
     if inspect.iscoroutinefunction(getattr(view, method)):
         raise TypeError(IS_ASYNC.format(type(view).__name__))
     return _respond(view, request, adapter(view, request, options), call)
+
+
+def lacks_handler(view: Any, method: str) -> bool:
+    """Whether the decorator covers this method, but the class has no handler such as ``post()``."""
+    is_missing = method in UNSAFE_METHODS and not hasattr(view, method)
+    return is_missing and getattr(view, ATTRIBUTE).covers(method)
 
 
 def run(
@@ -105,16 +111,27 @@ def _respond(view: Any, request: HttpRequest, keyed: KeyedRequest, call: Callabl
     response = keyed.respond(call)
     if keyed.has_found_key:
         return response
-    return _reported(view, request, response, has_reached_handler=keyed.has_reached_handler)
+    return _reported(
+        view,
+        request,
+        response,
+        has_key=keyed.has_ignored_key,
+        has_reached_handler=keyed.has_reached_handler,
+    )
 
 
 def _reported(
-    view: Any, request: HttpRequest, response: Any, *, has_reached_handler: bool = True
+    view: Any,
+    request: HttpRequest,
+    response: Any,
+    *,
+    has_key: bool = False,
+    has_reached_handler: bool = True,
 ) -> Any:
     """Return the response, after reporting it if a browser's form has run without a key."""
     if isinstance(response, HttpResponseBase):  # Ninja's functions return data
         ending = form_protection.decide(
-            view, request, response, has_key=False, has_reached_handler=has_reached_handler
+            view, request, response, has_key=has_key, has_reached_handler=has_reached_handler
         )
         form_protection.report(view, request, ending)
     return response

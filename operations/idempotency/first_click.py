@@ -17,21 +17,25 @@ from typing import Any, NamedTuple
 
 from django.db import Error, connection
 
-from locks.transactions import is_in_test_case
+from locks.transactions import commit_hooks, is_in_test_case
 from operations.idempotency import form_messages, request_end, responses
+from operations.idempotency.form_identity import SentForm
 from operations.idempotency.form_protection import Ending, Unprotected
 from operations.idempotency.form_result import Before, FormResult
 from operations.idempotency.responses import Encrypted, TakenKey
+from operations.models.stored_response import RECEIVED_PAGE
 
 
 class Form(NamedTuple):
     """What a submitted form contributes to storing its result."""
 
     before: Before
-    token: str
-    encrypt: Callable[[bytes], bytes]
+    sent: SentForm
+    is_navigation: bool
     #: Decides and reports how a response ends the form.
     decide: Callable[[Any], Ending | Unprotected]
+    #: Tells whether a response may show the form again, and so is repeated only briefly.
+    is_page: Callable[[Any], bool]
 
 
 class FirstClick:
@@ -39,58 +43,57 @@ class FirstClick:
         self._form, self._taken = form, taken
         self._has_run_hooks = False
 
-    def store(
-        self, response: Any, *, is_page: bool, is_brief: bool, plain: tuple[str, bytes | None]
-    ) -> FormResult:
-        """
-        :param is_brief: the key is new again after the ten seconds
-        :param plain: the content type and the body that are stored without encryption
-        """
-        before, taken = self._form.before, self._taken
-        result = FormResult.of(before, response, self._form.token)
+    def store(self, response: Any) -> None:
+        form, before, taken = self._form, self._form.before, self._taken
+        result, is_page = FormResult.of(before, response, form.sent.token), form.is_page(response)
         is_in_test = is_in_test_case(connection)  # which never commits, and has no second thread
-        is_busy = result.body is None or before.session.will_be_saved
-        is_busy = is_busy and request_end.is_expected(before.request) and not is_in_test
+        may_be_busy = request_end.is_expected(before.request) and not is_in_test
+        is_busy = may_be_busy and (result.body is None or before.session.will_be_saved)
         self._has_run_hooks = not connection.in_atomic_block or is_in_test
-        needs_end = is_brief or result.changes_browser
+        needs_end = is_page or not form.sent.key or result.changes_browser
         has_ended = not is_busy and (self._has_run_hooks or not needs_end)
+        if may_be_busy and not form.is_navigation and commit_hooks(connection):
+            is_busy = True  # so that JavaScript's other content gets 422 during the callbacks too
         encrypted = self._encrypted(response, result)
+        for_script = response.get("Content-Type", ""), None
+        plain = ("text/html; charset=utf-8", RECEIVED_PAGE) if form.is_navigation else for_script
         taken.store_form(encrypted, *plain, is_page=is_page, is_busy=is_busy, has_ended=has_ended)
         if result.body is None:
-            response.add_post_render_callback(self._store_page)
+            response.add_post_render_callback(partial(self._store_page, result))
         if is_busy:
             request_end.call(before.request, partial(self._end, response))
             if not self._has_run_hooks:
                 connection.on_commit(self._note_hooks)
         elif not has_ended:
             connection.on_commit(taken.store_end, robust=True)
-        return result
 
     def _encrypted(self, response: Any, result: FormResult) -> Encrypted:
-        data = self._form.encrypt(result.to_bytes())
+        data = self._form.sent.cipher.encrypt(result.to_bytes())
         return Encrypted(response.status_code, data, form_messages.without_texts(result.messages))
 
     def _note_hooks(self) -> None:
         self._has_run_hooks = True
 
-    def _store_page(self, response: Any) -> None:
+    def _store_page(self, unrendered: FormResult, response: Any) -> None:
         """Decide again, because the page may be too large, or middleware may have set a 4xx."""
         form = self._form
         try:
             if form.decide(response) is Ending.STORED:
-                result = FormResult.of(form.before, response, form.token)
-                self._taken.store_page(self._encrypted(response, result))
+                result = FormResult.of(form.before, response, form.sent.token)
+                result.context = unrendered.context  # middleware adds its names for a repeat too
+                encrypted = self._encrypted(response, result)
+                self._taken.store_page(encrypted, is_page=form.is_page(response))
             else:
                 self._taken.free()
         except Error as error:  # the work has committed, so the user must still get her page
             responses.log_not_stored(str(error))
 
     def _end(self, response: Any, is_dropped: bool) -> None:
-        """If a hook has failed, the user has got no result, and so the form stays a repeat."""
-        if is_dropped and self._has_run_hooks and not getattr(response, "is_rendered", True):
-            try:
-                request_end.render_dropped(self._form.before.request, response)
-            except Exception as error:  # noqa: BLE001  (nobody waits for this response)
-                responses.log_not_stored(f"Rendering has raised {type(error).__name__}.")
+        """Mark the row as no longer busy, and start the ten seconds if there is a response.
+
+        There is none after a failed ``on_commit`` callback, or if Django has dropped the request
+        before rendering. The row then gets no ``ended_at``, so a reload never runs the view.
+        """
+        is_lost = is_dropped and not getattr(response, "is_rendered", True)
         with suppress(Error):  # the row then looks like that of a killed request
-            self._taken.store_end(has_ended=self._has_run_hooks)
+            self._taken.store_end(has_ended=self._has_run_hooks and not is_lost)

@@ -8,7 +8,7 @@ view's ``field`` takes the place of the token.
 import hashlib
 import uuid
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from django.http import HttpRequest
 
@@ -18,7 +18,8 @@ from operations.idempotency.identity import Identity
 from operations.kinds import seals
 from operations.models import StoredResponse
 
-_VIEWS = "sekali_earlier_views"
+if TYPE_CHECKING:
+    from operations.idempotency.encryption import Cipher
 
 
 class Visitor(NamedTuple):
@@ -49,7 +50,9 @@ class SentForm(NamedTuple):
     key: str
     token: str
     fingerprint: str
+    cipher: "Cipher"
     visitor: Visitor
+    #: How many decorated views the request has already called. Each call gets a row of its own.
     earlier_views: int
     #: Adds the user and the scope to a key and its place.
     identify: Callable[[str, list[str]], Identity]
@@ -80,27 +83,6 @@ class SentForm(NamedTuple):
         if self.earlier_views:
             place = [*place, f"view {self.earlier_views}"]
         return self.identify(key, place)
-
-
-class Turn:
-    """A view's place among those that get one form, as when a page calls the views of its parts.
-
-    Each place has its own row, so that no view is skipped as the repeat of another.
-
-    :param view: a function or a class
-    """
-
-    def __init__(self, request: HttpRequest, view: object) -> None:
-        self._request, self._view = request, view
-        #: For each view that has ended, that view if a further call of it is a repeat, or None.
-        self._ended: tuple[object, ...] = vars(request).get(_VIEWS, ())
-        #: Whether this request itself has the row, and so must not wait for it.
-        self.is_repeat = view in self._ended
-        self.earlier_views = self._ended.index(view) if self.is_repeat else len(self._ended)
-
-    def end(self, *, may_run_again: bool) -> None:
-        if not self.is_repeat:
-            vars(self._request)[_VIEWS] = (*self._ended, None if may_run_again else self._view)
 
 
 def token_of(request: HttpRequest, content: Content) -> str | None:

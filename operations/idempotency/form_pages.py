@@ -1,4 +1,9 @@
-"""Sekali's own pages, for a click that has not run the view."""
+"""Sekali's own pages, for a click that has not run the view, and a search in a view's HTML."""
+
+from contextlib import suppress
+from html import unescape
+from html.parser import HTMLParser
+from typing import Any
 
 from django.http import HttpRequest, HttpResponse
 from django.template import TemplateDoesNotExist, loader
@@ -21,8 +26,8 @@ _TEXTS = {
         ),
     ),
     "response_not_stored": (
-        "Your form has been received",
-        "Its result cannot be shown again. Check that result before you fill in the form anew.",
+        "The result of your form cannot be shown",
+        "Check whether it has gone through. If not, load the form anew: it may have had errors.",
     ),
     "outcome_unknown": (
         "Your form may have been processed",
@@ -46,3 +51,19 @@ def page_for(problem: ApiProblem, request: HttpRequest, template: str) -> HttpRe
     # The first click may well succeed, so a proxy must not replace this by its error page.
     status = 202 if isinstance(problem, StillRunning) else problem.status_code
     return HttpResponse(page, status=status, headers={"Cache-Control": "no-store"})
+
+
+def is_html(response: Any) -> bool:
+    return "html" in response.get("Content-Type", "").lower()
+
+
+def has_input(response: Any, name: str | None, value: str) -> bool:
+    """Whether the response is rendered HTML that has an ``<input>`` with this name and value."""
+    tags: list[tuple[str, set[Any]]] = []
+    if is_html(response) and getattr(response, "is_rendered", True):
+        parser: Any = HTMLParser()
+        parser.handle_starttag = lambda tag, attributes: tags.append((tag, set(attributes)))
+        page = response.content.decode(errors="replace")
+        with suppress(AssertionError):  # the parser raises that for markup such as "<![x]>"
+            parser.feed(page if value in unescape(page) else "")  # parsing is slow
+    return any(tag == "input" and {("name", name), ("value", value)} <= has for tag, has in tags)

@@ -11,6 +11,7 @@ from rest_framework.views import APIView
 from operations.idempotency import misuse, responses
 from operations.idempotency.senders import Sender, sender_of
 from operations.observability import logs
+from sekali.database import is_postgres
 
 # A project's ``LOGGING`` may name this logger, or ``operations.api``.
 log = logs.get_logger("operations.api.keyed.forms")
@@ -41,6 +42,7 @@ class Unprotected(Enum):
         "It has neither a key nor a CSRF token of its own",
         "Put {% csrf_token %} into the form, and don't cache the page for guests.",
     )
+    DATABASE = ("Its database is not PostgreSQL", "Use PostgreSQL wherever forms must count once.")
     NEW_SESSION = (
         "It creates or changes the session's key, as a login does",
         "Do whatever must count once in a view of its own.",
@@ -85,6 +87,8 @@ def decide(
         return Unprotected.SCRIPT
     if not has_key:
         return Unprotected.DRF if isinstance(view, APIView) else Unprotected.NO_TOKEN
+    if not is_postgres():
+        return Unprotected.DATABASE
     # A script has chosen its key, which holds whatever the view does. A browser would be left
     # without its session or its download, because it drops the response to the first click.
     is_script = sender is Sender.SCRIPT

@@ -36,9 +36,9 @@ def _cipher_class() -> type["Cipher"]:
 class Before:
     """The state of the browser, taken before its form's view can change it."""
 
-    def __init__(self, request: HttpRequest) -> None:
+    def __init__(self, request: HttpRequest, *, follows_view: bool = False) -> None:
         self.request = request
-        self.session = SessionWatch(request)
+        self.session = SessionWatch(request, follows_view=follows_view)
         self.messages = form_messages.queued(request)
         self.csrf_secret = form_tokens.secret_of(request)
 
@@ -66,6 +66,9 @@ class FormResult:
     csrf_secrets: list[str]
     #: The CSRF token of the page that has sent the form.
     token: str
+    #: The names in a ``TemplateResponse``'s context, each with whether its value was None. This is
+    #: None without a context, and "unknown" in a row of 0.12.0.
+    context: dict[str, bool] | str | None
 
     @classmethod
     def of(cls, before: Before, response: Any, token: str) -> Self:
@@ -88,6 +91,7 @@ class FormResult:
             has_shown_messages=form_messages.were_shown(request),
             csrf_secrets=[secret, request.META.get("CSRF_COOKIE", secret)],
             token=token,
+            context=_names_in(response.context_data) if is_template else None,
         )
         if before.session.has_new_key:  # a script's login, whose cookies are credentials
             result.cookies, result.csrf_secrets = [], [secret, secret]
@@ -108,42 +112,41 @@ class FormResult:
         if not data:
             return None
         head, _, body = data.partition(b"\n")
-        values = json.loads(head, object_hook=_from_json)
+        values = {"context": "unknown"} | json.loads(head, object_hook=_from_json)
         values["body"] = body if values["body"] else None
         return cls(**{name: values[name] for name in cls.__dataclass_fields__})
 
-    def replay(
-        self, before: Before, status: int, *, is_late: bool, has_messages: bool
-    ) -> HttpResponse:
-        """Return the response for a repeat, and make the first click's changes for it.
+    def response(self, request: HttpRequest, status: int) -> HttpResponse:
+        """Return the stored response without its cookies, and give the request its CSP nonce."""
+        response = HttpResponse()
+        if self.template is not None:
+            response = SimpleTemplateResponse(self.template, _stand_in_for(self.context))
+        responses.repeated(response, status, responses.without_cookies(self.headers), self.body)
+        vars(response).update(self.marks)
+        if self.nonce:
+            vars(request)["_csp_nonce"] = self.nonce
+        return response
+
+    def restore(self, before: Before, response: HttpResponse, *, is_late: bool) -> None:
+        """Make the first click's changes to the session and the cookies, for the same browser.
 
         :param is_late: the user has gone on since, so her session and cookies stay as they are.
             Otherwise an old checkout would empty her new cart
         """
-        request = before.request
-        is_second_click = not is_late and before.csrf_secret in self.csrf_secrets
-        headers = self.headers if is_second_click else responses.without_cookies(self.headers)
-        response = HttpResponse()
-        if self.template is not None:
-            response = SimpleTemplateResponse(self.template, _UnusedContext(_Unused))
-        responses.repeated(response, status, headers, self.body)
-        vars(response).update(self.marks)
-        if self.nonce:
-            vars(request)["_csp_nonce"] = self.nonce
-        if is_second_click:
-            before.session.restore(self.session_changes, self.session_key)
-            self._set_cookies(before, response)
-            if self.has_shown_messages:
-                form_messages.use_up(request)
-        else:
+        if is_late or before.csrf_secret not in self.csrf_secrets:
             before.session.restore()
-        if has_messages:
-            form_messages.add_again(request, self.messages)
-        return response
+            return
+        before.session.restore(self.session_changes, self.session_key)
+        self._set_cookies(before, response)
+        if self.has_shown_messages and self.body is not None:
+            form_messages.use_up(before.request)
 
     def _set_cookies(self, before: Before, response: HttpResponse) -> None:
         """Leave alone a cookie that the next page has changed."""
         request, (_, secret) = before.request, self.csrf_secrets
+        for name, value in self.headers:
+            if name.lower() == "set-cookie":
+                response[name] = value
         for name, old, value, coded_value, attributes in self.cookies:
             if request.COOKIES.get(name) in (old, value):
                 response.cookies[name] = ""
@@ -173,10 +176,26 @@ class _Unused(str):
     def __call__(self, *_args: Any, **_kwargs: Any) -> Any:
         return _Unused()
 
+    count = __call__  # a queryset's ``count()`` takes no argument, unlike a string's
 
-class _UnusedContext(defaultdict[str, Any]):
+
+class _UnknownContext(defaultdict[str, Any]):
+    """Stands in for a context whose names were not stored, and so has every name."""
+
     def get(self, key: str, default: Any = None) -> Any:
         return self[key] if default is None else super().get(key, default)
+
+
+def _names_in(context: Any) -> dict[str, bool] | str | None:
+    if isinstance(context, dict):
+        return {str(name): value is None for name, value in context.items()}
+    return None if context is None else "unknown"
+
+
+def _stand_in_for(names: dict[str, bool] | str | None) -> dict[str, Any] | None:
+    if isinstance(names, dict):
+        return {name: None if is_none else _Unused() for name, is_none in names.items()}
+    return None if names is None else _UnknownContext(_Unused)
 
 
 def _is_mark(attribute: str) -> bool:

@@ -5,8 +5,8 @@ has saved nothing. So the repeat can't rely on the first click's session.
 """
 
 import base64
-import copy
 import pickle
+from contextlib import suppress
 from typing import Any
 
 from django.conf import settings
@@ -19,15 +19,16 @@ from operations.idempotency import form_messages
 
 
 class SessionWatch:
-    """Make it before a class's ``dispatch()``, in which a wizard already changes the session."""
+    """Make it before a class's ``dispatch()``, in which a wizard already changes the session.
 
-    def __init__(self, request: HttpRequest) -> None:
+    :param follows_view: another decorated view has already handled this request's form
+    """
+
+    def __init__(self, request: HttpRequest, *, follows_view: bool = False) -> None:
+        self._follows_view = follows_view
         self._request, self._session = request, _session_of(request)
         session = self._session
-        values = () if session is None else session.items()
-        self._values = {
-            name: value if type(value) is str else copy.deepcopy(value) for name, value in values
-        }
+        self._values = {} if session is None else copy_of_values(session)
         self._was_modified = session is not None and session.modified
         self._key, self._user = self._key_and_user()
 
@@ -70,25 +71,24 @@ class SessionWatch:
         if self._session is None or not self.will_be_saved or self.has_new_key:
             return None
         old, new = self._values, dict(self._session.items())
-        try:
-            names = [name for name in old | new if not self._is_same(name, old, new)]
-            both = [{name: each[name] for name in names if name in each} for each in (old, new)]
-            return base64.b64encode(self._serializer().dumps(both)).decode() if names else None
-        except (TypeError, pickle.PicklingError):  # Django reports that when it saves the session
-            return None
-
-    def _serializer(self) -> Any:
-        """A session in a cache is pickled, and so it can hold what its serializer would refuse."""
-        return (
-            pickle if isinstance(self._session, cache.SessionStore) else self._session.serializer()
-        )
+        names = [name for name in old | new if not self._is_same(name, old, new)]
+        both = [{name: each[name] for name in names if name in each} for each in (old, new)]
+        with suppress(Exception):  # Django reports such a value when it saves the session
+            dumps = _serializer_of(self._session).dumps
+            return base64.b64encode(dumps(both)).decode() if names else None
+        return None
 
     def _is_same(self, name: str, one: dict[str, Any], other: dict[str, Any]) -> bool:
         """An object without ``__eq__`` differs from its own copy, so its stored form decides."""
         if name not in one or name not in other:
             return name not in one and name not in other
-        dumps = self._serializer().dumps
-        return bool(one[name] == other[name] or dumps(one[name]) == dumps(other[name]))
+        with suppress(Exception):  # for example, the result of an array's == has no truth value
+            if one[name] is other[name] or one[name] == other[name]:
+                return True
+        with suppress(Exception):
+            dumps = _serializer_of(self._session).dumps
+            return bool(dumps(one[name]) == dumps(other[name]))
+        return False
 
     def restore(self, changes: str | None = None, key_for_guest: str | None = None) -> None:
         """Prepare the session of a click that has not run the view.
@@ -108,16 +108,34 @@ class SessionWatch:
         if session.session_key != key:  # the user has logged out meanwhile
             return
         if self._was_modified:  # by code around the view, whose changes Django would have saved
-            values |= self._values
-        old, new = self._serializer().loads(base64.b64decode(changes)) if changes else ({}, {})
+            # An earlier view has already reloaded the session, and its deletions must hold.
+            values = ({} if self._follows_view else values) | self._values
+        old, new = _serializer_of(session).loads(base64.b64decode(changes)) if changes else ({}, {})
         for name in old | new:
             if self._is_same(name, values, old):
                 values.pop(name, None)
                 values |= {name: new[name]} if name in new else {}
-        session.update(values)
+        # Not update(): django-user-sessions notes the session's owner only in ``__setitem__``.
+        for name, value in values.items():
+            session[name] = value
         # Also if the first click has saved the changes, the cookie may need their expiry.
         has_other_key = key != self._request.COOKIES.get(settings.SESSION_COOKIE_NAME)
         session.modified = self._was_modified or bool(changes) or bool(key and has_other_key)
+
+
+def copy_of_values(session: SessionBase) -> dict[str, Any]:
+    """Return a deep copy of the session's values. One that cannot be serialized is not copied."""
+    values, serializer = dict(session.items()), _serializer_of(session)
+    for name, value in values.items():
+        if type(value) is not str:
+            with suppress(Exception):
+                values[name] = serializer.loads(serializer.dumps({name: value}))[name]
+    return values
+
+
+def _serializer_of(session: Any) -> Any:
+    """Return what stores the session's values. A cache pickles them, whatever the settings say."""
+    return pickle if isinstance(session, cache.SessionStore) else session.serializer()
 
 
 def _session_of(request: HttpRequest) -> Any:

@@ -1,8 +1,11 @@
-"""A form that a browser submits, whose user sees only the response to her last click.
+"""Runs a view once for a form that a browser submits, although the user may click several times.
 
-``form_identity`` names the submission, and :class:`FormRequest` tells a repeat from a new action.
-``first_click`` stores the result, if ``form_protection`` decides so, and ``form_result``
-repeats it.
+The browser shows only the response to the last click. So a duplicate request, or *repeat*, needs
+the first click's whole *result*: the response, cookies, messages and changes to the session.
+``first_click`` stores that result, and ``form_result`` gives it to the repeat.
+
+The numbered comments follow the rows of the table in ``docs/guides/forms.md``. There, a form has
+a *key* if it sends one in the view's ``field``. Otherwise its CSRF token identifies it.
 """
 
 import time
@@ -10,10 +13,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.http import HttpResponse
-from django.views import View
 
 from operations.http.problem import ApiProblem
 from operations.idempotency import (
@@ -26,17 +28,18 @@ from operations.idempotency import (
     sent_key,
 )
 from operations.idempotency.first_click import FirstClick, Form
-from operations.idempotency.form_identity import SentForm, Turn, Visitor
+from operations.idempotency.form_identity import SentForm, Visitor
 from operations.idempotency.form_protection import Ending, Unprotected
 from operations.idempotency.form_result import Before, FormResult, cipher_for
 from operations.idempotency.identity import Identity
 from operations.idempotency.plain import PlainRequest
 from operations.idempotency.responses import Incoming, StillRunning, TakenKey
+from operations.idempotency.second_click import Click
 from operations.models import StoredResponse
-from operations.models.stored_response import RECEIVED_PAGE
+from operations.observability import logs
 
-if TYPE_CHECKING:
-    from operations.idempotency.encryption import Cipher
+# A project's ``LOGGING`` may name this logger, or ``operations.api``.
+log = logs.get_logger("operations.api.keyed.forms")
 
 #: After its response, the same form from the same page is a repeat for this long.
 REPLAY_FOR = timedelta(seconds=10)
@@ -48,123 +51,96 @@ TEMPLATE = "operations/form_not_run.html"
 _REPLAY_UPLOAD_FOR, _SLOW_UPLOAD = timedelta(minutes=1), 20_000
 #: For so long, a user who has seen no result may come back for it.
 _UNANSWERED_FOR = timedelta(hours=1)
+#: The values of the cookie that marks such a user. She was either told to wait, or has already got
+#: the first click's changes to her session, and lacks only its response.
+_WAITING, _LACKS_RESPONSE = "1", "2"
+#: The attribute of a request that counts the decorated views which have already handled its form.
+_EARLIER_VIEWS = "sekali_earlier_views"
 
 
 class FormRequest(PlainRequest):
-    """A form with which the browser leaves its page."""
+    """An ordinary form submission, or *navigation*: the browser leaves its page with it."""
 
     _renders_in_transaction = False
     _is_navigation = True
 
     _before: Before
-    _turn: Turn
     _sent: SentForm
-    _cipher: "Cipher"
-    _arrived: float
-    #: The name of the cookie that marks this submission as unanswered.
-    _cookie = ""
-    #: What it has stored, or has found in its row. A row of 0.11.0 has only a plain response.
-    _result: FormResult | None = None
-    #: Its first click has committed, but has neither stored its page nor ended.
-    _awaits_page = False
-    _ending: Ending | Unprotected | None = None
+    _click: Click | None = None
+    #: The first click's row and its decrypted result. A row of 0.11.0 has no encrypted result.
+    _found: tuple[StoredResponse, FormResult | None] | None = None
 
     def respond(self, dispatch: Callable[[], Any]) -> Any:
-        """A user who has got no result may reload minutes later, which must still be a repeat."""
-        self._before = Before(self._request)
-        view = type(self._view) if isinstance(self._view, View) else self._view
-        # A script's key has one place for all views, since a further row would count as an edit.
-        self._turn = Turn(self._request, view if self._is_navigation else "any view")
-        response = super().respond(partial(self._despite_missing_page, dispatch))
+        self._before = Before(self._request, follows_view=bool(self._earlier_views))
+        response = super().respond(partial(self._dispatch, dispatch))
         if self.has_found_key:
-            self._turn.end(may_run_again=self._may_run_again(response))
+            vars(self._request)[_EARLIER_VIEWS] = self._earlier_views + 1
         if self._problem:
-            self._before.session.restore()
-        if self._is_navigation and (isinstance(self._problem, StillRunning) or self._awaits_page):
-            response.set_cookie(self._cookie, "1", _UNANSWERED_FOR, httponly=True, samesite="Lax")
-        elif self._is_unanswered:
-            response.delete_cookie(self._cookie, samesite="Lax")
+            self._restore_without_response(response)
+        if self._click and self._is_navigation:
+            self._mark_unanswered(self._click.cookie, response)
         return response
 
-    def _may_run_again(self, response: Any) -> bool:
-        """Whether this view runs if the same request calls it again, as for each item of a cart."""
-        changes_browser = self._result is not None and self._result.changes_browser
-        return self._is_navigation and (changes_browser or not 300 <= response.status_code < 400)
-
-    def _despite_missing_page(self, dispatch: Callable[[], Any]) -> Any:
-        """A class's ``dispatch()`` may expect its handler's page, as for ``context_data``."""
-        try:
-            return dispatch()
-        except (AttributeError, KeyError, TypeError):
-            if self._problem:
-                return self._response_to(self._problem)
-            if self._first:
-                return self._instead_of_repeat()
-            raise
+    # Row 1: a new form runs, in each decorated view that its request calls.
 
     @property
-    def _is_unanswered(self) -> bool:
-        return bool(self._cookie and self._request.COOKIES.get(self._cookie))
-
-    def _is_guest(self) -> bool:
-        user = self._user()
-        return not getattr(user, "is_authenticated", user is not None)
+    def _earlier_views(self) -> int:
+        return int(vars(self._request).get(_EARLIER_VIEWS, 0))
 
     @property
     def _starts_with_key_alone(self) -> bool:
-        """Whether the first submission of a key has an id without its content, as in a header.
+        """Whether the id of a key's first row omits the form's content, as for a key in a header.
 
-        That includes the browser of an Android app, whose rows 0.11.0 has stored in that way.
+        That holds for JavaScript. It also holds for the browser inside an Android app, because
+        0.11.0 has stored the rows of those apps in that way.
         """
         is_from_app = "HTTP_X_REQUESTED_WITH" in self._request.META
         return bool(self._sent.key) and (is_from_app or not self._is_navigation)
 
     def _identify(self) -> Identity | None:
-        is_guest = self._is_guest()  # loading her may end her session, which the view has not done
+        # Load the user first. That can end an outdated session, which is not the view's doing.
+        is_guest = self._is_guest()
         self._before.session.reach_handler()
         key = sent_key.of(self._handlers_request, self._options, self._content) or ""
         token = form_identity.token_of(self._request, self._content) or ""
         if not (key or (token and self._is_navigation)):
             return None
-        self._cipher = cipher_for(key or token, self._fingerprint)  # before the view does any work
-        secret = self._before.csrf_secret
-        visitor = Visitor.guest(secret, key, token) if is_guest else Visitor()
-        earlier = self._turn.earlier_views
-        self._sent = SentForm(key, token, self._fingerprint, visitor, earlier, self._identity_of)
+        content = self._fingerprint
+        # Make the cipher now, so that a missing library raises before the view does any work.
+        cipher = cipher_for(key or token, content)
+        visitor = Visitor.guest(self._before.csrf_secret, key, token) if is_guest else Visitor()
+        # For JavaScript all views share one row, because a second row would look like an edit.
+        earlier = self._earlier_views if self._is_navigation else 0
+        self._sent = SentForm(key, token, content, cipher, visitor, earlier, self._identity_of)
         if self._starts_with_key_alone:
             return self._sent.identity_of_key()
         return self._sent.identity()
 
     def _take(self, incoming: Incoming) -> TakenKey | StoredResponse:
-        self._arrived = time.monotonic()
-        if self._is_navigation:
-            self._cookie = f"sekali_form_{incoming.identity.id.hex[:12]}"
+        self._click = click = Click(incoming.identity)
+        # A view that shares the row of an earlier view would wait for its own request.
+        waits = self._is_navigation or not self._earlier_views
         incoming = replace(
-            incoming,
-            is_form=self._is_navigation,
-            is_over=self._is_over,
-            waits=not self._turn.is_repeat,
+            incoming, is_form=self._is_navigation, is_over=self._is_over, waits=waits
         )
         try:
-            return self._take_after_first(incoming)
+            return self._take_after_first(incoming, click)
         except ApiProblem as problem:
-            is_edited = problem.default_code == "idempotency_key_reused"
-            if not (is_edited and self._starts_with_key_alone and self._may_be_edited(incoming)):
+            if problem.default_code != "idempotency_key_reused" or not self._starts_with_key_alone:
                 raise
-            self._transaction.roll_back_handler()
-            return self._take_after_first(replace(incoming, identity=self._sent.identity()))
+        return self._take_edit(incoming, click)
 
-    def _decrypt(self, first: StoredResponse, _key: str) -> None:
-        self._result = FormResult.stored_in(first, self._cipher)
-        if self._result is None or self._result.body is None:
-            self._awaits_page = first.ended_at is None
-            raise StillRunning() if responses.is_busy(first) else responses.not_stored(first)
+    def _store_response(self, taken: TakenKey, response: Any) -> None:
+        if responses.is_too_large(response):
+            taken.store(response)
+        else:
+            form = Form(self._before, self._sent, self._is_navigation, self._decide, self._is_page)
+            FirstClick(form, taken).store(response)
 
-    def _may_be_edited(self, incoming: Incoming) -> bool:  # noqa: ARG002
-        return True
+    # Row 2: while the first click runs, a repeat waits, or its user is told to reload.
 
-    def _take_after_first(self, incoming: Incoming) -> TakenKey | StoredResponse:
-        """Wait for the first click. If that takes too long, take its result as it is by then."""
+    def _take_after_first(self, incoming: Incoming, click: Click) -> TakenKey | StoredResponse:
+        """Wait for the first click. If that takes too long, use whatever it has stored by then."""
         while True:
             try:
                 return super()._take(incoming)
@@ -172,36 +148,153 @@ class FormRequest(PlainRequest):
                 self._transaction.roll_back_handler()
                 if not incoming.waits:
                     raise
-                has_ended = second_click.wait_for_first(incoming.identity, self._arrived)
+                click.has_overlapped = True
+                has_ended = second_click.wait_for_first(incoming.identity, click.arrived)
                 incoming = replace(incoming, waits=has_ended)
 
-    def _is_over(self, first: StoredResponse) -> bool:
-        """Whether the same form is a new action now."""
-        if first.ended_at is None or self._is_unanswered:
-            return False
-        if not first.is_page:  # a redirect keeps the lasting key of a field
-            return not self._sent.key and first.body is not None and self._is_late(first)
-        if self._is_late(first):
-            return True
-        # A bound form hands its key back. Another token shows that the user has seen that page.
-        result = FormResult.stored_in(first, self._cipher) if self._sent.key else None
-        return result is not None and result.token != self._sent.token
+    def _response_to(self, problem: ApiProblem) -> HttpResponse:
+        return form_pages.page_for(problem, self._request, TEMPLATE)
+
+    def _mark_unanswered(self, cookie: str, response: HttpResponse) -> None:
+        """Set a cookie while the view's response may still come, and delete the cookie afterwards.
+
+        The user may reload minutes later, and the cookie makes that reload a repeat.
+        """
+        is_running = isinstance(self._problem, StillRunning)
+        if is_running or (self._problem and self._found and self._found[0].ended_at is None):
+            value = _WAITING if is_running else _LACKS_RESPONSE
+            response.set_cookie(cookie, value, _UNANSWERED_FOR, httponly=True, samesite="Lax")
+        elif self._unanswered:
+            response.delete_cookie(cookie, samesite="Lax")
+
+    @property
+    def _unanswered(self) -> str | None:
+        """The value of the cookie from :meth:`_mark_unanswered`, if the browser has sent it."""
+        click = self._click
+        return self._request.COOKIES.get(click.cookie) if click and self._is_navigation else None
+
+    # Row 3: a repeat that comes in time gets the first click's result.
+
+    def _decrypt(self, first: StoredResponse, _key: str) -> None:
+        result = FormResult.stored_in(first, self._sent.cipher)
+        has_response = result is not None and result.body is not None
+        if not has_response and responses.is_busy(first):
+            raise StillRunning
+        self._found = first, result
+        if not has_response:
+            raise responses.not_stored(first)
+
+    def handle(self, request: Any, handler: Callable[[], Any]) -> Any:
+        response = super().handle(request, handler)
+        if self._may_nest and (self._first or self._problem):
+            self._transaction.begin_after_skipped_handler()
+        return response
+
+    def _dispatch(self, dispatch: Callable[[], Any]) -> Any:
+        """Call the view. Once its handler has been skipped, log an exception instead of raising it.
+
+        A class's ``dispatch()`` may rely on what the handler does, such as setting ``self.object``.
+        """
+        try:
+            return dispatch()
+        except Exception:
+            if not (self._first or self._problem):
+                raise
+            self._transaction.roll_back_after_skipped_handler()
+            log.warning("form_dispatch_failed", extra={"view": self.view_name}, exc_info=True)
+            return self._response_to(self._problem) if self._problem else self._instead_of_repeat()
+
+    def _replay(self, first: StoredResponse) -> Any:
+        if self._found and (result := self._found[1]):
+            response = result.response(self._request, first.status or 200)
+            self._restore(first, result, response)
+            return response
+        self._before.session.restore()
+        form_messages.add_again(self._request, first.messages or [])
+        return super()._replay(first)
 
     def _is_late(self, first: Any) -> bool:
-        """Whether this has arrived after the ten seconds. Its own wait doesn't use them up.
+        """Whether this click arrived more than :data:`REPLAY_FOR` after the first one's response.
 
-        A first click that was killed has no end, so they count from the last repeat.
+        The time counts from the latest repeat instead if the first click has never responded. It
+        also does after a redirect without a key: the user keeps clicking while the next page loads.
         """
-        arrived = first.read_at - timedelta(seconds=time.monotonic() - self._arrived)
+        if self._click is None or self._unanswered == _WAITING:
+            return False
+        arrived = first.read_at - timedelta(seconds=time.monotonic() - self._click.arrived)
         answered = first.ended_at or first.repeated_at
         if answered is None:
             return bool(arrived > first.created_at + _UNANSWERED_FOR)
+        if first.repeated_at and not (first.is_page or self._sent.key):
+            answered = max(answered, first.repeated_at)
         if not self._content.has_file:
             return bool(arrived > answered + REPLAY_FOR)
-        upload = timedelta(
-            seconds=int(self._request.META.get("CONTENT_LENGTH") or 0) / _SLOW_UPLOAD
-        )
-        return bool(arrived > answered + _REPLAY_UPLOAD_FOR + upload)
+        upload = int(self._request.META.get("CONTENT_LENGTH") or 0) / _SLOW_UPLOAD
+        return bool(arrived > answered + _REPLAY_UPLOAD_FOR + timedelta(seconds=upload))
+
+    # Row 4: later, a form without a key runs again.
+
+    def _is_over(self, first: StoredResponse) -> bool:
+        """Whether the same form is now a new action, so that the view runs again."""
+        if first.ended_at is None or self._unanswered:
+            return False
+        if not self._sent.key:
+            return first.body is not None and self._is_late(first)
+        return first.is_page and (self._is_late(first) or self._comes_from_response(first))
+
+    # Row 5: later, a form with a key gets the first response, but no cookies and no session.
+
+    def _restore(self, first: StoredResponse, result: FormResult, response: HttpResponse) -> None:
+        """Give a repeat the first click's messages, and its other changes unless it is late."""
+        is_late = self._is_late(first)
+        result.restore(self._before, response, is_late=is_late)
+        if self._is_navigation or not is_late:  # JavaScript loads no next page that would show them
+            form_messages.add_again(self._request, result.messages)
+
+    # Row 6: a key doesn't last if the response may show the form again, as with "Try again".
+
+    def _is_page(self, response: Any) -> bool:
+        """Whether the response may show the form again, so that it is repeated only briefly."""
+        if response.status_code >= 300:
+            return False
+        field, key = self._options.field, self._sent.key
+        return not self._starts_with_key_alone or form_pages.has_input(response, field, key)
+
+    def _comes_from_response(self, first: StoredResponse) -> bool:
+        """Whether the form has another CSRF token, which shows that it was rendered again."""
+        result = FormResult.stored_in(first, self._sent.cipher)
+        return result is not None and result.token != self._sent.token
+
+    # Row 7: an edited form runs. ``script_forms`` has the exceptions.
+
+    def _take_edit(self, incoming: Incoming, click: Click) -> TakenKey | StoredResponse:
+        """Take a row whose id includes the content, because the key's first row has another."""
+        self._transaction.roll_back_handler()
+        return self._take_after_first(replace(incoming, identity=self._sent.identity()), click)
+
+    # Row 8: after a 4xx, a 307 or a 308 nothing is stored, so the form can run again.
+
+    def _is_to_repeat(self, response: Any) -> bool:
+        return self._decide(response) in (Ending.STORED, Ending.ONLY_STATUS)
+
+    # Row 9: a form that has lost its response after the commit doesn't run again.
+
+    def _restore_without_response(self, own_page: HttpResponse) -> None:
+        """Make the first click's changes, if they are stored, for a click without its response."""
+        first, result = self._found or (None, None)
+        if first and result:
+            responses.count_repeat(first)  # so that a much later reload changes nothing
+            self._restore(first, result, own_page)
+        else:
+            self._before.session.restore()
+
+    # Row 10: guests may share a cached page. :class:`Visitor` gives each of them her own row.
+
+    def _is_guest(self) -> bool:
+        user = self._user()
+        return not getattr(user, "is_authenticated", user is not None)
+
+    # Rows 11 and 12: a form that cannot be protected runs, and is reported.
 
     def _decide(self, response: Any) -> Ending | Unprotected:
         ending = form_protection.decide(
@@ -213,38 +306,3 @@ class FormRequest(PlainRequest):
         )
         form_protection.report(self._view, self._request, ending)
         return ending
-
-    def _is_to_repeat(self, response: Any) -> bool:
-        self._ending = self._decide(response)
-        return self._ending in (Ending.STORED, Ending.ONLY_STATUS)
-
-    def _store_response(self, taken: TakenKey, response: Any) -> None:
-        if self._ending is Ending.ONLY_STATUS:
-            taken.store(response)
-            return
-        is_page = self._is_page(response)
-        form = Form(self._before, self._sent.token, self._cipher.encrypt, self._decide)
-        is_brief, plain = is_page or not self._sent.key, self._unencrypted(response)
-        click = FirstClick(form, taken)
-        self._result = click.store(response, is_page=is_page, is_brief=is_brief, plain=plain)
-
-    def _is_page(self, response: Any) -> bool:
-        """A page may say "try again", so it is repeated for only ten seconds."""
-        return bool(response.status_code < 300)
-
-    def _unencrypted(self, response: Any) -> tuple[str, bytes | None]:  # noqa: ARG002
-        return "text/html; charset=utf-8", RECEIVED_PAGE
-
-    def _replay(self, first: StoredResponse) -> Any:
-        if self._result is None:
-            self._before.session.restore()
-            form_messages.add_again(self._request, first.messages or [])
-            return super()._replay(first)
-        is_late = self._is_late(first)
-        has_messages = self._is_navigation or not is_late  # a script stays on its page
-        return self._result.replay(
-            self._before, first.status or 200, is_late=is_late, has_messages=has_messages
-        )
-
-    def _response_to(self, problem: ApiProblem) -> HttpResponse:
-        return form_pages.page_for(problem, self._request, TEMPLATE)

@@ -36,11 +36,13 @@ from operations.idempotency.form_result import FormResult, cipher_for
 from operations.idempotency.identity import Identity, identify
 from operations.idempotency.options import NEEDS_MARK, Options, is_marked_non_atomic
 from operations.idempotency.responses import Incoming, TakenKey
+from operations.idempotency.senders import Sender, sender_of
 from operations.idempotency.shown_path import shown_path
 from operations.idempotency.transaction import ViewTransaction
 from operations.models import StoredResponse
 from operations.observability import logs, metrics, process_counts
 from operations.submission import calls_of_request
+from sekali.database import is_postgres
 
 # A project's ``LOGGING`` may name this logger, or ``operations.api``.
 log = logs.get_logger("operations.api.keyed.request")
@@ -83,6 +85,8 @@ class KeyedRequest(ABC):
         self._problem: ApiProblem | None = None
         self._was_broken = False
         self.has_reached_handler = False
+        #: A browser has sent a key or a CSRF token, but the database is not PostgreSQL.
+        self.has_ignored_key = False
 
     @property
     def has_found_key(self) -> bool:
@@ -200,10 +204,11 @@ class KeyedRequest(ABC):
         request = self._request
         with self._content.left_unread():
             identity = self._identify()
-        if identity is None:
-            if self._options.required:
-                in_header = self._options.key is None
-                raise idempotency_key.missing(in_header=in_header, field=self._options.field)
+        if identity is None and self._options.required:
+            in_header = self._options.key is None
+            raise idempotency_key.missing(in_header=in_header, field=self._options.field)
+        if identity is None or (not is_postgres() and sender_of(request) is not Sender.OTHER):
+            self.has_ignored_key = identity is not None
             self._until_response.close()
             return
         self._until_response.enter_context(logs.context(idempotency_key=identity.key))

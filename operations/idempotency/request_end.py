@@ -7,16 +7,10 @@ hung up, as the second click makes it do. The view still runs to its end, and th
 
 import threading
 from collections.abc import Callable
-from contextlib import suppress
-from contextvars import copy_context
-from typing import Any
 
-from django.conf import settings
-from django.core.exceptions import MiddlewareNotUsed
 from django.core.signals import request_finished
 from django.db import connection
 from django.http import HttpRequest
-from django.utils.module_loading import import_string
 
 _thread = threading.local()
 
@@ -30,43 +24,30 @@ def call(request: HttpRequest, function: Callable[[bool], None]) -> None:
     """
     :param function: it is called once, and told whether Django has dropped the response
     """
-    context, close, functions = copy_context(), request.close, [function]
+    close, functions = request.close, [function]
 
     def end(is_dropped: bool) -> None:
         was_connected = connection.connection is not None
         try:
-            while functions:  # The context has the request's language and time zone.
-                context.run(functions.pop(), is_dropped)
+            while functions:
+                functions.pop()(is_dropped)
         finally:
             if not was_connected:  # Django has already done its last closing for this request
                 connection.close()
 
     def end_and_close() -> None:
-        _thread.end = None
+        _thread.ends = []
         try:
             end(False)
         finally:
             close()
 
-    _thread.end = end
+    vars(_thread).setdefault("ends", []).append(end)  # a request may call several decorated views
     vars(request)["close"] = end_and_close
 
 
-def render_dropped(request: HttpRequest, response: Any) -> None:
-    """Render a ``TemplateResponse`` as Django would have, for the second click."""
-    for cls in map(import_string, reversed(settings.MIDDLEWARE)):
-        if hasattr(cls, "process_template_response"):
-            with suppress(MiddlewareNotUsed):
-                response = cls(_no_response).process_template_response(request, response)
-    response.render()
-
-
-def _no_response(_request: HttpRequest) -> None:
-    """Middleware is made with the next function of its chain, which is never called here."""
-
-
 def _end_dropped_request(**_: object) -> None:
-    if end := vars(_thread).pop("end", None):
+    for end in vars(_thread).pop("ends", ()):
         end(True)
 
 

@@ -30,6 +30,7 @@ from operations.idempotency import (
     dispatching,
     form_identity,
     form_protection,
+    form_session,
     form_tokens,
     misuse,
     responses,
@@ -104,7 +105,11 @@ def _dispatch_twice(
         return _dispatch(second_view, second_request, *args, **kwargs)
 
     def first(request: Any) -> Any:
-        return _dispatch(view, request, *args, **kwargs)
+        response = _dispatch(view, request, *args, **kwargs)
+        is_unhandled_form = dispatching.lacks_handler(view, method) and is_form(request)
+        if is_unhandled_form and IS_RUNNING not in request.META and responses.uses_key(response):
+            request.META[form_protection.REPORT] = Unprotected.IN_DISPATCH
+        return response
 
     is_rest = isinstance(view, APIView)
     twice = _View(options_for(view, method), is_rest, not is_rest, first, again)
@@ -151,9 +156,13 @@ def _send_twice(resent: list[str], view: _View, request: Any) -> Any:
             return
         if not StoredResponse.objects.filter(pk=ids[0]).exists():
             return
-        with _rolled_back(), _noting_ids() as repeated_ids:
-            repeat = view.again(second_request)
         resent.append(name)
+        try:
+            with _rolled_back(), _noting_ids() as repeated_ids:
+                repeat = view.again(second_request)
+        except Exception as error:  # noqa: BLE001  (such as an access check that loads a deleted row)
+            _warn(f"{name} got {first.status_code}, but its repeat raises {error!r}.")
+            return
         if repeated_ids or view.is_rest:
             _compare(name, first, repeat, gets_cookies=is_form)
         else:  # such as a mixin that redirects
@@ -261,7 +270,7 @@ def _copy_of_request(request: Any) -> Any:
     if isinstance(getattr(request, "session", None), SessionBase):
         second.session = copy.copy(request.session)
         if hasattr(request.session, "_session_cache"):
-            second.session._session_cache = copy.deepcopy(request.session._session_cache)
+            second.session._session_cache = form_session.copy_of_values(second.session)
     if hasattr(request, "_messages"):  # the test sees only those of its own request
         second._messages = copy.copy(request._messages)
         second._messages.request, second._messages._queued_messages = second, []

@@ -76,13 +76,14 @@ SET status = %s, encrypted = %b, messages = %s, headers = %s, body = %b, calls =
 WHERE {_OWN_ROW}
 """  # noqa: S608
 _STORE_PAGE = f"""
-UPDATE operations_storedresponse SET status = %s, encrypted = %b, messages = %s
+UPDATE operations_storedresponse SET status = %s, encrypted = %b, messages = %s,
+    is_page = %s, content_expires_at = clock_timestamp() + %s::interval
 WHERE {_OWN_ROW} AND encrypted IS NOT NULL
 """  # noqa: S608
 # It doesn't wait for the disk, because a form without an end only stays a repeat.
 _SET_END = f"""
 UPDATE operations_storedresponse
-SET ended_at = CASE WHEN %s THEN clock_timestamp() END, busy_until = NULL
+SET ended_at = CASE WHEN %s THEN clock_timestamp() ELSE ended_at END, busy_until = NULL
 FROM set_config('synchronous_commit', 'off', true) WHERE {_OWN_ROW}
 """  # noqa: S608
 _SET_CALLS = f"UPDATE operations_storedresponse SET calls = %s WHERE {_OWN_ROW}"  # noqa: S608
@@ -238,7 +239,7 @@ class TakenKey:
     """The row of a request that is running."""
 
     def __init__(self, incoming: Incoming, created_at: str) -> None:
-        self._incoming = incoming
+        self._incoming, self.identity = incoming, incoming.identity
         self._own_row = incoming.identity.id, created_at
         #: The ids of the request's calls. Some of them may never get a row.
         self.calls: set[UUID] = set() if incoming.is_atomic else _StoredAtOnce(self.store_calls)
@@ -275,9 +276,9 @@ class TakenKey:
             *(is_page, _PAGE_RETENTION if is_page else None, _BUSY_FOR if is_busy else None),
         )
 
-    def store_page(self, result: Encrypted) -> None:
+    def store_page(self, result: Encrypted, *, is_page: bool) -> None:
         """Replace a form's result, once its template has been rendered."""
-        self._write(_STORE_PAGE, *result.values())
+        self._write(_STORE_PAGE, *result.values(), is_page, _PAGE_RETENTION if is_page else None)
 
     def _final_fingerprint(self) -> str | None:
         final = self._incoming.final_fingerprint

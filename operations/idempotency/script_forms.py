@@ -3,28 +3,20 @@
 Its key comes from the view's ``field``, and stays the same while the user edits the form.
 """
 
-import html
-import re
 from typing import Any
 
-from operations.idempotency.forms import FormRequest
+from operations.http import idempotency_key
+from operations.idempotency.form_pages import is_html
+from operations.idempotency.forms import FormRequest, log
 from operations.idempotency.plain import PlainRequest
-from operations.idempotency.responses import Incoming
+from operations.idempotency.responses import Incoming, TakenKey
+from operations.idempotency.second_click import Click, is_only_edit
 from operations.models import StoredResponse
-from operations.observability import logs
-
-# A project's ``LOGGING`` may name this logger, or ``operations.api``.
-log = logs.get_logger("operations.api.keyed.forms")
 
 _LATE = (
     "A script has sent this form again long after its response, so the view has not run. If users "
     "repeat it on purpose, let the script send a new key for each action."
 )
-
-
-def _is_html(response: Any) -> bool:
-    """Whether a script may put this response into its page."""
-    return bool(response.status_code < 300 and "html" in response.get("Content-Type", "").lower())
 
 
 class ScriptsFormRequest(FormRequest):
@@ -33,6 +25,20 @@ class ScriptsFormRequest(FormRequest):
     _renders_in_transaction = True
     _is_navigation = False
     _response_to = PlainRequest._response_to  # a script would take a page with 202 for a success
+
+    def _take_edit(self, incoming: Incoming, click: Click) -> TakenKey | StoredResponse:
+        """Reject other content with 422 while a request with the key runs, and after JSON.
+
+        Nobody has seen the running request's response. So the other content is probably a double
+        click, for which the page has fetched a fresh value such as a card token.
+        """
+        if click.has_overlapped or not self._may_be_edited(incoming):
+            raise idempotency_key.reused()
+        found = super()._take_edit(incoming, click)
+        if isinstance(found, TakenKey) and not is_only_edit(incoming.identity, found.identity):
+            found.free()
+            raise idempotency_key.reused()
+        return found
 
     def _may_be_edited(self, incoming: Incoming) -> bool:
         """Whether the key's first response is known, and is not JSON, which programs read."""
@@ -58,20 +64,6 @@ class ScriptsFormRequest(FormRequest):
     def _replay(self, first: StoredResponse) -> Any:
         """Nothing tells a late retry from a button that is clicked again, so that is reported."""
         response = super()._replay(first)
-        if _is_html(response) and self._is_late(first):
+        if response.status_code < 300 and is_html(response) and self._is_late(first):
             log.warning("form_repeated_late", extra={"view": self.view_name, "reason": _LATE})
         return response
-
-    def _is_page(self, response: Any) -> bool:
-        """The key lasts, unless the response hands it back, as a bound form does.
-
-        A success may show the key too, for example as the id of an order. That has no field for it.
-        """
-        if not _is_html(response):
-            return False
-        page = html.unescape(response.content.decode(errors="replace"))
-        is_value = re.search(f"value=[\"']?{re.escape(self._sent.key)}", page)
-        return bool(is_value) or (self._sent.key in page and str(self._options.field) in page)
-
-    def _unencrypted(self, response: Any) -> tuple[str, bytes | None]:
-        return response.get("Content-Type", ""), None

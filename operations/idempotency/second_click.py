@@ -23,12 +23,26 @@ SELECT EXISTS (SELECT FROM generate_series(1, %s) place WHERE pg_try_advisory_xa
 """
 # A request in a transaction holds the key's lock. One without has a row, but no status yet. After
 # its commit, a request is busy while it renders its page and saves its session.
-_HAS_ENDED = """
-SELECT CASE WHEN EXISTS (
-    SELECT FROM operations_storedresponse WHERE id = %s
-    AND ((status IS NULL AND checked_at IS NULL) OR busy_until > statement_timestamp())
-) THEN false ELSE pg_try_advisory_xact_lock(%s) END
-"""
+_IS_RUNNING = "((status IS NULL AND checked_at IS NULL) OR busy_until > statement_timestamp())"
+_HAS_ENDED = f"""
+SELECT CASE WHEN EXISTS (SELECT FROM operations_storedresponse WHERE id = %s AND {_IS_RUNNING})
+THEN false ELSE pg_try_advisory_xact_lock(%s) END
+"""  # noqa: S608
+_IS_ONLY_EDIT = f"""
+SELECT pg_try_advisory_xact_lock(%s) AND NOT EXISTS (SELECT FROM operations_storedresponse
+    WHERE key = %s AND owner = %s AND scope = %s AND id <> %s AND {_IS_RUNNING})
+"""  # noqa: S608
+
+
+class Click:
+    """One arrival of a form at a decorated view."""
+
+    def __init__(self, identity: Identity) -> None:
+        self.arrived = time.monotonic()
+        #: Whether an earlier request with the same id was still running at that time.
+        self.has_overlapped = False
+        #: The name of the cookie which says that the user has not yet seen this form's response.
+        self.cookie = f"sekali_form_{identity.id.hex[:12]}"
 
 
 def wait_for_first(identity: Identity, arrived: float) -> bool:
@@ -44,6 +58,15 @@ def wait_for_first(identity: Identity, arrived: float) -> bool:
                 has_ended = _ask(_HAS_ENDED, identity.id, identity.lock)
         transaction.set_rollback(True)  # so that a savepoint releases the locks too
     return has_ended
+
+
+def is_only_edit(first: Identity, edit: Identity) -> bool:
+    """Return whether no other edit of a key's form is running, and lock later ones out.
+
+    Each edit has a row of its own, which is invisible until its commit. So the edits share a lock.
+    That is not the lock of the key's first row, which every duplicate request holds briefly.
+    """
+    return _ask(_IS_ONLY_EDIT, ~first.lock, edit.key, edit.owner, edit.scope, edit.id)
 
 
 def _ask(sql: str, *values: object) -> bool:

@@ -62,6 +62,20 @@ class ViewTransaction:
         if self._is_nested:
             self._close_handlers()
 
+    def begin_after_skipped_handler(self) -> None:
+        """Under ``ATOMIC_REQUESTS``, run the rest of a duplicate's ``dispatch()`` in a savepoint.
+
+        The request can then still get the stored response after a database error in that code.
+        """
+        if self.db.in_atomic_block and not self._is_nested:
+            self._handlers = ExitStack()
+            self._handlers.enter_context(transaction.atomic())
+
+    def roll_back_after_skipped_handler(self) -> None:
+        if self._handlers:
+            self.db.set_rollback(True)
+            self._close_handlers()
+
     @property
     def is_doomed(self) -> bool:
         """Whether the pending writes cannot commit, after an error or ``set_rollback(True)``."""

@@ -7,10 +7,12 @@ import pytest
 from django.contrib.auth.models import User
 from playwright.sync_api import expect
 
+from deploy.local.ports import HOST
 from inventory.models import Product, Review
 from operations.idempotency.second_click import PLACES
 from operations.models import Operation, Requests
 from tests.failure_lab.forms.gate import closed_gate
+from tests.failure_lab.test_form import add_server
 from tests.lab.chromium import browser, picture
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
@@ -179,3 +181,49 @@ def test_a_click_without_a_place_gets_a_page_that_can_be_reloaded(page, stack, o
     expect(page.get_by_role("link", name="inventory.verify_review").first).to_be_visible()
     picture(page, "form-request")
     assert form.message not in page.content()
+
+
+def open_checkout(page, stack, server, ending):
+    """Start a web process, aim at the button of a full cart, and return the cart's URL."""
+    Product.objects.create(sku="pen", price_minor=1, currency="eur", available=0)
+    stack.env["STOREFRONT"] = "1"
+    stack.env["EXTRA_APPS"] += ",tests.failure_lab.forms"
+    url = f"http://{HOST}:{add_server(stack, server)}/shop/checkout"
+    stack.apis[0].wait_ready()
+    page.goto(f"{url}?{ending}")
+    expect(page.get_by_text("Cart: pen")).to_be_visible()
+    page.get_by_role("button").hover()
+    return url
+
+
+def expect_one_payment_after_a_reload(page, url, text):
+    page.reload()
+    expect(page.get_by_text(text)).to_be_visible()
+    page.goto(url)
+    expect(page.get_by_text("Cart: empty")).to_be_visible()
+    assert Product.objects.get().available == 1
+
+
+@pytest.mark.parametrize(
+    ("server", "ending", "text"),
+    [("wsgi", "template", "cannot be shown"), ("asgi", "redirect", "Cart: empty")],
+)
+def test_a_reload_after_a_kill_empties_the_paid_cart(page, stack, server, ending, text):
+    url = open_checkout(page, stack, server, ending)
+    with closed_gate(stack) as gate, page.expect_event("requestfailed"):
+        Form(page, None).click()
+        gate.wait_for(running=1)
+        stack.apis[0].kill()
+    stack.apis[0].start()
+    expect_one_payment_after_a_reload(page, url, text)
+
+
+def test_under_asgi_a_double_click_on_a_template_response_pays_once(page, stack):
+    url = open_checkout(page, stack, "asgi", "template")
+    with closed_gate(stack) as gate:
+        for waiting in range(2):
+            Form(page, None).click()
+            gate.wait_for(running=1, waiting=waiting)
+    expect(page.get_by_text("cannot be shown")).to_be_visible()
+    picture(page, "form-without-result")
+    expect_one_payment_after_a_reload(page, url, "cannot be shown")

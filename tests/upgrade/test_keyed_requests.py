@@ -79,3 +79,19 @@ def test_a_form_that_reaches_both_releases_counts_once(releases):
     assert submit(new, "before", "new") == result * 2
     assert submit(old, "new", "old") == [*["received"] * 3, "409", *result]
     assert submit(new, "new", "old") == result * 2
+
+
+def test_0_12_and_this_release_give_each_others_results_to_a_second_click(releases):
+    def submit(release, *names):
+        views = "token", "field", "app", "script", "page"
+        forms = (f"/{view}:{name}" for name in names for view in views)
+        return release.run(PROJECT / "submit.py", *forms).split()
+
+    result = [*["/thanks"] * 3, "200", "a-page"]
+    old, new = releases("0.12.0")
+    old.run("-m", "django", "migrate")
+    assert submit(old, "before") == result
+    new.run("-m", "django", "migrate")
+    assert submit(new, "before", "new") == result * 2
+    assert submit(old, "new", "old") == result * 2
+    assert submit(new, "new", "old") == result * 2

@@ -19,3 +19,4 @@ class FormsApp(AppConfig):
         for model in (Product, Review):
             pre_save.connect(gate.pass_through, model)
         storefront.urlpatterns.append(path("reviews/with-photo", views.review_with_photo))
+        storefront.urlpatterns.append(path("checkout", views.checkout))

@@ -1,15 +1,21 @@
 """The forms of scripts and of guests, and the key of ``{% idempotency_key %}``."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from django.contrib.auth import login
+from django.db import transaction
 from django.http import HttpResponse, JsonResponse, StreamingHttpResponse
 from django.shortcuts import redirect, render
+from django.template.response import TemplateResponse
 from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
 
 from operations.api import idempotent
 from operations.idempotency import second_click
 from operations.models import Requests, StoredResponse
+from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.idempotent.browser import (
     HTMX,
     NAVIGATION,
@@ -18,10 +24,12 @@ from tests.operations.idempotent.browser import (
     hidden_fields,
     use_templates,
 )
-from tests.operations.idempotent.site import code_of, is_replay, save, saved
-from tests.operations.idempotent.test_forms import first_click_running, let_pass
+from tests.operations.idempotent.site import closing, code_of, is_replay, save, saved
+from tests.operations.idempotent.test_forms import first_click_running, let_pass, waiting_clicks
 
 KEY = "0f8fad5b-d9cb-469f-a165-70867728950e"
+INPUT = f'<input name="idempotency_key" value="{KEY}">'
+APP = NAVIGATION | {"X-Requested-With": "com.example.app"}
 keyed = idempotent(field="idempotency_key")
 
 
@@ -31,7 +39,7 @@ def send(browser, headers=HTMX, **fields):
 
 def validating(request):
     if request.POST["name"] == "typo":
-        return HttpResponse(f'<input value="{request.POST["idempotency_key"]}">')
+        return HttpResponse(INPUT)
     return save() and HttpResponse(headers={"HX-Redirect": "/saved"})
 
 
@@ -60,7 +68,7 @@ def test_a_scripts_form_that_is_edited_back_to_an_earlier_value_runs(browser):
 
 
 def test_so_does_one_whose_view_always_responds_with_the_form(browser):
-    browser.serve(keyed(lambda _: save() and HttpResponse(f'Saved <input value="{KEY}">')))
+    browser.serve(keyed(lambda _: save() and HttpResponse(f"Saved {INPUT}")))
     assert [is_replay(send(browser, quantity=each)) for each in "112211"] == [False, True] * 3
 
 
@@ -106,6 +114,70 @@ def test_a_scripts_key_lasts_unless_its_response_hands_it_back(browser, name, la
     assert Requests.objects.get().state == ("succeeded" if lasts else "page")
     let_pass(11)
     assert is_replay(send(browser, name=name)) is lasts
+
+
+@pytest.mark.parametrize(
+    ("headers", "respond"), [(HTMX, render), (APP, render), (APP, TemplateResponse)]
+)
+def test_only_an_input_with_the_name_and_the_key_hands_it_back(browser, settings, headers, respond):
+    forms = [INPUT, f"<INPUT value={KEY.replace('-', '&#45;')} name='idempotency_key' />"]
+    receipts = [
+        "Paid",
+        f"<![x]>Your idempotency_key is {KEY}.",
+        f'<input name="order" value="{KEY}"><input name="idempotency_key" value="{KEY}2">',
+        f"<!-- {INPUT} -->",
+    ]
+    use_templates(settings, echo="{{ request.POST.page|safe }}")
+    browser.serve(keyed(lambda request: respond(request, "echo")))
+    for page in forms + receipts:
+        StoredResponse.objects.all().delete()
+        assert send(browser, headers, page=page).text == page
+        assert (StoredResponse.objects.get().content_expires_at is None) is (page in receipts)
+        let_pass(11)
+        assert is_replay(send(browser, headers, page=page)) is (page in receipts), page
+
+
+@pytest.mark.parametrize("pause_in", ["view", "view without a transaction", "callback"])
+@pytest.mark.parametrize("is_corrected", [False, True], ids=["first", "after errors"])
+def test_a_scripts_other_content_gets_422_while_its_key_runs(browser, pause_in, is_corrected):
+    has_paused, may_end = threading.Event(), threading.Event()
+
+    def pause():
+        has_paused.set()
+        assert may_end.wait(PATIENCE)
+
+    def view(request):
+        if request.POST["name"] == "card 1":
+            transaction.on_commit(pause) if pause_in == "callback" else pause()
+        return validating(request)
+
+    def click(name):
+        return pool.submit(closing, lambda: send(browser.dropping_responses(), name=name))
+
+    browser.serve(keyed(view, atomic=pause_in != "view without a transaction"))
+    if is_corrected:
+        send(browser, name="typo")
+    with ThreadPoolExecutor(3) as pool:
+        click("card 1")
+        assert has_paused.wait(PATIENCE)
+        same, other = click("card 1"), click("card 2")
+        wait_until(lambda: same.done() + other.done() + waiting_clicks() == 2)
+        may_end.set()
+    assert (is_replay(same.result()), other.result().status_code, saved()) == (True, 422, 1)
+    assert (send(browser, name="card 2").status_code, saved()) == (200, 2)
+
+
+def test_a_script_can_edit_its_form_and_edit_it_back_after_a_failed_callback(browser):
+    def view(request):
+        if not saved():
+            transaction.on_commit(lambda: 1 / 0)
+        return validating(request)
+
+    browser.serve(keyed(view))
+    assert ([send(browser, name=name).status_code for name in "aba"], saved()) == (
+        [500, 200, 200],
+        3,
+    )
 
 
 def test_a_success_that_only_shows_the_key_keeps_it_and_gives_its_message_once(browser):

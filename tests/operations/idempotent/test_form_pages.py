@@ -29,7 +29,6 @@ from django.views.decorators.clickjacking import xframe_options_exempt
 
 from operations.api import idempotent
 from operations.housekeeping.prune import prune
-from operations.idempotency import request_end
 from operations.idempotency.checks import check_encryption
 from operations.models import Requests, StoredResponse
 from operations.testing import resend_requests
@@ -105,7 +104,7 @@ def test_middleware_and_outer_code_change_a_template_response_for_both_clicks(
         response = idempotent(lazy_thanks)(request)
         response.context_data["title"] = response.template_name.title()
         if is_replay(response):
-            response.context_data["form"].fields["name"].label += " (optional)"
+            response.context_data["row"].fields["name"].label += " (optional)"
         return response
 
     settings.MIDDLEWARE = [*MIDDLEWARE, MENU]
@@ -130,7 +129,7 @@ def test_a_template_response_that_becomes_a_4xx_can_be_sent_again(browser):
 def test_a_page_that_cannot_be_rendered_still_counts_once(browser):
     browser.serve(idempotent(lambda request: save() and TemplateResponse(request, "broken")))
     assert browser.submit().status_code == 500
-    assert ("has been received" in browser.submit().text, saved()) == (True, 1)
+    assert ("cannot be shown" in browser.submit().text, saved()) == (True, 1)
     let_pass(11)
     assert (browser.submit().status_code, saved()) == (500, 2)
 
@@ -162,9 +161,9 @@ def form_of(browser):
 
 
 @pytest.mark.parametrize("outer", [[], [f"{__name__}.synchronous"]], ids=["async", "sync"])
-@pytest.mark.parametrize("renders", [True, False], ids=["rendered", "control"])
-def test_under_asgi_the_page_of_a_dropped_click_is_rendered_for_the_second(
-    browser, settings, monkeypatch, outer, renders
+@pytest.mark.parametrize("respond", [render, TemplateResponse])
+def test_under_asgi_nothing_renders_the_template_of_a_dropped_click(
+    browser, settings, monkeypatch, outer, respond
 ):
     has_begun, may_end = threading.Event(), threading.Event()
 
@@ -172,20 +171,23 @@ def test_under_asgi_the_page_of_a_dropped_click_is_rendered_for_the_second(
         has_begun.set()
         assert may_end.wait(PATIENCE)
         request.session["done"] = True
-        return lazy_thanks(request)
+        return save() and respond(request, "thanks", {"row": lambda: rendered.append(1) or "Row"})
 
-    if not renders:
-        monkeypatch.setattr(request_end, "render_dropped", lambda *_: None)
+    rendered, is_lost = [], respond is TemplateResponse
     monkeypatch.setitem(connection.settings_dict, "CONN_MAX_AGE", 0)  # as ASGI needs it
     settings.MIDDLEWARE = [*outer, *MIDDLEWARE, MENU]
-    browser.serve(idempotent(view))
+    browser.serve(lambda request: [idempotent(view)(request) for _ in range(2)][-1])
     with ThreadPoolExecutor(1) as pool:
         pool.submit(closing, lambda: asyncio.run(hang_up(browser, has_begun, may_end))).result()
-    assert StoredResponse.objects.get().ended_at
+    assert [row.busy_until for row in StoredResponse.objects.all()] == [None] * 2
     type, headers = "application/x-www-form-urlencoded", {"Sec-Fetch-Mode": "navigate"}
     second = browser.client.post("/act", form_of(browser), type, headers=headers)
-    assert (bool(re.fullmatch(r"Home  \d+ id", second.text)), saved()) == (renders, 1)
-    assert browser.session() == ({"done": True} if renders else {})
+    assert ("cannot be shown" if is_lost else "Row") in second.text
+    assert "received" not in second.text
+    assert (bool(rendered), saved(), browser.session()) == (not is_lost, 2, {"done": True})
+    let_pass(11)
+    browser.client.post("/act", form_of(browser), type, headers=headers)
+    assert saved() == (2 if is_lost else 4)
 
 
 def test_the_next_page_shows_no_message_that_the_repeated_page_has_shown(browser):
@@ -280,7 +282,7 @@ def test_a_repeat_that_cannot_decrypt_its_row_does_not_run(browser, settings, ha
     old, settings.SECRET_KEY = settings.SECRET_KEY, "new"
     settings.SECRET_KEY_FALLBACKS = [old] * has_fallback
     text = guest.submit().text
-    assert (text.startswith("Row "), "has been received" in text) == (
+    assert (text.startswith("Row "), "cannot be shown" in text) == (
         has_fallback,
         not has_fallback,
     )

@@ -22,6 +22,7 @@ from operations.idempotency import form_protection
 from operations.idempotency.form_protection import Ending, Unprotected
 from operations.observability import logs
 from operations.testing import resend_requests
+from tests.operations.fleet.test_set_ups import on_sqlite
 from tests.operations.idempotent.browser import (
     HTMX,
     MIDDLEWARE,
@@ -112,7 +113,7 @@ def reports(caplog):
 
 
 def test_the_table_has_each_exit():
-    assert {each[3] for each in EXITS.values()} == {*Ending, *Unprotected}
+    assert {each[3] for each in EXITS.values()} | {Unprotected.DATABASE} == {*Ending, *Unprotected}
 
 
 @pytest.mark.parametrize(("make", "headers", "fields", "exit", "runs"), EXITS.values(), ids=EXITS)
@@ -233,3 +234,23 @@ def test_the_advice_of_the_check_keeps_a_public_get_public(browser):
     browser.serve(method_decorator([login_required, idempotent], name="post")(make()).as_view())
     assert (check_views(), [is_replay(browser.submit()) for _ in range(2)]) == ([], [False, True])
     assert Browser(browser.site, is_guest=True).client.get("/act").status_code == 200
+
+
+@pytest.mark.parametrize("base", [View, Open])
+@pytest.mark.parametrize("headers", [NAVIGATION, HTMX, HTMX | {"Idempotency-Key": "a" * 32}])
+def test_on_sqlite_a_form_runs_and_is_reported(site, client, settings, caplog, base, headers):
+    settings.SECRET_KEY_FALLBACKS, runs = ["old"], []
+    site.serve(lambda _: runs.append(1) or HttpResponse(), base=base, field="once", required=True)
+    with on_sqlite():
+        sent = [client.post("/", {"once": "a" * 32}, headers=headers) for _ in range(2)]
+        assert client.post("/", {"name": "no key"}, headers=HTMX).status_code == 400
+    assert ([each.status_code for each in sent], len(runs)) == ([200] * 2, 2)
+    assert [Unprotected.DATABASE.text in line for line in reports(caplog)] == [True]
+
+
+@pytest.mark.parametrize("review", [True, False])
+def test_the_review_warns_of_a_class_without_post(browser, recwarn, review):
+    browser.serve(EXITS["no handler"][0]())
+    with resend_requests(review=review):
+        assert (browser.submit({}).status_code, saved()) == (302, 1)
+    assert sum(Unprotected.IN_DISPATCH.text in str(each.message) for each in recwarn) == review

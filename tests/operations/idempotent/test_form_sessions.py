@@ -6,10 +6,12 @@ from datetime import timedelta
 from decimal import Decimal
 
 import pytest
+from django.contrib.sessions.backends import db
 from django.db import transaction
 from django.db.models import F
 from django.http import HttpResponse
 from django.shortcuts import redirect
+from django.template.response import TemplateResponse
 from django.urls import path
 from django.views import View
 
@@ -25,9 +27,10 @@ from tests.operations.idempotent.browser import (
     Browser,
     add,
     use_sessions,
+    use_templates,
 )
 from tests.operations.idempotent.site import closing, is_replay, save, saved
-from tests.operations.idempotent.test_forms import let_pass, waiting_clicks
+from tests.operations.idempotent.test_forms import first_click_running, let_pass, waiting_clicks
 
 
 def fill_cart(request):
@@ -243,3 +246,84 @@ def test_the_fixture_resends_a_checkout_without_a_warning(visitor, recwarn):
         assert visitor.submit({}).url == "/thanks"
     assert (resent, saved(), [*visitor.session()]) == (["POST /act"], 1, ["order"])
     assert not [each for each in recwarn if each.category is RuntimeWarning]
+
+
+def test_a_backend_that_watches_assignments_keeps_the_sessions_owner(browser, settings):
+    shop(browser)
+    browser.dropping_responses().submit()
+    settings.SESSION_ENGINE = __name__
+    second = browser.dropping_responses().submit()
+    assert (is_replay(second), second.wsgi_request.session.owner) == (
+        True,
+        str(browser.site.user.pk),
+    )
+
+
+class SessionStore(db.SessionStore):
+    """Tracks its owner, as the backend of django-user-sessions does."""
+
+    def __setitem__(self, name, value):
+        super().__setitem__(name, value)
+        if name == "_auth_user_id":
+            self.owner = value
+
+    def clear(self):
+        super().clear()
+        self.owner = None
+
+
+class Awkward:
+    __hash__ = None
+
+    def __eq__(self, _other):
+        raise ValueError
+
+    def __deepcopy__(self, _memo):
+        raise RuntimeError
+
+
+def test_a_value_that_cannot_be_compared_or_copied_fails_no_request(site, settings):
+    def outer(request):
+        request.session.setdefault("table", Awkward())
+        request.session["lock"] = threading.Lock()  # which cannot even be pickled
+        response = idempotent(checkout)(request)
+        del request.session["lock"]
+        return response
+
+    settings.MIDDLEWARE = MIDDLEWARE
+    use_sessions(settings, "cache")
+    browser = Browser(site)
+    browser.serve(outer, path("cart", fill_cart))
+    browser.client.get("/cart?item=pen")
+    assert ([browser.submit().url for _ in range(2)], saved()) == (["/thanks"] * 2, 1)
+    with resend_requests() as resent:
+        assert (browser.submit({}).url, len(resent)) == ("/empty", 1)
+
+
+@pytest.mark.parametrize("sent", [{}, {"once": "a"}], ids=["token", "key"])
+def test_a_late_reload_of_the_waiting_page_empties_the_cart(visitor, monkeypatch, sent):
+    monkeypatch.setattr(second_click, "LONGEST_WAIT", 0)
+    shop(visitor)
+    with first_click_running(visitor, checkout, sent, field="once") as click:
+        assert click(visitor).result().status_code == 202
+    let_pass(600)
+    assert ("ordered" in visitor.submit(**sent).cookies, [*visitor.session()]) == (True, ["order"])
+
+
+def test_a_reload_without_a_stored_page_empties_the_paid_cart_but_no_later_one(
+    visitor, settings, either_mode
+):
+    use_templates(settings, thanks="Thanks")
+    shop(visitor, lambda request: failing_hook(request) and TemplateResponse(request, "thanks"))
+    assert (visitor.submit().status_code, [*visitor.session()]) == (500, ["cart"])
+    assert (visitor.submit().status_code, [*visitor.session()]) == (409, ["order"])
+    let_pass(11)
+    visitor.client.get("/cart?item=pen")
+    assert (visitor.submit().status_code, visitor.session()["cart"], saved()) == (409, ["pen"], 1)
+
+
+def test_a_second_view_of_the_request_does_not_bring_the_cart_back(visitor):
+    shop(visitor)
+    visitor.serve(lambda request: idempotent(checkout)(request) and idempotent(add)(request))
+    visitor.dropping_responses().submit()
+    assert (is_replay(visitor.submit()), [*visitor.session()]) == (True, ["order"])

@@ -5,6 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from unittest import mock
 from urllib.parse import urlencode
 
@@ -34,7 +35,10 @@ from tests.operations.idempotent.site import closing, is_replay, save, saved
 
 
 def let_pass(seconds):
-    StoredResponse.objects.update(ended_at=F("ended_at") - timedelta(seconds=seconds))
+    time = timedelta(seconds=seconds)
+    StoredResponse.objects.update(
+        ended_at=F("ended_at") - time, repeated_at=F("repeated_at") - time
+    )
 
 
 def waiting_clicks():
@@ -47,8 +51,12 @@ def waiting_clicks():
 
 
 @contextmanager
-def first_click_running(browser, ending=add, **options):
-    """Yield a function that clicks again. The first click ends when the block does."""
+def first_click_running(browser, ending=add, sent=None, **options):
+    """Yield a function that clicks again. The first click ends when the block does.
+
+    :param sent: the arguments of each click's ``submit()``
+    """
+    sent = sent or {}
     has_begun, may_end = threading.Event(), threading.Event()
 
     def view(request):
@@ -61,10 +69,10 @@ def first_click_running(browser, ending=add, **options):
     browser.serve(idempotent(**options)(view))
     with ThreadPoolExecutor(8) as pool:
         try:
-            pool.submit(closing, browser.dropping_responses().submit)
+            pool.submit(closing, partial(browser.dropping_responses().submit, **sent))
             assert has_begun.wait(PATIENCE)
-            yield lambda who=None: pool.submit(
-                closing, (who or browser.dropping_responses()).submit
+            yield lambda who=None, **edits: pool.submit(
+                closing, partial((who or browser.dropping_responses()).submit, **sent | edits)
             )
         finally:
             may_end.set()
@@ -125,7 +133,9 @@ def test_a_late_reload_of_that_page_is_a_repeat_until_the_user_has_seen_the_resu
     with first_click_running(browser) as click:
         assert click(browser).result().status_code == 202
     let_pass(600)
-    assert [is_replay(browser.submit()) for _ in range(2)] == [True, False]
+    assert is_replay(browser.submit())
+    let_pass(11)
+    assert not is_replay(browser.submit())
 
 
 def test_the_time_that_a_click_has_waited_does_not_make_it_a_new_action(browser, monkeypatch):
@@ -385,3 +395,14 @@ def test_a_slow_commit_uses_none_of_them(browser, either_mode):
     with mock.patch.object(connections[DEFAULT_DB_ALIAS], "commit", slow_commit):
         browser.submit()
     assert is_replay(browser.submit())
+
+
+@pytest.mark.parametrize(("status", "is_renewed"), [(302, True), (200, False)])
+def test_each_click_renews_the_time_only_after_a_redirect(browser, monkeypatch, status, is_renewed):
+    monkeypatch.setattr(forms, "REPLAY_FOR", timedelta(seconds=1000))
+    browser.serve(idempotent(lambda _: HttpResponse(status=status)))
+    browser.submit()
+    let_pass(600)
+    assert is_replay(browser.submit())
+    let_pass(600)
+    assert is_replay(browser.submit()) is is_renewed

@@ -4,7 +4,8 @@ import pytest
 from django import forms
 from django.contrib.auth.backends import ModelBackend
 from django.contrib.auth.mixins import LoginRequiredMixin
-from django.http import HttpResponse
+from django.contrib.auth.models import Group
+from django.http import Http404, HttpResponse
 from django.shortcuts import redirect
 from django.template.response import TemplateResponse
 from django.views import View
@@ -164,14 +165,85 @@ def test_a_scripts_key_runs_only_the_first_view_as_a_key_in_a_header_does(browse
     [
         ("session", NAVIGATION, {}, 3),
         ("cookie", NAVIGATION, {}, 3),
-        ("database", NAVIGATION, {}, 1),
+        ("database", NAVIGATION, {}, 3),
+        ("database", NAVIGATION, {"once": "a"}, 3),
         ("session", HTMX, {"once": "a"}, 1),
     ],
 )
-def test_the_same_view_runs_as_often_on_one_request_as_in_0_11(
+def test_a_view_that_a_navigation_calls_for_each_item_runs_once_for_each(
     browser, settings, place, headers, key, runs
 ):
     settings.SESSION_SAVE_EVERY_REQUEST = True  # which keeps a row busy until its request ends
     browser.serve(lambda request: [add_to_cart(request, place) for _ in range(3)][-1])
     assert [browser.submit(headers, **key).url for _ in range(2)] == ["/cart"] * 2
     assert (saved(), browser.session()) == (runs, {"items": runs} if place == "session" else {})
+
+
+@pytest.mark.parametrize("has_context", [True, False])
+def test_the_context_of_a_repeat_has_only_the_views_names(browser, settings, has_context):
+    @idempotent
+    def view(request):
+        context = {"rows": Group.objects.all(), "object": None}
+        return TemplateResponse(request, "thanks", context if has_context else None)
+
+    def outer(request):
+        response = view(request)
+        context = response.context_data
+        seen.append(context and {name: value is None for name, value in context.items()})
+        if context is not None:
+            assert context.get("total") is None
+            context["total"] = context["rows"].count()
+        return response
+
+    seen = []
+    use_templates(settings, thanks="Thanks")
+    browser.serve(outer)
+    assert [is_replay(browser.submit()) for _ in range(2)] == [False, True]
+    assert seen == [{"rows": False, "object": True} if has_context else None] * 2
+
+
+def only_once(error):
+    """Return a function that raises from its second call on."""
+
+    def check():
+        if error and Group.objects.filter(name="unique").exists():
+            raise error
+        Group.objects.create(name="unique")
+
+    return check
+
+
+def around_post(before=lambda: None, after=lambda: None):
+    @idempotent
+    class Act(View):
+        def dispatch(self, request):
+            before()
+            response = super().dispatch(request)
+            after()
+            return response
+
+        def post(self, request):
+            return add(request)
+
+    return Act.as_view()
+
+
+@pytest.mark.parametrize("error", [ValueError, Http404, pytest.param(None, id="IntegrityError")])
+def test_an_exception_after_a_repeats_handler_is_only_logged(browser, either_mode, caplog, error):
+    browser.serve(around_post(after=only_once(error)))
+    first, second = browser.submit(), browser.submit()
+    assert (second.get("Location"), saved()) == (first.url, 1)
+    (record,) = (each for each in caplog.records if each.msg == "form_dispatch_failed")
+    assert record.view.endswith(".Act")
+
+
+def test_an_access_check_before_the_handler_still_decides(browser):
+    browser.serve(around_post(before=only_once(Http404)))
+    assert [browser.submit().status_code for _ in range(2)] == [302, 404]
+
+
+@pytest.mark.parametrize("error", [Http404, pytest.param(None, id="IntegrityError")])
+def test_the_fixture_turns_a_repeats_exception_into_a_warning(browser, either_mode, error):
+    browser.serve(around_post(before=only_once(error)))
+    with resend_requests(), pytest.warns(RuntimeWarning, match="got 302, but its repeat raises"):
+        assert (browser.submit({}).status_code, saved()) == (302, 1)

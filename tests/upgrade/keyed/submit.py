@@ -13,6 +13,8 @@ from django.conf import settings
 from django.contrib.auth.models import Group
 from django.http import HttpResponse
 from django.shortcuts import redirect
+from django.template import engines
+from django.template.response import TemplateResponse
 from django.test import Client
 from django.urls import path
 from operations.api.keyed import forms
@@ -27,8 +29,23 @@ def order(request):
     return HttpResponse("Thanks") if request.path == "/script" else redirect("/thanks")
 
 
+@idempotent
+def order_with_page(request):
+    order(request)
+    return TemplateResponse(request, engines["django"].from_string("{{ text }}"), {"text": "a"})
+
+
+def around_page(request):
+    """Read the context, whose names 0.12.0 doesn't store."""
+    response = order_with_page(request)
+    response.context_data["text"] += "-page"
+    return response
+
+
+settings.TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates"}]
 settings.ROOT_URLCONF = __name__
 urlpatterns = [
+    path("page", around_page),
     path("token", idempotent(order)),
     *(path(name, idempotent(field="once")(order)) for name in ("field", "app", "script")),
 ]
@@ -46,4 +63,5 @@ for url, name in (argument.split(":") for argument in sys.argv[1:]):
         headers["X-Requested-With"] = "com.example.app"
     response = client.post(url, fields, headers=headers)
     is_received = b"has been received" in response.content
-    print("received" if is_received else response.get("Location", response.status_code))
+    shown = response.text if url == "/page" else response.get("Location", response.status_code)
+    print("received" if is_received else shown)
