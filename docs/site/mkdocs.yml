@@ -25,6 +25,7 @@ nav:
       - Install: install.md
       - tutorial.md
       - adopt.md
+      - Celery's settings: celery-settings.md
   - Concepts:
       - states.md
       - guarantees.md
