@@ -22,7 +22,13 @@ from operations.database import DatabaseUnavailable, RowLocked, forks, persisten
 from operations.errors import InvalidKey, KeyReused, NotAccepting, QuotaUsedUp
 from operations.kinds import Kind, Payload, drf, payload, registry
 from operations.kinds.encoding import plain
-from operations.kinds.fingerprint import FINGERPRINT_VERSION, digest, essential, means_the_same
+from operations.kinds.fingerprint import (
+    FINGERPRINT_VERSION,
+    digest,
+    essential,
+    is_same_call,
+    means_the_same,
+)
 from operations.kinds.serializer_fields import fields_of, represent, shape_of
 from operations.middleware import chain
 from operations.observability import logs, traces
@@ -31,7 +37,6 @@ from operations.states.acceptance import Accepted
 from operations.states.messages import Envelope
 from sekali import lazy
 from sekali.crashpoints import crash_point
-from sekali.stored_call import MEMBERS, StoredCall
 
 _publish_on_commit = lazy.function("operations.broker.after_commit:publish_on_commit")
 
@@ -280,14 +285,13 @@ class Submission:
         if self.is_partial:
             return False  # a field that is left out does not stand for its default
         stored = persistently(lambda: acceptance.first_payload(found.operation["id"]))
+        if self.kind.task and stored and found.fingerprint_version == FINGERPRINT_VERSION:
+            return is_same_call(self.kind.task, self.sent or {}, stored, found.fingerprint)
         stored = stored and payload.under_current_name(self.kind, stored)
         shape, represented = self.shape, None
         if found.fingerprint_version == 1:
             represented = represent(shape, self.input.data) if self.input else drf.empty
         sent = self.input.sent if self.input else self.sent or {}
-        # The copies of a task's arguments change with its options.
-        if self.kind.task and stored and not StoredCall(stored).is_erased:
-            sent, stored = ({name: each.get(name) for name in MEMBERS} for each in (sent, stored))
         return stored is not None and means_the_same(
             shape, essential(self.kind, sent), essential(self.kind, stored), represented=represented
         )

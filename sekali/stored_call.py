@@ -37,6 +37,7 @@ class Notes(TypedDict, total=False):
     chosen: list[str]
     canvas: str
     is_next: bool
+    is_merged: bool
     personal: list[str]
     list: bool
 
@@ -179,6 +180,11 @@ class StoredCall:
     def is_next(self) -> bool:
         """Whether it is the link of its parent, although it lacks Sekali's key for links."""
         return self._notes.get("is_next", False)
+
+    @property
+    def is_merged(self) -> bool:
+        """Whether a later call with the same ``unique`` value has changed the payload."""
+        return self._notes.get("is_merged", False)
 
     @property
     def copies(self) -> Payload:

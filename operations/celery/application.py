@@ -153,7 +153,7 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
 
         The worker now has its logging and its consumer, and has not taken a message yet.
         """
-        for each in warnings:
+        for each in (*warnings, *(checks.misplaced_options(app) if is_durable else ())):
             if not each.is_silenced():
                 about = {"check": each.id, "reason": each.msg, "hint": each.hint}
                 log.warning("system_check", extra=about)

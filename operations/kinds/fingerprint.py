@@ -7,8 +7,10 @@ out a default. It is compared with the stored payload.
 
 import hashlib
 import json
+from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import MAX_PREC, Context, Decimal
+from itertools import combinations
 from typing import Any
 from uuid import UUID
 
@@ -18,11 +20,15 @@ from operations.kinds import drf
 from operations.kinds.encoding import plain
 from operations.kinds.kind import Kind, Payload
 from operations.kinds.serializer_fields import MISMATCH, child_of, fields_of, fixed_default
+from operations.kinds.task import Task
+from sekali.stored_call import StoredCall
 
 #: Version 1 covered the validated values without defaults, which the payload then held too.
 FINGERPRINT_VERSION = 2
 
 _HALF = 32
+#: Options rarely name more parameters of one task.
+_MOST_COPIES = 3
 #: The types whose JSON form tells all their values apart. That of a secret is only a mask.
 _SIMPLE = (str, int, float, Decimal, UUID, date)
 _EXACT = Context(prec=MAX_PREC)
@@ -48,6 +54,25 @@ def _whole_numbers(value: Any) -> Any:
 def essential(kind: Kind, data: Payload) -> Payload:
     """The input without the kind's incidental fields."""
     return {name: value for name, value in data.items() if name not in kind.incidental}
+
+
+def is_same_call(task: Task, sent: Payload, stored: Payload, fingerprint: str) -> bool:
+    """Whether a Celery call has the same ``args`` and ``kwargs`` as a stored one.
+
+    Of an erased call only the fingerprint is left. That also covers the copies of the arguments
+    which the task's options named at the time, so each set of a few parameters is tried.
+    """
+    call = {name: sent.get(name) for name in ("args", "kwargs")}
+    if not StoredCall(stored).is_erased:
+        return digest(call) == digest({name: stored.get(name) for name in call})
+    named, parameters = task.by_confirmed_name(sent) or {}, task.signature().parameters
+    values = {name: named.get(name, each.default) for name, each in parameters.items()}
+    for count in range(_MOST_COPIES + 1):
+        for copies in combinations(values.items(), count):
+            with suppress(TypeError):  # a default that is no JSON
+                if digest(dict(copies) | call) == fingerprint:
+                    return True
+    return False
 
 
 def without_payload(shape: Any, sent: Payload) -> str:

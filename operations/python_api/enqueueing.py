@@ -125,7 +125,7 @@ class Enqueuer(Generic[P, R]):
                 _read_item(submission, item)
                 keys.append("" if self.kind.fifo else submission.unique_key() or "")
             submissions.append(submission)
-        # Two callers that insert the same unique values in another order would deadlock.
+        # Two callers with the same unique values in opposite orders would store some twice.
         ids = [b""] * len(keys)
         with _owner_checked(), transaction.atomic():
             for index in sorted(range(len(keys)), key=keys.__getitem__):

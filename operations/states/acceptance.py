@@ -9,8 +9,8 @@ from typing import Any
 
 from django.db import connection
 
-from operations.database import Row, execute, fetch_all, fetch_one
-from operations.states import new_rows, plain_calls
+from operations.database import Row, array, execute, fetch_all, fetch_one
+from operations.states import new_rows, plain_calls, unique_values
 from operations.states.bookmarks import FIRST_SEQ
 from operations.states.next_up import TENANT, wake_on_commit
 from operations.states.shared_sql import (
@@ -20,9 +20,10 @@ from operations.states.shared_sql import (
     START_ORDER,
     VISIBLE_COLUMNS,
 )
+from operations.states.unique_values import IS_UNIQUE
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
-from sekali.stored_call import IDENTITY
+from sekali.stored_call import IDENTITY, StoredCall
 
 #: The shortest ``Retry-After`` of a refusal, in seconds.
 SHORTEST_WAIT = 10
@@ -67,8 +68,6 @@ _TIMES = """(
         ) AS given
     ) AS latest
 ) AS times"""
-
-_IS_UNIQUE = "unique_key IS NOT NULL AND state NOT IN ('done', 'failed', 'dead', 'cancelled')"
 
 #: A limit keeps a backlog in the table. A new message would pass it, so the dispatcher sends that.
 _WOULD_OVERTAKE = f"""CASE WHEN %(has_rate)s OR EXISTS (
@@ -139,9 +138,9 @@ _INSERT = new_rows.insert(
     queue="%(queue)s::text",
     canvas="%(canvas)s::jsonb",
 )
-ACCEPT = f"""
+_ACCEPT = f"""
 WITH admitted AS (
-    {_ADMITTED}
+    {_ADMITTED} {{}}
 ), record AS (
     {_RECORD}
 ), new AS MATERIALIZED (
@@ -152,9 +151,17 @@ WITH admitted AS (
 )
 {_INSERT}
 FROM new
-ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING
+ON CONFLICT (kind, unique_key) WHERE {IS_UNIQUE} DO NOTHING
 RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
 """
+ACCEPT = _ACCEPT.format("")
+_VALUE = "%(value)s::text"
+_TRY_LOCK = unique_values.try_lock(_VALUE, "%(lock)s")
+#: Inserts nothing if another caller has stored the ``unique`` value since this caller searched.
+#: In autocommit mode, the lock of that search has ended.
+ACCEPT_UNIQUE = _ACCEPT.format(f"""AND (SELECT {_TRY_LOCK}) AND NOT EXISTS (
+    {unique_values.calls_with(_VALUE)} WHERE id <> ALL(%(seen)s::uuid[])
+)""")
 
 #: The same for an operation that is due at once, and has no deadline, unique value or message.
 #: A connection of the project plans each statement anew, and this one is much quicker to plan.
@@ -185,23 +192,82 @@ WITH admitted AS (
 #: The parameters that only ``ACCEPT`` knows.
 _OPTIONS = ("at", "delay", "deadline", "lifetime", "debounce", "unique_key", "canvas")
 
-#: The weakest lock. Until the caller commits, it keeps the handler from starting, which must see
-#: what the caller has changed. Other callers, claims and the dispatcher do not wait for it.
-JOIN_UNIQUE = f"""
-SELECT {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent, o.expires_at FROM operations_operation AS o
-WHERE kind = %(kind)s AND unique_key = %(unique_key)s AND {_IS_UNIQUE}
-  AND {_IS_ADMITTED}
-FOR KEY SHARE OF o
+
+def _merging(fits: str, merge: str) -> str:
+    """Return a statement that merges a call, or else tries the lock of its ``unique`` value.
+
+    The statement waits for no row. It returns the merged rows, or one row whose ``id`` is NULL.
+    ``has_lock`` is NULL if the lock was not tried.
+
+    :param fits: whether the call may merge with the waiting call ``o``
+    :param merge: a statement that merges with rows of ``same``
+    """
+    return f"""
+WITH same AS MATERIALIZED (
+    {unique_values.calls_with(_VALUE, f"id, seq, unique_key, ({fits}) IS TRUE AS fits")}
+), merged AS ({merge})
+SELECT merged.*, search.*, {unique_values.TRANSACTION_COLUMNS},
+    current_setting('transaction_isolation') = 'read committed' AS sees_commits,
+    CASE WHEN merged.id IS NULL AND (fitting IS NULL OR %(lock)s > 1)
+        AND transaction_timestamp() IS DISTINCT FROM %(no_lock_in)s::timestamptz
+    THEN {_TRY_LOCK} END AS has_lock
+FROM (
+    SELECT array_agg(id) AS seen, array_agg(id) FILTER (WHERE fits) AS fitting,
+        bool_or(unique_key = {_VALUE}) AS is_taken, {_IS_ADMITTED} AS is_admitted
+    FROM same
+) AS search LEFT JOIN merged ON true
+ORDER BY merged.created_at
 """
 
-START_EARLIER = f"""
-UPDATE operations_operation AS o
-SET run_after = start, not_before = start, due_at = start, asleep = start > statement_timestamp(),
-    version = version + 1
-FROM {_TIMES}
-WHERE o.id = %(joined)s AND (asleep AND state = 'pending' AND not_before > start) IS TRUE
-RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
-"""
+
+#: The columns that :func:`_merging` adds to those of a call.
+_SEARCH_COLUMNS = {"seen", "fitting", "is_taken", "is_admitted", "sees_commits", "has_lock"}
+_SEARCH_COLUMNS |= {"began", "lock_timeout", "left_resource"}
+_FITTING = "ARRAY(SELECT id FROM same WHERE fits)"
+#: PostgreSQL checks this again under the row's lock, since a worker may just have taken the call.
+_TAKES_CALLS = f"{IS_UNIQUE} AND unique_key <> id::text AND {_IS_ADMITTED}"
+_IS_PENDING = f"(state = 'pending' AND {_TAKES_CALLS}) IS TRUE"
+
+_IS_TASK = f"starts_with(o.kind, '{CELERY_PREFIX}')"
+#: Celery's ``expires`` of the waiting call and of the new call, and the later of the two.
+_ITS_EXPIRES, _OWN_EXPIRES = "(o.payload #>> '{celery,expires}')", "%(celery_expires)s::text"
+_LATER_EXPIRES = f"""CASE
+    WHEN {_ITS_EXPIRES}::timestamptz > {_OWN_EXPIRES}::timestamptz THEN {_ITS_EXPIRES}
+    WHEN {_ITS_EXPIRES} IS NOT NULL THEN {_OWN_EXPIRES}
+END"""
+_IGNORES_RESULT = "(o.payload #> '{celery,ignore_result}' = 'true') IS TRUE"
+
+
+def _for_both_calls(request: str) -> str:
+    """Return a Celery request that expires, or ignores its result, only if both calls do.
+
+    The note ``is_merged`` tells the worker that a published message may be out of date.
+    """
+    return f"""jsonb_set(({request}) - 'expires' || jsonb_strip_nulls(jsonb_build_object(
+        'expires', {_LATER_EXPIRES}, 'ignore_result', {_IGNORES_RESULT} AND %(ignores_result)s
+    )), '{{sekali,is_merged}}', 'true')"""
+
+
+#: Without ``debounce`` the waiting call keeps its message, which must serve the new call too.
+_SERVES_CALL = f"""o.queue IS NOT DISTINCT FROM %(queue)s::text AND (NOT {_IS_TASK} OR (
+    ({_ITS_EXPIRES} IS NULL OR {_OWN_EXPIRES} IS NOT NULL)
+    AND (%(ignores_result)s OR NOT {_IGNORES_RESULT})
+    AND COALESCE(o.payload #> '{{celery,timelimit}}', '[null, null]') = %(time_limits)s::jsonb
+))"""
+_STARTS_LATER = "(o.asleep AND o.state = 'pending' AND o.not_before > start) IS TRUE"
+_EXPIRES_SOONER = "(o.expires_at < COALESCE(deadline, 'infinity')) IS TRUE"
+
+#: The weakest lock. Until the caller commits, it keeps the handler from starting, which must see
+#: what the caller has changed. Other callers, claims and the dispatcher do not wait for it.
+JOIN_UNIQUE = _merging(
+    _SERVES_CALL,
+    f"""
+SELECT {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent FROM operations_operation AS o, {_TIMES}
+WHERE id = ANY({_FITTING}) AND ({_TAKES_CALLS}) IS TRUE
+  AND NOT {_STARTS_LATER} AND NOT {_EXPIRES_SOONER}
+ORDER BY seq + 0 LIMIT 1 FOR KEY SHARE OF o SKIP LOCKED
+""",
+)
 
 #: The next two statements lock the row until the caller commits, and claims pass over a locked row.
 #: So callers that overlap could keep it from starting for ever. Once a worker has found it locked,
@@ -210,25 +276,53 @@ _LAST_CALL = """CASE WHEN %(is_open)s AND EXISTS (
     SELECT FROM operations_heartbeat WHERE operation = o.id AND claimed_by = ''
 ) THEN o.id::text ELSE o.unique_key END"""
 
-#: The operation stands for both calls, so it expires only when both have.
-EXPIRE_LATER = f"""
-UPDATE operations_operation AS o SET expires_at = deadline, unique_key = {_LAST_CALL}
-FROM {_TIMES}
-WHERE id = %(joined)s AND expires_at < COALESCE(deadline, 'infinity')
+#: The operation stands for both calls, so it gets the earlier start and the later deadline.
+JOIN_WITH_TIMES = f"""
+UPDATE operations_operation AS o
+SET run_after = COALESCE(earlier, run_after), not_before = COALESCE(earlier, not_before),
+    due_at = COALESCE(earlier, due_at), asleep = COALESCE(earlier > statement_timestamp(), asleep),
+    version = version + (earlier IS NOT NULL)::int, unique_key = {_LAST_CALL},
+    expires_at = CASE WHEN {_EXPIRES_SOONER} THEN deadline ELSE expires_at END,
+    payload = CASE WHEN {_IS_TASK} AND {_ITS_EXPIRES} IS NOT NULL
+        THEN jsonb_set(payload, '{{celery}}', {_for_both_calls("o.payload -> 'celery'")})
+        ELSE payload END
+FROM (
+    SELECT id, deadline, CASE WHEN {_STARTS_LATER} THEN start END AS earlier
+    FROM operations_operation AS o, {_TIMES}
+    WHERE id = ANY(%(fitting)s::uuid[]) AND {_IS_PENDING}
+    ORDER BY seq + 0 LIMIT 1 FOR NO KEY UPDATE OF o SKIP LOCKED
+) AS prior
+WHERE o.id = prior.id
+RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
 """
 
 #: Whoever has made an earlier call of a Celery task waits for its result under that call's id.
-_IS_TASK = f"starts_with(o.kind, '{CELERY_PREFIX}')"
-_UNDER_EARLIER_ID = f"""jsonb_set(%(payload)s::jsonb, '{{celery}}', (
+_REQUEST_WITH_EARLIER_ID = f"""
     SELECT COALESCE(jsonb_object_agg(key, value), '{{}}') FROM (
         SELECT * FROM jsonb_each(%(payload)s::jsonb -> 'celery') WHERE key NOT IN {IDENTITY}
         UNION ALL SELECT * FROM jsonb_each(o.payload -> 'celery') WHERE key IN {IDENTITY}
     ) AS member
-))"""
+"""
+_UNDER_EARLIER_ID = (
+    f"jsonb_set(%(payload)s::jsonb, '{{celery}}', {_for_both_calls(_REQUEST_WITH_EARLIER_ID)})"
+)
+_OWN_DEADLINE = """COALESCE(%(deadline)s::timestamptz,
+    GREATEST(start, statement_timestamp()) + %(lifetime)s::float8 * interval '1 second')"""
+#: The last call decides, unless one of the calls has Celery's ``expires``. The option ``expires``
+#: counts from the start, so such a deadline moves with the start.
+_DEBOUNCED_DEADLINE = f"""CASE
+    WHEN NOT {_IS_TASK} OR COALESCE({_ITS_EXPIRES}, {_OWN_EXPIRES}) IS NULL THEN {_OWN_DEADLINE}
+    WHEN o.expires_at IS NULL OR {_OWN_DEADLINE} IS NULL THEN NULL
+    WHEN {_ITS_EXPIRES} IS NOT NULL THEN GREATEST({_OWN_DEADLINE}, o.expires_at)
+    ELSE GREATEST({_OWN_DEADLINE}, o.expires_at + (start - o.not_before))
+END"""
 
 #: The waiting operation becomes that of the latest call. The lock keeps claims away until the
 #: caller commits. One that has reached ``max_delay`` keeps its place in the order and its message.
-DEBOUNCE = f"""
+#:
+#: After a long transaction, several operations may wait with one value. All that are not locked get
+#: the new arguments. The newest must be among them, or its older arguments would run last.
+_DEBOUNCE = f"""
 UPDATE operations_operation AS o
 SET payload = CASE WHEN {_IS_TASK} THEN {_UNDER_EARLIER_ID} ELSE %(payload)s::jsonb END,
     request_id = CASE WHEN {_IS_TASK} THEN o.request_id ELSE %(request_id)s END,
@@ -243,20 +337,23 @@ SET payload = CASE WHEN {_IS_TASK} THEN {_UNDER_EARLIER_ID} ELSE %(payload)s::js
     sent_at = CASE WHEN start <= statement_timestamp() THEN o.sent_at END,
     due_at = CASE WHEN start <= statement_timestamp() AND o.sent_at IS NOT NULL
         THEN o.due_at ELSE start END,
-    expires_at = COALESCE(%(deadline)s::timestamptz,
-        GREATEST(start, statement_timestamp()) + %(lifetime)s::float8 * interval '1 second')
+    expires_at = {_DEBOUNCED_DEADLINE}
 FROM (
     SELECT id, CASE WHEN asleep THEN '' ELSE resource END AS left_resource, GREATEST(
         asked_for, LEAST(quiet_until, created_at + %(max_delay)s::float8 * interval '1 second')
     ) AS start
     FROM operations_operation AS waiting, {_TIMES}
-    WHERE kind = %(kind)s AND unique_key = %(unique_key)s AND {_IS_UNIQUE}
-      AND state IS NOT DISTINCT FROM 'pending' AND {_IS_ADMITTED}
-    FOR NO KEY UPDATE OF waiting
+    WHERE id = ANY({_FITTING}) AND {_IS_PENDING} AND EXISTS (
+        SELECT FROM operations_operation
+        WHERE id = (SELECT id FROM same WHERE fits ORDER BY seq DESC LIMIT 1) AND {_IS_PENDING}
+        FOR NO KEY UPDATE SKIP LOCKED
+    )
+    FOR NO KEY UPDATE OF waiting SKIP LOCKED
 ) AS prior
 WHERE o.id = prior.id
 RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent, left_resource
 """
+DEBOUNCE = _merging("state = 'pending'", _DEBOUNCE)
 
 
 def accept(
@@ -324,28 +421,61 @@ def accept(
         return fetch_one(ACCEPT_NOW_BY_KEY if key else ACCEPT_NOW, parameters, prepared=True)
     if key or unique_key is None:
         return fetch_one(ACCEPT, parameters, prepared=True)
-    join = _debounce if debounce else _join
-    return (
-        join(parameters)
-        or fetch_one(ACCEPT, parameters, prepared=True)
-        or join(parameters)  # another caller was faster
-    )
+    return _accept_unique(parameters, unique_key)
 
 
-def _join(parameters: dict[str, Any]) -> dict[str, Any] | None:
-    """The operation with the same unique key that has not started. The earlier start wins."""
-    row = fetch_one(JOIN_UNIQUE, parameters, prepared=True)
-    if row and row.pop("expires_at"):
-        execute(EXPIRE_LATER, {**parameters, "joined": row["id"]})
-    if row and row["wait"] > 0:
-        return fetch_one(START_EARLIER, {**parameters, "joined": row["id"]}) or row
-    return row
+def _accept_unique(parameters: Row, value: str) -> Row | None:
+    """Merge a call with a waiting one, or else insert it. ``unique_values`` explains the locks."""
+    parameters |= {"value": value, **_celery_parameters(parameters)}
+    parameters["unique_key"] = unique_values.derived_key(value, parameters["id"])
+    turns = unique_values.Turns(value)
+    while True:
+        parameters |= turns.parameters()
+        found = _merge(parameters)
+        if found["id"]:
+            return {name: found[name] for name in found if name not in _SEARCH_COLUMNS}
+        if not found["is_admitted"]:
+            return None
+        turns.note(found)
+        if found["has_lock"] and (row := _insert_with_lock(parameters, found)):
+            return row
+        has_met_caller = found["fitting"] or found["has_lock"] is not None
+        if not (has_met_caller and turns.wait()):
+            return fetch_one(ACCEPT, parameters, prepared=True)
 
 
-def _debounce(parameters: dict[str, Any]) -> dict[str, Any] | None:
-    if row := fetch_one(DEBOUNCE, parameters, prepared=True):
-        wake_on_commit([row.pop("left_resource")])
-    return row
+def _merge(parameters: Row) -> Row:
+    """Try once to merge a call. Return a row as described in :func:`_merging`."""
+    if parameters["debounce"]:
+        rows = fetch_all(DEBOUNCE, parameters, prepared=True)
+        if rows[0]["id"]:
+            wake_on_commit([row["left_resource"] for row in rows])
+        return rows[0]
+    (found,) = fetch_all(JOIN_UNIQUE, parameters, prepared=True)
+    if found["id"] or not found["fitting"]:
+        return found
+    return fetch_one(JOIN_WITH_TIMES, parameters | {"fitting": array(found["fitting"])}) or found
+
+
+def _insert_with_lock(parameters: Row, found: Row) -> Row | None:
+    """Insert a call, if possible under its value itself, where earlier releases look for it."""
+    own = {"seen": array(found["seen"] or ())}
+    # Above READ COMMITTED, a conflict with a row that the transaction cannot see would abort it.
+    may_abort = parameters["is_open"] and not found["sees_commits"]
+    if parameters["lock"] == 1 and not (found["is_taken"] or may_abort):
+        own["unique_key"] = parameters["value"]
+    return fetch_one(ACCEPT_UNIQUE, parameters | own, prepared=True)
+
+
+def _celery_parameters(parameters: Row) -> Row:
+    """Return the options of ``apply_async()`` that decide whether and how a call is merged."""
+    is_task = parameters["kind"].startswith(CELERY_PREFIX)
+    call = StoredCall(json.loads(parameters["payload"]) if is_task else {})
+    return {
+        "celery_expires": call.expires,
+        "ignores_result": bool(call.request.get("ignore_result")),
+        "time_limits": json.dumps(call.time_limits),
+    }
 
 
 def _key_parameters(owner: Any, scope: str, key: str | None) -> dict[str, Any]:
@@ -419,8 +549,11 @@ _OF_MANY_CALLERS = _insert_items(
 ACCEPT_EACH = f"""
 {_OF_MANY_CALLERS}, jsonb_populate_record(NULL::operations_operation, item->5) AS own
 WHERE NOT EXISTS (SELECT FROM {_REFUSING.replace("%(owner)s", "own.owner_id")})
+  AND CASE WHEN own.unique_key IS NULL THEN true
+    WHEN EXISTS ({unique_values.calls_with("own.unique_key::text")}) THEN false
+    ELSE {unique_values.try_lock("own.unique_key")} END
 ORDER BY number
-ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING
+ON CONFLICT (kind, unique_key) WHERE {IS_UNIQUE} DO NOTHING
 RETURNING id
 """
 
@@ -450,7 +583,7 @@ def accept_each(rows: Sequence[Row], debounce: timedelta | None) -> set[uuid.UUI
     """:func:`accept_many` for operations of one kind that differ in owner, scope and context.
 
     :param rows: the columns of each, as for :func:`accept`. The times are those of the first
-    :returns: the ids of those inserted: not the refused, nor those whose unique key is taken
+    :returns: the ids of those inserted: not the refused, nor those whose unique value is in use
     """
     quoted = json.JSONEncoder(default=str).encode
 

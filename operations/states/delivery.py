@@ -104,6 +104,29 @@ def find(id: uuid.UUID) -> Found | None:
     return Found(Stage(row.pop("stage")), sent=sent_at.timestamp() if sent_at else 0, **row)
 
 
+_FINAL_EXPIRES = """
+WITH closed AS (
+    UPDATE operations_operation SET unique_key = id::text WHERE id = (
+        SELECT id FROM operations_operation WHERE id = %(id)s AND (unique_key IS NOT NULL) IS TRUE
+        FOR NO KEY UPDATE SKIP LOCKED
+    )
+    RETURNING payload #>> '{celery,expires}' AS expires
+)
+SELECT (SELECT expires FROM closed) FROM operations_operation
+WHERE id = %(id)s AND (unique_key IS NOT NULL AND state = 'pending') IS TRUE
+"""
+
+
+def final_expires(id: uuid.UUID) -> Row | None:
+    """Let no further call merge with a ``unique`` call, and return a row with Celery's ``expires``.
+
+    That column is NULL while a caller has locked the call, since the caller may move the deadline.
+
+    :returns: None if it is no waiting ``unique`` call
+    """
+    return fetch_one(_FINAL_EXPIRES, {"id": id})
+
+
 def wait_for_commit(id: uuid.UUID, seconds: float | None = None) -> None:
     """Return once no transaction is changing the call, such as a claim whose commit stalls.
 

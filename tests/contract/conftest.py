@@ -1,6 +1,7 @@
 import pytest
 
 from tests.contract.jobs import Operations, Tasks, act_as_child
+from tests.contract.project import Project
 from tests.contract.site import Site
 from tests.operations.celery_tasks.conftest import _own_applications, durable_app  # noqa: F401
 
@@ -19,3 +20,10 @@ def jobs(request, database, broker, locks, cache_server, monkeypatch):
         act_as_child(monkeypatch)
         return Tasks(request.getfixturevalue("durable_app"))
     return Operations()
+
+
+@pytest.fixture
+def project(request, database, broker, locks, cache_server, monkeypatch):
+    """Declares and runs Celery tasks whose calls pass through the dispatcher and the broker."""
+    act_as_child(monkeypatch)
+    return Project(request.getfixturevalue("durable_app"))

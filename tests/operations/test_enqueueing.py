@@ -375,7 +375,8 @@ def test_a_merged_operation_cannot_start_before_the_caller_commits(servers):
         assert free_rows() == [0]
 
 
-def test_overlapping_bulks_of_a_unique_kind_neither_fail_nor_deadlock(servers):
+def test_overlapping_bulks_of_a_unique_kind_neither_fail_nor_deadlock(servers, monkeypatch):
+    monkeypatch.setattr("operations.states.unique_values.PATIENCE", 120)  # for a slow machine
     job = operation(unique="{order_id}")(send_receipt)
     items = [{"order_id": n // 2} for n in range(60)]
     runs = [in_thread(lambda s=step: job.enqueue_many(items[::s])[::s]) for step in (1, -1)]

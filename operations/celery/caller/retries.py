@@ -25,13 +25,9 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
 
     :param store: stores the call in a row of its own, and takes a producer and ``has_returned``
     """
-    submission, first = call.submission, StoredCall(run.claim.payload).request
+    submission = call.submission
     assert submission.sent is not None
-    for mask in first.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them
-        StoredCall(submission.sent).request.setdefault(mask, first[mask])
-    if personal := StoredCall(run.claim.payload).personal_copies(call.named):
-        submission.sent = personal | submission.sent  # a deploy may have removed the option
-        StoredCall(submission.sent).note_personal({*personal, *call.kind.personal})
+    _keep_hidden(call, StoredCall(submission.sent), StoredCall(run.claim.payload))
     payload = {name: submission.sent[name] for name in MEMBERS}
     eta = call.message.time("eta", call.task.app)
     has_same_id = call.task_id == str(run.request["id"])
@@ -61,6 +57,15 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
     run.has_sent_retry = True
     if can_be_next and (retry.postponed or call.is_new):
         run.separate_retry = retry
+
+
+def _keep_hidden(call: OutgoingCall, retry: StoredCall, first: StoredCall) -> None:
+    """Let a retry hide the arguments that the first call hides."""
+    for mask in first.request.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them
+        retry.request.setdefault(mask, first.request[mask])
+    if personal := first.personal_copies(call.named):  # a deploy may have removed the option
+        retry.payload.update(personal | call.named)
+        retry.note_personal({*personal, *call.kind.personal})
 
 
 def _leave_time_to_raise(call: OutgoingCall, eta: datetime | None) -> None:

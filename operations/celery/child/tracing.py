@@ -85,7 +85,7 @@ def _read(
     row = claim.row
     # An older message may have other arguments than the operation has now.
     is_latest = delivery and row.queued_at and row.queued_at.timestamp() == delivery.ticket.sent
-    if delivery and is_latest and not claim.kind.debounce:
+    if delivery and is_latest and not (claim.kind.debounce or StoredCall(row.payload).is_merged):
         args, kwargs, request = delivery.args, delivery.kwargs, delivery.request
     else:
         stored = Message.stored(task, stored_call(claim))

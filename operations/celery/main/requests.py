@@ -9,6 +9,7 @@ import uuid
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from typing import Any
 
@@ -24,6 +25,7 @@ from celery.exceptions import (
     WorkerLostError,
 )
 from celery.states import FAILURE, REJECTED
+from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker import state
 
 import locks
@@ -39,6 +41,7 @@ from operations.celery.child.run_endings import ending_of_run
 from operations.celery.child.session import ProjectSession
 from operations.celery.main import missing_rows, requeueing, writes
 from operations.celery.tasks import declaration
+from operations.celery.tasks.selection import options_of
 from operations.choices import Category, State
 from operations.middleware import chain
 from operations.observability import logs, process_exits
@@ -58,6 +61,7 @@ class StoredRequest:
     request_dict: dict[str, Any]
     _request_dict: dict[str, Any]
     time_limits: Any
+    expires: datetime | None
     time_start: float | None
     hostname: str
     worker_pid: int | None
@@ -210,6 +214,17 @@ class StoredRequest:
         """Record an interruption, unless the child was only to claim the call and not to run it."""
         end = rescue.return_claims_of if self._only_claims else rescue.end_stopped_claims_of
         return end(claimed_by)
+
+    def maybe_expire(self) -> Any:
+        """Ask the row before a message expires, since a merged call may have a later deadline."""
+        if self.ticket and self.expires and self.expires < datetime.now(self.expires.tzinfo):
+            # In an outage, the claim decides for a ``unique`` task.
+            unknown = {"expires": None} if options_of(self.task).get("unique") else None
+            ask = partial(delivery.final_expires, self.ticket.id)
+            if row := writes.if_possible(self.task.name, ask, otherwise=unknown):
+                moment = maybe_iso8601(row["expires"])
+                self.expires = moment and maybe_make_aware(moment, self.task.app.timezone)
+        return self._celery.maybe_expire()
 
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
         is_news = (

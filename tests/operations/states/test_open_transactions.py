@@ -144,7 +144,8 @@ def test_other_schedules_fire_beside_a_transaction_with_the_same_unique_value(is
         count.enqueue()
         elsewhere(scheduler.tick)
     scheduler.tick()
-    assert sorted(Operation.objects.values_list("kind", flat=True)) == ["t.count", "t.other"]
+    counts = ["t.count"] * (1 if is_queued else 2)  # the tick cannot see an uncommitted call
+    assert sorted(Operation.objects.values_list("kind", flat=True)) == [*counts, "t.other"]
 
 
 def test_the_dispatcher_looks_past_locked_operations(index):

@@ -66,6 +66,10 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
     def echo(*args):
         return args[0] if len(args) == 1 else args
 
+    @task(sekali={"unique": "{value}"})
+    def unique_echo(value):
+        return value
+
     @task()
     def tell(*args, name):
         notes.add(name, args[0] if args else "told")

@@ -1,0 +1,112 @@
+"""Keeps callers with the same ``unique`` value from waiting for each other inside PostgreSQL.
+
+An INSERT waits at the unique index for any open transaction that has inserted the same key, and
+such waits can deadlock. So a caller uses the value itself as its ``unique_key`` only while it holds
+the value's advisory lock. The caller merely tries that lock, and sleeps between tries. After about
+a second it stores its call under a *derived key*, which conflicts with no other key. Later callers
+search for both forms.
+
+A savepoint with a short ``lock_timeout`` would also end the wait. But each call would then use a
+subtransaction, and above 64 in a transaction PostgreSQL slows down other connections.
+"""
+
+import hashlib
+import time
+import uuid
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from operations.database import Row
+
+#: The seconds for which one transaction waits for others, over all of its calls.
+PATIENCE = 1.0
+#: After this share of that time, callers compete for a second lock instead. Those who wait for the
+#: same long transaction then store one call between them.
+_SECOND_LOCK_FROM = 0.8
+#: The most values that a transaction locks, because PostgreSQL reserves room for only 64 locks per
+#: connection. An import stores its further values under derived keys.
+MOST_LOCKS = 32
+
+#: Spelled as in the unique index.
+IS_UNIQUE = "unique_key IS NOT NULL AND state NOT IN ('done', 'failed', 'dead', 'cancelled')"
+
+
+def derived_key(value: str, id: uuid.UUID) -> str:
+    """Return a key that only this call has, and that :func:`calls_with` finds."""
+    return f"{hashlib.sha256(value.encode()).hexdigest()}q{id.hex}"
+
+
+def calls_with(value: str, columns: str = "id") -> str:
+    """Return a query for the waiting calls ``o`` of the kind that have this SQL value.
+
+    Letters bound the range of derived keys, because some collations ignore punctuation.
+    ``ORDER BY`` keeps the planner on the unique index.
+    """
+    stem = f"encode(sha256(convert_to({value}, 'UTF8')), 'hex')"
+    return f"""
+    SELECT found.* FROM (
+        VALUES ({value}, {value}), ({stem} || 'p', {stem} || 'r')
+    ) AS keys (low, high), LATERAL (
+        SELECT {columns} FROM operations_operation AS o
+        WHERE kind = %(kind)s AND unique_key BETWEEN low AND high AND {IS_UNIQUE}
+        ORDER BY unique_key
+    ) AS found"""
+
+
+def try_lock(value: str, number: str = "1") -> str:
+    """Return an SQL condition that takes a lock of this SQL value until the transaction ends."""
+    return f"pg_try_advisory_xact_lock(hashtextextended({value}, {number}))"
+
+
+#: The columns that :meth:`Turns.note` reads, apart from ``has_lock``.
+TRANSACTION_COLUMNS = """transaction_timestamp() AS began,
+    extract(epoch FROM current_setting('lock_timeout')::interval)::float8 AS lock_timeout"""
+
+
+@dataclass
+class _Transaction:
+    """What a connection's latest transaction has used up."""
+
+    #: Identifies the transaction, also behind a pooler or if Django doesn't know of it.
+    began: datetime | None = None
+    waited: float = 0
+    locks: set[tuple[str, int]] = field(default_factory=set)
+
+
+class Turns:
+    """The tries of one call: which lock the next try asks for, and when the caller gives up."""
+
+    def __init__(self, value: str) -> None:
+        self._value, self._patience = value, PATIENCE
+        self._attributes = vars(connections[DEFAULT_DB_ALIAS])
+        self._used: _Transaction = self._attributes.get("sekali_unique") or _Transaction()
+        self._tries, self._since = 0, time.monotonic()
+        self.lock = 1
+
+    def parameters(self) -> Row:
+        """Return ``lock``, and in ``no_lock_in`` the transaction that may take no further lock."""
+        is_full = len(self._used.locks) >= MOST_LOCKS
+        return {"lock": self.lock, "no_lock_in": self._used.began if is_full else None}
+
+    def note(self, found: Row) -> None:
+        """Take note of a try that has merged with no call."""
+        # In autocommit mode each try is a transaction, and the wait must still end.
+        if not self._tries and found["began"] != self._used.began:
+            self._used = self._attributes["sekali_unique"] = _Transaction(found["began"])
+        self._tries += 1
+        self._patience = min(PATIENCE, found["lock_timeout"] or PATIENCE)
+        if found["has_lock"]:
+            self._used.locks.add((self._value, self.lock))
+
+    def wait(self) -> bool:
+        """Sleep before the next try. Return False instead if the time is used up."""
+        if (left := self._patience - self._used.waited) <= 0:
+            return False
+        time.sleep(pause := min(0.004 * self._tries, 0.05, left))
+        before, self._since = self._since, time.monotonic()
+        self._used.waited += max(pause, self._since - before)  # a test may have frozen the clock
+        if self._used.waited >= _SECOND_LOCK_FROM * self._patience:
+            self.lock = 2
+        return True

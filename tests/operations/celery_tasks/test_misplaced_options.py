@@ -1,0 +1,36 @@
+"""The warnings of a worker about options and leases that have no effect."""
+
+from celery import Task
+
+from locks import leased
+from operations.celery.checks import misplaced_options
+
+
+def warnings_of(app):
+    return [each.id for each in misplaced_options(app) if "shop.export" in each.msg]
+
+
+def export(): ...
+
+
+def declare(app, function=export, **keywords):
+    return app.task(name="shop.export", shared=False, **keywords)(function)
+
+
+def test_an_option_outside_sekali(durable_app):
+    declare(durable_app, atomic=True)
+    assert warnings_of(durable_app) == ["operations.W060"]
+
+
+def test_a_lease_above_the_task(durable_app, monkeypatch):
+    monkeypatch.setitem(globals(), "export", leased("export", ttl=30)(declare(durable_app)))
+    assert warnings_of(durable_app) == ["operations.W061"]
+
+
+def test_a_correct_task_with_keywords_of_celery_and_of_its_base_class(durable_app, monkeypatch):
+    class ProjectTask(Task):
+        unique = False
+
+    monkeypatch.setitem(globals(), "export", leased("export", ttl=30)(export))
+    declare(durable_app, export, base=ProjectTask, unique=True, expires=60, sekali={"atomic": True})
+    assert warnings_of(durable_app) == []
