@@ -20,14 +20,17 @@ from uuid_utils.compat import uuid7
 from operations.controls import quotas
 from operations.database import DatabaseUnavailable, RowLocked, forks, persistently
 from operations.errors import InvalidKey, KeyReused, NotAccepting, QuotaUsedUp
-from operations.kinds import Kind, Payload, drf, payload, registry
+from operations.kinds import Kind, Payload, drf, payload, registry, seals
 from operations.kinds.encoding import plain
 from operations.kinds.fingerprint import (
     FINGERPRINT_VERSION,
+    agree,
     digest,
     essential,
+    halves,
     is_same_call,
     means_the_same,
+    without_payload,
 )
 from operations.kinds.serializer_fields import fields_of, represent, shape_of
 from operations.middleware import chain
@@ -35,7 +38,7 @@ from operations.observability import logs, traces
 from operations.states import acceptance, new_rows, plain_calls
 from operations.states.acceptance import Accepted
 from operations.states.messages import Envelope
-from sekali import lazy
+from sekali import celery_kinds, lazy
 from sekali.crashpoints import crash_point
 
 _publish_on_commit = lazy.function("operations.broker.after_commit:publish_on_commit")
@@ -137,6 +140,8 @@ class Submission:
     canvas: dict[str, Any] | None = None
     #: For a call that an endpoint makes: the fingerprint of the client's request.
     fingerprint: str = ""
+    #: The kinds that the same endpoint used to start. Their keys count too.
+    former_kinds: Sequence[str] = ()
     #: What :meth:`accept` has returned.
     accepted: Accepted | None = None
     #: The URL parameters that are no fields.
@@ -252,10 +257,13 @@ class Submission:
             if found := self.earlier():
                 return found
             raise
-        if isinstance(outcome, Accepted):
-            return outcome
+        return outcome if isinstance(outcome, Accepted) else self._find_or_store()
+
+    def _find_or_store(self) -> Accepted:
         # No constraint knows the keys that were stored under an earlier name.
-        return (self.kind.aliases and self.earlier()) or self._store()
+        if (self.kind.aliases or self.former_kinds) and (found := self.earlier()):
+            return found
+        return self._store()
 
     def earlier(self, *, expects_new_key: bool = False) -> Accepted | None:
         """Find the operation that this request already has, and count a replay.
@@ -266,18 +274,44 @@ class Submission:
         if self.key is None or self.sent is None:
             return None
         find = partial(acceptance.find_by_key, owner=self.owner, scope=self.scope, key=self.key)
-        for name in (self.kind.name, *self.kind.aliases):
+        for name in (self.kind.name, *self.kind.aliases, *self.former_kinds):
             if found := persistently(partial(find, kind=name, expects_new_key=expects_new_key)):
-                if found.fingerprint == self._fingerprint() or self._means_the_same(found):
+                if self._is_duplicate(found, name):
                     return found
                 if self.input is not None:
                     raise KeyReused(found.operation)
         return None
 
+    def _is_duplicate(self, found: Accepted, kind_name: str) -> bool:
+        """Compare this request with the first one of its key, by the rules of the key's kind."""
+        if kind_name not in self.former_kinds:
+            return found.fingerprint == self._fingerprint() or self._means_the_same(found)
+        if celery_kinds.is_task(kind_name):
+            return self._agrees_with_task(found)
+        kind = registry.find(kind_name) or self.kind  # the former one may have been removed
+        is_exact = found.fingerprint == digest(essential(kind, self.sent or {}))
+        return is_exact or self._agrees_with_payload(found, kind)
+
+    def _fingerprint_for_task(self) -> str:
+        return without_payload(None if self.is_partial else self.shape, self.sent or {})
+
+    def _agrees_with_task(self, found: Accepted) -> bool:
+        """Compare with a request to a task's endpoint, of which only hashes are stored."""
+        own = self._fingerprint_for_task()
+        if not seals.is_sealed(found.fingerprint):
+            return agree(found.fingerprint, own)
+        try:
+            return seals.matches(found.fingerprint, *halves(own))
+        except seals.SecretGone:
+            return True  # a refusal would advise a new key, and so a second call
+
     def _fingerprint(self) -> str:
         return self.fingerprint or digest(essential(self.kind, self.sent or {}))
 
     def _means_the_same(self, found: Accepted) -> bool:
+        return self._agrees_with_payload(found, self.kind)
+
+    def _agrees_with_payload(self, found: Accepted, kind: Kind) -> bool:
         if found.fingerprint_version > FINGERPRINT_VERSION:
             return self.input is not None  # a later release stored it, so it cannot be compared
         if self.fingerprint:
@@ -285,15 +319,16 @@ class Submission:
         if self.is_partial:
             return False  # a field that is left out does not stand for its default
         stored = persistently(lambda: acceptance.first_payload(found.operation["id"]))
-        if self.kind.task and stored and found.fingerprint_version == FINGERPRINT_VERSION:
-            return is_same_call(self.kind.task, self.sent or {}, stored, found.fingerprint)
-        stored = stored and payload.under_current_name(self.kind, stored)
+        is_of_task = celery_kinds.is_task(found.operation["kind"])  # a former kind may not be
+        if kind.task and is_of_task and stored and found.fingerprint_version == FINGERPRINT_VERSION:
+            return is_same_call(kind.task, self.sent or {}, stored, found.fingerprint)
+        stored = stored and payload.under_current_name(kind, stored)
         shape, represented = self.shape, None
         if found.fingerprint_version == 1:
             represented = represent(shape, self.input.data) if self.input else drf.empty
         sent = self.input.sent if self.input else self.sent or {}
         return stored is not None and means_the_same(
-            shape, essential(self.kind, sent), essential(self.kind, stored), represented=represented
+            shape, essential(kind, sent), essential(kind, stored), represented=represented
         )
 
     def _store(self) -> Accepted:

@@ -64,7 +64,7 @@ def check_views(**_: Any) -> list[checks.CheckMessage]:
     urls = list(_urls(get_resolver(), "", set()))
     routes, messages = list(_routes(urls)), list(keyed_checks.check(url.callback for url in urls))
     for route in routes:
-        found = [*_check_permissions(route), *_check_scope(route)]
+        found = [*_check_permissions(route), *_check_scope(route), *_check_former_kinds(route)]
         if view := route.fixed_view():
             with suppress(DatabaseError):  # checks also run before ``migrate``
                 found += _check(view, route.in_url)
@@ -137,7 +137,8 @@ def _check(view: "api.SubmitView", in_url: set[str]) -> Iterator[checks.CheckMes
             )
         return
     if not _overrides(view, "get_serializer"):
-        yield from map(_error, _mismatches(endpoint.task, endpoint.serializer, in_url))
+        supplied = in_url | endpoint.supplied
+        yield from map(_error, _mismatches(endpoint.task, endpoint.serializer, supplied))
     if why := endpoint.why_not_stored():
         # An error would stop all tests of a project that runs them in eager mode or on SQLite.
         yield checks.Warning(why, id="operations.W040")
@@ -168,6 +169,19 @@ def _check_scope(route: _Route) -> Iterator[checks.CheckMessage]:
             hint='Begin it with the middleware\'s scope and a slash, as in f"{tenant}/bulk", and '
             "then silence this check.",
             id="operations.W045",
+        )
+
+
+def _check_former_kinds(route: _Route) -> Iterator[checks.CheckMessage]:
+    """Report a value that would match no stored key, so that duplicate requests ran again."""
+    names = route.attributes.get("former_kinds", route.cls.former_kinds)
+    if isinstance(names, _COMPUTED):
+        return
+    is_list = isinstance(names, list | tuple | set | frozenset)
+    if not (is_list and all(isinstance(name, str) for name in names)):
+        yield _error(
+            'former_kinds takes a list of names, such as ["shop.refund"] for an operation or '
+            '["celery:shop.tasks.refund"] for a Celery task.'
         )
 
 

@@ -1,7 +1,7 @@
 """The view that starts an operation or calls a Celery task."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -54,9 +54,13 @@ class SubmitView(ApiView):
     #: fields become keyword arguments, and a row becomes its primary key.
     serializer_class: type[Serializer[Any]] | None = None
     #: Whether clients may send the version that they rely on. If so, the view implements
-    #: :meth:`current_version`, and the kind has a ``precondition`` that checks
-    #: ``claim.precondition["versions"]`` again before the first effect.
+    #: :meth:`current_version`, and the job checks the version again before its first effect. An
+    #: operation's ``precondition`` reads ``claim.precondition["versions"]``, and a Celery task
+    #: gets the argument ``expected_versions``.
     has_version: ClassVar[bool] = False
+    #: The names of the kinds that this view used to start, such as ``"shop.refund"`` or
+    #: ``"celery:shop.tasks.refund"``. Their idempotency keys still get their first call.
+    former_kinds: Sequence[str] = ()
 
     schema = SubmitSchema()
 
@@ -94,11 +98,9 @@ class SubmitView(ApiView):
         kind = self.get_kind()
         if kind.task is None:
             return None
-        if self.has_version:
-            raise ImproperlyConfigured(
-                "A Celery task checks no precondition. Remove has_version, or use an @operation."
-            )
-        endpoint: TaskEndpoint = _task_endpoint(kind, self.kind, self.serializer_class)
+        endpoint: TaskEndpoint = _task_endpoint(
+            kind, self.kind, self.serializer_class, has_version=self.has_version
+        )
         return endpoint
 
     def serializer_of_kind(self) -> type[Serializer[Any]]:
@@ -208,7 +210,11 @@ class SubmitView(ApiView):
             endpoint.submission if endpoint else partial(Submission, kind)
         )
         submission = make(
-            owner=owner, scope=scope, request_id=ids.request_id, traceparent=ids.traceparent
+            owner=owner,
+            scope=scope,
+            request_id=ids.request_id,
+            traceparent=ids.traceparent,
+            former_kinds=[name for name in self.former_kinds if name != kind.name],
         )
         try:
             return submission, submission.accept(lambda: self._read(request, submission, wait))

@@ -23,7 +23,7 @@ from operations.api import SubmitView, waiting
 from operations.http import request_counts
 from operations.models import IdempotencyRecord, KindControl, Operation
 from tests.contract import feature
-from tests.contract.jobs import Operations
+from tests.contract.jobs import Operations, Tasks
 
 
 @pytest.fixture
@@ -226,7 +226,7 @@ def test_the_document_describes_the_body(jobs, site, restock):
 
 
 @feature("`If-Match` and `precondition`")
-def test_only_an_operation_has_versions(jobs, site, restock):
+def test_a_task_needs_a_parameter_for_versions(jobs, site, restock):
     site.serve(restock, has_version=True, current_version=lambda *_: 2)
     if jobs.is_task:
         (error,) = site.check()
@@ -234,6 +234,74 @@ def test_only_an_operation_has_versions(jobs, site, restock):
     else:
         assert site.check() == []
         assert site.post({"expected_version": 1}).status_code == 412
+
+
+@feature("`If-Match` and `precondition`")
+def test_the_job_gets_the_versions_that_the_view_has_compared(jobs, site):
+    def task(sku: str, expected_versions):
+        return expected_versions
+
+    def operation(claim, sku: str):
+        return claim.precondition and claim.precondition["versions"]
+
+    current = mock.Mock(return_value=2)
+    job = jobs.declare()(task if jobs.is_task else operation)
+    site.serve(job, has_version=True, current_version=current)
+    assert site.check() == []
+    stale = site.post(HTTP_IF_MATCH='"1"')
+    assert (stale.status_code, stale["ETag"]) == (412, '"2"')
+    assert problem(site.post({"expected_versions": [1]})) == (400, "invalid_request")
+
+    def send_all():
+        return [
+            site.post(key="header", HTTP_IF_MATCH='"2", "1"'),
+            site.post({"expected_version": 2}, key="body"),
+            site.post(key="any", HTTP_IF_MATCH="*"),
+            site.post(key="none"),
+        ]
+
+    assert {each.status_code for each in send_all()} == {202}
+    jobs.work()
+    current.return_value = 3
+    assert [each.json()["result"] for each in send_all()] == [[1, 2], [2], None, None]
+    assert set(Operation.objects.values_list("state", flat=True)) == {"done"}
+
+
+@feature("Endpoints")
+@pytest.mark.parametrize("successor", ["operation", "task"])
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_the_key_of_a_former_kind_gets_its_first_call(
+    jobs, site, restock, durable_app, settings, successor, is_sealed
+):
+    settings.SEKALI_SEAL_FINGERPRINTS = is_sealed
+    first = site.post().json()
+    jobs.work()
+
+    @(Tasks(durable_app) if successor == "task" else Operations()).declare()
+    def refill(sku: str, price: Decimal = Decimal("1.5"), quantity: int = 1):
+        pass
+
+    site.serve(refill, former_kinds=["removed.long_ago", first["kind"]])
+    assert site.check() == []
+    for body in ({}, {"quantity": 1, "price": "1.50"}):
+        assert site.post(body).json()["id"] == first["id"]
+    assert problem(site.post({"quantity": 2})) == (422, "idempotency_key_reused")
+    assert site.post(key="new").json()["kind"].endswith("contract.refill")
+
+    for model in (Operation, IdempotencyRecord):  # as if the old job's code had been removed
+        model.objects.filter(kind=first["kind"]).update(kind=f"{first['kind']}.removed")
+    site.serve(refill, former_kinds=[f"{first['kind']}.removed"])
+    assert site.post({"quantity": 1}).json()["id"] == first["id"]
+
+    site.serve(refill)
+    assert site.post().json()["id"] != first["id"]
+
+
+def test_former_kinds_must_be_a_list_of_names(site, restock):
+    for wrong in ("contract.old", [restock], None):
+        site.serve(restock, former_kinds=wrong)
+        (error,) = site.check()
+        assert "former_kinds takes a list of names" in error.msg
 
 
 class IsOwner(IsAuthenticated):

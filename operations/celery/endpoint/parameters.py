@@ -18,6 +18,7 @@ from rest_framework import serializers
 from typing_extensions import is_typeddict
 
 from operations.celery.calls import arguments
+from operations.kinds.own_serializers import for_parameters
 from operations.kinds.serializer_fields import fields_of, shape_of
 from operations.kinds.signature import Annotation, Signature, alternatives
 from sekali.annotations import type_hints
@@ -30,18 +31,23 @@ _NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 
 
 @lru_cache(maxsize=1024)
-def serializer_from_annotations(task: Any) -> type[serializers.Serializer[Any]]:
+def serializer_from_annotations(
+    task: Any, without: frozenset[str] = frozenset()
+) -> type[serializers.Serializer[Any]]:
     """Return a serializer with a field for each of the task's parameters.
 
+    :param without: the parameters that the view supplies, and that a client must not send
     :raises ImproperlyConfigured: the annotations don't say what a client may send
     """
     for parameter in arguments.parameters(task).parameters.values():
-        if problem := _problem_with(task, parameter):
+        if parameter.name not in without and (problem := _problem_with(task, parameter)):
             raise ImproperlyConfigured(
                 f"The parameter {parameter.name!r} of {task.name} {problem}, or give the view a "
                 "serializer_class."
             )
-    return Signature(arguments.function_of(task)).as_serializer(task.name)
+    signature = Signature(arguments.function_of(task))
+    sent = {name: each for name, each in signature.annotations.items() if name not in without}
+    return for_parameters(task.name, sent, signature.defaults)
 
 
 def _problem_with(task: Any, parameter: Parameter) -> str:

@@ -10,16 +10,20 @@ from rest_framework.serializers import Serializer
 
 from operations.celery.caller import left_out
 from operations.celery.caller.call import OutgoingCall, before_storing
+from operations.celery.calls import arguments
 from operations.celery.endpoint import parameters
 from operations.celery.tasks import declaration, selection
 from operations.errors import KeyReused
 from operations.kinds import Kind, Payload, seals
-from operations.kinds.fingerprint import agree, halves, without_payload
+from operations.kinds.fingerprint import halves
 from operations.kinds.payload import Input
 from operations.kinds.serializer_fields import shape_of
 from operations.states.acceptance import Accepted
 from operations.submission import Submission
 from sekali.conf import conf
+
+#: The parameter in which a task gets the versions that its client relies on.
+_VERSIONS = "expected_versions"
 
 
 def kind_of(task: Any) -> Kind:
@@ -50,15 +54,24 @@ class TaskEndpoint:
     :raises ImproperlyConfigured: the view can't work
     """
 
-    def __init__(self, kind: Kind, given: Any, serializer_class: Any) -> None:
+    def __init__(
+        self, kind: Kind, given: Any, serializer_class: Any, *, has_version: bool = False
+    ) -> None:
         task = declaration.tasks[kind.name]
         if isinstance(given, Task) and given.name == task.name:
             task = given.app.tasks[task.name]  # ``shared_task`` returns a proxy
         self.task = task
         self.kind = kind_of(task)
+        if has_version and _VERSIONS not in arguments.parameters(task).parameters:
+            raise ImproperlyConfigured(
+                f"{task.name} can't check a version. Remove has_version, or give the task the "
+                f"parameter {_VERSIONS}."
+            )
+        #: The arguments that the view passes besides the client's input.
+        self.supplied = frozenset([_VERSIONS] if has_version else [])
         self.uses_annotations = serializer_class is None
         if self.uses_annotations:
-            serializer_class = parameters.serializer_from_annotations(task)
+            serializer_class = parameters.serializer_from_annotations(task, self.supplied)
         elif not (isinstance(serializer_class, type) and issubclass(serializer_class, Serializer)):
             raise ImproperlyConfigured("serializer_class takes a subclass of DRF's Serializer.")
         self.serializer: type[Serializer[Any]] = serializer_class
@@ -108,28 +121,25 @@ class TaskSubmission(Submission):
         return Input(sent, payload="", validated="", data=validated)
 
     def _fingerprint(self) -> str:
-        return without_payload(None if self.is_partial else self.shape, self.sent or {})
+        return self._fingerprint_for_task()
 
     def _means_the_same(self, found: Accepted) -> bool:
-        if not seals.is_sealed(found.fingerprint):
-            return agree(found.fingerprint, self._fingerprint())
-        try:
-            return seals.matches(found.fingerprint, *halves(self._fingerprint()))
-        except seals.SecretGone:
-            return True  # a refusal would advise a new key, and so a second call
+        return self._agrees_with_task(found)
 
     def _fingerprint_to_store(self) -> str:
         plain = self._fingerprint()
         return seals.seal(*halves(plain)) if conf.SEKALI_SEAL_FINGERPRINTS else plain
 
-    def _store(self) -> Accepted:
+    def _find_or_store(self) -> Accepted:
         """Call the task unless the key is known, so a repeat reaches no base class or signal."""
         if earlier := self.earlier(expects_new_key=True):
             return earlier
-        task = self.endpoint.task
+        task, kwargs = self.endpoint.task, dict(self._kwargs or {})
+        if _VERSIONS in self.endpoint.supplied:
+            kwargs[_VERSIONS] = self.precondition["versions"] if self.precondition else None
         token = before_storing.set(self._adopt)
         try:
-            task.apply_async((), self._kwargs, key=self.key, scope=self.scope, owner=self.owner)
+            task.apply_async((), kwargs, key=self.key, scope=self.scope, owner=self.owner)
         except KeyReused:
             # A simultaneous request was faster, and may be another spelling of this request.
             if earlier := self.earlier():
