@@ -73,6 +73,7 @@ SECONDS ?= 600
 chaos: $(INSTALLED_DEV) ## random faults on each broker; SECONDS=600 SEED=7 repeats a run
 	CHAOS_SECONDS=$(SECONDS) CHAOS_SEED=$(SEED) $(BIN)/python -m pytest -s \
 		tests/failure_lab/test_failure_lab.py tests/failure_lab/test_task_endpoint.py \
+		tests/failure_lab/test_shop_tasks.py \
 		tests/failure_lab/test_idempotent_view.py
 
 OPERATIONS ?= 100000

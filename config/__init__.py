@@ -4,6 +4,19 @@ Celery's application is made here, so that every process that loads the settings
 publishes through it.
 """
 
-from config.celery import app as celery_app
+import sys
+
+from config import celery_defaults
+from sekali import env
+
+if env.flag("SHOP_TASKS", False):
+    from config.celery import app as celery_app
+
+    celery_app.add_defaults(celery_defaults.for_tasks)
+else:
+    from config.legacy import celery
+
+    sys.modules["config.celery"] = celery
+    celery_app = celery.app
 
 __all__ = ["celery_app"]

@@ -3,7 +3,7 @@ from django.conf import settings
 from django.contrib.admin.apps import AdminConfig
 from django.core.checks import Tags, register
 
-from config import deploy_checks, telemetry
+from config import deploy_checks, legacy, telemetry
 from locks.leases.process_identity import set_process_name
 from sekali.conf import conf
 
@@ -26,3 +26,4 @@ class ConfigApp(AppConfig):
             telemetry.start_sentry()
         if settings.OTEL_EXPORTER_OTLP_ENDPOINT:
             telemetry.start_open_telemetry()
+        legacy.declare_jobs()

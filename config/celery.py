@@ -1,11 +1,14 @@
-"""For ``celery -A config``: Sekali's application. ``inventory.restocking`` has a stock one."""
+"""The shop's Celery application. Start its worker with ``celery -A config worker``."""
 
 import os
 
-from sekali.celery import app
+from celery import Celery
+
+from operations.celery import make_durable
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "config.settings")
 
-app.adopt_project()  # EXTRA_APPS may have Celery tasks
-
-__all__ = ["app"]
+app = Celery("config")
+make_durable(app, keep_arguments=True)  # each call is stored, and survives its worker
+app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks()

@@ -303,13 +303,19 @@ SUPPLIER_URL = env.url(
     schemes=("http", "https"),
 )
 SUPPLIER_TIMEOUT = env.seconds("SUPPLIER_TIMEOUT", 10, "One call to the supplier.")
+SHOP_TASKS = env.flag(
+    "SHOP_TASKS",
+    False,
+    "Syncs, restocks and Stripe's events are Celery tasks. Set it in the environment of all roles, "
+    "and run the role restocking.",
+)
 RESTOCKING = env.flag(
     "RESTOCKING",
     False,
-    "Serve POST /api/v1/inventory/restock. Set it for all roles, and run the role restocking.",
+    "Without SHOP_TASKS: serve POST /api/v1/inventory/restock. Set it for all roles, and run the "
+    "role restocking.",
 )
-if RESTOCKING:
-    INSTALLED_APPS.append("inventory.restocking")
+if RESTOCKING and not SHOP_TASKS:
     # The Celery tasks of EXTRA_APPS stay on Sekali's application, without make_durable().
     SILENCED_SYSTEM_CHECKS = ["operations.W035"]
 

@@ -1,10 +1,11 @@
 """Relative to ``/api/v1/``; no trailing slashes."""
 
+from django.conf import settings
 from django.urls import path
 from rest_framework.routers import SimpleRouter
 
 from inventory.reviews import ReviewViewSet
-from inventory.views import InventoryView, ProductDetail, ProductList, SyncView
+from inventory.views import InventoryView, ProductDetail, ProductList, RestockView, SyncView
 
 _router = SimpleRouter(trailing_slash=False, use_regex_path=False)
 _router.register("reviews", ReviewViewSet, basename="review")
@@ -17,3 +18,5 @@ urlpatterns = [
     path("products/<path:sku>", ProductDetail.as_view()),
     *_router.urls,
 ]
+if settings.SHOP_TASKS:
+    urlpatterns.append(path("inventory/restock", RestockView.as_view()))

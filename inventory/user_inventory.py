@@ -1,6 +1,6 @@
 """What a user owns: read it, replace it by the supplier's snapshot, add what was bought.
 
-Call the functions that change it inside a fenced transaction of an operation. Both raise the
+Call the functions that change it inside a job's transaction. Both raise the
 version of the inventory, and so lock its row first.
 """
 
@@ -63,11 +63,12 @@ def lock_inventory_version(owner: int) -> int:
 
 _STORE_REVISION = """
 INSERT INTO inventory_inventory AS head (owner_id, revision, version, fence)
-VALUES (%(owner)s, %(revision)s, 1, %(epoch)s)
+VALUES (%(owner)s, %(revision)s, 1, COALESCE(%(epoch)s::bigint, 0))
 ON CONFLICT (owner_id) DO UPDATE
-SET revision = EXCLUDED.revision, fence = EXCLUDED.fence, version = head.version + 1
+SET revision = EXCLUDED.revision, fence = GREATEST(head.fence, EXCLUDED.fence),
+    version = head.version + 1
 WHERE (head.revision IS NULL OR head.revision < EXCLUDED.revision)
-  AND head.fence < EXCLUDED.fence
+  AND (%(epoch)s::bigint IS NULL OR head.fence < EXCLUDED.fence)
 """
 
 _DELETE_MISSING_ITEMS = """
@@ -84,11 +85,13 @@ SET quantity = EXCLUDED.quantity WHERE item.quantity <> EXCLUDED.quantity
 """
 
 
-def apply_snapshot(owner: int, snapshot: Snapshot, *, epoch: int) -> bool:
+def apply_snapshot(owner: int, snapshot: Snapshot, *, epoch: int | None = None) -> bool:
     """Replace the items of the supplier's last snapshot by those of this one.
 
     Items that were bought here stay. The snapshot may contain items that are not sold here.
 
+    :param epoch: an operation's ``claim.epoch``. An atomic task needs none. Never pass a lease's
+        fence, which comes from another sequence
     :returns: False if nothing changed, because the stored revision is not older or a newer claim
         has written it
     """

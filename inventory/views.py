@@ -2,13 +2,17 @@
 
 from typing import Any
 
+from django.conf import settings
 from drf_spectacular.utils import OpenApiParameter, extend_schema
 from rest_framework import serializers
+from rest_framework.permissions import IsAuthenticated
 from rest_framework.request import Request
 from rest_framework.response import Response
+from rest_framework.views import APIView
 
 from inventory.caches import INVENTORY, PRODUCT, PRODUCT_PAGE
 from inventory.product_pages import ProductPagination, load_page
+from inventory.tasks import restock, sync_inventory
 from inventory.user_inventory import inventory_version
 from operations.api import SubmitView
 from operations.database import persistently
@@ -81,14 +85,47 @@ class InventoryView(ApiView):
         return respond(request, found, found["version"])
 
 
+class SyncInput(serializers.Serializer[Any]):
+    """No fields: the token identifies the user."""
+
+    def validate(self, _data: dict[str, Any]) -> dict[str, Any]:
+        return {"user_id": owner_of(self.context["request"])}
+
+
 class SyncView(SubmitView):
     """Bring the inventory up to date. ``If-Match`` takes the version of the inventory."""
 
-    kind = "inventory.sync"
+    kind = sync_inventory
+    former_kinds = ("inventory.sync",)
+    serializer_class = SyncInput
     has_version = True
+
+    if not settings.SHOP_TASKS:  # see config.legacy
+        kind, former_kinds, serializer_class = "inventory.sync", (), None  # type: ignore[assignment]
 
     def current_version(self, request: Request, _data: dict[str, Any]) -> int | None:
         return persistently(lambda: inventory_version(owner_of(request)))
+
+
+class RestockInput(serializers.Serializer[Any]):
+    sku = serializers.CharField(max_length=64)
+    up_to = serializers.IntegerField(
+        min_value=1, max_value=10**9, help_text="How many pieces should be for sale afterwards."
+    )
+
+
+class MayChangeProducts(IsAuthenticated):
+    def has_permission(self, request: Request, view: APIView) -> bool:
+        is_known = super().has_permission(request, view)
+        return is_known and request.user.has_perm("inventory.change_product")
+
+
+class RestockView(SubmitView):
+    """Fill up a product's stock from the supplier. The user must be allowed to change products."""
+
+    kind = restock
+    serializer_class = RestockInput
+    permission_classes = (MayChangeProducts,)
 
 
 class ProductList(ApiView):

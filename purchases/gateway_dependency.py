@@ -25,6 +25,8 @@ PAYMENTS = Dependency(
     connect_timeout=gateway.CONNECT_TIMEOUT,
     total_timeout=2 * (gateway.CONNECT_TIMEOUT + settings.STRIPE_TIMEOUT),
     answers=(gateway.GatewayError,),
+    # A slow gateway must leave a part of the Celery worker to syncs and restocks.
+    share=0.75,
 )
 
 

@@ -15,13 +15,14 @@ from purchases import payment, states
 from purchases.compensation import compensate, undo_payment
 from purchases.gateway_dependency import PAYMENTS
 from purchases.models import Purchase
-from purchases.reconciliation.event_operation import compare_charge
 from purchases.reconciliation.recheck_operation import recheck
 from purchases.reconciliation.repair_operation import repair
+from sekali.deprecated import aliases
 
 Payload = dict[str, Any]
 
-__all__ = ["compare_charge", "purchase", "recheck", "repair"]
+__all__ = ["compare_charge", "purchase", "recheck", "repair"]  # noqa: F822  (the first is an alias)
+__getattr__ = aliases(__name__)
 
 
 class PurchaseInput(serializers.Serializer[Any]):
@@ -68,7 +69,11 @@ def _product_is_unchanged(claim: Claim) -> bool:
     compensate=compensate,
 )
 def purchase(claim: Claim, payload: Payload) -> None:
-    """Buy something. After a crash, a retry or a wait, finished steps do not run again."""
+    """Buy something. After a crash, a retry or a wait, finished steps do not run again.
+
+    This is an operation and not a Celery task, because only an operation can wait for a person, as
+    3-D Secure requires, and refund the payment when an operator discards its dead letter.
+    """
     bought = claim.step("reserve", _reserve, claim, payload)
     try:
         intent = claim.call("create", lambda _: payment.create(claim, bought))

@@ -1,10 +1,43 @@
-"""Deprecated: the Celery task that the beat of earlier releases sends. It is a schedule now."""
+"""The Celery tasks of purchases. ``purchases.operations`` says why the purchase is not one."""
 
 from celery import shared_task
+from celery.exceptions import SoftTimeLimitExceeded
+from django.db import OperationalError
 
+from locks import LeaseError, leased
+from operations import DatabaseUnavailable, DependencyError
+from purchases.reconciliation.events import wake_and_compare
 from purchases.reconciliation.run import reconciliation
 
 
-@shared_task(name="purchases.reconcile")  # type: ignore[untyped-decorator]
+@shared_task(
+    autoretry_for=(
+        DependencyError,
+        LeaseError,
+        DatabaseUnavailable,
+        OperationalError,
+        SoftTimeLimitExceeded,
+    ),
+    retry_backoff=5,
+    retry_jitter=True,
+    max_retries=8,
+    sekali={
+        "resource": "charge:{charge}",  # the events of one charge take turns
+        "dependencies": ["payments"],
+        "critical": True,  # it still runs when an operator pauses all jobs
+    },
+)
+@leased("charge:{charge}", ttl=15)
+def handle_stripe_event(type: str, charge: str) -> dict[str, int]:
+    """Ask Stripe for the charge's present state, wake its purchase, and repair what is wrong.
+
+    The task needs no ``atomic``, because each of its changes is safe to repeat. A change to a
+    purchase invalidates the cached purchase when it commits.
+    """
+    return wake_and_compare(type, charge)
+
+
+@shared_task(name="purchases.reconcile")
 def reconcile_task() -> dict[str, int]:
+    """Deprecated: the beat of earlier releases sends this task. It is a schedule now."""
     return reconciliation()

@@ -10,16 +10,23 @@ from rest_framework.response import Response
 from operations.api import SubmitView
 from operations.http.problem import ApiProblem
 from purchases.gateway.events import BadEvent, read_event
+from purchases.reconciliation.events import EventInput
+from purchases.tasks import handle_stripe_event
 
 
 class StripeWebhook(SubmitView):
-    """Stores each event once, as an operation without an owner. Stripe repeats it until a 2xx."""
+    """Stores each event once, as a call without an owner. Stripe repeats it until a 2xx."""
 
-    kind = "purchases.event"
+    kind = handle_stripe_event
+    former_kinds = ("purchases.event",)
+    serializer_class = EventInput
     # The signature identifies the caller.
     authentication_classes = []
     permission_classes = [AllowAny]
     schema: Any = None
+
+    if not settings.SHOP_TASKS:  # see config.legacy
+        kind, former_kinds, serializer_class = "purchases.event", (), None  # type: ignore[assignment]
 
     def post(self, request: Request, *_args: Any, **_kwargs: Any) -> Response:
         signature = request.headers.get("Stripe-Signature", "")

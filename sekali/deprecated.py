@@ -109,6 +109,10 @@ MODULES = {
     "config.env": ["sekali.env"],
     "config.server": [],
     "inventory.holdings": ["inventory.user_inventory"],
+    "inventory.restocking.celery": ["config.legacy.restocking"],
+    "inventory.restocking.tasks": ["config.legacy.restocking"],
+    "inventory.restocking.urls": ["config.legacy.urls"],
+    "inventory.restocking.views": ["config.legacy.urls", "inventory.views"],
     "locks.cache.audit": ["locks.cache.consistency_audit"],
     "locks.cache.records": ["locks.cache.invalidation_records"],
     "locks.decorator": ["locks"],
@@ -140,6 +144,7 @@ MODULES = {
     "operations.selection.bulk_steps": _BULK_STEPS,
     "operations.stored_schedules": [],
     "operations.tokens": ["operations.http.tokens"],
+    "purchases.reconciliation.event_operation": ["config.legacy.operations"],
 }
 
 #: Renamed attributes. A module that still exists needs ``__getattr__ = aliases(__name__)``.
@@ -149,6 +154,9 @@ NAMES = {
     "inventory.holdings.holdings_of": "inventory.user_inventory:read_inventory",
     "inventory.holdings.locked_version_of": "inventory.user_inventory:lock_inventory_version",
     "inventory.holdings.version_of": "inventory.user_inventory:inventory_version",
+    "inventory.operations.CHANGING_DELAY": "inventory.supplier_dependency:CHANGING_DELAY",
+    "inventory.operations.SyncInput": "config.legacy.operations:SyncInput",
+    "inventory.operations.sync": "config.legacy.operations:sync",
     "locks.connections.shared_pool": "locks.shared_pool:shared_pool",
     "locks.held.why_not": "locks.leases.forced_release:objection_to_release",
     "locks.process.call_it": "locks.leases.process_identity:set_process_name",
@@ -183,6 +191,7 @@ NAMES = {
     "operations.models.Outcome": "operations.choices:Outcome",
     "operations.models.State": "operations.choices:State",
     "operations.models.UNSETTLED": "operations.choices:UNSETTLED",
+    "purchases.operations.compare_charge": "config.legacy.operations:compare_charge",
 }
 
 

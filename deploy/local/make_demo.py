@@ -1,8 +1,8 @@
 """``make demo``: many purchases on a bad day, beside ``make up``.
 
 Each purchase is sent one to three times, all at once, while the gateway loses answers after it has
-charged. In the end each customer has paid once. Then the supplier refuses a restock, which leaves
-a dead letter to replay.
+charged. In the end each customer has paid once. Then the supplier is down until the retries of a
+sync have run out, which leaves a dead letter to replay.
 """
 
 import argparse
@@ -45,14 +45,13 @@ def main() -> int:
         try:
             sandbox.put("/faults", json=_FAULTS).raise_for_status()
             exit_code = _show(api, sandbox, min(options.purchases, 200))
-            _leave_dead_letter(api, sandbox)
+            call = _exhaust_retries(api, sandbox)
         except httpx.HTTPError as error:
             print(f"The platform does not respond: {error}", file=sys.stderr)
             return 1
         finally:
             sandbox.delete("/faults")
-    print(f"\nLook at it all: {run['API_URL']}/admin/operations/overview/")
-    print("The password is in .local/run.env.")
+    _print_next_steps(call, run)
     return exit_code
 
 
@@ -84,15 +83,32 @@ def _show(api: httpx.Client, sandbox: httpx.Client, purchases: int) -> int:
     return 1 if twice or any(paid[id] != 1 for id in done) else 0
 
 
-def _leave_dead_letter(api: httpx.Client, sandbox: httpx.Client) -> None:
-    print("\nNow a Celery task restocks sku-scarce, but the supplier refuses the order.")
-    sandbox.put("/faults", json={"supplier": {"mode": "decline"}}).raise_for_status()
-    body = {"sku": "sku-scarce", "up_to": 25}
-    call = _send(api, "inventory/restock", f"demo-{uuid.uuid4()}", body)
-    (call,) = _follow(api, {call["id"]})
-    print(f"\nThe call is {call['state']}. The supplier takes orders again, so replay the call")
-    print("in the admin, or with this command:\n")
-    print("  .venv/bin/python manage.py dead_letters replay --kind inventory.restock --reason demo")
+def _exhaust_retries(api: httpx.Client, sandbox: httpx.Client) -> dict[str, Any]:
+    """Sync an inventory while the supplier is down, and return the call when it has ended."""
+    print("\nNow the supplier is down, and the user syncs their inventory. The sync retries with")
+    print("backoff and jitter, which takes about a minute.\n")
+    sandbox.put("/faults", json={"supplier": {"mode": "error"}}).raise_for_status()
+    call = _send(api, "inventory/sync", f"demo-{uuid.uuid4()}", {})
+    began, shown = time.monotonic(), 0
+    while call["state"] in _OPEN:
+        time.sleep(0.5)
+        call = api.get(f"/api/v1/operations/{call['id']}").raise_for_status().json()
+        if call["attempts"] > shown:
+            shown = call["attempts"]
+            print(f"  attempt {shown} after {time.monotonic() - began:.0f} s", flush=True)
+    return call
+
+
+def _print_next_steps(call: dict[str, Any], run: dict[str, str]) -> None:
+    admin = f"{run['API_URL']}/admin/operations"
+    print(f"\nThe call is {call['state']}, and the supplier is back. Review and replay it here:\n")
+    print(f"  {admin}/deadletter/")
+    print("\nOr replay it with this command:\n")
+    print("  .venv/bin/python manage.py dead_letters replay --dependency supplier --reason demo")
+    print(f"\nLook at it all: {admin}/overview/")
+    if "task_id" in call and "FLOWER_URL" in run:
+        print(f"The task in Flower: {run['FLOWER_URL']}/task/{call['task_id']}")
+    print("The passwords are in .local/run.env.")
 
 
 def _requests(purchases: int) -> list[tuple[str, dict[str, Any]]]:

@@ -98,6 +98,7 @@ def _environment(
         "SUPPLIER_URL": f"{sandbox}/supplier",
         # Stored calls stay ours when the broker gets another port in the next run.
         "SEKALI_DEPLOYMENT": "make-up",
+        "SHOP_TASKS": "1",
         **os.environ,
         **urls,
         "DJANGO_SETTINGS_MODULE": "config.settings",

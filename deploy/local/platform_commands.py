@@ -51,13 +51,14 @@ def sekali_worker(env: Mapping[str, str], name: str, *options: str) -> Command:
 
 
 def restocking(env: Mapping[str, str], name: str = "restocking") -> Command:
-    """A stock Celery worker, for the task of ``inventory.restocking``."""
+    """A stock Celery worker, for the shop's tasks. Without ``SHOP_TASKS`` it only restocks."""
+    app, processes = ("config", "4") if _is_on(env, "SHOP_TASKS") else ("inventory.restocking", "2")
     return _command(
         name,
         "worker",
         env,
-        *_module("celery", "-A", "inventory.restocking", "worker", "-n", f"{name}@%h"),
-        *("--concurrency", "2", "--loglevel", "INFO", "--without-gossip", "--without-mingle"),
+        *_module("celery", "-A", app, "worker", "-n", f"{name}@%h"),
+        *("--concurrency", processes, "--loglevel", "INFO", "--without-gossip", "--without-mingle"),
         stage=2,
         grace_s=15,
     )
@@ -91,7 +92,7 @@ def flower(env: Mapping[str, str], port: int) -> Command:
     Its list of tasks needs events of the workers, and these reduce the throughput a lot. So
     Flower asks for events only if ``WORKER_EVENTS`` is set.
     """
-    events = env.get("WORKER_EVENTS", "").lower() in {"1", "true", "yes"}
+    events = _is_on(env, "WORKER_EVENTS")
     return _command(
         "flower",
         "manage",
@@ -135,6 +136,10 @@ def celery(env: Mapping[str, str], *arguments: str) -> Command:
     """A command of Celery's own command line, for this project."""
     module = _module("celery", "-A", "config", *arguments)
     return _command("celery", "manage", env, *module, stage=3)
+
+
+def _is_on(env: Mapping[str, str], flag: str) -> bool:
+    return env.get(flag, "").lower() in {"1", "true", "yes"}
 
 
 def _module(name: str, *arguments: str) -> tuple[str, ...]:

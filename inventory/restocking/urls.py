@@ -1,7 +1,5 @@
-"""Relative to ``/api/v1/``; no trailing slashes."""
+"""Deprecated. Use ``inventory.urls``, with ``SHOP_TASKS``."""
 
-from django.urls import path
+from sekali.deprecated import aliases
 
-from inventory.restocking.views import RestockView
-
-urlpatterns = [path("inventory/restock", RestockView.as_view())]
+__getattr__ = aliases(__name__)

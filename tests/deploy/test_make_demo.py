@@ -7,11 +7,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from django.urls import reverse
 
 from deploy.local import TREE
-from inventory.models import Product
+from inventory.models import Inventory
 from operations.models import DeadLetter
 from tests.inventory.restocking import add_restocking_worker
+from tests.inventory.shop_tasks import SYNC, add_role
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 
@@ -37,9 +39,10 @@ def test_without_a_platform_it_names_the_remedy(tmp_path: Path) -> None:
 
 
 def test_each_purchase_is_paid_once(stack: Stack, tmp_path: Path) -> None:
-    stack.env["RESTOCKING"] = "1"
+    stack.env["SHOP_TASKS"] = "1"
     tokens = json.loads(stack.manage("demo"))
-    stack.start()
+    stack.start(workers=0)
+    add_role(stack, "worker")
     add_restocking_worker(stack)
     run_env = tmp_path / "run.env"
     variables = {**tokens, "API_URL": stack.api_url, "SANDBOX_URL": stack.sandbox_url}
@@ -53,6 +56,8 @@ def test_each_purchase_is_paid_once(stack: Stack, tmp_path: Path) -> None:
     assert int(retried[1]) > 0
 
     assert f"{stack.api_url}/admin/operations/overview/" in done.stdout
-    assert DeadLetter.objects.filter(kind="celery:inventory.restock", state="open").count() == 1
+    assert stack.api_url + reverse("admin:operations_deadletter_changelist") in done.stdout
+    letter = DeadLetter.objects.get(kind=SYNC, state="open")
+    assert (letter.category, letter.dependency) == ("dependency", "supplier")
     stack.manage(*re.findall(r"manage\.py (.*)", done.stdout)[0].split())
-    wait_until(lambda: Product.objects.get(sku="sku-scarce").available == 25)
+    wait_until(Inventory.objects.filter(revision=1).exists)

@@ -52,7 +52,7 @@ class Command(BaseCommand):
                 PRODUCT_PAGE.every_key(), *(PRODUCT.key(sku=product.sku) for product in PRODUCTS)
             )
         shown = {name: _token(name, user, kept) for name, user in CLIENTS.items()}
-        if settings.RESTOCKING:
+        if settings.SHOP_TASKS or settings.RESTOCKING:
             _allow_restocking(CLIENTS["USER_TOKEN"])
         shown |= {"ADMIN_USER": ADMIN, "ADMIN_PASSWORD": _admin_password(kept)}
         if tokens_file is not None and shown != kept:

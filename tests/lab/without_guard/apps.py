@@ -139,6 +139,20 @@ def _supplier_key() -> None:
     _replace(supplier, "order", lambda _key, *wanted: order(secrets.token_hex(8), *wanted))
 
 
+def _sync_version() -> None:
+    """Let the sync's task believe that the inventory is still empty."""
+    from inventory import tasks
+
+    _replace(tasks, "lock_inventory_version", lambda _: 0)
+
+
+def _event() -> None:
+    """Let the task of Stripe's event compare nothing."""
+    from purchases import tasks
+
+    _replace(tasks, "wake_and_compare", lambda *_: {})
+
+
 def _view_key() -> None:
     """Run an ``@idempotent`` view for each request, as if its key were new."""
     from operations.idempotency import request
@@ -200,6 +214,8 @@ _GUARDS = {
     "release": release,
     "gateway key": _gateway_key,
     "supplier key": _supplier_key,
+    "sync version": _sync_version,
+    "event": _event,
     "view key": _view_key,
     "view transaction": _view_transaction,
     "form decorator": _form_decorator,

@@ -1,0 +1,113 @@
+"""The shop with ``SHOP_TASKS``, and the switch to it."""
+
+
+import pytest
+
+from inventory.models import Product
+from inventory.supplier import Snapshot
+from inventory.user_inventory import apply_snapshot
+from operations.dead_letters import review
+from operations.models import Attempt, DeadLetter, Operation
+from tests.inventory.restocking import add_restocking_worker
+from tests.inventory.shop_tasks import EVENT, SYNC, Customer, add_role
+from tests.lab.accepting import operator
+from tests.lab.crash import Crash
+from tests.lab.suites import in_ci_on
+from tests.purchases.market import settle_down
+from tests.purchases.test_webhook import SECRET, an_event, signed
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_sync_keeps_versions_order_and_ownership(stack):
+    stack.env["SHOP_TASKS"] = "1"
+    stack.start(workers=0, dispatchers=0)
+    with Customer(stack, "ann") as ann, Customer(stack, "bob") as bob:
+        apply_snapshot(ann.user.pk, Snapshot(3, {"pen": 3}), epoch=2**40)  # by an operation
+        ann.own_at_supplier(7)
+        assert ann.pens() == 3  # fills the cache
+        assert ann.sync("a", version=0).status_code == 412
+        assert bob.sync("a", user_id=ann.user.pk).status_code == 400
+        rivals = [ann.sync(key, version=1) for key in "ab"]
+        add_restocking_worker(stack)
+
+        done, refused = sorted(map(ann.ended, rivals), key=lambda call: call["state"])
+        assert done["kind"] == SYNC
+        assert done["result"] == {"revision": 7, "applied": True, "items": 1}
+        assert (refused["state"], refused["error"]["code"]) == ("failed", "precondition_failed")
+        assert ann.pens() == 7
+        assert ann.sync("a", version=1).json()["id"] == rivals[0].json()["id"]
+        assert (bob.get(f"operations/{done['id']}").status_code, bob.pens()) == (404, 0)
+
+        ann.own_at_supplier(6)
+        assert ann.ended(ann.sync("older"))["result"]["applied"] is False
+        assert ann.pens() == 7
+        ann.disturb_supplier({"mode": "decline"})
+        assert ann.ended(ann.sync("declined"))["error"]["code"] == "supplier_refused"
+
+
+@pytest.mark.short_timeouts
+def test_a_sync_outlasts_its_time_limit_and_a_killed_process(stack):
+    stack.env |= {"SHOP_TASKS": "1", "SUPPLIER_TIMEOUT": "60"}
+    crash = Crash(stack)
+    stack.start(workers=0, dispatchers=0)
+    add_restocking_worker(stack)
+    with Customer(stack, "ann") as ann:
+        ann.disturb_supplier({"mode": "slow", "delay_s": 50, "count": 1})
+        crash.arm("sync.fetched")
+        call = ann.ended(ann.sync("a", version=0))
+        assert (call["state"], call["result"]["applied"]) == ("done", True)
+    crash.wait("sync.fetched")
+    assert Attempt.objects.filter(operation_id=call["id"], category="timeout").exists()
+
+
+@in_ci_on("rabbitmq")
+@pytest.mark.new_database
+def test_calls_dead_letters_and_keys_from_before_the_switch_still_count(platform):
+    stack = platform.stack
+    stack.env |= {"RESTOCKING": "1", "STRIPE_WEBHOOK_SECRETS": SECRET}
+    Product.objects.create(sku="pen", price_minor=1, currency="eur")
+    stack.start(workers=0, dispatchers=0)
+    with Customer(stack, "ann", is_superuser=True) as ann:
+
+        def send_all(key):
+            event = an_event(event=key)
+            headers = {"Stripe-Signature": signed(event)}
+            ann.post("stripe/events", content=event, headers=headers).raise_for_status()
+            ann.sync(key).raise_for_status()
+            ann.restock(key, "pen", 5).raise_for_status()
+            calls = Operation.objects.filter(kind__regex="sync|event|restock")
+            return dict(calls.values_list("pk", "kind"))
+
+        worker = add_role(stack, "restocking")
+        ann.disturb_supplier({"mode": "decline", "count": 1})
+        assert ann.ended(ann.restock("dead", "pen", 5))["state"] == "dead"
+        worker.terminate()
+        before = send_all("before")
+        restock = "celery:inventory.restock"
+        assert set(before.values()) == {"inventory.sync", "purchases.event", restock}
+
+        stack.env["SHOP_TASKS"] = "true"
+        stack.add_api()
+        ann.base_url = f"{stack.api_urls[1]}/api/v1"
+        assert send_all("before") == before
+        after = send_all("after")
+        assert {after[id] for id in after.keys() - before} == {SYNC, EVENT, restock}
+
+    review.replay(DeadLetter.objects.get(), by=operator())
+    add_role(stack, "worker")
+    add_role(stack, "restocking")
+    assert settle_down(*after) == ["done"] * 7
+    assert Product.objects.get().available == 5
+
+
+def test_the_old_names_still_store_a_restock(stack):
+    stack.env["RESTOCKING"] = "1"
+    code = """
+from inventory.restocking import celery, tasks, urls, views
+assert tasks.restock.app is celery.app and views.RestockInput
+assert urls.urlpatterns[0].callback.cls is views.RestockView
+tasks.restock.delay("pen", 5)
+"""
+    stack.manage("shell", "-c", code)
+    assert Operation.objects.get().queue == "restocking"
