@@ -97,6 +97,7 @@ def test_a_hosts_own_packages_gain_no_modules(tmp_path):
         package = tmp_path / name.partition(".")[0]
         package.mkdir(exist_ok=True)
         (package / "__init__.py").touch()
+        tmp_path.joinpath(*name.split(".")[:-1]).mkdir(exist_ok=True)
     script = f"""
 import importlib.util, sys
 sys.path.append({str(TREE)!r})
