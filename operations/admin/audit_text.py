@@ -137,6 +137,8 @@ def _deed(
         case "run.start", {"action": what}:
             aim = {"cancel": "cancel calls", "run_again": "run calls again"}.get(what)
             chosen = _text(after.get("selection") or after.get("filter") or "all")
+            if "cancelled_by" in after:
+                chosen += f"; cancelled by run {after['cancelled_by']}"
             limit = f"; at most {after['limit']}" if "limit" in after else ""
             return f"{done} to {aim or f'{what} dead letters'} ({chosen}{limit})"
     return _with_changes(done, subject, before, after)

@@ -102,8 +102,11 @@ def _list_of(request: HttpRequest) -> str:
 def _show(
     request: HttpRequest, template: str, title: str, calls: CallFilter, **more: Any
 ) -> HttpResponse:
-    back = _list_of(request)
-    more |= {"parents": [(back, "Calls")], "back": back, "conditions": call_conditions(calls)}
+    back, parent = _list_of(request), "Calls"
+    if calls.cancelled_by:  # the list of calls has no such filter
+        back = reverse("admin:operations_replayrun_change", args=[calls.cancelled_by])
+        parent = f"Cancel run {calls.cancelled_by}"
+    more |= {"parents": [(back, parent)], "back": back, "conditions": call_conditions(calls)}
     return show(request, admin.site, template, title, **more)
 
 
@@ -165,10 +168,11 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
         found = run_preview.preview(action, calls, LIMITS, skip_surprises=True)
     if found.is_complete and not found.surprises:
         form.fields.pop(_INCLUDE, None)
+    again = "Run these again" if calls.cancelled_by else "Run all again"
     return _show(
         request,
         "bulk",
-        "Cancel all" if action == BulkAction.CANCEL else "Run all again",
+        "Cancel all" if action == BulkAction.CANCEL else again,
         calls,
         action=action,
         form=form,
@@ -183,6 +187,7 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
         at_once=_begins_at_once(action, calls, found.counted if found.is_complete else None),
         undo_time=conf.SEKALI_UNDO_TIME,
         of_successes=calls.state == State.DONE,
+        undoes_cancel=bool(calls.cancelled_by),
         by_argument=bool(calls.where),
         how_to_keep=HOW_TO_KEEP,
         may_decide=request.user.has_perm(access.needed_for(action)),

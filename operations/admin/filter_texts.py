@@ -10,7 +10,7 @@ from operations.templatetags.sekali_admin import state_label
 
 def list_address(calls: CallFilter) -> str:
     """The list of what a filter matches; empty if no list has such a filter."""
-    if len(calls.kinds) > 1 or len(calls.where) > 1:
+    if len(calls.kinds) > 1 or len(calls.where) > 1 or calls.cancelled_by:
         return ""
     return reverse("admin:operations_operation_changelist", query=calls.as_query())
 
@@ -24,6 +24,7 @@ def call_conditions(calls: CallFilter) -> list[tuple[str, str]]:
         *((name, local_text(at)) for name, at in times.items() if at),
         ("queue", calls.queue),
         ("tenant", calls.scope),
+        ("cancelled by run", str(calls.cancelled_by or "")),
         ("names", "confirmed" if calls.confirm_names else ""),
     ]
     return [*((name, text) for name, text in named if text), *calls.where]

@@ -3,16 +3,19 @@
 import argparse
 import json
 from dataclasses import replace
+from functools import reduce
+from operator import or_
 from typing import Any
 from uuid import UUID
 
 from django.core.management.base import BaseCommand, CommandError
 from django.db.models import Q, QuerySet
 from django.utils import timezone
+from django.utils.text import Truncator
 
 from locks.management.table import aligned
 from operations.celery.calls.message import operation_id_of, request_id_of
-from operations.celery.operators.describing import HOW_TO_KEEP
+from operations.celery.operators.describing import HOW_TO_KEEP, arguments_line
 from operations.choices import ENDED, BulkAction, RunAction, RunState, State
 from operations.controls import argument_values, kind_names
 from operations.controls.call_marks import as_field, marks_of
@@ -20,6 +23,7 @@ from operations.controls.operation_conditions import STATES
 from operations.kinds import registry
 from operations.management import finding, letter_runs, run_output, selecting
 from operations.management.author import author_of
+from operations.management.backend_states import BackendStates
 from operations.management.names import whole_name
 from operations.models import Operation, ReplayRun
 from operations.observability.durations import local
@@ -34,7 +38,7 @@ from sekali.one_line import one_line
 #: What a command reads of the arguments of calls before it answers.
 LIMITS = Limits(seconds=60)
 #: The options that narrow the calls of a pattern.
-FILTERS = ("where", "state", "since", "until", "queue", "scope", "confirm_names")
+FILTERS = ("where", "state", "since", "until", "queue", "scope", "confirm_names", "cancelled_by")
 _NOT_WAITING = "No such call is waiting."
 _HOW_TO_GO_AHEAD = "Nothing was changed. To go ahead, add a --reason for the audit log."
 _SPARED = "Operations match too, and are left out. For those, repeat the command with --operations."
@@ -44,13 +48,15 @@ _PACE = Pace()
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--id", metavar="TASK_ID", help="Only the calls with this task id.")
+    add("--id", action="append", metavar="TASK_ID", help="Only this task id. May be repeated.")
     selecting.add_arguments(parser)
     add("--state", help="Only this state of the admin's list, such as dead or retrying.")
     add("--since", help="Accepted at this time or later, e.g. 2026-01-31.")
     add("--until", help="Accepted before this time.")
     add("--operations", action="store_true", help="The pattern is for operations, not tasks.")
     add("--group-by", metavar="NAME", help="With waiting: count the values of this argument.")
+    add("--results", action="store_true", help="With waiting: add the result backend's state.")
+    add("--cancelled-by", metavar="RUN", help="With run-again: the calls of this bulk cancel.")
     add("--rate", type=float, help=f"With run-again: calls per second (default {_PACE.rate:g}).")
     add("--canary", type=int, help=f"Try this many before the rest (default {_PACE.canary}).")
     add("--failure-limit", type=float, help="Pause when more than this fraction fails.")
@@ -75,11 +81,17 @@ class BulkActions:
         values = {name: options[name] for name in FILTERS if name != "where"}
         if values["state"] is None and not self.is_again:
             values["state"] = "pending"
-        if options["id"] == "":
+        ids = options["id"]  # call_command() passes a single id as it is
+        self.ids = [str(ids)] if isinstance(ids, str | UUID) else list(ids or ())
+        if ids is not None and not (self.ids and all(self.ids)):
             raise CommandError("--id: Enter a value, or leave it out.")
+        #: Whether a bulk cancel alone names the calls, which may be both tasks and operations.
+        self.is_whole_cancel = bool(
+            options["cancelled_by"] and options["pattern"] is None and not options["operations"]
+        )
         self.kinds = self._named_kinds(values["state"])
         where = (options["where"] or ()) if self.kinds else ()
-        self.calls = call_filter.parse(self.kinds, values, where)
+        self.calls = call_filter.parse(() if self.is_whole_cancel else self.kinds, values, where)
 
     def _named_kinds(self, state: str | None) -> list[str]:
         """A pattern means tasks, unless ``--operations`` is given.
@@ -101,16 +113,16 @@ class BulkActions:
         self.fits_only_operations = bool(operations and not tasks)
         has_filter = any(self.options[name] is not None for name in (*FILTERS, "group_by"))
         may_fall_back = self.is_again or (self.options["action"] == "waiting" and has_filter)
-        self.spared_kinds = operations if tasks and not self.options["operations"] else []
+        takes_operations = self.options["operations"] or self.is_whole_cancel
+        self.spared_kinds = operations if tasks and not takes_operations else []
         if self.options["operations"] or (may_fall_back and self.options["pattern"] and not tasks):
             return operations
-        return tasks
+        return tasks + operations if self.is_whole_cancel else tasks
 
     def _rows(self, *, or_mixed: bool = False) -> QuerySet[Operation]:
         rows = self.calls.rows() if self.kinds else Operation.objects.none()
-        if task_id := self.options["id"]:
-            chosen = Q(request_id=request_id_of(task_id), payload__celery__id=task_id)
-            rows = rows.filter(Q(pk=operation_id_of(task_id)) | chosen)
+        if self.ids:
+            rows = rows.filter(reduce(or_, map(_has_task_id, self.ids)))
         if self.calls.where:
             found = call_filter.find(rows, self.calls, Limits())
             return call_filter.with_ids(found.ids + found.mixed * or_mixed)
@@ -123,7 +135,7 @@ class BulkActions:
 
     def _mention_spared_operations(self) -> None:
         """Say if the filter matches operations too, since ``'*'`` seems to include them."""
-        if not self.spared_kinds or self.options["id"] or self.options["json"]:
+        if not self.spared_kinds or self.ids or self.options["json"]:
             return
         spared = replace(self.calls, kinds=tuple(self.spared_kinds))
         if call_filter.find(spared.rows(), spared, _FOR_A_HINT, enough=1).ids:
@@ -134,11 +146,14 @@ class BulkActions:
         self._write_remarks()
         limit = self.limit or finding.LIMIT
         if self.options["group_by"] is not None:
+            if self.options["results"]:
+                raise CommandError("Use either --results or --group-by.")
             self._write_values(self.options["group_by"], limit)
             return
         if not (self.kinds or self.options["json"]) and self.fits_only_operations:
             self.err.write(self._no_such_kind(), str)
         waiting = self._rows(or_mixed=True)
+        results = BackendStates(self.err) if self.options["results"] else None
         calls: list[dict[str, Any]] = [
             {
                 "task": celery_kinds.task_name(row.kind),
@@ -147,15 +162,17 @@ class BulkActions:
                 "attempts": row.attempts,
                 "operation": str(row.pk),
                 "task_id": row.task_id,
+                **({"result": results.state_of(row)} if results else {}),
+                "arguments": arguments_line(row),
             }
             for row in waiting.order_by("not_before", "seq")[:limit].iterator(100)
         ]
         if self.options["json"]:
             self.out.write(json.dumps(self._with_marks(calls), default=str))
             return
-        names = "task", "id", "due", "attempts", "operation"
-        shown = (call | {"due": f"{local(call['due']):%Y-%m-%d %H:%M:%S}"} for call in calls)
-        self._write_table(names, [[str(call[name]) for name in names] for call in shown])
+        last = ("result", "arguments") if results else ("arguments",)
+        names = "task", "id", "due", "attempts", "operation", *last
+        self._write_table(names, [[_cell(name, call[name]) for name in names] for call in calls])
         self._write_total(waiting.count())
         if self.calls.state == State.DONE:
             finding.mention_losses(self.command, [call["operation"] for call in calls])
@@ -204,7 +221,7 @@ class BulkActions:
         options, is_replay = self.options, self.is_again and self.calls.state == State.DEAD
         if not is_replay:
             actions.check(self.action, self.calls)
-        if not (options["pattern"] or options["id"]):
+        if not (options["pattern"] or self.ids or self.is_whole_cancel):
             by_id = "" if self.is_again else " or by --id"
             raise CommandError(f"Name the calls by a pattern{by_id}. '*' stands for all.")
         if not self.kinds:
@@ -212,7 +229,7 @@ class BulkActions:
             raise CommandError(first + self._no_such_kind())
         pace = self._pace()
         self._mention_spared_operations()
-        if options["id"]:
+        if self.ids:
             self._cancel_by_id()
         elif is_replay:
             self._replay(pace)
@@ -296,7 +313,7 @@ class BulkActions:
             )
         if found.chord_warning:
             notes.append(found.chord_warning)
-        if self.is_again and not self.calls.state:
+        if self.is_again and not (self.calls.state or self.calls.cancelled_by):
             notes.append("Calls that have succeeded are left out. For those, add: --state done")
         return notes
 
@@ -342,7 +359,9 @@ class BulkActions:
         self.err.write(f"This is run {run.pk}. It goes on if you interrupt this command.", str)
         count = self._cancelled_by(run)
         if not (is_new or self.limit) and self._rows().filter(cancel_requested=False).exists():
-            count += self._cancelled_by(self._start(None)[0])  # they came after the earlier run
+            run, _ = self._start(None)
+            self.err.write(f"Run {run.pk} cancels the calls that have arrived since.", str)
+            count += self._cancelled_by(run)
         self._write_cancelled(count)
 
     def _cancelled_by(self, run: ReplayRun) -> int:
@@ -357,9 +376,13 @@ class BulkActions:
         return run.succeeded
 
     def _cancel_by_id(self) -> None:
-        ids = list(self._rows().order_by("seq").values_list("pk", flat=True)[: self.limit])
+        rows = self._rows()
+        ids = list(rows.order_by("seq").values_list("pk", flat=True)[: self.limit])
         if not (reason := self.options["reason"]):
             raise CommandError("Give a --reason for the audit log.")
+        for task_id in self.ids if ids else ():
+            if not rows.filter(_has_task_id(task_id)).exists():
+                self.err.write(one_line(f"{task_id}: {_NOT_WAITING}"), str)
         self._write_cancelled(
             interventions.apply("cancel", ids, author_of(self.options["by"]), reason)
         )
@@ -371,6 +394,20 @@ class BulkActions:
         self.out.write(
             json.dumps({"cancelled": count}) if as_json else f"Cancelled calls: {count}."
         )
+
+
+def _has_task_id(task_id: str) -> Q:
+    chosen = Q(request_id=request_id_of(task_id), payload__celery__id=task_id)
+    return Q(pk=operation_id_of(task_id)) | chosen
+
+
+def _cell(column: str, value: Any) -> str:
+    """Return a value as the table of waiting calls prints it."""
+    if column == "due":
+        return f"{local(value):%Y-%m-%d %H:%M:%S}"
+    if column == "arguments":
+        return Truncator(value).chars(200)
+    return "-" if value is None else str(value)
 
 
 def _about_dead(count: int) -> list[str]:

@@ -203,7 +203,8 @@ class RunAgain(_OnCalls):
                 When(run_again.IS_REPEATED, then=Value(run_again.REPEATED)),
                 default=Value(""),
             ),
-            "surprise": surprises.SURPRISE,
+            # Undoing a cancel also brings back the calls that were repeats of earlier ones.
+            "surprise": Value("") if self.selection.calls.cancelled_by else surprises.SURPRISE,
         }
 
     def existed_at(self, confirmed: datetime) -> Q:

@@ -13,11 +13,12 @@ from django import forms
 from django.db.models import Q, QuerySet
 from django.db.models.expressions import RawSQL
 
+from operations.choices import BulkAction, ItemState, State
 from operations.controls import argument_values, filter_remarks, kind_names
 from operations.controls.operation_conditions import STATES, selecting
 from operations.database import array
 from operations.kinds import Kind, registry
-from operations.models import Operation, ReplayRun
+from operations.models import Operation, ReplayItem, ReplayRun
 from operations.selection.filter_fields import Instant, InvalidFilter
 from operations.states import loops
 from sekali import celery_kinds, hidden_text
@@ -45,6 +46,7 @@ class CallFilter:
     :param scope: the tenant
     :param where: the names of arguments, each with the text of its value
     :param confirm_names: an operator has confirmed that no decorator of a task moves its arguments
+    :param cancelled_by: the id of the bulk cancel that has ended the calls
     """
 
     kinds: tuple[str, ...] = ()
@@ -55,6 +57,7 @@ class CallFilter:
     where: Where = ()
     scope: str = ""
     confirm_names: bool = False
+    cancelled_by: int | None = None
 
     def rows(self) -> QuerySet[Operation]:
         """The operations that match all but ``where``, for which PostgreSQL is not enough."""
@@ -64,6 +67,10 @@ class CallFilter:
         """The conditions that :meth:`rows` applies."""
         since, until = (None if at is None else at.timestamp() for at in (self.since, self.until))
         kinds, found = self.kinds, Q(scope=self.scope) if self.scope else Q()
+        if self.cancelled_by:
+            items = ReplayItem.objects.filter(run=self.cancelled_by, state=ItemState.SUCCEEDED)
+            # A call that was running may have reached its own end in spite of the cancel.
+            found &= Q(pk__in=items.values("operation"), state=State.CANCELLED)
         if self._may_be_in_loops():
             found &= Q(kind__in=kinds) | loops.over(kinds)
             kinds += loops.KINDS
@@ -95,7 +102,8 @@ class CallFilter:
         times = {"since": self.since, "until": self.until}
         values = vars(self) | {name: at and at.isoformat() for name, at in times.items()}
         values |= {"kinds": list(self.kinds), "where": [list(pair) for pair in self.where]}
-        del values["confirm_names"]  # a run has it as an option, which earlier releases ignore
+        # A run stores these two as options, because earlier releases reject an unknown filter.
+        del values["confirm_names"], values["cancelled_by"]
         return {name: value for name, value in values.items() if value}
 
     @classmethod
@@ -105,6 +113,7 @@ class CallFilter:
         values = {**data, "kinds": tuple(data.get("kinds", ()))}
         values["where"] = tuple(map(tuple, data.get("where", ())))
         values |= {name: datetime.fromisoformat(data[name]) for name in data.keys() & _TIMES}
+        values["cancelled_by"] = run.filter.get("cancelled_by")
         return cls(**values, confirm_names="confirm_names" in run.filter)
 
 
@@ -121,6 +130,7 @@ _FIELDS: dict[str, forms.Field] = {
     "queue": forms.CharField(max_length=255),
     "scope": forms.CharField(max_length=255),
     "confirm_names": forms.TypedChoiceField(choices=[("yes", "Yes")], coerce=bool),
+    "cancelled_by": forms.IntegerField(min_value=1),
 }
 
 
@@ -163,6 +173,11 @@ def parse(
         errors["where"] = [f"A call has only one value of {name}. Select one value at a time."]
     if given.get("since") and given.get("until") and given["since"] >= given["until"]:
         errors["until"] = ["The period ends before this time, which must be later than since."]
+    if run := given.get("cancelled_by"):
+        if not ReplayRun.objects.filter(pk=run, action=BulkAction.CANCEL).exists():
+            errors["cancelled_by"] = [f"There is no bulk cancel with the number {run}."]
+        if given.get("state") not in (None, State.CANCELLED):
+            errors["state"] = ["The calls of a bulk cancel are cancelled. Leave the state out."]
     if errors:
         raise InvalidFilter(errors)
     calls = CallFilter(tuple(sorted(kinds)), **given, where=tuple(sorted(pairs)))

@@ -66,6 +66,7 @@ def options_of(selection: Selection) -> dict[str, Any]:
         "limit": selection.limit,
         "skip_surprises": selection.skip_surprises,
         "confirm_names": selection.calls.confirm_names,
+        "cancelled_by": selection.calls.cancelled_by,
     }
     return {name: value for name, value in options.items() if value}
 
@@ -104,7 +105,8 @@ def range_of(calls: CallFilter, extent: dict[str, tuple[UUID, UUID]]) -> dict[st
 def can_be_collected(selection: Selection) -> bool:
     """Whether a dispatcher of any release can find the items from the run's columns."""
     if selection.letters is None:
-        return selection.counted is None and not selection.calls.confirm_names
+        calls = selection.calls
+        return selection.counted is None and not (calls.confirm_names or calls.cancelled_by)
     return selection.calls == CallFilter() and not selection.letters.error
 
 

@@ -21,7 +21,7 @@ from operations.admin.plain_number import Number
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.reason_field import ReasonField
 from operations.admin.undone_runs import is_undone
-from operations.choices import RunState
+from operations.choices import BulkAction, RunState
 from operations.dead_letters import access
 from operations.models import AuditEntry, ReplayRun
 from operations.observability.durations import duration
@@ -55,7 +55,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
         return [path("<int:run>/change/", page, name="operations_replayrun_change")]
 
     def status(self, run: ReplayRun) -> str:
-        return two_lines(badge("undone" if is_undone(run) else run.state), run.pause_reason)
+        return two_lines(badge(_shown_state(run)), run.pause_reason)
 
     def started_by(self, run: ReplayRun) -> str:
         return two_lines(run.author_name, run.reason)
@@ -102,12 +102,23 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             ended=found.total - found.waiting - found.in_progress,
             time_left=_time_left(found, now),
             is_active=is_active,
+            state=_shown_state(found),
+            can_run_again=found.action == BulkAction.CANCEL
+            and bool(found.succeeded and found.finished_at)
+            and request.user.has_perm(access.needed_for(BulkAction.RUN_AGAIN)),
             is_undone=is_undone(found),
             can_change=found.state in (RunState.RUNNING, RunState.PAUSED)
             and request.user.has_perm(access.needed_for(found.action)),
             stalled=is_active and (now - found.advanced_at).total_seconds() > STALLED,
             decisions=decisions(f"run:{run}"),
         )
+
+
+def _shown_state(run: ReplayRun) -> str:
+    """Return the run's state for people. The stored state is ``running`` even before the start."""
+    if run.state == RunState.RUNNING and run.starts_at > timezone.now():
+        return "scheduled"
+    return "undone" if is_undone(run) else str(run.state)
 
 
 class ControlForm(forms.Form):

@@ -20,10 +20,10 @@ _BULK = ("waiting", "cancel", "run-again")
 _ONLY_FOR = {
     **dict.fromkeys(bulk_actions.FILTERS, _BULK),
     "operations": (*_BULK, "find"),
-    **dict.fromkeys(("rate", "canary", "failure_limit"), ("run-again",)),
+    **dict.fromkeys(("rate", "canary", "failure_limit", "cancelled_by"), ("run-again",)),
     **dict.fromkeys(("set", "owner"), ("run",)),
     "id": ("waiting", "cancel"),
-    "group_by": ("waiting",),
+    **dict.fromkeys(("group_by", "results"), ("waiting",)),
     "wait": ("cancel", "run-again"),
 }
 
