@@ -114,6 +114,8 @@ def _subject(entry: AuditEntry) -> str:
     noun = _NOUNS.get(prefix, prefix)
     if name in ("selected", "new", "form") and entry.reason.startswith("Refused: "):
         return f"{noun}s"
+    if prefix == "operation" and isinstance(entry.before, dict) and "kind" in entry.before:
+        return f"{noun} {name} of {kind_names.label(str(entry.before['kind']))}"
     return f"{noun} {name[:12] if prefix == 'group' else name}"
 
 

@@ -14,6 +14,7 @@ from operations.broker.after_commit import publish_on_commit
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.models import Operation
+from operations.selection.call_filter import with_ids
 from operations.states import outbox, steps
 from operations.states.cancellation import cancel_for_operator
 
@@ -59,8 +60,12 @@ def apply_to(
 ) -> Collection[uuid.UUID]:
     """Apply an action, and return the ids of the operations that it has changed."""
     changed = _CHANGES[action](ids)
-    subjects = (f"operation:{id}" for id in changed)
-    audit.record_each(author, f"operation.{action}", subjects, reason=reason)
+    # An entry outlives its call, so it names the task. It can't be erased, so it has no argument.
+    entries = [
+        {"action": f"operation.{action}", "subject": f"operation:{id}", "before": {"kind": kind}}
+        for id, kind in with_ids(list(changed)).values_list("pk", "kind")
+    ]
+    audit.record_all(author, entries, reason=reason)
     return changed
 
 

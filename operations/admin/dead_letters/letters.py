@@ -24,7 +24,7 @@ from operations.dead_letters import access, effects, finished
 from operations.dead_letters.blocked_operations import with_blocked
 from operations.diagnostics.figures.history import links, redacted
 from operations.kinds.compensation import COMPENSATION_SUFFIX
-from operations.models import DeadLetter, Operation
+from operations.models import AuditEntry, DeadLetter, Operation
 from operations.selection import letter_filter
 from operations.selection.filter_fields import InvalidFilter, TypedKindName, single_values
 from operations.selection.letter_filter import FilterForm, LetterFilter
@@ -173,11 +173,25 @@ class DeadLetterAdmin(ReadOnlyAdmin):
             timeline=timeline(letter.operation, sensitive=sensitive) if letter.operation else None,
             links=links(letter.operation) if letter.operation else {},
             arrived=letter.created_at,
+            decider=_decider(letter) if letter.decided_at else "",
             blocked=letter.blocked,
             on_discard=effects.on_discard(letter.kind),
             is_open=letter.state == LetterState.OPEN,
             is_compensation=letter.kind.endswith(COMPENSATION_SUFFIX),
         )
+
+
+def _decider(letter: DeadLetter) -> str:
+    """Return who has replayed or discarded the dead letter. Nobody has if it has expired.
+
+    The audit log keeps the name of a deleted account. An entry without ``before`` records an
+    attempt that lacked the permission.
+    """
+    entries = AuditEntry.objects.filter(subject=f"letter:{letter.pk}", before__isnull=False)
+    if name := entries.order_by("-at").values_list("author_name", flat=True).first():
+        login = name.removeprefix("command line: ")
+        return name if login == name else f"{login}, at the command line"
+    return letter.decided_by.get_username() if letter.decided_by else ""
 
 
 def _filter(request: HttpRequest) -> LetterFilter:

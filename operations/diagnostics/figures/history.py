@@ -365,6 +365,7 @@ def _actions(operation: Operation, hidden: Filter) -> Iterator[Event]:
         what = entry.action.removeprefix("operation.").replace("_", " ")
         details = {"by": entry.author_name, "reason": entry.reason}
         details |= (entry.before or {}) | (entry.after or {})
+        details.pop("kind", None)  # the whole history is about this task
         if "signal" in details:
             details["signal"] = hidden.name(details["signal"])
         yield Event(entry.at, f"{what} requested", details, entry)

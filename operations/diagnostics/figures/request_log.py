@@ -17,8 +17,8 @@ STILL_RUNNING = (
 )
 NOT_FOUND = (
     f"{STILL_RUNNING} A request also leaves no entry if it had no key, was refused with a 4xx or "
-    "was rolled back. A form leaves none if it got a page, or changed the session or a cookie, "
-    "although its view has run."
+    "was rolled back. If the log has form_not_protected for a form, its view may have run "
+    "without an entry."
 )
 
 
