@@ -178,8 +178,16 @@ class WorkerAdmin(PageAdmin):
 @admin.register(Queue)
 class QueueAdmin(PageAdmin):
     def page(self, request: HttpRequest) -> HttpResponse:
-        found = sorted(queues.statuses(), key=lambda one: (not one.is_unserved, -one.waiting))
+        with backlog.Snapshot().shared():
+            later = queues.scheduled()
+            found = queues.statuses(also=later)
+        found.sort(key=lambda one: (not one.is_unserved, -one.waiting))
         paused = {name: pauses.describe(pause) for name, pause in pauses.of_queues().items()}
-        rows = [(queue, paused.get(queue.name)) for queue in found]
-        context = {"queues": found, "rows": rows, "cancelled": cancelled_messages.by_queue()}
+        rows = [(queue, paused.get(queue.name), later[queue.role, queue.name]) for queue in found]
+        context = {
+            "queues": found,
+            "rows": rows,
+            "cancelled": cancelled_messages.by_queue(),
+            "most_scheduled": queues.MOST_SCHEDULED,
+        }
         return show(request, self.admin_site, "queues", "Queues", **context)

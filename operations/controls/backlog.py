@@ -15,6 +15,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from operations.controls import worker_tasks
 from operations.database import agenda, array, execute, fetch_all
 from operations.database.index_order import fetch_in_index_order
 from operations.dependencies import registered
@@ -39,6 +40,7 @@ REASONS = {
     "deployment": "of another deployment",
     "blocked": "blocked by dead ones",
     "retry": "waiting for a retry",
+    "unknown": "of a task that no worker has",
     "paused": "paused",
     "dependency": "waiting for a dependency",
     "limit": "waiting for a rate or limit",
@@ -60,6 +62,7 @@ _OWN_REASON = f"""CASE
     WHEN NOT {IS_OURS} THEN 'deployment'
     WHEN {BLOCKED_BY_DEAD} THEN 'blocked'
     WHEN not_before > statement_timestamp() THEN 'retry'
+    WHEN sent_at IS NULL AND kind = ANY(%(unknown_kinds)s::text[]) THEN 'unknown'
     WHEN queue = ANY(%(paused_queues)s::text[]) OR {rates.IS_PAUSED_LOOP} THEN 'paused'
     WHEN throttled THEN 'limit'
     WHEN parked THEN 'resource'
@@ -102,7 +105,7 @@ WITH item AS (
     FROM {source} AS o OFFSET 0
 ), alike AS (
     SELECT kind, queue, owner_id, resource,
-        CASE WHEN reason IN ('deployment', 'blocked', 'retry', 'paused') THEN reason
+        CASE WHEN reason IN ('deployment', 'blocked', 'retry', 'unknown', 'paused') THEN reason
             ELSE COALESCE(%(held_kinds)s::jsonb ->> kind, reason) END AS reason,
         count(*) AS number, count(*) FILTER (WHERE attempts > 0) AS retried,
         count(*) FILTER (WHERE is_due AND item.reason IS DISTINCT FROM 'blocked') AS ready,
@@ -130,7 +133,8 @@ SELECT kind, queue, owner_id, number, retried, startable, ready, new_since, due_
     CASE WHEN startable < number THEN COALESCE(reason, 'resource') END AS reason,
     CASE WHEN startable = 0 THEN 0 ELSE GREATEST(0, LEAST(
         CASE WHEN reason = 'batch' THEN shortest ELSE COALESCE(first[3], longest) END,
-        (%(held_ago)s::jsonb ->> kind)::float8
+        (%(held_ago)s::jsonb ->> kind)::float8,
+        (%(held_ago)s::jsonb ->> ('{QUEUE_CONTROL}' || queue))::float8
     )) END AS waited
 FROM placed
 )"""
@@ -138,8 +142,9 @@ FROM placed
 
 _CONTROLS = """
 SELECT kind, paused, rate IS NOT NULL OR max_running IS NOT NULL AS is_limited,
-    date_part('epoch', statement_timestamp() - held_at) AS held_ago
-FROM operations_kindcontrol WHERE paused OR held_at IS NOT NULL
+    date_part('epoch', statement_timestamp() - held_at) AS held_ago,
+    unknown_since IS NOT NULL AS is_unknown
+FROM operations_kindcontrol WHERE paused OR held_at IS NOT NULL OR unknown_since IS NOT NULL
 """
 
 
@@ -170,10 +175,22 @@ def parameters() -> dict[str, Any]:
             for row in controls
             if row["paused"] and row["kind"].startswith(QUEUE_CONTROL)
         ),
+        "unknown_kinds": array(
+            _known_nowhere(row["kind"] for row in controls if row["is_unknown"])
+        ),
         "blockable_kinds": array(registry.blockable()),
         "fifo_kinds": array(registry.fifo()),
         **deployments.parameters(),
     }
+
+
+def _known_nowhere(reported: Iterable[str]) -> set[str]:
+    """Of the kinds that a dispatcher has reported as unknown, return those that no process has.
+
+    The report alone proves nothing, because each worker may import different tasks.
+    """
+    missing = {name for name in reported if registry.find(name) is None}
+    return missing and missing - worker_tasks.kinds().keys()
 
 
 def _held_by_dependencies(kinds: list[Kind]) -> list[str]:

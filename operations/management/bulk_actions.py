@@ -15,6 +15,7 @@ from django.utils.text import Truncator
 
 from locks.management.table import aligned
 from operations.celery.calls.message import operation_id_of, request_id_of
+from operations.celery.operators.backend_states import BackendStates
 from operations.celery.operators.describing import HOW_TO_KEEP, arguments_line
 from operations.choices import ENDED, BulkAction, RunAction, RunState, State
 from operations.controls import argument_values, kind_names
@@ -23,7 +24,6 @@ from operations.controls.operation_conditions import STATES
 from operations.kinds import registry
 from operations.management import finding, letter_runs, run_output, selecting
 from operations.management.author import author_of
-from operations.management.backend_states import BackendStates
 from operations.management.names import whole_name
 from operations.models import Operation, ReplayRun
 from operations.observability.durations import local

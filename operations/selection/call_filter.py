@@ -173,17 +173,22 @@ def parse(
         errors["where"] = [f"A call has only one value of {name}. Select one value at a time."]
     if given.get("since") and given.get("until") and given["since"] >= given["until"]:
         errors["until"] = ["The period ends before this time, which must be later than since."]
-    if run := given.get("cancelled_by"):
-        if not ReplayRun.objects.filter(pk=run, action=BulkAction.CANCEL).exists():
-            errors["cancelled_by"] = [f"There is no bulk cancel with the number {run}."]
-        if given.get("state") not in (None, State.CANCELLED):
-            errors["state"] = ["The calls of a bulk cancel are cancelled. Leave the state out."]
+    errors |= _errors_of_cancel(given.get("cancelled_by"), given.get("state"))
     if errors:
         raise InvalidFilter(errors)
     calls = CallFilter(tuple(sorted(kinds)), **given, where=tuple(sorted(pairs)))
     for name, _ in calls.where:
         calls = replace(calls, kinds=with_argument(calls.kinds, name, field="where"))
     return calls
+
+
+def _errors_of_cancel(run: int | None, state: str | None) -> dict[str, list[str]]:
+    """Check the filter ``cancelled_by``, if it is given."""
+    if run and not ReplayRun.objects.filter(pk=run, action=BulkAction.CANCEL).exists():
+        return {"cancelled_by": [f"There is no bulk cancel with the number {run}."]}
+    if run and state not in (None, State.CANCELLED):
+        return {"state": ["The calls of a bulk cancel are cancelled. Leave the state out."]}
+    return {}
 
 
 def with_argument(kinds: Collection[str], name: str, *, field: str) -> tuple[str, ...]:

@@ -1,6 +1,6 @@
 """What waits in each queue of this deployment, how fast it moves, and who consumes it."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cache
@@ -19,10 +19,18 @@ from sekali.stored_call import StoredCall
 
 #: The rate comes from the attempts of so many seconds, or from so many attempts if that is less.
 RATE_PERIOD, RATE_ATTEMPTS = 300, 2000
+#: How many scheduled calls are counted, the soonest first. Each costs a read of a table page.
+MOST_SCHEDULED = 50_000
 
 _RUNNING = f"""
 SELECT kind, {QUEUE} AS queue, count(*) AS number FROM operations_operation AS o
 WHERE {RUNNING} AND {IS_OURS} GROUP BY 1, 2
+"""
+_SCHEDULED = f"""
+SELECT kind, queue, count(*) AS number FROM (
+    SELECT kind, {QUEUE} AS queue FROM operations_operation AS o
+    WHERE asleep AND finished_at IS NULL AND {IS_OURS} ORDER BY due_at LIMIT {MOST_SCHEDULED}
+) AS soonest GROUP BY 1, 2
 """
 #: ``unlisted``: the workers without a row, so those of release 0.5, that have just ended one.
 _ENDED = f"""
@@ -90,14 +98,17 @@ class Queue:
         return workers.command_for(self.role, self.name)
 
 
-def statuses(running: list[Worker] | None = None) -> list[Queue]:
+def statuses(
+    running: list[Worker] | None = None, *, also: Iterable[tuple[Node.Role, str]] = ()
+) -> list[Queue]:
     """The queues that have a task, a call or a Celery worker. Those without a worker come first.
 
     :param running: the result of ``workers.running()``, if the caller has it
+    :param also: the role and the name of further queues to list
     """
     running = workers.running() if running is None else running
     waiting, busy, ended = _due(backlog.count()), _by_queue(_RUNNING), _by_queue(_ENDED)
-    places = {*waiting, *busy, *ended, *(place_of(kind.name) for kind in registry.kinds())}
+    places = {*waiting, *busy, *ended, *also, *(place_of(kind.name) for kind in registry.kinds())}
     for worker in running:
         if worker.role == Role.CELERY_WORKER and not worker.is_foreign:
             places |= {(worker.role, name) for name in worker.queues}
@@ -128,10 +139,26 @@ def statuses(running: list[Worker] | None = None) -> list[Queue]:
     return sorted(found, key=lambda each: (not each.is_unserved, each.name, each.role))
 
 
+def scheduled() -> Counter[tuple[Node.Role, str]]:
+    """Count the calls that are not due yet, including retries, by their queue's role and name.
+
+    This is too costly for a metric or for a check of ``doctor``.
+    """
+    counts = Counter[tuple[Node.Role, str]]()
+    for place, rows in _by_queue(_SCHEDULED).items():
+        counts[place] = sum(row["number"] for row in rows)
+    for group in backlog.count():
+        if group.reason == "retry":
+            counts[place_of(group.kind, group.queue)] += group.number
+    return counts
+
+
 def known() -> list[str]:
     """The queues that have a kind, a call, a worker or a control."""
     controls = KindControl.objects.filter(kind__startswith=QUEUE_CONTROL)
-    return sorted({queue.name for queue in statuses()} | {row.queue for row in controls})
+    with backlog.Snapshot().shared():
+        names = {queue.name for queue in statuses(also=scheduled())}
+    return sorted(names | {row.queue for row in controls})
 
 
 @dataclass(frozen=True)

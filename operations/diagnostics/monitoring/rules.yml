@@ -40,9 +40,11 @@ groups:
         annotations:
           summary: "{{ $value }} operations of {{ $labels.kind }} wait for a worker, and their number grows."
           runbook_url: "{{ $externalLabels.runbook }}/backlog.md"
+      # The histogram includes waits for a pause, a rate or a resource. The gauge leaves them out.
       - alert: SekaliQueueWait
         expr: |
           histogram_quantile(0.95, sum by (kind, le) (rate(sekali_queue_wait_seconds_bucket[10m]))) > 60
+          unless on (kind) max_over_time(sekali_operations_worker_wait_seconds[10m]) <= 60
         for: 10m
         labels: {severity: warning}
         annotations:
