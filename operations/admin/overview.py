@@ -131,7 +131,7 @@ def _with_anchor(heading: re.Match[str]) -> str:
 
 
 def _is_shown(finding: Finding, check: str) -> bool:
-    return not finding.advice or check in _LISTS
+    return not finding.advice or (check in _LISTS and not finding.is_muted)
 
 
 def _page_of(request: HttpRequest, finding: Finding, check: str) -> str | None:

@@ -11,7 +11,8 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import transaction
-from django.db.models import OuterRef, Subquery
+from django.db.models import Case, OuterRef, Subquery, When
+from django.db.models.functions import Now
 from django.utils import timezone
 
 from operations.controls import audit
@@ -28,6 +29,9 @@ BATCH = 5_000
 SAMPLE = 100
 #: Digits of a signature that commands show. ``--group`` accepts as many, or more.
 SHORT_SIGNATURE = 12
+
+#: The kinds for which a group is muted now, or NULL.
+_MUTED_KINDS = Case(When(muted_until__gt=Now(), then="muted_kinds"))
 
 _COUNT_CHANGES = """
 WITH taken AS (
@@ -155,14 +159,18 @@ def look_after(
     """Store who looks after a group, and log the change.
 
     :param assignee: primary key of a user; None: nobody
-    :param muted_until: until then the list of groups hides the group
+    :param muted_until: until then the list of groups hides the group, and ``doctor`` reports
+        none of its present kinds. A different time mutes the kinds that it has gained, too
     :raises LetterGroup.DoesNotExist: there is no such group
     """
     with transaction.atomic():
         group = LetterGroup.objects.select_for_update().get(pk=signature)
         before = _care(group)
+        if _to_seconds(muted_until) != _to_seconds(group.muted_until):
+            # The empty kind stands for unreadable messages.
+            group.muted_kinds = (group.kinds or [""]) if muted_until else None
         group.assignee_id, group.note, group.muted_until = assignee, note, muted_until
-        group.save(update_fields=["assignee", "note", "muted_until"])
+        group.save(update_fields=["assignee", "note", "muted_until", "muted_kinds"])
         after = _care(group)
         audit.record(
             author,
@@ -172,6 +180,28 @@ def look_after(
             before=before,
             after=after,
         )
+
+
+def _to_seconds(moment: datetime | None) -> datetime | None:
+    """Drop the microseconds, which a form loses when it sends an unchanged time back."""
+    return moment and moment.replace(microsecond=0)
+
+
+def muted() -> dict[str, list[str]]:
+    """Return the kinds that are muted now, by the signature of their group.
+
+    One cause, such as a refused connection in a helper, can spread to further tasks. Nobody has
+    muted those. A mute from before 0.13.0 has no kinds, and only hides its group in the list.
+    """
+    found = LetterGroup.objects.exclude(muted_kinds=None).values_list("pk", _MUTED_KINDS)
+    return {signature: kinds for signature, kinds in found if kinds}
+
+
+def kinds_with_letters() -> tuple[set[str], set[str]]:
+    """Return the kinds of all groups with open dead letters, and those that are not muted there."""
+    rows = LetterGroup.objects.filter(open__gt=0).values_list("kinds", _MUTED_KINDS).distinct()
+    pairs = [(kind, kind in (silent or ())) for kinds, silent in rows for kind in kinds]
+    return {kind for kind, _ in pairs}, {kind for kind, is_muted in pairs if not is_muted}
 
 
 def _care(group: LetterGroup) -> dict[str, Any]:

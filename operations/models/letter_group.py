@@ -37,6 +37,9 @@ class LetterGroup(PinnedModel):
     muted_until = models.DateTimeField(
         null=True, blank=True, help_text="Hidden in the list of groups until then."
     )
+    muted_kinds = ArrayField(
+        models.TextField(), null=True, help_text="The kinds that the group had when it was muted."
+    )
 
     class Meta(PinnedModel.Meta):
         verbose_name = "dead letter group"

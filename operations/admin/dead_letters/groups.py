@@ -47,7 +47,8 @@ class CareForm(LateForm, forms.Form):
     )
     muted_until = PrintedOrRelativeTime(
         required=False,
-        help_text="Hide the group in the list until then, e.g. 2026-01-31T08:00Z.",
+        help_text="A time such as 2026-01-31T08:00Z. Until then, the list hides this cause, and "
+        "the overview and doctor report it only for tasks that it does not have yet.",
     )
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -185,6 +186,7 @@ class LetterGroupAdmin(ReadOnlyAdmin):
             group=group,
             message=_message_of(group),
             kinds=self.of_kinds(group),
+            muted_for=", ".join(map(kind_names.label, groups.muted().get(signature, ()))),
             samples=samples,
             newest=_newest(letters, sensitive=request.user.has_perm(access.VIEW_SENSITIVE))
             if request.user.has_perm(access.VIEW)

@@ -8,6 +8,7 @@ the causes with one exception in one kind are one problem. The stored notices ke
 stable: a cause keeps the subject that it has, and gets none while that shared problem lasts.
 """
 
+import json
 from collections.abc import Iterator
 
 from django.template.defaultfilters import pluralize
@@ -43,6 +44,7 @@ FROM operations_lettergroup,
 _OPEN = f"""
 WITH counted AS MATERIALIZED (
     SELECT *, own_subject = ANY(%(known)s::text[]) AS is_known,
+        (%(muted)s::jsonb -> signature ? kind) IS TRUE AS is_muted,
         CASE WHEN NOT has_several_kinds THEN open ELSE (
             SELECT count(*) FROM (
                 SELECT FROM operations_deadletter
@@ -53,15 +55,15 @@ WITH counted AS MATERIALIZED (
     FROM ({_CAUSES}) AS cause WHERE open > 0
 ), divided AS (
     SELECT *, is_known OR shared_subject <> ALL(%(known)s::text[]) AND row_number() OVER (
-        PARTITION BY shared_subject ORDER BY is_known DESC, first_seen, signature
+        PARTITION BY shared_subject ORDER BY is_known DESC, is_muted, first_seen, signature
     ) <= {SEPARATE} AS is_separate
     FROM counted WHERE letters > 0
 )
 SELECT name, error, CASE WHEN is_separate THEN signature END AS signature,
     CASE WHEN is_separate THEN own_subject ELSE shared_subject END AS subject,
     sum(letters)::bigint AS letters, bool_or(has_several_kinds AND letters = {COUNTED}) AS has_more,
-    min(kind) AS kind
-FROM divided GROUP BY 1, 2, 3, 4 ORDER BY letters DESC, 1, 2, 3
+    min(kind) AS kind, is_muted
+FROM divided GROUP BY 1, 2, 3, 4, is_muted ORDER BY letters DESC, 1, 2, 3
 """  # noqa: S608
 #: It also finds an open letter, since a replay may have failed after the counters were read.
 _REPLAYING = f"""
@@ -88,8 +90,9 @@ def check_causes() -> Iterator[Finding]:
     groups.count_changes()
     notices = fetch_all(_NOTICES, {"names": deployments.spellings()})
     known = {"known": [notice["subject"] for notice in notices]}
-    causes = fetch_all(_OPEN, known, indexed=True)
-    yield from map(_finding, causes)
+    causes = fetch_all(_OPEN, known | {"muted": json.dumps(groups.muted())}, indexed=True)
+    for cause in causes:
+        yield _muted(cause) if cause["is_muted"] else _finding(cause)
 
     lasting = {notice["subject"] for notice in notices if notice["lasts"]}
     if without_letters := lasting - {cause["subject"] for cause in causes}:
@@ -104,6 +107,17 @@ def check_causes() -> Iterator[Finding]:
                 action_on_page="Watch for new dead letters.",
                 stands_for=cause["subject"],
             )
+
+
+def _muted(cause: Row) -> Finding:
+    """Return advice that stands for the problem, so that nobody is told that it has ended."""
+    return Finding(
+        f"{cause['error']} in {cause['name']} is muted.",
+        "Its dead letters are reported again when the mute ends.",
+        advice=True,
+        stands_for=cause["subject"],
+        is_muted=True,
+    )
 
 
 def _finding(cause: Row) -> Finding:

@@ -35,6 +35,7 @@ CHECKS: dict[str, tuple[str, Check]] = {
     "workers": ("PostgreSQL", fleet.check_workers),
     "unserved queues": ("PostgreSQL", fleet.check_unserved_queues),
     "paused queues": ("PostgreSQL", kinds.check_paused_queues),
+    "forgotten pauses": ("PostgreSQL", kinds.check_forgotten_pauses),
     "dispatcher": ("PostgreSQL", work.check_dispatcher),
     "schedules": ("PostgreSQL", fleet.check_schedules),
     "deployments": ("PostgreSQL", fleet.check_deployments),

@@ -73,6 +73,8 @@ class Finding:
     :param tasks: the tasks that pages must not call healthy, if their own figures don't show why
     :param action_on_page: replaces an ``action`` that advises a command, where a page has a button
     :param is_over: none of its calls is open or dead, so the overview leaves it out
+    :param is_muted: an operator has muted it, so the overview leaves it out
+    :param problem_in_notice: replaces a ``problem`` that may quote arguments in a notification
     """
 
     problem: str
@@ -90,6 +92,8 @@ class Finding:
     action_on_page: str = ""
     needs_decision: bool = False
     is_over: bool = False
+    is_muted: bool = False
+    problem_in_notice: str = ""
 
 
 #: A check finds nothing if all is well. It may raise any exception.

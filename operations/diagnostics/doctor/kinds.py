@@ -5,20 +5,22 @@ from dataclasses import dataclass
 from functools import partial
 
 from operations.controls import backlog, pauses
+from operations.controls.pause_set import PauseSet
 from operations.database import fetch_all
 from operations.dead_letters import groups
 from operations.dependencies import registered
 from operations.diagnostics.doctor.finding import Calls, Finding
 from operations.diagnostics.figures import kind_history, kind_status, queues
 from operations.kinds import registry
-from operations.models import LetterGroup
 from operations.observability.durations import duration
 from operations.states import unknown_kinds
 from sekali import celery_kinds
-from sekali.celery_kinds import IS_PLANNED_RETRY
+from sekali.celery_kinds import IS_PLANNED_RETRY, QUEUE_CONTROL
 
 #: Seconds within which an operation should start that lacks only a worker.
 START_TIME = 300
+#: A pause without an end seems forgotten once one of its calls has been due for so many seconds.
+FORGOTTEN_AFTER = 3600
 #: A kind is failing when more than this fraction of its recent attempts raised an error.
 FAILING = 0.1
 
@@ -57,6 +59,7 @@ class KindHealth:
     :param slow_queues: those of its queues in which a call has waited for too long
     :param reported: the symptoms that other checks have found
     :param rescued: how many of the recent errors are the losses of a single kill
+    :param is_muted: all causes of its dead letters are muted
     """
 
     status: kind_status.KindStatus
@@ -67,6 +70,7 @@ class KindHealth:
     slow_queues: tuple[queues.Queue, ...] = ()
     reported: tuple[str, ...] = ()
     rescued: int = 0
+    is_muted: bool = False
 
     @property
     def error_rate(self) -> str:
@@ -91,7 +95,7 @@ class KindHealth:
             "not accepting": not status.accepting,
             "recovering": "recovering" in self.breakers.values(),
             "retrying": self.recent.errors and "retry" in status.held,
-            "dead letters": self.has_letters,
+            "dead letters": self.has_letters and not self.is_muted,
             "unknown": "unknown" in self.breakers.values(),
         }
         return [name for name, applies in found.items() if applies]
@@ -172,8 +176,7 @@ def examine_kinds() -> list[KindHealth]:
         breaker = dependency.breaker_state()
         breakers[dependency.name] = breaker.state if breaker.shared else "unknown"
     groups.count_changes()
-    causes = LetterGroup.objects.filter(open__gt=0).values_list("kinds", flat=True).distinct()
-    with_letters = set().union(*causes)
+    with_letters, not_muted = groups.kinds_with_letters()
     recent = kind_history.recent()
     kills = fetch_all(_RESCUED, {}, indexed=True) if any(map(_is_failing, recent.values())) else []
     rescued = {row["kind"]: row["losses"] for row in kills}
@@ -186,6 +189,7 @@ def examine_kinds() -> list[KindHealth]:
             status.kind in with_letters,
             tuple(each for each in slow if status.kind in each.kinds),
             rescued=rescued.get(status.kind, 0),
+            is_muted=status.kind not in not_muted,
         )
         for status in statuses
     ]
@@ -204,6 +208,33 @@ def check_paused_queues() -> Iterator[Finding]:
             calls=Calls("backlog", queue=queue, of_operations=len(pause.holds) > 1),
             facts=(f"pause {pause.key}",),
         )
+
+
+def check_forgotten_pauses() -> Iterator[Finding]:
+    """No pause without an end holds a call that has been due for an hour.
+
+    A dispatcher repeats this check for its notifications, so it reads only a sample of the backlog.
+    """
+    stored = PauseSet.read().pauses.values()
+    endless = [pause for pause in stored if pause.paused and not pause.paused_until]
+    sample = backlog.sample() if endless else []
+    late = [each for each in sample if each.reason == "paused" and each.due_for > FORGOTTEN_AFTER]
+    for pause in endless:
+        controls, name = set(pause.holds), pauses.name_of(pause)
+        if held := [one for one in late if controls & {one.kind, f"{QUEUE_CONTROL}{one.queue}"}]:
+            oldest = max(held, key=lambda group: group.due_for)
+            task = celery_kinds.task_name(oldest.kind)
+            wait = f"A call of {task} has been due for {duration(oldest.due_for)}."
+            yield Finding(
+                f"The pause of {name} has no end. {wait}",
+                f"Give the pause an end, or resume it: {pauses.resume_command(name)}",
+                "pause",
+                action_on_page="Give the pause an end, or resume it.",
+                subject=pause.key,
+                page=("kindcontrol",),
+                facts=(f"pause {name}",),
+                addition=wait,
+            )
 
 
 def check_unknown_kinds() -> Iterator[Finding]:

@@ -13,6 +13,7 @@ from operations.choices import LetterState, RunState
 from operations.controls.needed_servers import needs_redis
 from operations.controls.workers import how_to_start
 from operations.database import fetch_all
+from operations.dead_letters import groups
 from operations.diagnostics.doctor.causes import check_causes as check_causes  # noqa: PLC0414
 from operations.diagnostics.doctor.finding import Finding
 from operations.diagnostics.doctor.fleet import check_workers as check_workers  # noqa: PLC0414
@@ -38,6 +39,8 @@ PRUNING_TIME = 86_400
 OLD_TRANSACTION = 60
 #: The same for the next end of an attempt in a process that makes several.
 STANDSTILL = 60
+#: People are notified of a lease that is this many times as old as ``SEKALI_LOCKS_OLD_AFTER``.
+HUNG_LEASE_FACTOR = 12
 
 
 _DISPATCHER = """
@@ -130,8 +133,10 @@ def check_operations() -> Iterator[Finding]:
 
 
 def check_dead_letters() -> Iterator[Finding]:
-    """No dead letter is waiting for a decision."""
+    """No dead letter is waiting for a decision, unless its cause is muted."""
     letters = DeadLetter.objects.filter(state=LetterState.OPEN)
+    for signature, kinds in groups.muted().items():
+        letters = letters.exclude(signature=signature, kind__in=kinds)
     if oldest := letters.order_by("pk").values_list("created_at", flat=True).first():
         count, age = letters.count(), duration((timezone.now() - oldest).total_seconds())
         yield Finding(
@@ -180,12 +185,15 @@ def check_leases() -> Iterator[Finding]:
     """No lease is held for longer than attempts take."""
     has_leases = needs_redis() or conf.LOCKS_BACKEND == "postgres"
     for lease in filter(is_old, held_leases() if has_leases else ()):
+        holder = f"{lease.process or f'Process {lease.pid}'} on {lease.host}"
+        seems_hung = lease.age > HUNG_LEASE_FACTOR * conf.LOCKS_OLD_AFTER
         yield Finding(
-            f"{lease.process} on {lease.host} has held {hidden_text.key(lease.key)} "
-            f"for {duration(lease.age)}.",
+            f"{holder} has held {hidden_text.key(lease.key)} for {duration(lease.age)}.",
             "Check whether that process hangs: manage.py leases",
             "leases",
             action_on_page="Check whether that process hangs.",
+            subject=f"{lease.host} {lease.pid}" if seems_hung else "",
+            problem_in_notice=f"{holder} has held a lease for {duration(lease.age)}.",
         )
 
 

@@ -4,14 +4,17 @@ import math
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from time import sleep
+from time import monotonic, sleep
 
+from locks import LeaseUnavailable
 from operations.database import Row
 from operations.database.dedicated import dedicated
 from operations.diagnostics.doctor import Finding, examine
+from operations.diagnostics.doctor.work import leases_are_quick_to_check
 from operations.diagnostics.notifications import notices, wording
 from operations.diagnostics.receivers import NotDelivered, Receiver, receivers
 from operations.observability import logs, traces
+from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
@@ -27,11 +30,16 @@ PATIENCE: dict[str, float] = {
     "unknown kinds": 60,
     "unclaimed calls": 60,
     "unreported results": 60,
+    "forgotten pauses": 0,
+    "leases": 0,
 }
+#: The checks of every round. Listing the leases reads every key of their Redis database.
+_FREQUENT = [name for name in PATIENCE if name != "leases"]
 #: The seconds between two runs of the checks while ``doctor --notify`` waits.
 PAUSE = 10
 
 _threads: dict[str, threading.Thread] = {}
+_next_lease_check = 0.0
 
 
 def start() -> None:
@@ -48,7 +56,7 @@ def notify_now(report: Mapping[str, Sequence[Finding]]) -> list[str]:
     """
     failures = dict.fromkeys(receivers(), "")
     for pauses_left in range(math.ceil(max(PATIENCE.values()) / PAUSE), -1, -1):
-        _record((source, report[source]) for source in PATIENCE)
+        _record((source, report[source]) for source in PATIENCE if source in report)
         # Asked first, or a notice could become ready between the two statements and stay unsent.
         must_wait = pauses_left > 0 and notices.any_undecided(receivers(), PATIENCE)
         for receiver in receivers():
@@ -57,16 +65,28 @@ def notify_now(report: Mapping[str, Sequence[Finding]]) -> list[str]:
         if not must_wait:
             break
         sleep(PAUSE)
-        report = dict(examine(PATIENCE))
+        report = dict(examine(_FREQUENT))
     return list(filter(None, failures.values()))
 
 
 def _examine_and_send() -> None:
-    _record(examine(PATIENCE))
+    _record(examine(PATIENCE if _should_check_leases() else _FREQUENT))
     for receiver in receivers():
         name = f"sekali-receiver-{receiver.number}"
         if not _is_running(name) and (taken := notices.take(receiver, PATIENCE)):
             _start(name, partial(_send, receiver, taken))
+
+
+def _should_check_leases() -> bool:
+    """Return True once in ``SEKALI_LOCKS_OLD_AFTER``, unless their Redis is large or down."""
+    global _next_lease_check  # noqa: PLW0603
+    if monotonic() < _next_lease_check:
+        return False
+    _next_lease_check = monotonic() + conf.LOCKS_OLD_AFTER
+    try:
+        return leases_are_quick_to_check()
+    except LeaseUnavailable:
+        return False
 
 
 def _record(report: Iterable[tuple[str, Sequence[Finding]]]) -> None:

@@ -60,7 +60,8 @@ def texts_of(finding: Finding) -> dict[str, str]:
         link = f"Calls: {link_to([finding.calls.model])}?{finding.calls.query}\n{link}"
     elif finding.calls:
         action += f"\nCalls: {one_line(finding.calls.command)}"
-    return {"problem": one_line(finding.problem), "action": action, "link": link}
+    problem = one_line(finding.problem_in_notice or finding.problem)
+    return {"problem": problem, "action": action, "link": link}
 
 
 def link_to(page: Sequence[str]) -> str:
