@@ -1,7 +1,7 @@
 """The project's ``celery beat``.
 
 ``process`` runs in it and records its calls, to which ``ticks`` gives their keys. ``entries`` reads
-those records.
+those records, and ``missed_ticks`` adds the calls that operators make by hand.
 """
 
 from typing import Any

@@ -149,11 +149,23 @@ def estimated_run(schedule: Any, since: datetime) -> datetime | None:
     return None
 
 
-def _configured() -> Iterator[Entry]:
+def in_settings() -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the name and the fields of each entry in ``beat_schedule``."""
     for app in list(selection.applications):
         for name, entry in app.conf.beat_schedule.items():
-            fields = entry if isinstance(entry, dict) else vars(entry)
-            yield Entry(str(name), str(fields.get("task")), describe(fields.get("schedule")))
+            yield str(name), entry if isinstance(entry, dict) else vars(entry)
+
+
+def _configured() -> Iterator[Entry]:
+    for name, fields in in_settings():
+        yield Entry(name, str(fields.get("task")), describe(fields.get("schedule")))
+
+
+def periodic_rows() -> Any:
+    """Return the rows of django-celery-beat with their schedules, the enabled ones first."""
+    config: Any = apps.get_app_config("django_celery_beat")
+    rows = config.get_model("PeriodicTask").objects.order_by("-enabled", "pk")
+    return rows.select_related("interval", "crontab", "solar", "clocked")
 
 
 def _periodic_tasks(recorded: dict[str, Entry]) -> Iterator[Entry]:
@@ -163,9 +175,7 @@ def _periodic_tasks(recorded: dict[str, Entry]) -> Iterator[Entry]:
     """
     config: Any = apps.get_app_config("django_celery_beat")
     latest_edit = config.get_model("PeriodicTasks").last_change()
-    rows = config.get_model("PeriodicTask").objects.all()
-    rows = rows.select_related("interval", "crontab", "solar", "clocked").defer("args", "kwargs")
-    for row in rows.order_by("-enabled", "pk")[:MOST]:
+    for row in periodic_rows().defer("args", "kwargs")[:MOST]:
         entry = recorded.get(row.name) or Entry(row.name, "", "")
         last_at = _latest(entry.last_at, row.last_run_at and maybe_make_aware(row.last_run_at))
         try:

@@ -15,6 +15,7 @@ from django.db import transaction
 from django.utils.crypto import salted_hmac
 from kombu.exceptions import EncodeError
 
+from operations.celery.beat import missed_ticks
 from operations.celery.caller import separate
 from operations.celery.calls import arguments
 from operations.celery.tasks import declaration, selection
@@ -32,7 +33,7 @@ from operations.kinds.value_text import plain, printed
 from operations.models import AuditEntry
 from operations.observability.redaction import HIDDEN
 from operations.submission import Submission
-from sekali.task_ids import operation_id_of
+from sekali.task_ids import operation_id_of, task_id_of
 
 #: Begins the name of an argument's field, since an argument may be called ``reason``.
 PREFIX = "argument-"
@@ -154,6 +155,9 @@ class CallForm(forms.Form):
                 subject = f"operation:{id}"
                 if not AuditEntry.objects.filter(action=ACTION, subject=subject).exists():
                     audit.record(author, ACTION, subject, reason=reason)
+                    if self.task:
+                        args, kwargs = _as_call(arguments.parameters(self.task), given)
+                        missed_ticks.settle(self.task, args, kwargs, task_id_of(id))
                 return id
         except NotAccepting as error:
             self.add_error(None, str(error))

@@ -176,7 +176,8 @@ def check_schedules() -> Iterator[Finding]:
     for entry in late:
         yield Finding(
             f"Beat's entry {entry.name} is overdue{_why_overdue(entry)}.",
-            "Read beat's log, and check that it uses the scheduler that holds this entry.",
+            "Read beat's log, and check that it uses the scheduler that holds this entry. "
+            "If beat has skipped the call, run the task by hand with the entry's arguments.",
             "beat",
             subject=f"entry {entry.name}",
             tasks=(entry.task,),
