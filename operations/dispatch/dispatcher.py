@@ -243,7 +243,7 @@ class Dispatcher:
         self._rescued += rescue.rescue_expired(until)[0]  # this round wakes workers
 
     def _complete_rescues(self) -> None:
-        while self._rescued:
+        for _ in helper_threads.with_progress(range(len(self._rescued))):
             complete_rescue([self._rescued.popleft()], [], lambda _: None)
 
     def _advance_runs(self) -> float:

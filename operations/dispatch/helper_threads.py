@@ -5,11 +5,14 @@ its clients may retry for ever. So a step that needs a server other than Postgre
 thread, on the dispatcher's own database connection, while the dispatcher waits for it. If the step
 takes too long, it keeps that connection, and the dispatcher goes on with a new one. Until the step
 has ended, all others that need the same servers are left out.
+
+A long step may only have much to do, such as sending thousands of countdowns. So a step is reported
+as stalled only when it makes no progress, which its loops show through :func:`with_progress`.
 """
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar, copy_context
@@ -27,8 +30,9 @@ log = logs.get_logger(__name__)
 T = TypeVar("T")
 
 #: Seconds for which the dispatcher waits for a step. It is longer than a step's share of a round.
+#: A step that makes no progress for as long has stalled.
 PATIENCE = 3.0
-#: The same once a server has been slow. Several may be silent at once, and their waits add up.
+#: The wait once a server has been slow. Several may be silent at once, and their waits add up.
 SHORT_PATIENCE = 1.0
 
 
@@ -37,7 +41,8 @@ class _Helper:
 
     def __init__(self) -> None:
         self._jobs: Queue[Callable[[], None] | None] = Queue()
-        self.is_busy = self.was_slow = False
+        self.is_busy = self.was_slow = self.has_stalled = False
+        self.progressed_at = 0.0
         self.thread = threading.Thread(
             target=self._serve, name="sekali-dispatcher-helper", daemon=True
         )
@@ -45,7 +50,7 @@ class _Helper:
 
     def start(self, step: Callable[[], T], db: Any) -> Future[T]:
         outcome: Future[T] = Future()
-        self.is_busy = True
+        self.is_busy, self.has_stalled, self.progressed_at = True, False, time.monotonic()
         self._jobs.put(partial(copy_context().run, self._run, step, db, outcome))
         return outcome
 
@@ -59,6 +64,7 @@ class _Helper:
 
     def _run(self, step: Callable[[], T], db: Any, outcome: Future[T]) -> None:
         began = time.monotonic()
+        _own_helper.set(self)
         try:
             with as_default(db):
                 finish = partial(outcome.set_result, step())
@@ -80,15 +86,15 @@ class _Helpers:
         if servers not in self._by_servers:
             self._by_servers[servers] = _Helper()
         helper, db = self._by_servers[servers], connections[DEFAULT_DB_ALIAS]
+        self._report_stalls()
         if helper.is_busy:
             return None
         is_wary = helper.was_slow or any(each.is_busy for each in self._by_servers.values())
         outcome = helper.start(step, db)
         while not wait([outcome], SHORT_PATIENCE if is_wary else PATIENCE).done:
             if _replace(db):
-                log.warning("dispatcher_step_stalled", extra={"reason": f"It needs {servers}."})
                 outcome.add_done_callback(partial(self._finish_late, db))
-                self._on_stall()
+                self._report_stalls()
                 return None
         return outcome.result()
 
@@ -102,12 +108,23 @@ class _Helpers:
         for helper in self._by_servers.values():
             helper.thread.join()
 
+    def _report_stalls(self) -> None:
+        """Report each step once that runs in the background and no longer makes progress."""
+        for servers, helper in self._by_servers.items():
+            is_stuck = helper.is_busy and time.monotonic() - helper.progressed_at >= PATIENCE
+            if is_stuck and not helper.has_stalled:
+                helper.has_stalled = True
+                reason = f"It makes no progress. Besides PostgreSQL, it needs {servers}."
+                log.warning("dispatcher_step_stalled", extra={"reason": reason})
+                self._on_stall()
+
     def _finish_late(self, db: Any, outcome: Future[Any]) -> None:
         with closing(db), as_default(db), self._guard():
             outcome.result()
 
 
 _current: ContextVar[_Helpers | None] = ContextVar("helper_threads", default=None)
+_own_helper: ContextVar[_Helper | None] = ContextVar("own_helper", default=None)
 
 
 @contextmanager
@@ -117,7 +134,7 @@ def enabled(
     """Let :func:`run` use threads in this block, which gets a connection that it can give away.
 
     :param guard: deals with the error of a step for which the dispatcher no longer waits
-    :param on_stall: is called when the dispatcher stops waiting for a step
+    :param on_stall: is called when a step has stopped making progress
     """
     helpers = _Helpers(guard, on_stall)
     token = _current.set(helpers)
@@ -135,10 +152,19 @@ def run(servers: str, step: Callable[[], T]) -> T | None:
 
     :param servers: names them for the log, such as "the cache". Steps that name the same servers
         run one at a time
-    :returns: the step's result; or None if it has stalled, or was left out because another has
+    :returns: the step's result; or None if it takes too long, or an earlier step still runs
     """
     helpers = _current.get()
     return helpers.run(servers, step) if helpers else step()
+
+
+def with_progress(items: Iterable[T]) -> Iterator[T]:
+    """Yield the items, and count each one as progress of the step that this thread runs, if any."""
+    helper = _own_helper.get()
+    for item in items:
+        if helper:
+            helper.progressed_at = time.monotonic()
+        yield item
 
 
 def close_failed_connections() -> None:

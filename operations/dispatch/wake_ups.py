@@ -17,6 +17,7 @@ from operations.broker import Broker, lost_messages, wake_ups
 from operations.controls import kind_controls
 from operations.database import Row
 from operations.dispatch.dependency_pacing import DependencyPacing
+from operations.dispatch.helper_threads import with_progress
 from operations.kinds import Kind, registry
 from operations.states import batches, next_up, rates
 from operations.states.fronts import Fronts, last_starts
@@ -82,7 +83,8 @@ class Waker:
         sent = 0
         for names, allowed in self._pacing.allowances(kinds):
             left = conf.SEKALI_DISPATCH_BATCH if allowed is None else allowed
-            for name in random.sample(names, len(names)):  # the allowance may not last for all
+            # The order is random, because the allowance may not last for all.
+            for name in with_progress(random.sample(names, len(names))):
                 backlog = self._backlogs[name]
                 if name in held or allowed is not None:
                     backlog.held_at = due[name].seen_at

@@ -12,6 +12,7 @@ from operations.celery.calls import codec, publishing, running, servers, signatu
 from operations.celery.canvas.body import Body
 from operations.celery.tasks import declaration, selection
 from operations.database import Row
+from operations.dispatch.helper_threads import with_progress
 from operations.middleware import chain
 from operations.observability import logs
 from operations.states import chords
@@ -45,7 +46,7 @@ def finish() -> None:
 
 
 def _finish_each(tasks: dict[str, Any], rows: list[Row]) -> None:
-    for found in rows:
+    for found in with_progress(rows):
         task = tasks[found["task"]]
         if not publishing.is_backend_up(task):
             return

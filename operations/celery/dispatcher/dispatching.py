@@ -17,6 +17,7 @@ from operations.celery.calls import addresses, connections, publishing, servers
 from operations.celery.dispatcher import endings, lost_calls, stored_calls
 from operations.celery.tasks import declaration, selection
 from operations.dispatch.dependency_pacing import DependencyPacing
+from operations.dispatch.helper_threads import with_progress
 from operations.kinds import registry
 from operations.states import deployments, outbox, task_results
 from operations.states.messages import Envelope
@@ -84,7 +85,7 @@ def _look_after_brokers(kinds: list[str]) -> None:
 
 def _send_due(due: list[str], until: float) -> None:
     while due:
-        for kind in due.copy():
+        for kind in with_progress(due.copy()):
             app = selection.app_of(declaration.tasks[kind])
             (allowance,) = _memory.pacing.allowances([registry.get(kind)])
             limit = BATCH if allowance.limit is None else min(allowance.limit, BATCH)

@@ -24,6 +24,7 @@ from operations.celery.dispatcher import events
 from operations.celery.tasks import declaration, selection
 from operations.choices import State
 from operations.database import Row, persistently
+from operations.dispatch.helper_threads import with_progress
 from operations.middleware import chain
 from operations.observability import logs
 from operations.states import announcements
@@ -41,7 +42,7 @@ def announce(kinds: list[str]) -> None:
 
 
 def _announce_each(ids: list[uuid.UUID]) -> None:
-    for id in ids:
+    for id in with_progress(ids):
         if (row := persistently(partial(announcements.reserve, id))) is None:
             continue
         if not _is_news(row):

@@ -18,6 +18,7 @@ from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import declaration, selection
 from operations.database import Row
+from operations.dispatch.helper_threads import with_progress
 from operations.observability import logs
 from operations.states import delivery, deployments, undeliverable
 from sekali.conf import conf
@@ -91,7 +92,7 @@ def send_probes(ids: list[uuid.UUID]) -> None:
 
 def _read(ids: list[uuid.UUID], *, is_resent: bool) -> Iterator[tuple[Any, Message, Ticket]]:
     """Yield the application, message and ticket of each call. An unreadable call is given up."""
-    for row in delivery.read_for_publishing(ids):
+    for row in with_progress(delivery.read_for_publishing(ids)):
         task = declaration.tasks[row["kind"]]
         try:
             message, ticket = message_of(task, row, is_resent=is_resent)

@@ -23,6 +23,7 @@ from operations.celery.calls.report import Report
 from operations.celery.canvas import chords, links
 from operations.celery.tasks import declaration
 from operations.database import Row, persistently
+from operations.dispatch.helper_threads import with_progress
 from operations.kinds import registry
 from operations.middleware import chain
 from operations.observability import logs
@@ -56,7 +57,7 @@ def report_due() -> None:
 
 def _report_each(ids: list[uuid.UUID], until: float) -> None:
     """Stop when the time is up, or when one of them finds its server still unreachable."""
-    for id in ids:
+    for id in with_progress(ids):
         row = persistently(partial(unreported.reserve, id))
         _in_progress.add(id)
         try:
