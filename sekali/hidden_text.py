@@ -18,6 +18,8 @@ from sekali.conf import conf
 
 HIDDEN = "[hidden]"
 PERMISSION = "operations.view_sensitive"
+#: The shape of an error's code or a dependency's name. PostgreSQL reads this pattern too.
+CODE = r"\A[A-Za-z0-9_.:-]*\Z"
 
 _UUID = "(?i:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})"
 _DATE = "[0-9]{4}-[0-9]{2}-[0-9]{2}"
@@ -73,6 +75,14 @@ def is_on() -> bool:
 def message(text: str) -> str:
     """Hide a sentence whole. It may quote a part of an argument, or anything in the database."""
     return HIDDEN if text and is_on() else text
+
+
+def is_code(text: object) -> bool:
+    """Whether a text is shaped like ``out_of_stock``, and is no sentence, link or mail address.
+
+    ``Refused`` takes a code first, but people also raise it with a message, like any exception.
+    """
+    return bool(re.match(CODE, str(text)))
 
 
 def error(line: str) -> str:

@@ -250,7 +250,7 @@ class OperationAdmin(ReadOnlyAdmin):
         if not call or row.state == State.DONE or not row.errors:
             return values
         error = row.errors[0]
-        return two_lines(values, f"{error.error_type}: {redacted(row, error.message)}")
+        return two_lines(values, f"{error.shown_error_type}: {redacted(row, error.message)}")
 
     @admin.display(description="Queue and worker")
     def runs_on(self, row: Operation) -> str:
@@ -285,7 +285,7 @@ class OperationAdmin(ReadOnlyAdmin):
 
     def last_error(self, row: Any) -> str:
         return next(
-            (two_lines(one.error_type, redacted(row, one.message)) for one in row.errors), "-"
+            (two_lines(one.shown_error_type, redacted(row, one.message)) for one in row.errors), "-"
         )
 
     def waits_for(self, row: Operation) -> str:

@@ -55,6 +55,8 @@ def _error(operation: Operation, letter: DeadLetter | None) -> str:
     """Why it has ended, or why it is being retried."""
     error = operation.error or {}
     parts = [error.get("code") or error.get("title"), error.get("detail")]
+    if not hidden_text.is_code(error.get("code", "")):
+        parts = ["Refused", ": ".join(dict.fromkeys(map(str, filter(None, parts))))]
     if letter:  # the error of a dead operation is meant for its client, and says less
         parts = [letter.error_type or letter.category, letter.message]
     elif operation.state == State.PENDING and operation.attempts > operation.retry_base:

@@ -13,6 +13,7 @@ from locks.cache import Overloaded
 from operations.attempts.claim import Claim
 from operations.choices import Category
 from operations.database import DatabaseUnavailable, is_read_only, was_idle_too_long
+from operations.dependencies import naming
 from operations.errors import (
     BadPayload,
     Cancelled,
@@ -27,7 +28,7 @@ from operations.kinds import Kind
 from operations.kinds.backoff import delay_before_retry
 from operations.observability import tracebacks
 from operations.observability.redaction import redact
-from operations.observability.signature import signature, signature_of
+from operations.observability.signature import normalised, signature, signature_of
 from operations.observability.stored_text import (
     MESSAGE_LIMIT,
     TEXT_LIMIT,
@@ -277,20 +278,21 @@ def deferral(claim: Claim, cause: NotReady, *, began: bool) -> Defer | Dead:
             category=category,
             error_type="DeferredTooLong",
             message=f"Deferred for {waited:.0f} s. {reason}".strip()[:MESSAGE_LIMIT],
-            dependency=dependency[:100],
+            dependency=naming.name_in(dependency)[:100],
             signature=signature(category, "DeferredTooLong", reason, claim.kind.name),
         )
     )
 
 
 def _failure(error: BaseException, category: Category, dependency: str = "") -> Failure:
+    name = naming.name_in(dependency)
     return Failure(
         category=category,
         error_type=type(error).__qualname__[:200],
         message=_stored(error)[:MESSAGE_LIMIT],
         traceback=storable(tracebacks.formatted(error))[-TRACEBACK_LIMIT:],
-        dependency=dependency[:100],
-        signature=signature_of(category, error, dependency),
+        dependency=name[:100],
+        signature=signature_of(category, error, name or normalised(_stored(dependency))),
     )
 
 

@@ -18,6 +18,7 @@ from django.utils import timezone
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.database import agenda, execute
+from operations.dependencies import naming
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, LetterGroup, LetterGroupHour, Operation
@@ -96,7 +97,9 @@ def filtered(rows: list[LetterGroup]) -> list[LetterGroup]:
         [id for id in ids.values() if id]
     )
     for row in rows:
-        row.message = Filter.of(operations.get(ids.get(row.pk))).text(row.message)
+        hidden = Filter.of(operations.get(ids.get(row.pk)))
+        row.message = hidden.text(row.message)
+        row.dependency = naming.shown(row.dependency, hidden.text)
     return rows
 
 

@@ -9,6 +9,7 @@ from rest_framework import serializers
 
 from operations.choices import Category, LetterState
 from operations.dead_letters import effects
+from operations.dependencies import naming
 from operations.kinds.hidden import Filter
 from operations.models import Attempt, DeadLetter, LetterGroup
 from operations.observability.redaction import HIDDEN
@@ -66,6 +67,7 @@ class LetterSummary(serializers.Serializer[Any]):
         data, hidden = super().to_representation(instance), Filter.of(instance.operation)
         for part in (data, *data.get("history", ())):
             part["message"] = hidden.text(part["message"])
+            part["dependency"] = naming.shown(part["dependency"], hidden.text)
         if "traceback" in data:
             data["traceback"] = hidden.traceback(data["traceback"])
         return data
@@ -91,6 +93,9 @@ class AttemptRepresentation(serializers.ModelSerializer[Attempt]):
             "message",
             "worker",
         )
+
+    def to_representation(self, instance: Attempt) -> Any:
+        return super().to_representation(instance) | {"error_type": instance.shown_error_type}
 
 
 class LetterDetails(LetterSummary):

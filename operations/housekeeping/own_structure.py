@@ -9,7 +9,9 @@ import re
 from contextlib import suppress
 from typing import Any
 
+from operations.dependencies import naming
 from operations.models.stored_response import RECEIVED_PAGE
+from sekali import hidden_text
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.stored_call import MEMBERS, REQUEST
 from sekali.type_markers import is_marker
@@ -90,6 +92,13 @@ def data_in_column(table: str, column: str, value: Any) -> Any:
     """Return what users may have put into a column of the model with this name."""
     if isinstance(value, bytes) and value == RECEIVED_PAGE:
         return None
+    # Releases before 0.13.0 could store a message as a dependency's name or as a refusal's code.
+    match table, column, value:
+        case (_, "dependency", str() as name) | ("ledgertotal", "labels", [_, _, _, name]):
+            return None if naming.name_in(name) else name
+        case _, "error_type", str():
+            is_type = table != "attempt" or hidden_text.is_code(value.replace("<locals>", ""))
+            return None if is_type else value
     shapes = _COLUMNS.get(table, {})
     return _data_in(value, shapes[column]) if column in shapes else value
 
@@ -127,4 +136,6 @@ def _data_in(value: Any, shape: Shape) -> Any:
     members = parsed(value) if isinstance(value, str) else value
     if not isinstance(members, dict):
         return value
+    if "code" in shape and not hidden_text.is_code(members.get("code", "")):
+        shape = {key: each for key, each in shape.items() if key != "code"}
     return [_data_in(each, shape[key]) if key in shape else each for key, each in members.items()]

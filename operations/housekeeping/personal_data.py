@@ -4,9 +4,11 @@ import uuid
 from typing import Any
 
 from operations.database import fetch_all
+from operations.dependencies import naming
 from operations.housekeeping.personal_text import ERASED
 from operations.models.stored_response import PUBLIC_ID
 from operations.states import removal
+from sekali import hidden_text
 from sekali.database import sql_cursor
 from sekali.routing import primary_users
 
@@ -48,17 +50,27 @@ SELECT {PUBLIC_ID} AS id FROM operations_storedresponse
 WHERE owner = %(owner)s AND {IS_OPEN_REQUEST} ORDER BY created_at
 """
 
+#: Empties a row's message, and a message that an earlier release has stored as a dependency's name.
+_NO_MESSAGE = f"""message = '', dependency = CASE
+    WHEN dependency ~ '{hidden_text.CODE}' OR dependency = ANY(%(declared)s::text[])
+    THEN dependency ELSE '' END"""
+
 #: Each takes a subquery that selects the calls.
 _EMPTY_CALLS = (
     *(
         f"DELETE FROM operations_{table} WHERE operation_id IN {{}}"
         for table in ("step", "signal", "attemptlog")
     ),
-    "UPDATE operations_attempt SET message = '', details = NULL WHERE operation_id IN {}",
-    """
+    f"""
+    UPDATE operations_attempt SET {_NO_MESSAGE}, details = NULL, error_type = CASE
+        WHEN outcome = 'refused' AND error_type !~ '{hidden_text.CODE}'
+        THEN 'Refused' ELSE error_type END
+    WHERE operation_id IN {{}}
+    """,
+    f"""
     UPDATE operations_deadletter
-    SET message = '', traceback = '', idempotency_key = '', reason = '', replaced_payload = NULL
-    WHERE operation_id IN {}
+    SET {_NO_MESSAGE}, traceback = '', idempotency_key = '', reason = '', replaced_payload = NULL
+    WHERE operation_id IN {{}}
     """,
     # A new payload for a dead letter.
     """
@@ -73,7 +85,7 @@ _ERASE = (
     f"DELETE FROM operations_idempotencyrecord WHERE operation_id IN {_THEIRS}",
     # A group shows the message of its newest dead letter.
     f"""
-    UPDATE operations_lettergroup SET message = '' WHERE signature IN (
+    UPDATE operations_lettergroup SET {_NO_MESSAGE} WHERE signature IN (
         SELECT signature FROM operations_deadletter WHERE operation_id IN {_THEIRS}
     )
     """,
@@ -151,6 +163,7 @@ def erase(owner: int) -> None:
     """Empty a user's ended operations, and delete their keys, responses, tokens and schedules."""
     username = primary_users().get(pk=owner).get_username()
     parameters = {**_operations_of(owner), "username": username, "owner_text": str(owner)}
+    parameters["declared"] = list(naming.declared())
     with sql_cursor() as cursor:
         for statement in _ERASE:
             cursor.execute(statement, parameters)
@@ -162,6 +175,7 @@ def empty_calls(subquery: str, parameters: dict[str, Any]) -> None:
 
     :param subquery: SQL in parentheses that selects their ids, and takes the parameters
     """
+    parameters = parameters | {"declared": list(naming.declared())}
     with sql_cursor() as cursor:
         for statement in _EMPTY_CALLS:
             cursor.execute(statement.format(subquery), parameters)

@@ -53,6 +53,13 @@ WITH chosen AS ({}), parts AS (
 )
 DELETE FROM operations_chord WHERE id IN (TABLE chosen)
 """
+#: Moves counts of attempts to the label without a dependency, so that no counter falls.
+_MERGE_TOTALS = """
+WITH gone AS (DELETE FROM operations_ledgertotal WHERE id = ANY(%(pks)s) RETURNING *)
+INSERT INTO operations_ledgertotal AS total (name, labels, value)
+SELECT name, labels[:3]::text[] || ''::text, sum(value) FROM gone GROUP BY 1, 2
+ON CONFLICT (name, labels) DO UPDATE SET value = total.value + excluded.value
+"""
 _RULES = {
     "idempotencyrecord": _Rule(
         _KEY,
@@ -112,6 +119,7 @@ _RULES = {
     ),
     "storedschedule": _Rule(_SCHEDULE, "'schedule ' || name", is_users="owner_id = %(owner)s"),
     "beatentry": _Rule(_SCHEDULE, "'entry of beat ' || name"),
+    "ledgertotal": _Rule("in the labels of metrics", "name", "labels[4] <> ''", _MERGE_TOTALS),
     "auditentry": _Rule("in the audit log, which can't be changed", "'entry ' || id"),
 }
 #: The rows of these tables share the fate of their call.

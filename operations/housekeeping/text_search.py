@@ -23,9 +23,8 @@ Table = type[models.Model]
 _TYPES = ("CharField", "TextField", "JSONField", "BinaryField", "ArrayField")
 #: These columns have digests, or the names of the project's code and servers.
 _IMPERSONAL = {
-    *("kind", "kinds", "task", "queue", "worker", "claimed_by", "deployment", "dependency"),
-    "muted_kinds",
-    *("error_type", "serializer", "signature", "fingerprint", "digest", "message_id"),
+    *("kind", "kinds", "task", "queue", "worker", "claimed_by", "deployment", "muted_kinds"),
+    *("serializer", "signature", "fingerprint", "digest", "message_id"),
 }
 #: A row with one of these words may have the text in Base64, which PostgreSQL can't see.
 _HINTS = ["%opaque%", "%base64%"]

@@ -101,12 +101,16 @@ class Filter:
         return self.key(resource, template) if resource and hidden_text.is_on() else resource
 
     def error(self, problem: Any) -> Any:
-        """Filter the column ``error``. Its code says what kind of error it is, so that stays."""
+        """Filter the column ``error``. Its code stays, unless that is really a message."""
         with hidden_text.hiding(False):
             shown = self.data(problem)
         if not isinstance(shown, dict):
             return hidden_text.data(shown)
         kept = shown.keys() & {"type", "title", "category", "code"}
+        if not hidden_text.is_code(code := problem.get("code", "")):
+            kept &= {"category"}  # the type and the title are made from the code
+            if shown.get("code") != code:  # the title has the hidden value in another spelling
+                shown["title"] = HIDDEN
         return hidden_text.data(shown) | {name: shown[name] for name in kept}
 
     def data(self, value: Any) -> Any:

@@ -6,6 +6,7 @@ from django.db import models
 
 from operations.choices import INTERRUPTED, Outcome
 from operations.models.operation import Operation
+from sekali import hidden_text
 from sekali.pinned_model import PinnedModel
 
 #: Selects the attempts whose ``is_interruption`` is true.
@@ -60,3 +61,9 @@ class Attempt(PinnedModel):
     def shown_outcome(self) -> str:
         """Its outcome for people, to whom "revoked" says that somebody has cancelled the call."""
         return "interrupted" if self.is_interruption else self.outcome
+
+    @property
+    def shown_error_type(self) -> str:
+        """The error's type or code. Before 0.13.0, a refusal could store a message as its code."""
+        is_message = self.outcome == Outcome.REFUSED and not hidden_text.is_code(self.error_type)
+        return "Refused" if is_message else self.error_type

@@ -3,6 +3,7 @@
 import re
 from typing import Any
 
+from operations.dependencies import naming
 from sekali import hidden_text
 
 
@@ -17,6 +18,8 @@ def _shown(name: str, value: Any) -> Any:
     match name, value:
         case "text" | "error", str():
             return hidden_text.message(value)
+        case "dependency", str():
+            return naming.shown(value, hidden_text.message)
         case "where", str():
             argument, equals, text = value.partition("=")
             return f"{argument}{equals}{hidden_text.printed(text)}"

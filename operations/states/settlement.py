@@ -29,6 +29,7 @@ from operations.states.shared_sql import (
     invalidation_parameters,
 )
 from operations.states.task_payloads import ERASE_STEPS
+from sekali import hidden_text
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: A Celery caller has read the result in its result backend, and has already called ``forget()``.
@@ -205,7 +206,7 @@ def _ending_parameters(ending: Done | Refusal | Retry | Dead) -> dict[str, Any]:
                 "state": State.FAILED,
                 "outcome": Outcome.REFUSED,
                 "error": json.dumps(operation_errors.of_refusal(code, detail)),
-                "error_type": code[:200],
+                "error_type": code[:200] if hidden_text.is_code(code) else "Refused",
                 "message": detail,
                 "payload": payload,
             }

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from operations.choices import Category, Outcome
 from operations.controls.backlog import Group, Snapshot
 from operations.controls.backlog import count as count_backlog
+from operations.dependencies import naming
 from operations.diagnostics.exporter.sample import Distribution, Sample, Samples
 from operations.diagnostics.figures import kind_status
 from operations.housekeeping import ledger_totals
@@ -89,7 +90,11 @@ def attempts() -> Samples:
     totals = ledger_totals.totals()
     for name, labels in _watched():
         totals[name].setdefault(labels, 0)
-    for labels, value in totals["attempts"].items():
+    ended: defaultdict[tuple[str, ...], float] = defaultdict(float)
+    for (*others, dependency), value in totals["attempts"].items():
+        # Releases before 0.13.0 have counted some messages as the names of dependencies.
+        ended[*others, naming.name_in(dependency)] += value
+    for labels, value in ended.items():
         yield Sample(metrics.ATTEMPTS, value, labels)
     for labels, value in totals["dead_letters"].items():
         yield Sample(metrics.DEAD_LETTERS, value, labels)

@@ -16,6 +16,7 @@ from locks.models import InvalidationRecord
 from operations.choices import Outcome, State
 from operations.controls import kind_names
 from operations.controls.call_marks import as_field, marks_of
+from operations.dependencies import naming
 from operations.diagnostics.figures import waiting
 from operations.diagnostics.figures.event_text import as_texts, in_words, shown
 from operations.kinds.compensation import COMPENSATION_SUFFIX
@@ -274,11 +275,15 @@ def ending_of(attempt: Attempt) -> dict[str, Any]:
         "skipped": held and f"because another owner held the lease on {_shown_lease(held)}",
         "interrupted_by": limit and f"its soft_time_limit of {limit:g} s",
         "category": attempt.category,
-        "dependency": attempt.dependency,
-        "error": attempt.error_type,
-        "message": hidden_text.message(redact(attempt.message)),
+        "dependency": naming.shown(attempt.dependency, _shown_message),
+        "error": attempt.shown_error_type,
+        "message": _shown_message(attempt.message),
         "next_attempt_after": attempt.next_delay,
     }
+
+
+def _shown_message(text: str) -> str:
+    return hidden_text.message(redact(text))
 
 
 def _shown_lease(key: str) -> str:

@@ -1,0 +1,29 @@
+"""Tells the name of a dependency from a message that was given in its place.
+
+``DependencyError(f"Cannot fetch {link}")`` passes users' text as the name. Viewers must not read
+that text, an erasure must find it, and it must not become the label of a metric.
+"""
+
+from collections.abc import Callable
+
+from operations.dependencies import dependency
+from operations.kinds import registry
+from sekali import hidden_text
+
+
+def declared() -> set[str]:
+    """Return the name of each ``Dependency``, and the names in the option ``dependencies``."""
+    return set(dependency.names()).union(*(kind.dependencies for kind in registry.kinds()))
+
+
+def name_in(text: str) -> str:
+    """Return the text if it is shaped like a name or is declared, and otherwise an empty string."""
+    return text if hidden_text.is_code(text) or text in declared() else ""
+
+
+def shown(stored: str, as_message: Callable[[str], str]) -> str:
+    """Return a stored name for display. Releases before 0.13.0 have also stored messages there.
+
+    :param as_message: removes from a message what the reader must not see
+    """
+    return stored and (name_in(stored) or as_message(stored))
