@@ -383,7 +383,7 @@ class OperationAdmin(ReadOnlyAdmin):
         values = {
             name: json_text(value)
             for name, value in {
-                "Payload": hidden.payload(personal=True) if sensitive else None,
+                "Payload": hidden.payload(personal=True, brief=True) if sensitive else None,
                 "Precondition": hidden.data(operation.precondition) if sensitive else None,
                 "Result": hidden.data(operation.result) if sensitive else None,
                 "Error": hidden.error(operation.error),

@@ -91,12 +91,12 @@ def address(row: Model | None) -> str:
 
 
 def payload_text(operation: Operation | None, payload: Any = None, *, personal: bool) -> str:
-    """A payload as JSON, without its secrets.
+    """A payload as JSON, without its secrets. A long argument is cut.
 
     :param payload: an earlier one, instead of the operation's own
     :param personal: show its personal values
     """
-    return json_text(Filter.of(operation, payload).payload(personal=personal))
+    return json_text(Filter.of(operation, payload).payload(personal=personal, brief=True))
 
 
 def json_text(value: Any) -> str:

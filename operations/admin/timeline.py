@@ -95,7 +95,7 @@ def timeline(operation: Operation, *, sensitive: bool) -> dict[str, Any]:
         runs = [*_attempts(attempts), *_running(operation, now)]
         children = _children(steps)
         done = [_step(step, operation, hidden, children[step.pk], now) for step in steps]
-    rows = [*map(_milestone, history.milestones(operation)), *runs]
+    rows = [*map(_milestone, history.milestones(operation, brief=True)), *runs]
     if celery_kinds.is_task(operation.kind):  # its page has the arguments by name
         rows[0].details.pop("payload", None)
     for row in done:

@@ -18,6 +18,7 @@ from django.utils.functional import cached_property
 from operations.kinds import drf, encoding, records, registry
 from operations.kinds.kind import Kind
 from operations.kinds.serializer_fields import shape_of, value_of
+from operations.kinds.shortening import SHOWN_LENGTH, shortened
 from operations.observability import redaction
 from operations.observability.hidden_values import texts_of
 from operations.observability.redaction import HIDDEN
@@ -57,12 +58,18 @@ class Filter:
         return [*self._hidden_in(self._for_viewers), *self._secrets, *self._validated_personal()]
 
     def payload(
-        self, *, personal: bool = False, limit: int | None = None, only: Collection[str] = ()
+        self,
+        *,
+        personal: bool = False,
+        limit: int | None = None,
+        only: Collection[str] = (),
+        brief: bool = False,
     ) -> Any:
         """Return the payload without its hidden values, even where another argument repeats one.
 
         :param personal: show the personal values. Nobody needs to see the secrets
         :param limit: read only about so many characters of each text
+        :param brief: for a page, cut each long argument, whether it is a text, a list or an object
         :param only: the arguments of interest. Others may be hidden, which saves reading them
         """
         shown = self._masked(personal=True) if personal else self._for_viewers
@@ -71,6 +78,8 @@ class Filter:
         named = (task.by_name(shown) if task else shown) if only else None
         others = named.items() if isinstance(named, dict) else ()
         shown = _pruned(shown, {id(v) for name, v in others if name not in only and _is_large(v)})
+        if brief:
+            shown, limit = shortened(shown, SHOWN_LENGTH), SHOWN_LENGTH
         with redaction.hiding(values):
             shown = redaction.redact_value(shown, limit)
         return shown if personal else self._without_text(shown)

@@ -150,7 +150,10 @@ class DeadLetterAdmin(ReadOnlyAdmin):
         if letter is None:
             raise Http404
         sensitive = request.user.has_perm(access.VIEW_SENSITIVE)
-        details = LetterDetails(letter, context={"sensitive": sensitive}).data
+        serializer = LetterDetails(letter, context={"sensitive": sensitive})
+        # These fields would read a long argument whole, of which the page shows only the start.
+        del serializer.fields["payload"], serializer.fields["replaced_payload"]
+        details = serializer.data
         call = Call.of(letter.operation)
         stored = letter.operation.payload if letter.operation else None
         for name, payload in (("payload", stored), ("replaced_payload", letter.replaced_payload)):

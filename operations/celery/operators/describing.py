@@ -9,6 +9,7 @@ from operations.celery.tasks import declaration, selection
 from operations.choices import State
 from operations.controls import argument_values, kind_names
 from operations.kinds.hidden import Filter
+from operations.kinds.shortening import SHOWN_LENGTH
 from operations.kinds.value_text import printed
 from operations.models import Operation
 from operations.observability.redaction import HIDDEN
@@ -17,8 +18,6 @@ from sekali import celery_kinds
 from sekali.stored_call import StoredCall
 
 HOW_TO_KEEP = "make_durable(app, keep_arguments=timedelta(days=7))"
-#: Characters that are read of one text. A list would otherwise search megabytes for secrets.
-_LONGEST = 10_000
 
 
 @dataclass
@@ -47,20 +46,29 @@ class Call:
     @cached_property
     def named(self) -> dict[str, Any] | None:
         """Its arguments by name; None if they are erased, or can only be hidden as a whole."""
+        return self._named(brief=False)
+
+    @cached_property
+    def brief(self) -> dict[str, Any] | None:
+        """Like :attr:`named`, with only the start of a long list or object."""
+        return self._named(brief=True)
+
+    def _named(self, *, brief: bool) -> dict[str, Any] | None:
         if self.is_erased or not (task := declaration.tasks.get(self.operation.kind)):
             return None
-        return arguments.by_name(task, Filter.of(self.operation).payload(limit=_LONGEST))
+        shown = Filter.of(self.operation).payload(limit=SHOWN_LENGTH, brief=brief)
+        return arguments.by_name(task, shown)
 
     @property
     def texts(self) -> list[tuple[str, str]]:
-        return [(storable(name), printed(value)) for name, value in (self.named or {}).items()]
+        return [(storable(name), printed(value)) for name, value in (self.brief or {}).items()]
 
     @property
     def line(self) -> str:
         """Its arguments as in a call of a function."""
-        if self.named is None:
+        if self.brief is None:
             return "(erased)" if self.is_erased else HIDDEN
-        return argument_values.in_line(self.named)
+        return argument_values.in_line(self.brief)
 
 
 def arguments_line(operation: Operation) -> str:
@@ -68,7 +76,7 @@ def arguments_line(operation: Operation) -> str:
     call = Call.of(operation)
     if call:
         return call.line
-    named = Filter.of(operation).payload(limit=_LONGEST)
+    named = Filter.of(operation).payload(brief=True)
     return argument_values.in_line(named) if isinstance(named, dict) else HIDDEN
 
 

@@ -167,13 +167,16 @@ def history(operation: Operation) -> list[Event]:
     ]
 
 
-def milestones(operation: Operation) -> list[Event]:
-    """The events outside of its attempts and steps, beginning with its acceptance."""
+def milestones(operation: Operation, *, brief: bool = False) -> list[Event]:
+    """The events outside of its attempts and steps, beginning with its acceptance.
+
+    :param brief: cut each long argument, as a page does
+    """
     letters = list(DeadLetter.objects.filter(operation=operation).order_by("pk"))
     hidden = Filter.of(operation)
     with hidden.applied():
         return [
-            *_acceptance(operation, hidden),
+            *_acceptance(operation, hidden, brief=brief),
             *(_dead_letter(letter) for letter in letters),
             *_decisions(letters),
             *_actions(operation, hidden),
@@ -216,8 +219,8 @@ def _shown_name(operation: Operation, name: str) -> str:
     return hidden.name(hidden.without_values(name))
 
 
-def _acceptance(operation: Operation, hidden: Filter) -> Iterator[Event]:
-    payload = hidden.payload()
+def _acceptance(operation: Operation, hidden: Filter, *, brief: bool) -> Iterator[Event]:
+    payload = hidden.payload(brief=brief)
     if (
         celery_kinds.is_task(operation.kind)
         and operation.finished_at
