@@ -13,7 +13,6 @@ from locks.cache import Overloaded
 from operations.attempts.claim import Claim
 from operations.choices import Category
 from operations.database import DatabaseUnavailable, is_read_only, was_idle_too_long
-from operations.dependencies import naming
 from operations.errors import (
     BadPayload,
     Cancelled,
@@ -36,6 +35,7 @@ from operations.observability.stored_text import (
     storable,
     text_of,
 )
+from operations.states import dependency_names
 from operations.states.ending_types import Dead, Defer, Done, Ending, Failure, Refusal, Retry
 from operations.states.steps import Suspended
 from sekali.celery_kinds import PLANNED_RETRY
@@ -278,14 +278,14 @@ def deferral(claim: Claim, cause: NotReady, *, began: bool) -> Defer | Dead:
             category=category,
             error_type="DeferredTooLong",
             message=f"Deferred for {waited:.0f} s. {reason}".strip()[:MESSAGE_LIMIT],
-            dependency=naming.name_in(dependency)[:100],
+            dependency=dependency_names.name_in(dependency)[:100],
             signature=signature(category, "DeferredTooLong", reason, claim.kind.name),
         )
     )
 
 
 def _failure(error: BaseException, category: Category, dependency: str = "") -> Failure:
-    name = naming.name_in(dependency)
+    name = dependency_names.name_in(dependency)
     return Failure(
         category=category,
         error_type=type(error).__qualname__[:200],

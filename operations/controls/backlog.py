@@ -133,8 +133,7 @@ SELECT kind, queue, owner_id, number, retried, startable, ready, new_since, due_
     CASE WHEN startable < number THEN COALESCE(reason, 'resource') END AS reason,
     CASE WHEN startable = 0 THEN 0 ELSE GREATEST(0, LEAST(
         CASE WHEN reason = 'batch' THEN shortest ELSE COALESCE(first[3], longest) END,
-        (%(held_ago)s::jsonb ->> kind)::float8,
-        (%(held_ago)s::jsonb ->> ('{QUEUE_CONTROL}' || queue))::float8
+        (%(held_ago)s::jsonb ->> kind)::float8
     )) END AS waited
 FROM placed
 )"""

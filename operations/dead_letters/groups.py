@@ -18,10 +18,10 @@ from django.utils import timezone
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.database import agenda, execute
-from operations.dependencies import naming
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, LetterGroup, LetterGroupHour, Operation
+from operations.states import dependency_names
 from sekali.database import sql_cursor
 
 #: Changes that one statement adds.
@@ -99,7 +99,7 @@ def filtered(rows: list[LetterGroup]) -> list[LetterGroup]:
     for row in rows:
         hidden = Filter.of(operations.get(ids.get(row.pk)))
         row.message = hidden.text(row.message)
-        row.dependency = naming.shown(row.dependency, hidden.text)
+        row.dependency = dependency_names.shown(row.dependency, hidden.text)
     return rows
 
 

@@ -9,10 +9,10 @@ from rest_framework import serializers
 
 from operations.choices import Category, LetterState
 from operations.dead_letters import effects
-from operations.dependencies import naming
 from operations.kinds.hidden import Filter
 from operations.models import Attempt, DeadLetter, LetterGroup
 from operations.observability.redaction import HIDDEN
+from operations.states import dependency_names
 
 #: Bytes that are shown of a message that nobody can read.
 BODY_LIMIT = 4_000
@@ -67,7 +67,7 @@ class LetterSummary(serializers.Serializer[Any]):
         data, hidden = super().to_representation(instance), Filter.of(instance.operation)
         for part in (data, *data.get("history", ())):
             part["message"] = hidden.text(part["message"])
-            part["dependency"] = naming.shown(part["dependency"], hidden.text)
+            part["dependency"] = dependency_names.shown(part["dependency"], hidden.text)
         if "traceback" in data:
             data["traceback"] = hidden.traceback(data["traceback"])
         return data

@@ -9,8 +9,8 @@ import re
 from contextlib import suppress
 from typing import Any
 
-from operations.dependencies import naming
 from operations.models.stored_response import RECEIVED_PAGE
+from operations.states import dependency_names
 from sekali import hidden_text
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.stored_call import MEMBERS, REQUEST
@@ -95,7 +95,7 @@ def data_in_column(table: str, column: str, value: Any) -> Any:
     # Releases before 0.13.0 could store a message as a dependency's name or as a refusal's code.
     match table, column, value:
         case (_, "dependency", str() as name) | ("ledgertotal", "labels", [_, _, _, name]):
-            return None if naming.name_in(name) else name
+            return None if dependency_names.name_in(name) else name
         case _, "error_type", str():
             is_type = table != "attempt" or hidden_text.is_code(value.replace("<locals>", ""))
             return None if is_type else value

@@ -4,10 +4,9 @@ import uuid
 from typing import Any
 
 from operations.database import fetch_all
-from operations.dependencies import naming
 from operations.housekeeping.personal_text import ERASED
 from operations.models.stored_response import PUBLIC_ID
-from operations.states import removal
+from operations.states import dependency_names, removal
 from sekali import hidden_text
 from sekali.database import sql_cursor
 from sekali.routing import primary_users
@@ -163,7 +162,7 @@ def erase(owner: int) -> None:
     """Empty a user's ended operations, and delete their keys, responses, tokens and schedules."""
     username = primary_users().get(pk=owner).get_username()
     parameters = {**_operations_of(owner), "username": username, "owner_text": str(owner)}
-    parameters["declared"] = list(naming.declared())
+    parameters["declared"] = list(dependency_names.declared())
     with sql_cursor() as cursor:
         for statement in _ERASE:
             cursor.execute(statement, parameters)
@@ -175,7 +174,7 @@ def empty_calls(subquery: str, parameters: dict[str, Any]) -> None:
 
     :param subquery: SQL in parentheses that selects their ids, and takes the parameters
     """
-    parameters = parameters | {"declared": list(naming.declared())}
+    parameters = parameters | {"declared": list(dependency_names.declared())}
     with sql_cursor() as cursor:
         for statement in _EMPTY_CALLS:
             cursor.execute(statement.format(subquery), parameters)

@@ -3,7 +3,7 @@
 import re
 from typing import Any
 
-from operations.dependencies import naming
+from operations.states import dependency_names
 from sekali import hidden_text
 
 
@@ -19,7 +19,7 @@ def _shown(name: str, value: Any) -> Any:
         case "text" | "error", str():
             return hidden_text.message(value)
         case "dependency", str():
-            return naming.shown(value, hidden_text.message)
+            return dependency_names.shown(value, hidden_text.message)
         case "where", str():
             argument, equals, text = value.partition("=")
             return f"{argument}{equals}{hidden_text.printed(text)}"

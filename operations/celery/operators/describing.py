@@ -66,16 +66,20 @@ class Call:
     @property
     def line(self) -> str:
         """Its arguments as in a call of a function."""
-        if self.brief is None:
+        return self.in_line(self.named)
+
+    def in_line(self, named: dict[str, Any] | None) -> str:
+        """Return :attr:`named` or :attr:`brief` in one line."""
+        if named is None:
             return "(erased)" if self.is_erased else HIDDEN
-        return argument_values.in_line(self.brief)
+        return argument_values.in_line(named)
 
 
 def arguments_line(operation: Operation) -> str:
     """The arguments of a Celery call or of an operation in one line, as viewers may see them."""
     call = Call.of(operation)
     if call:
-        return call.line
+        return call.in_line(call.brief)
     named = Filter.of(operation).payload(brief=True)
     return argument_values.in_line(named) if isinstance(named, dict) else HIDDEN
 

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from operations.choices import Category, Outcome
 from operations.controls.backlog import Group, Snapshot
 from operations.controls.backlog import count as count_backlog
-from operations.dependencies import naming
 from operations.diagnostics.exporter.sample import Distribution, Sample, Samples
 from operations.diagnostics.figures import kind_status
 from operations.housekeeping import ledger_totals
@@ -14,6 +13,7 @@ from operations.kinds import registry
 from operations.observability import metrics
 from operations.observability.metrics import Metric
 from operations.selection import unfinished_runs
+from operations.states import dependency_names
 from sekali.database import sql_cursor
 
 #: Batches of attempts that one scrape adds to the totals, at most. Each takes about 0.2 s.
@@ -93,7 +93,7 @@ def attempts() -> Samples:
     ended: defaultdict[tuple[str, ...], float] = defaultdict(float)
     for (*others, dependency), value in totals["attempts"].items():
         # Releases before 0.13.0 have counted some messages as the names of dependencies.
-        ended[*others, naming.name_in(dependency)] += value
+        ended[*others, dependency_names.name_in(dependency)] += value
     for labels, value in ended.items():
         yield Sample(metrics.ATTEMPTS, value, labels)
     for labels, value in totals["dead_letters"].items():

@@ -16,7 +16,6 @@ from locks.models import InvalidationRecord
 from operations.choices import Outcome, State
 from operations.controls import kind_names
 from operations.controls.call_marks import as_field, marks_of
-from operations.dependencies import naming
 from operations.diagnostics.figures import waiting
 from operations.diagnostics.figures.event_text import as_texts, in_words, shown
 from operations.kinds.compensation import COMPENSATION_SUFFIX
@@ -28,7 +27,7 @@ from operations.models.stored_response import operations_of_key
 from operations.observability.durations import local
 from operations.observability.redaction import redact, redact_key
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
-from operations.states import stored_errors
+from operations.states import dependency_names, stored_errors
 from operations.states.steps import ERROR
 from sekali import celery_kinds, hidden_text
 from sekali.celery_kinds import CELERY_PREFIX
@@ -278,7 +277,7 @@ def ending_of(attempt: Attempt) -> dict[str, Any]:
         "skipped": held and f"because another owner held the lease on {_shown_lease(held)}",
         "interrupted_by": limit and f"its soft_time_limit of {limit:g} s",
         "category": attempt.category,
-        "dependency": naming.shown(attempt.dependency, _shown_message),
+        "dependency": dependency_names.shown(attempt.dependency, _shown_message),
         "error": attempt.shown_error_type,
         "message": _shown_message(attempt.message),
         "next_attempt_after": attempt.next_delay,
