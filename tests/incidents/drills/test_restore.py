@@ -4,7 +4,7 @@ import pytest
 from django.db import connection
 
 from operations.models import KindControl, Operation
-from tests.docs.runbook import PAGES, code_in, section
+from tests.docs.runbook import code_in, section
 from tests.incidents.drills.site import query, wait_for_calls
 from tests.lab.waiting import wait_until
 from tests.purchases.backups import Dump
@@ -14,8 +14,11 @@ __all__ = ["_same_server_afterwards"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 
-HOLD, CANCEL, RESUME = code_in(section("restore.md", "Act"), "shell")
-(OPEN,) = code_in(PAGES["restore.md"], "sql")
+HOLD, LIST, CANCEL, RESUME = code_in(section("restore.md", "Act"), "shell")
+OPEN = """
+SELECT id, kind FROM operations_operation
+WHERE state IN ('pending', 'running') AND NOT cancel_requested ORDER BY seq
+"""
 
 _BEFORE = """
 from shop.operations import pay
@@ -76,11 +79,18 @@ def restored(site, lab, database, broker, locks, _same_server_afterwards):
 
 
 def listed():
-    """The ids that the page's query lists, by the last part of their kind."""
+    """The ids of the open calls, by the last part of their kind."""
     found = {}
     for row in query(OPEN):
         found.setdefault(row["kind"].rpartition(".")[2], []).append(str(row["id"]))
     return found
+
+
+def cancel(site, id):
+    (row,) = query(f"SELECT kind, state FROM operations_operation WHERE id = '{id}'")
+    options = " --state running" * (row["state"] == "running")
+    options += " --operations" * (not row["kind"].startswith("celery:"))
+    site.type(CANCEL.strip() + options, FIRST=id, SECOND=id)
 
 
 def start_workers(site):
@@ -93,9 +103,11 @@ def test_nothing_runs_twice_after_the_steps_of_the_page(restored):
     assert KindControl.objects.get(kind="shop.pay.compensate").paused
     calls = listed()
     assert calls.keys() == {"export", "pay", "charge", "capture", "remind", "mail"}
-    assert "order-4" in restored.type("manage.py operation OPERATION", OPERATION=calls["charge"][0])
+    printed = "".join(restored.type(line.strip()) for line in LIST.strip().splitlines())
+    assert all(id in printed for ids in calls.values() for id in ids)
+    assert "order-4" in printed
     for name in ("export", "pay", "charge", "capture", "remind"):
-        restored.type(CANCEL, OPERATION=calls[name][0])
+        cancel(restored, calls[name][0])
 
     start_workers(restored)
     restored.do("capture.delay('new')")
@@ -112,7 +124,7 @@ def test_nothing_runs_twice_after_the_steps_of_the_page(restored):
 @pytest.mark.release
 def test_a_compensation_stays_held_by_a_pause_of_its_own(restored):
     restored.type(HOLD)
-    restored.type(CANCEL, OPERATION=listed()["pay"][0])
+    cancel(restored, listed()["pay"][0])
     restored.type("manage.py kinds pause shop.pay.compensate --reason Refunded")
     start_workers(restored)
     restored.type(RESUME)
