@@ -464,6 +464,7 @@ CREATE TABLE operations_lettergroup (
     assignee_id integer,  -- Who looks after the group.
     note text NOT NULL DEFAULT '',
     muted_until timestamptz,  -- Hidden in the list of groups until then.
+    muted_kinds text[],  -- The kinds that the group had when it was muted.
     PRIMARY KEY (signature),
     FOREIGN KEY (assignee_id) REFERENCES auth_user(id) DEFERRABLE INITIALLY DEFERRED
 );

@@ -61,6 +61,7 @@ The modules follow the life of a call or an operation.
 5. Its attempt ends:
 
    - ``ending_types`` has the possible endings, as data.
+   - ``dependency_names`` says which texts may be stored as the name of a dependency.
    - ``settlement`` stores the outcome, or schedules a retry.
    - ``deferral`` lets it wait without counting an attempt.
    - ``rescue`` takes it back from a worker that is gone.

@@ -156,6 +156,13 @@ STORM_OF_A_TASK = (
     ),
 )
 
+#: The same long waits in the histogram: for a worker, and for a pause or a rate.
+_LONG_WAITS = _histogram("sekali_queue_wait_seconds_bucket", slow="0+20x1500")
+WAITS_BY_DESIGN = [
+    ("SekaliQueueWait", Case(_LONG_WAITS | {OLDEST: "200x60"}, _LONG_WAITS | {OLDEST: by_design}))
+    for by_design in ("0x60", "0x45 40x5 0x10")
+]
+
 #: The checks of ``doctor`` that have an alert of their own. "operations" also reports pauses.
 OWN_ALERTS = {
     "workers": "SekaliNoConsumers",
@@ -236,7 +243,7 @@ def test_each_alert_fires_when_it_should_and_only_then(tmp_path: Path) -> None:
                 }
             ],
         }
-        for name, case in [*CASES.items(), *NOT_STUCK, STORM_OF_A_TASK, *PROBLEMS]
+        for name, case in [*CASES.items(), *NOT_STUCK, STORM_OF_A_TASK, *WAITS_BY_DESIGN, *PROBLEMS]
         for fires in (True, False)
     ]
     files = []

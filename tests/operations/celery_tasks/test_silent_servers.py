@@ -325,6 +325,32 @@ def test_a_stalled_step_keeps_its_connection_until_it_ends(helpers):
         wait_until(lambda: helper_threads.run("a server", session))
 
 
+def test_a_long_step_has_stalled_only_once_it_makes_no_progress(helpers, monkeypatch, caplog):
+    clock, is_stuck = SimpleNamespace(now=0.0), threading.Event()
+    clock.monotonic = lambda: clock.now
+    monkeypatch.setattr(helper_threads, "time", clock)
+    monkeypatch.setattr(helper_threads, "PATIENCE", 0.1)
+
+    def send_many():
+        for _ in helper_threads.with_progress(range(1000)):
+            clock.now += 0.01
+        is_stuck.set()
+        helpers.responds.wait(PATIENCE)
+
+    with helpers.enabled():
+        helper_threads.run("the broker", send_many)
+        assert is_stuck.wait(PATIENCE)
+        helper_threads.run("the broker", fail)
+        during_progress = helpers.on_stall.call_count
+        clock.now += 1
+        for _ in range(2):
+            helper_threads.run("the cache", session)
+        helpers.responds.set()
+    assert (during_progress, helpers.on_stall.call_count) == (0, 1)
+    (line,) = (each for each in caplog.records if each.msg == "dispatcher_step_stalled")
+    assert "the broker" in line.reason
+
+
 def test_a_shutdown_waits_for_a_stalled_step_and_says_so(helpers, caplog):
     def step():
         wait_until(lambda: "shutdown_delayed" in caplog.text)

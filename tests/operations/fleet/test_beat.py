@@ -28,7 +28,9 @@ from operations.models.node import BeatEntry
 from operations.states import delivery
 from operations.submission import Submission
 from tests.lab.accepting import operator
+from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.conftest import SITE
+from tests.operations.celery_tasks.test_bulk_actions import command
 from tests.operations.celery_tasks.test_make_durable import take
 
 YEARLY = crontab(0, 0, day_of_month=1, month_of_year=1)
@@ -493,3 +495,54 @@ def test_a_slower_beat_keeps_a_one_off_entry_from_running_again(site):
         switch_on()
     """
     assert after_restarts(site, code) == [True, False, True]
+
+
+def test_a_call_by_hand_settles_the_overdue_entries_with_its_arguments(app):
+    def bill(shop: int, kinds=("all",)): ...
+
+    declare(app, bill, name="shop.bill")
+    calls = {
+        "by position": {"args": [1]},
+        "by name": {"kwargs": {"shop": 1, "kinds": ["all"]}},
+        "in time": {"args": [1]},
+        "other": {"args": [2]},
+        "unfit": {},
+    }
+    usual = {"task": "shop.bill", "schedule": YEAR}
+    app.conf.beat_schedule = {name: usual | call for name, call in calls.items()}
+    process.Diary(beat.Scheduler(app)).write()
+    BeatEntry.objects.exclude(name="in time").update(due_at=Now() - timedelta(hours=2))
+    command("run", "shop.bill", "--set=shop=1", "--reason=Missed")
+    process.Diary(beat.Scheduler(app)).write()  # a restart doesn't bring the old time back
+    assert [each.name for each in entries.entries() if each.is_overdue] == ["other", "unfit"]
+    settled = BeatEntry.objects.filter(last_task_id=Operation.objects.get().task_id)
+    assert {row.name for row in settled.filter(due_at__gt=Now())} == {"by position", "by name"}
+
+
+BY_HAND = f"""
+import {SITE}.worker
+from celery import current_app
+from django.core.management import call_command
+from django_celery_beat.models import IntervalSchedule, PeriodicTask
+from operations.celery.beat import entries
+from operations.celery.tasks import declaration
+
+@current_app.task(name="bill", lazy=False)
+def bill(shop: int): ...
+
+declaration.kind_of(bill)
+call_command("migrate", "django_celery_beat", verbosity=0)
+daily = IntervalSchedule.objects.create(every=1, period="days")
+for args in ("[1]", "[2]", "broken"):
+    PeriodicTask.objects.create(
+        name=args, task="bill", args=args, interval=daily, last_run_at="2020-01-01T00:00Z"
+    )
+call_command("sekali_tasks", "run", "bill", "--set=shop=1", "--reason=Missed")
+print(*(entry.name for entry in entries.entries() if entry.is_overdue))
+"""
+
+
+@pytest.mark.slow
+def test_a_call_by_hand_settles_an_entry_of_django_celery_beat(site):
+    site.env["DJANGO_SETTINGS_MODULE"] = f"{__package__}.settings"
+    assert site.run("-m", "django", "shell", "-v0", "-c", BY_HAND).splitlines()[-1] == "[2] broken"
