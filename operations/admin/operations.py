@@ -379,6 +379,7 @@ class OperationAdmin(ReadOnlyAdmin):
             raise Http404
         # Columns that may hold personal data need a permission.
         sensitive = request.user.has_perm(VIEW_SENSITIVE)
+        Filter.keep_for(operation)
         hidden = Filter.of(operation)
         values = {
             name: json_text(value)

@@ -50,7 +50,19 @@ class Filter:
         if row is None:
             return cls(None, payload or {})
         payload = row.payload if payload is None else payload
+        kept: Filter | None = getattr(row, "kept_filter", None)
+        if kept and payload is row.payload:
+            return kept
         return cls(registry.find(row.kind), payload, row.validated)
+
+    @classmethod
+    def keep_for(cls, row: Any) -> None:
+        """Let :meth:`of` return one filter for this row from now on. The row must not change.
+
+        A page asks for the filter in many places, and each new one would read the whole payload.
+        """
+        if row is not None:
+            row.kept_filter = cls.of(row)
 
     @cached_property
     def values(self) -> list[Any]:

@@ -206,6 +206,7 @@ def _newest(letters: QuerySet[DeadLetter], *, sensitive: bool) -> dict[str, Any]
     letter = DeadLetter.objects.filter(pk__in=letters[:1]).select_related("operation").first()
     if letter is None:
         return {}
+    Filter.keep_for(letter.operation)
     payload = letter.operation and letter.operation.payload
     return {
         "payload": payload_text(letter.operation, personal=sensitive) if payload else "",

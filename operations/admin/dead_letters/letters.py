@@ -24,6 +24,7 @@ from operations.dead_letters import access, effects, finished
 from operations.dead_letters.blocked_operations import with_blocked
 from operations.diagnostics.figures.history import links, redacted
 from operations.kinds.compensation import COMPENSATION_SUFFIX
+from operations.kinds.hidden import Filter
 from operations.models import AuditEntry, DeadLetter, Operation
 from operations.selection import letter_filter
 from operations.selection.filter_fields import InvalidFilter, TypedKindName, single_values
@@ -150,6 +151,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
         if letter is None:
             raise Http404
         sensitive = request.user.has_perm(access.VIEW_SENSITIVE)
+        Filter.keep_for(letter.operation)
         serializer = LetterDetails(letter, context={"sensitive": sensitive})
         # These fields would read a long argument whole, of which the page shows only the start.
         del serializer.fields["payload"], serializer.fields["replaced_payload"]

@@ -223,7 +223,8 @@ def test_calls_that_wait_by_design_notify_nobody(mail_task, mailoutbox, reason):
     first = Operation.objects.earliest("seq")
     claim(first.pk, first.kind)
     if reason == "pause":
-        KindControl.objects.create(kind=first.kind, paused=True)
+        until = Now() + timedelta(hours=1)
+        KindControl.objects.create(kind=first.kind, paused=True, paused_until=until)
     if reason == "resource":
         Operation.objects.update(resource="tenant")
     Operation.objects.exclude(state="running").update(sent_at=Now() - timedelta(hours=1))

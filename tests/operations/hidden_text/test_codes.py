@@ -50,13 +50,13 @@ def letter(request, database, locks):
     return DeadLetter.objects.get()
 
 
-def test_only_the_caller_and_operators_read_it(letter, staff, admin_client):
+def test_only_the_caller_and_operators_read_it(letter, staff, chief):
     viewer = staff("view_operation", "view_deadletter", "view_lettergroup")
     pages = ["lettergroup/", f"lettergroup/{letter.signature}/change/"]
     pages += [f"operation/{row.pk}/change/" for row in Operation.objects.all()]
     for page in [*pages, f"deadletter/{letter.pk}/change/"]:
         assert "quarrington" not in read(viewer, f"/admin/operations/{page}").lower(), page
-        assert TEXT in read(admin_client, f"/admin/operations/{page}"), page
+        assert TEXT in read(chief, f"/admin/operations/{page}"), page
     assert Operation.objects.get(state="failed").error["code"] == TEXT
     assert counted() == {("refused", ""): 1, ("dead", ""): 1}
 

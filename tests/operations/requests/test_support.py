@@ -147,6 +147,13 @@ def test_a_form_shows_the_key_of_its_field(site, chief):
     assert "key form-7" in read(chief, f"{CALLS}?q=/act")
 
 
+def test_a_form_that_got_a_page_has_an_entry_and_is_not_called_a_success(chief):
+    text = read(chief, page_of(stored("form", status=200, is_form=True, is_page=True)))
+    assert "may have shown the form's errors" in text
+    assert "has succeeded" not in text
+    assert "got a page" not in "".join(run("find", "form"))
+
+
 def test_a_redirect_is_not_called_a_success(chief):
     """A view may refuse a form with a message and a redirect."""
     said = [{"level": 40, "text": "Ann, that is no amount.", "tags": "", "safe": False}]
