@@ -1,21 +1,24 @@
 """``@idempotent``: a project's own view runs once for each idempotency key or submitted form.
 
-- ``decorator`` attaches ``options`` to a view, unless ``misuse`` refuses that. ``dispatching``
+- ``decorator`` attaches ``options`` to a view, unless ``misuse`` rejects that use. ``dispatching``
   picks the requests that may have a key.
 - ``request`` follows one such request from ``dispatch()`` to its response. Start there.
-- ``rest`` adapts it to DRF, and ``plain`` to Django's own views and, with ``ninja``, to Ninja's.
-- ``forms`` adapts it to a browser's form, and ``script_forms`` to one that a script sends.
-  ``senders`` recognizes them. ``form_identity`` names a submission, and ``form_tokens`` tells whose
-  key that has.
-- ``form_protection`` decides whether a form counts once, or else reports it.
-- ``first_click`` stores its ``form_result`` with ``encryption``, and ``request_end`` tells when
-  the request is over. That result includes ``form_session`` and ``form_messages``.
-- ``second_click`` waits for the first one, and ``form_pages`` has its page if there is no result.
-- ``sent_key`` finds the key, and ``identity`` says whose it is.
-- ``content`` says whether two requests are the same, and ``canonical_json`` gives it one form of
-  each JSON document.
-- ``transaction`` commits or rolls back the view's work. ``responses`` has the table's SQL, and
-  ``shown_path`` the path that it stores.
+- ``rest`` has the subclass for DRF, and ``plain`` the one for Django's own views. ``ninja``
+  connects the latter to Django Ninja.
+- ``forms`` has the subclass for an ordinary form submission, and ``script_forms`` the one for a
+  form that JavaScript sends. ``senders`` tells the two apart. ``form_identity`` computes a
+  submission's id, and ``form_tokens`` tells for which visitor a CSRF token or key was rendered.
+- ``form_protection`` decides whether a form can be protected, and reports the view otherwise.
+- ``first_click`` stores a ``form_result``, using ``encryption``. The result includes the changes
+  that ``form_session`` and ``form_messages`` find. ``request_end`` tells when Django has finished
+  the request.
+- ``second_click`` lets a duplicate form wait for the first request. ``form_pages`` renders a notice
+  if there is no response to show.
+- ``sent_key`` finds the key, and ``identity`` adds the user and the tenant.
+- ``content`` says whether two requests are the same, and ``canonical_json`` normalizes JSON for
+  that comparison.
+- ``transaction`` commits or rolls back the view's work. ``responses`` has the SQL for stored
+  responses, and ``shown_path`` hides secrets in the stored path.
 - ``schema`` and ``checks`` serve drf-spectacular and ``manage.py check``.
-- ``resending`` is the fixture for a project's tests, and ``review`` has its warnings.
+- ``resending`` sends the requests of a project's tests twice, and ``review`` adds warnings.
 """

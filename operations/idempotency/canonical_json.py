@@ -12,7 +12,7 @@ from json.encoder import encode_basestring_ascii
 from operator import itemgetter
 from typing import Any
 
-#: How many values and brackets make a piece.
+#: A piece of text is yielded once more than this many values and brackets have been collected.
 _PIECE = 2048
 _ZERO = '{"number": ["0", 0]}'
 _name_of = itemgetter(0)
@@ -82,7 +82,10 @@ def _parse(text: str) -> Any:
 
 
 def _check_depth(depth: int) -> None:
-    """Fail where ``json.dumps()`` would, since stored fingerprints have such a body's bytes."""
+    """Raise ``RecursionError`` if ``json.dumps()`` would at this depth of nesting.
+
+    Such a body is then compared by its bytes, as the fingerprints that are already stored expect.
+    """
     nested: list[Any] = []
     for _ in range(depth):
         nested = [nested]
@@ -98,7 +101,7 @@ def _integer(value: int) -> str:
 
 
 def _number(spelling: bytes) -> str:
-    """Give ``1``, ``1.0`` and ``10e-1`` one form."""
+    """Return a number's canonical text, which is the same for ``1``, ``1.0`` and ``10e-1``."""
     mantissa, _, exponent = spelling.decode().lower().partition("e")
     whole, _, fraction = mantissa.partition(".")
     digits = (whole + fraction).lstrip("-0")

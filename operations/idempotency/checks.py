@@ -20,11 +20,14 @@ from operations.idempotency.options import (
 
 
 def check(callbacks: Iterable[Any]) -> Iterator[checks.CheckMessage]:
-    """Report views that would refuse every key, are decorated in the wrong place, or that a
-    misspelled action leaves unprotected.
+    """Yield a message for each mistake in the use of ``@idempotent`` on these views.
+
+    The mistakes are a decorator in the wrong place, ``atomic=False`` on a view that
+    ``ATOMIC_REQUESTS`` covers, and a name in ``actions`` that no URL uses.
     """
     reported, misplaced = set(), set()
-    # A base view may name actions that only some of its subclasses have. They share its list.
+    # Unused actions are tracked for each ``actions`` list, and not for each view. Subclasses share
+    # their base view's list, which may name actions that only some of them have.
     unused: dict[int, tuple[str, set[str]]] = {}
     for callback in callbacks:
         cls: Any = getattr(callback, "cls", None) or getattr(callback, "view_class", None)
@@ -55,7 +58,7 @@ def check(callbacks: Iterable[Any]) -> Iterator[checks.CheckMessage]:
 
 
 def check_encryption(**_: Any) -> list[checks.CheckMessage]:
-    """Report that the library is missing, without loading it into every command."""
+    """Warn if ``cryptography`` is not installed. The check doesn't import that large package."""
     with suppress(ImportError):
         if find_spec("cryptography"):
             return []
@@ -70,10 +73,10 @@ def _unsafe_actions(callback: Any, cls: Any) -> list[str]:
 
 
 def _wrong_place(cls: Any) -> str:
-    """Return what is wrong with the order of a class's decorators, as far as it shows."""
+    """Return an error message if ``@idempotent`` is visibly misplaced on the class, or else ""."""
     methods = {name: value for base in cls.__mro__[::-1] for name, value in vars(base).items()}
     decorated = {name for name, value in methods.items() if _is_decorated(value)}
-    if hasattr(cls, "permission_classes") and hasattr(cls, "finalize_response"):  # it is DRF's
+    if hasattr(cls, "permission_classes") and hasattr(cls, "finalize_response"):  # a DRF view
         return INSIDE_DRF if decorated else ""
     if "dispatch" in decorated:
         return ON_DISPATCH
@@ -89,7 +92,10 @@ def _wrong_place(cls: Any) -> str:
 
 
 def _is_decorated(method: Any) -> bool:
-    """Whether it has the decorator, or calls a function that has, as ``@api_view``'s does."""
+    """Whether the method has ``@idempotent``, or closes over a function that has it.
+
+    The methods that ``@api_view`` generates call the project's function in that way.
+    """
     if not _is_function(method):
         return False
     values = [method]

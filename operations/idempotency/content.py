@@ -1,12 +1,16 @@
-"""Compares requests by their content, and leaves that content for the view to read.
+"""Computes a request's *fingerprint*, and leaves the body for the view to read.
 
-The project's parsers and upload handlers are not used for this. They may have effects, may return
-a stream, and may be chosen only by the handler. Stored fingerprints depend on this module, so a
-change of its results makes repeats fail with 422.
+The fingerprint is a hash of the method, host, path, query and content. It shows whether two
+requests with one idempotency key are the same. Fingerprints are stored, so a change of this
+module's results makes duplicate requests fail with 422.
 
-JSON and URL-encoded forms above ``DATA_UPLOAD_MAX_MEMORY_SIZE`` are usually refused, but a parser
-or a view that reads the stream accepts them, and only its response tells. So such a request takes
-its key with the hash of its bytes, and is parsed once it has succeeded or meets a used key.
+The project's parsers and upload handlers are not used here. They may have side effects, may return
+a stream, and may be chosen only inside the view.
+
+Django usually rejects JSON and URL-encoded forms above ``DATA_UPLOAD_MAX_MEMORY_SIZE``. But a
+parser or a view that reads the stream accepts them, which only the response reveals. So such a
+request starts with a hash of its raw bytes. Its body is parsed only once the view has succeeded, or
+if the key is already used.
 """
 
 import hashlib
@@ -35,7 +39,7 @@ from operations.idempotency import canonical_json
 
 #: Larger JSON and URL-encoded forms are compared by their bytes, since parsing needs memory.
 PARSE_LIMIT = 8 * 2**20
-#: Django masks this field anew whenever it renders a form.
+#: This field is never compared, because Django changes its value whenever it renders a form.
 CSRF_FIELD = "csrfmiddlewaretoken"
 _URLENCODED, _MULTIPART = "application/x-www-form-urlencoded", "multipart/form-data"
 _CHUNK = 2**16
@@ -43,7 +47,7 @@ _UNPARSABLE = (ValueError, RecursionError, MultiPartParserError, SuspiciousOpera
 
 
 class BodyTooLarge(ApiProblem):
-    """The key may be in a body that Django's limit keeps us from parsing."""
+    """The 413 for a body that may hold the key, but exceeds ``DATA_UPLOAD_MAX_MEMORY_SIZE``."""
 
     def __init__(self) -> None:
         limit = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
@@ -79,7 +83,7 @@ def has_fields(request: Any) -> bool:
 
 
 def fingerprint(request: Any, content: Digest) -> str:
-    """Return the hash of what a repeat must have in common with its first request."""
+    """Return a hash of the request's method, host, path, query and content."""
     return _fingerprint(_target_of(request), content)
 
 
@@ -93,7 +97,7 @@ def _fingerprint(target: list[Any], content: Digest) -> str:
         return _hash_of_list(target, [content])
     try:
         return _hash_of_list(target, content.to_pieces(content.body))
-    except (ValueError, RecursionError):  # It is left for the view to refuse.
+    except (ValueError, RecursionError):  # Hash the raw bytes, and let the view reject the body.
         return _hash_of_list(target, [content.by_bytes()])
 
 
@@ -108,7 +112,9 @@ def _hash_of_list(target: list[Any], pieces: Iterable[str]) -> str:
 
 
 class Content:
-    """The body of Django's request. Make it before authentication, which may read that body.
+    """Reads the body of a request without using it up.
+
+    Create this object before authentication, which may read the body.
 
     :param ignore: the fields of a form that are not compared
     """
@@ -120,14 +126,15 @@ class Content:
         #: Computes the fingerprint to keep, if :meth:`digest` has left a large body unparsed.
         self.final_fingerprint: Callable[[], str] | None = None
         stream = getattr(request, "_stream", None)
-        # Under ASGI, and after ``request.body``, Django has a copy already.
+        # Record a stream that can be read only once. Under ASGI, and after ``request.body``, Django
+        # already has a copy.
         if stream is not None and not request._read_started and not _is_seekable(stream):
             request._stream = _Recording(request)
 
     def digest(self, drf_request: object) -> Digest:
-        """Return what gives the same content the same fingerprint, however it was encoded.
+        """Return the body's input for :func:`fingerprint`, which doesn't depend on its encoding.
 
-        :raises ApiProblem: the client has not sent all of it
+        :raises ApiProblem: the client has not sent the whole body
         """
         request = self._request
         with self._from_start(drf_request) as (file, size):
@@ -211,7 +218,7 @@ class Content:
 
     @contextmanager
     def left_unread(self) -> Iterator[None]:
-        """The block may use ``request.data``, and the view can still read the bytes afterwards."""
+        """Rewind the body if the block is its first reader, so that the view can still read it."""
         request = self._request
         was_unread = not getattr(request, "_read_started", True)
         yield
@@ -231,9 +238,10 @@ class Content:
 
 
 def _was_cut_off(stream: Any) -> bool:
-    """Django parses half of an upload without an error, and only leaves the file out.
+    """Whether the stream ended before ``Content-Length`` was reached.
 
-    An upload handler may have stopped the parser instead, and then there is more to read.
+    Django parses half of an upload without an error, and only leaves the file out. If there is more
+    to read, nothing was cut off: an upload handler has stopped the parser.
     """
     is_short = hasattr(stream, "_pos") and stream._pos < getattr(stream, "limit", 0)
     return is_short and not stream.read(1)
@@ -278,9 +286,10 @@ class _Recording:
         return data
 
     def finish(self) -> IO[bytes]:
-        """Read the rest, and return the copy at the position that its readers have reached.
+        """Read the rest of the body, and return the copy, positioned where earlier reads stopped.
 
-        :raises ApiProblem: the body was cut off. It must not take the key of the whole request
+        :raises ApiProblem: the body was cut off. Such a request must not use up the key, which the
+            client needs to resend the whole body
         """
         position = self._copy.tell()
         with suppress(ConnectionError, TimeoutError):
@@ -294,7 +303,7 @@ class _Recording:
 def _file_closed_with(request: Any) -> IO[bytes]:
     """Return a temporary file that outlasts the view, since middleware may read the body later."""
     file = tempfile.TemporaryFile(dir=settings.FILE_UPLOAD_TEMP_DIR)  # noqa: SIM115
-    # Nobody closes a request from a test's ``RequestFactory``.
+    # Also close the file on garbage collection, since nothing closes a ``RequestFactory`` request.
     close_file, close_request = weakref.finalize(request, file.close), request.close
 
     def close() -> None:
@@ -310,7 +319,7 @@ def _parse_multipart(request: Any, file: Any) -> tuple[Any, Any]:
 
 
 def _of_bytes(file: IO[bytes], disposition: str) -> str:
-    """``Content-Disposition`` counts, because it names a raw upload."""
+    """Return a digest of the raw bytes and of ``Content-Disposition``, which names a raw upload."""
     return f"bytes {_hash_of(file)} {disposition}"
 
 

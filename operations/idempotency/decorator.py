@@ -95,13 +95,18 @@ def _protect_function(view: Callable[..., Any], options: Options) -> Callable[..
         return dispatching.run(function, handle, request, *args, **kwargs)
 
     setattr(protected, ATTRIBUTE, options)
-    if misuse.instance_of(view) is None:  # ``method_decorator`` calls us for each request
+    # Skip Ninja's setup for a method, because ``method_decorator`` applies this decorator anew for
+    # each request.
+    if misuse.instance_of(view) is None:
         ninja.prepare(protected, function)
     return protected
 
 
 def _intercept_dispatch(cls: Any) -> None:
-    """Give each instance a ``dispatch()`` of ours, which thus surrounds that of any subclass."""
+    """Make each instance of the class call :func:`dispatching.dispatch` as its ``dispatch()``.
+
+    An attribute of the instance takes precedence, so it also surrounds a subclass's ``dispatch()``.
+    """
     own_new = vars(cls).get("__new__")
 
     def new(subclass: Any, *args: Any, **kwargs: Any) -> Any:

@@ -1,4 +1,7 @@
-"""Picks the requests that may have a key, and the adapter for their kind of view."""
+"""Calls an ``@idempotent`` view, through an adapter if the request may have an idempotency key.
+
+An *adapter* is the subclass of :class:`KeyedRequest` that fits the view and the request's sender.
+"""
 
 import inspect
 from collections.abc import Callable
@@ -17,7 +20,8 @@ from operations.idempotency.request import IS_RUNNING, KeyedRequest
 from operations.idempotency.rest import RestRequest
 from operations.idempotency.senders import Sender, sender_of
 
-#: The attribute of a request that waits for its function to be called.
+#: :func:`run` keeps the view function and its adapter in this attribute of the request, until
+#: :func:`handle` calls the function.
 _PENDING = "sekali_pending"
 
 
@@ -62,7 +66,10 @@ def lacks_handler(view: Any, method: str) -> bool:
 def run(
     function: Function, call: Callable[..., Any], /, request: HttpRequest, *args: Any, **kwargs: Any
 ) -> Any:
-    """The same for a function. ``call`` makes the response, and reaches :func:`handle`."""
+    """Call a view function, under the request's key if it may have one.
+
+    :param call: makes the response, and calls :func:`handle` on the way
+    """
     options = function.options_for((request.method or "").lower())
     view, respond = function.view, partial(call, request, *args, **kwargs)
     if not options or IS_RUNNING in request.META:
@@ -107,7 +114,10 @@ def _adapter_for(
 
 
 def _respond(view: Any, request: HttpRequest, keyed: KeyedRequest, call: Callable[[], Any]) -> Any:
-    """A form with a key reports itself, because it must know the decision before its commit."""
+    """Return the adapter's response, and report a browser's form that has run without a key.
+
+    The adapter itself reports a form with a key, because it needs that decision before the commit.
+    """
     response = keyed.respond(call)
     if keyed.has_found_key:
         return response

@@ -1,4 +1,4 @@
-"""Encrypts what a form stores. Import this only for a form, since ``cryptography`` is large."""
+"""Encrypts a form's stored response. Import this module lazily, since ``cryptography`` is large."""
 
 import os
 import zlib
@@ -12,7 +12,7 @@ from operations.kinds import seals
 
 _NONCE_LENGTH = 12
 _PLAIN, _COMPRESSED = b"p", b"z"
-#: PostgreSQL can't compress what is encrypted, so data of this length is compressed first.
+#: Data above this many bytes is compressed first, since PostgreSQL can't compress encrypted data.
 _LONG = 1500
 
 
@@ -31,7 +31,7 @@ class Cipher:
         return nonce + self._with(settings.SECRET_KEY).encrypt(nonce, packed, None)
 
     def decrypt(self, stored: bytes) -> bytes | None:
-        """Return None if neither ``SECRET_KEY`` nor a fallback fits."""
+        """Return the original data, or None if neither ``SECRET_KEY`` nor a fallback fits."""
         nonce, encrypted = stored[:_NONCE_LENGTH], stored[_NONCE_LENGTH:]
         for secret in seals.known_secrets():
             try:

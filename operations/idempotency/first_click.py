@@ -1,13 +1,14 @@
-"""Stores the result of a form's first click, and notes when its user stops waiting for it.
+"""Stores the result of a form's first click, so that a duplicate request can get the same.
 
-1. The view's transaction stores the result. A ``TemplateResponse`` has no body yet, because
-   middleware may still change it.
-2. The transaction commits, and its ``on_commit`` hooks run.
-3. Django renders that response, whose body is stored then, and saves the session.
-4. The row gets its end, from which the ten seconds count.
+1. The view's transaction stores the result in a ``StoredResponse`` row. A ``TemplateResponse`` has
+   no body yet, because middleware may still change it.
+2. The transaction commits, and its ``on_commit`` callbacks run.
+3. Django renders the ``TemplateResponse``, whose body is stored then, and saves the session.
+4. The row gets its ``ended_at``. The same form counts as a duplicate for ten seconds from then.
 
-If step 3 has work to do, the row is busy until step 4, and a repeat waits for that. Otherwise it
-would find no page, or the first click would save its session over that of the next page.
+If step 3 has work to do, the row is *busy* until step 4, and a duplicate waits. Otherwise the
+duplicate would find no body, or the first click would overwrite what the user's next request has
+saved in the session.
 """
 
 from collections.abc import Callable
@@ -27,12 +28,12 @@ from operations.models.stored_response import RECEIVED_PAGE
 
 
 class Form(NamedTuple):
-    """What a submitted form contributes to storing its result."""
+    """What :class:`FirstClick` needs to know about the submitted form."""
 
     before: Before
     sent: SentForm
     is_navigation: bool
-    #: Decides and reports how a response ends the form.
+    #: Decides whether a response is stored, and logs a form that cannot be protected.
     decide: Callable[[Any], Ending | Unprotected]
     #: Tells whether a response may show the form again, and so is repeated only briefly.
     is_page: Callable[[Any], bool]
@@ -46,14 +47,16 @@ class FirstClick:
     def store(self, response: Any) -> None:
         form, before, taken = self._form, self._form.before, self._taken
         result, is_page = FormResult.of(before, response, form.sent.token), form.is_page(response)
-        is_in_test = is_in_test_case(connection)  # which never commits, and has no second thread
+        # A ``TestCase`` never commits and has no second thread, so its rows end at once.
+        is_in_test = is_in_test_case(connection)
         may_be_busy = request_end.is_expected(before.request) and not is_in_test
         is_busy = may_be_busy and (result.body is None or before.session.will_be_saved)
         self._has_run_hooks = not connection.in_atomic_block or is_in_test
         needs_end = is_page or not form.sent.key or result.changes_browser
         has_ended = not is_busy and (self._has_run_hooks or not needs_end)
         if may_be_busy and not form.is_navigation and commit_hooks(connection):
-            is_busy = True  # so that JavaScript's other content gets 422 during the callbacks too
+            # Stay busy during the callbacks, so that other content from JavaScript still gets 422.
+            is_busy = True
         encrypted = self._encrypted(response, result)
         for_script = response.get("Content-Type", ""), None
         plain = ("text/html; charset=utf-8", RECEIVED_PAGE) if form.is_navigation else for_script
@@ -75,17 +78,22 @@ class FirstClick:
         self._has_run_hooks = True
 
     def _store_page(self, unrendered: FormResult, response: Any) -> None:
-        """Decide again, because the page may be too large, or middleware may have set a 4xx."""
+        """Store the body of a ``TemplateResponse`` that Django has just rendered.
+
+        Delete the row instead if the response no longer qualifies, for example because the body is
+        too large or middleware has set a 4xx. The form can then run again.
+        """
         form = self._form
         try:
             if form.decide(response) is Ending.STORED:
                 result = FormResult.of(form.before, response, form.sent.token)
-                result.context = unrendered.context  # middleware adds its names for a repeat too
+                # Keep only the view's context names, since middleware runs for a duplicate too.
+                result.context = unrendered.context
                 encrypted = self._encrypted(response, result)
                 self._taken.store_page(encrypted, is_page=form.is_page(response))
             else:
                 self._taken.free()
-        except Error as error:  # the work has committed, so the user must still get her page
+        except Error as error:  # the work has committed, so the user must still get the response
             responses.log_not_stored(str(error))
 
     def _end(self, response: Any, is_dropped: bool) -> None:
@@ -95,5 +103,6 @@ class FirstClick:
         before rendering. The row then gets no ``ended_at``, so a reload never runs the view.
         """
         is_lost = is_dropped and not getattr(response, "is_rendered", True)
-        with suppress(Error):  # the row then looks like that of a killed request
+        # Ignore a database error: the row stays as after a crash, and the form doesn't run again.
+        with suppress(Error):
             self._taken.store_end(has_ended=self._has_run_hooks and not is_lost)

@@ -1,8 +1,8 @@
-"""Which submissions of a form are the same one.
+"""Computes the id that a form's submission shares with its duplicates.
 
-A browser sends no header with a key. But Django masks the CSRF token anew for each page, so the
-token, the URL and the content name one submission, and no template has to change. A key in the
-view's ``field`` takes the place of the token.
+A browser sends no header with an idempotency key. But Django masks the CSRF token anew for each
+page, so the token, the URL and the content identify one submission, and no template has to change.
+A key in the view's ``field`` takes the place of the token.
 """
 
 import hashlib
@@ -23,13 +23,14 @@ if TYPE_CHECKING:
 
 
 class Visitor(NamedTuple):
-    """Tells a guest from others who have got the same page from a cache.
+    """Tells an anonymous visitor from others who have got the same page from a cache.
 
-    The defaults are those of a user, who has her own keys, and of a page that was rendered for her.
+    ``mark`` is added to the submission's id. It is empty for a logged-in user, whose keys are
+    separate anyway, and for a page that was rendered for this visitor.
     """
 
     mark: str = ""
-    #: False if others may have her key or token, and nothing tells her from them.
+    #: False if other visitors may have the same key or token, and this one has no CSRF secret.
     is_known: bool = True
 
     @classmethod
@@ -45,7 +46,7 @@ class Visitor(NamedTuple):
 
 
 class SentForm(NamedTuple):
-    """What names a submission. It has a key, a token, or both."""
+    """The values that identify a submission. It has an idempotency key, a CSRF token, or both."""
 
     key: str
     token: str
@@ -54,16 +55,17 @@ class SentForm(NamedTuple):
     visitor: Visitor
     #: How many decorated views the request has already called. Each call gets a row of its own.
     earlier_views: int
-    #: Adds the user and the scope to a key and its place.
+    #: Makes an identity from a key and further strings, and adds the request's user and scope.
     identify: Callable[[str, list[str]], Identity]
 
     def identity(self) -> Identity:
-        """The content belongs to it, because a form that was edited is a new action."""
+        """Return an identity that includes the content, since an edited form is a new action."""
         if not self.key:
             key = f"form-{hashlib.sha256(self.token.encode()).hexdigest()[:32]}"
             # The token is not stored, so nobody can recompute a password from the id.
             return self._identity_of(key, ["form", self.token, self.fingerprint])
-        # This key is stored, so a secret must hide the content. That may be an earlier secret.
+        # The key is stored in plain text, so hash the content with ``SECRET_KEY``: otherwise the id
+        # would let a reader guess a password. If a row exists under a fallback secret, use its id.
         hashes = (seals.keyed_hash(self.fingerprint, each) for each in seals.known_secrets())
         current, *earlier = (self.identity_of_key("form", hash) for hash in hashes)
         stored = StoredResponse.objects.filter(pk__in=[each.id for each in earlier])
@@ -71,7 +73,11 @@ class SentForm(NamedTuple):
         return next((each for each in earlier if each.id in known), current)
 
     def identity_of_key(self, *place: str) -> Identity:
-        """A key from a cached page is stored with a mark of its guest, so that her rows differ."""
+        """Return the identity for the form's key, with ``place`` as further parts of the id.
+
+        A key from a cached page gets a suffix for its visitor, so that a search by key doesn't find
+        the rows of other visitors.
+        """
         identity, mark = self._identity_of(self.key, list(place)), self.visitor.mark
         if not mark:
             return identity
@@ -89,6 +95,6 @@ def token_of(request: HttpRequest, content: Content) -> str | None:
     """Return the CSRF token of the form's page, if it differs from that of other pages."""
     try:
         *_, token = None, *content.values_of(CSRF_FIELD, request)
-    except BodyTooLarge:  # Django refuses it
+    except BodyTooLarge:  # Django will reject the request
         return None
     return token if token and form_tokens.is_of_one_page(token, request) else None

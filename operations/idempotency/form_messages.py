@@ -1,4 +1,7 @@
-"""Keeps the messages of a form's view, because a browser drops the first response's cookies."""
+"""Copies a view's ``django.contrib.messages`` to the second click of a form.
+
+The browser drops the first response, and with it the cookie that holds the messages.
+"""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -29,7 +32,10 @@ def _as_data(message: Message) -> dict[str, Any]:
 
 
 def without_texts(messages: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return what support may see. A process of 0.11.0 reads it too, and adds no empty message."""
+    """Return the messages with empty texts and tags, for the column that is not encrypted.
+
+    Release 0.11.0 reads that column too, and shows nothing, since Django ignores an empty message.
+    """
     return [each | {"text": "", "tags": ""} for each in messages]
 
 
@@ -39,7 +45,7 @@ def were_shown(request: HttpRequest) -> bool:
 
 
 def use_up(request: HttpRequest) -> None:
-    """Keep the next page from showing the messages that a repeated page has shown."""
+    """Mark the waiting messages as read, because the stored response already displays them."""
     list(get_messages(request))
 
 
@@ -60,11 +66,12 @@ def add_again(request: HttpRequest, messages: list[dict[str, Any]]) -> None:
         present[level, text] -= 1
         if present[level, text] < 0:
             storage.add(level, SafeString(text) if each["safe"] else text, each["tags"])
-    # Write the cookie in any case, since a page that the browser has dropped may delete it.
+    # Make Django save the messages even if none was added. The response to an abandoned request may
+    # have deleted their cookie.
     storage.added_new = True
 
 
 def _storage_of(request: HttpRequest) -> Any:
-    """Return None if the project has no ``MessageMiddleware``."""
+    """Return the request's message storage, or None without ``MessageMiddleware``."""
     storage = get_messages(request)
     return storage if isinstance(storage, BaseStorage) else None

@@ -1,4 +1,4 @@
-"""Sekali's own pages, for a click that has not run the view, and a search in a view's HTML."""
+"""Renders the notices for a form that has not run its view, and inspects a view's HTML."""
 
 from contextlib import suppress
 from html import unescape
@@ -16,7 +16,7 @@ _PAGE = (
     '<!DOCTYPE html><html lang="en"><meta name="viewport" content="width=device-width">'
     "<title>{0}</title><h1>{0}</h1><p>{1}</p></html>"
 )
-#: The title and the text, by the code of the problem.
+#: The title and the text of each notice, by the code of its :class:`ApiProblem`.
 _TEXTS = {
     "request_in_progress": (
         "Your form is still being processed",
@@ -37,8 +37,9 @@ _TEXTS = {
 
 
 def page_for(problem: ApiProblem, request: HttpRequest, template: str) -> HttpResponse:
-    """
-    :param template: it is used if the project has it
+    """Return an HTML notice that explains the problem to the user.
+
+    :param template: replaces the built-in HTML if the project has a template of this name
     """
     code = problem.default_code
     title, text = _TEXTS.get(code) or (problem.problem["title"], problem.problem["detail"])
@@ -48,7 +49,8 @@ def page_for(problem: ApiProblem, request: HttpRequest, template: str) -> HttpRe
         )
     except TemplateDoesNotExist:
         page = format_html(_PAGE, title, text)
-    # The first click may well succeed, so a proxy must not replace this by its error page.
+    # Use 202 while the first click runs and may succeed. A proxy might replace a 409 by its own
+    # error page.
     status = 202 if isinstance(problem, StillRunning) else problem.status_code
     return HttpResponse(page, status=status, headers={"Cache-Control": "no-store"})
 
@@ -65,5 +67,5 @@ def has_input(response: Any, name: str | None, value: str) -> bool:
         parser.handle_starttag = lambda tag, attributes: tags.append((tag, set(attributes)))
         page = response.content.decode(errors="replace")
         with suppress(AssertionError):  # the parser raises that for markup such as "<![x]>"
-            parser.feed(page if value in unescape(page) else "")  # parsing is slow
+            parser.feed(page if value in unescape(page) else "")  # parse only if the value occurs
     return any(tag == "input" and {("name", name), ("value", value)} <= has for tag, has in tags)

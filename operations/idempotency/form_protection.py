@@ -1,4 +1,4 @@
-"""Decides whether a form counts once, and reports a view whose form does not."""
+"""Decides whether a form is protected against a second click, and logs the view otherwise."""
 
 import inspect
 from enum import Enum
@@ -13,10 +13,10 @@ from operations.idempotency.senders import Sender, sender_of
 from operations.observability import logs
 from sekali.database import is_postgres
 
-# A project's ``LOGGING`` may name this logger, or ``operations.api``.
+# The logger keeps its earlier name, because a project's ``LOGGING`` may refer to that name.
 log = logs.get_logger("operations.api.keyed.forms")
 
-#: In ``request.META``, this has the :class:`Unprotected` of the request, for the review.
+#: The entry of ``request.META`` in which ``resend_requests()`` finds the :class:`Unprotected`.
 REPORT = "sekali.form_not_protected"
 
 
@@ -71,9 +71,9 @@ def decide(
     has_new_session_key: bool = False,
     has_reached_handler: bool = True,
 ) -> Ending | Unprotected:
-    """Return how a request without a key in a header has ended.
+    """Return whether a request's response is stored, or else why not.
 
-    :param has_key: it has taken a key of its own, from its CSRF token or from the view's ``field``
+    :param has_key: the request has an idempotency key, or a CSRF token that serves as one
     """
     sender, is_redirect = sender_of(request), response.status_code >= 300
     if sender is Sender.OTHER and not has_key:
@@ -89,8 +89,9 @@ def decide(
         return Unprotected.DRF if isinstance(view, APIView) else Unprotected.NO_TOKEN
     if not is_postgres():
         return Unprotected.DATABASE
-    # A script has chosen its key, which holds whatever the view does. A browser would be left
-    # without its session or its download, because it drops the response to the first click.
+    # A key from JavaScript holds whatever the view does. An ordinary submission must run again
+    # after a login or a download. The browser drops the first click's response, so the user would
+    # otherwise lack the new session or the file.
     is_script = sender is Sender.SCRIPT
     if has_new_session_key and not is_script:
         return Unprotected.NEW_SESSION
@@ -115,9 +116,10 @@ def report(view: Any, request: HttpRequest, ending: Ending | Unprotected) -> Non
 
 
 def _owner_and_name(view: Any) -> tuple[Any, str]:
-    """A method is named after its object's class, since all admins inherit ``changeform_view``.
+    """Return the function or class under which a view's reports are noted, and its dotted name.
 
-    Each action of a ``ViewSet`` counts as a view, because it needs a key of its own.
+    A method is named after its object's class, since all admins inherit ``changeform_view``. Each
+    action of a ``ViewSet`` counts as a view, because it needs a key of its own.
     """
     if inspect.isfunction(view) and misuse.instance_of(view) is None:
         return view, f"{view.__module__}.{view.__qualname__}"

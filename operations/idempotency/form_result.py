@@ -1,4 +1,7 @@
-"""What a form's first click has got, and how its repeat gets the same."""
+"""The result of a form's first click: its response, cookies, messages and session changes.
+
+A duplicate request gets that result instead of running the view.
+"""
 
 import json
 from collections import defaultdict
@@ -18,7 +21,7 @@ from sekali import lazy
 if TYPE_CHECKING:
     from operations.idempotency.encryption import Cipher
 
-#: Stands in JSON for the object with which a policy of django-csp asks for the nonce.
+#: The JSON form of django-csp's ``NONCE`` constant, which a response's policy may contain.
 _CSP_NONCE = {"django-csp": "nonce"}
 
 
@@ -29,12 +32,12 @@ def cipher_for(key: str, fingerprint: str) -> "Cipher":
 
 @cache
 def _cipher_class() -> type["Cipher"]:
-    """Only a form and its repeats import ``cryptography``."""
+    """Import ``Cipher`` on first use, so that only forms load the large ``cryptography``."""
     return resolve_name("operations.idempotency.encryption:Cipher")  # type: ignore[no-any-return]
 
 
 class Before:
-    """The state of the browser, taken before its form's view can change it."""
+    """The request's session, messages and CSRF secret, noted before the view can change them."""
 
     def __init__(self, request: HttpRequest, *, follows_view: bool = False) -> None:
         self.request = request
@@ -45,9 +48,12 @@ class Before:
 
 @dataclass
 class FormResult:
-    """This is stored, so a later release must still read these fields."""
+    """What a first click has produced.
 
-    #: None until a ``TemplateResponse`` has been rendered.
+    These fields are stored, so later releases must read them.
+    """
+
+    #: The response's body. It is None until a ``TemplateResponse`` has been rendered.
     body: bytes | None
     headers: list[tuple[str, str]]
     #: The attributes with which a view's decorators tell middleware how to treat the response.
@@ -56,7 +62,8 @@ class FormResult:
     template: Any
     #: The nonce of the content security policy, which the page's scripts have.
     nonce: str | None
-    #: Each has its name, the browser's old value, the new one, its coded form and its attributes.
+    #: For each cookie of the response: its name, the browser's old value, the new value, the
+    #: encoded new value and its attributes.
     cookies: list[Any]
     session_changes: str | None
     session_key: str | None
@@ -93,7 +100,8 @@ class FormResult:
             token=token,
             context=_names_in(response.context_data) if is_template else None,
         )
-        if before.session.has_new_key:  # a script's login, whose cookies are credentials
+        # Store no cookies after a login through JavaScript, because they are credentials.
+        if before.session.has_new_key:
             result.cookies, result.csrf_secrets = [], [secret, secret]
         return result
 
@@ -107,7 +115,7 @@ class FormResult:
 
     @classmethod
     def stored_in(cls, first: StoredResponse, cipher: "Cipher") -> Self | None:
-        """Return None if the row has no result, or one that this cipher can't decrypt."""
+        """Return the row's result, or None if there is none or this cipher can't decrypt it."""
         data = first.encrypted and cipher.decrypt(bytes(first.encrypted))
         if not data:
             return None
@@ -142,7 +150,7 @@ class FormResult:
             form_messages.use_up(before.request)
 
     def _set_cookies(self, before: Before, response: HttpResponse) -> None:
-        """Leave alone a cookie that the next page has changed."""
+        """Set the first response's cookies, except those that have changed in the browser since."""
         request, (_, secret) = before.request, self.csrf_secrets
         for name, value in self.headers:
             if name.lower() == "set-cookie":
@@ -152,14 +160,16 @@ class FormResult:
                 response.cookies[name] = ""
                 response.cookies[name].set(name, value, coded_value)
                 response.cookies[name].update(attributes)
-        if secret != before.csrf_secret:  # the tokens in the page need it
+        # The view has rotated the CSRF secret, and the tokens in the stored HTML need the new one.
+        if secret != before.csrf_secret:
             request.META.update(CSRF_COOKIE=secret, CSRF_COOKIE_NEEDS_UPDATE=True)
 
 
 class _Unused(str):
-    """Any value in the context of a repeated page, which code around the view may try to change.
+    """An empty placeholder for a value in the ``context_data`` of a stored response.
 
-    That page is finished, so such a change has no effect, but it must not raise either.
+    Code around the view may read, call or change such a value. The HTML is already rendered, so
+    that has no effect, but it should not raise either.
     """
 
     def __getattr__(self, name: str) -> Any:

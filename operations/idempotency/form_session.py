@@ -1,7 +1,7 @@
-"""Finds what a form's view has changed in the session, and makes those changes for its repeat.
+"""Finds what a form's view has changed in the session, and applies that to a duplicate request.
 
 A browser drops the first response with its session cookie, and a process that dies after the commit
-has saved nothing. So the repeat can't rely on the first click's session.
+has not saved the session. So the duplicate can't rely on the first click's session.
 """
 
 import base64
@@ -19,7 +19,10 @@ from operations.idempotency import form_messages
 
 
 class SessionWatch:
-    """Make it before a class's ``dispatch()``, in which a wizard already changes the session.
+    """Compares the request's session with a copy from before the view.
+
+    Create this object before a class's ``dispatch()``, where a form wizard already changes the
+    session.
 
     :param follows_view: another decorated view has already handled this request's form
     """
@@ -33,10 +36,14 @@ class SessionWatch:
         self._key, self._user = self._key_and_user()
 
     def reach_handler(self) -> None:
-        """Note the key and the user. Whatever has chosen those by now runs for a repeat too."""
+        """Note the session key and the user, just before a handler such as ``post()`` runs.
+
+        Earlier changes to them don't count, since the code that made them runs for a duplicate too.
+        """
         had_user = self._user is not None
         self._key, self._user = self._key_and_user()
-        if had_user and self._user is None:  # as after a change of her password
+        # Django has ended the session, as after a password change, so never restore its values.
+        if had_user and self._user is None:
             self._values = {}
 
     def _key_and_user(self) -> tuple[Any, Any]:
@@ -45,13 +52,19 @@ class SessionWatch:
 
     @property
     def has_new_key(self) -> bool:
-        """A session in a cookie may keep its key until it is saved, so the user is compared too."""
+        """Whether the handler has replaced the session, its key or its user, as a login does.
+
+        The user is compared because a session in a cookie may keep its key until it is saved.
+        """
         is_replaced = _session_of(self._request) is not self._session
         return is_replaced or self._key_and_user() != (self._key, self._user)
 
     @property
     def key_for_guest(self) -> str | None:
-        """The key that code before the handler has made for a guest. Her rows may refer to it."""
+        """The session key that code before the handler has made for an anonymous visitor, or None.
+
+        A duplicate needs the same key, since rows such as the visitor's cart may refer to it.
+        """
         is_new = self._key != self._request.COOKIES.get(settings.SESSION_COOKIE_NAME)
         return self._key if is_new and self._user is None else None
 
@@ -73,13 +86,18 @@ class SessionWatch:
         old, new = self._values, dict(self._session.items())
         names = [name for name in old | new if not self._is_same(name, old, new)]
         both = [{name: each[name] for name in names if name in each} for each in (old, new)]
-        with suppress(Exception):  # Django reports such a value when it saves the session
+        # Ignore a value that can't be serialized. Django raises for it when it saves the session.
+        with suppress(Exception):
             dumps = _serializer_of(self._session).dumps
             return base64.b64encode(dumps(both)).decode() if names else None
         return None
 
     def _is_same(self, name: str, one: dict[str, Any], other: dict[str, Any]) -> bool:
-        """An object without ``__eq__`` differs from its own copy, so its stored form decides."""
+        """Whether both dictionaries have the same value for the name, or both lack the name.
+
+        Unless ``==`` says that the values are equal, their serialized forms decide. An object
+        without ``__eq__`` would otherwise differ from its own copy.
+        """
         if name not in one or name not in other:
             return name not in one and name not in other
         with suppress(Exception):  # for example, the result of an array's == has no truth value
@@ -91,10 +109,11 @@ class SessionWatch:
         return False
 
     def restore(self, changes: str | None = None, key_for_guest: str | None = None) -> None:
-        """Prepare the session of a click that has not run the view.
+        """Reload the session of a click that has not run the view, and apply ``changes`` to it.
 
-        It starts from what is saved now, because the first click may have saved it meanwhile, and
-        ``dispatch()`` may have changed it. A value that is no longer the old one is left alone.
+        The reload is needed because the first click may have saved the session meanwhile, and this
+        click's ``dispatch()`` may have changed it. A value is changed only if it still equals the
+        value from before the first click.
         """
         session = self._session
         if session is None or self.has_new_key:
@@ -107,7 +126,7 @@ class SessionWatch:
         session.clear()
         if session.session_key != key:  # the user has logged out meanwhile
             return
-        if self._was_modified:  # by code around the view, whose changes Django would have saved
+        if self._was_modified:  # keep what middleware or an outer view has changed
             # An earlier view has already reloaded the session, and its deletions must hold.
             values = ({} if self._follows_view else values) | self._values
         old, new = _serializer_of(session).loads(base64.b64decode(changes)) if changes else ({}, {})
@@ -118,7 +137,8 @@ class SessionWatch:
         # Not update(): django-user-sessions notes the session's owner only in ``__setitem__``.
         for name, value in values.items():
             session[name] = value
-        # Also if the first click has saved the changes, the cookie may need their expiry.
+        # Have Django send the session cookie even if the first click has saved the changes, because
+        # they may include a new expiry.
         has_other_key = key != self._request.COOKIES.get(settings.SESSION_COOKIE_NAME)
         session.modified = self._was_modified or bool(changes) or bool(key and has_other_key)
 
@@ -139,6 +159,6 @@ def _serializer_of(session: Any) -> Any:
 
 
 def _session_of(request: HttpRequest) -> Any:
-    """A test may give its request a dictionary or a mock instead, which nothing saves."""
+    """Return the request's session, or None if it is missing or is a test's dictionary or mock."""
     session = getattr(request, "session", None)
     return session if isinstance(session, SessionBase) else None

@@ -1,7 +1,7 @@
-"""The CSRF token of a page, the key of ``{% idempotency_key %}``, and whose they are.
+"""Makes the keys of ``{% idempotency_key %}``, and tells for whom a key or token was rendered.
 
-A cache may give one page to many guests. Only her CSRF secret tells one guest from another, so a
-token or a rendered key is her own only if it was made from that secret.
+A cache may give one page to many anonymous visitors, whom only their CSRF secrets tell apart. So a
+CSRF token or a key belongs to a visitor only if it was made from that visitor's secret.
 """
 
 import hashlib
@@ -27,7 +27,7 @@ def secret_of(request: HttpRequest) -> str:
 
 
 def secret_in(token: str) -> str:
-    """Return the secret of a masked or unmasked token. It is empty if that is no token."""
+    """Return the secret in a masked or unmasked CSRF token, or "" if the token is malformed."""
     if not _SECRET_OR_TOKEN.fullmatch(token):
         return ""
     if len(token) == csrf.CSRF_TOKEN_LENGTH:
@@ -36,13 +36,13 @@ def secret_in(token: str) -> str:
 
 
 def is_of_one_page(token: str, request: HttpRequest) -> bool:
-    """Whether Django has masked it for a page. One that is copied from the cookie is on all."""
+    """Whether the token was masked for one page. A copy of the cookie is the same on all pages."""
     cookie = request.COOKIES.get(settings.CSRF_COOKIE_NAME)
     return len(token) == csrf.CSRF_TOKEN_LENGTH and token != cookie
 
 
 def new_key(token: str) -> str:
-    """Return a random key for the page with this token. It shows for whom it was rendered."""
+    """Return a random key, with a hash that ties it to the secret in this CSRF token."""
     return _key(secrets.token_hex(16), secret_in(token))
 
 

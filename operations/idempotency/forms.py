@@ -38,21 +38,21 @@ from operations.idempotency.second_click import Click
 from operations.models import StoredResponse
 from operations.observability import logs
 
-# A project's ``LOGGING`` may name this logger, or ``operations.api``.
+# The logger keeps its earlier name, because a project's ``LOGGING`` may refer to that name.
 log = logs.get_logger("operations.api.keyed.forms")
 
 #: After its response, the same form from the same page is a repeat for this long.
 REPLAY_FOR = timedelta(seconds=10)
-#: A project may have this template, for the page of a click that has not run the view.
+#: If the project has this template, it renders the notice for a click that has not run the view.
 TEMPLATE = "operations/form_not_run.html"
 
-#: A proxy hides how long an upload has taken. So a form with a file gets this time instead, and a
-#: second for each ``_SLOW_UPLOAD`` bytes.
+#: A form with a file gets ``_REPLAY_UPLOAD_FOR`` instead of ``REPLAY_FOR``, plus a second for each
+#: ``_SLOW_UPLOAD`` bytes. A proxy hides how long the second upload has really taken.
 _REPLAY_UPLOAD_FOR, _SLOW_UPLOAD = timedelta(minutes=1), 20_000
-#: For so long, a user who has seen no result may come back for it.
+#: For this long, a reload by a user who has seen no response still gets the whole result.
 _UNANSWERED_FOR = timedelta(hours=1)
-#: The values of the cookie that marks such a user. She was either told to wait, or has already got
-#: the first click's changes to her session, and lacks only its response.
+#: The values of the cookie for a user who has seen no response. She was either told to wait, or has
+#: already got the first click's changes to her session.
 _WAITING, _LACKS_RESPONSE = "1", "2"
 #: The attribute of a request that counts the decorated views which have already handled its form.
 _EARLIER_VIEWS = "sekali_earlier_views"
@@ -118,7 +118,8 @@ class FormRequest(PlainRequest):
 
     def _take(self, incoming: Incoming) -> TakenKey | StoredResponse:
         self._click = click = Click(incoming.identity)
-        # A view that shares the row of an earlier view would wait for its own request.
+        # With JavaScript, only the first view waits. A later view shares that view's row, and so
+        # would wait for its own request.
         waits = self._is_navigation or not self._earlier_views
         incoming = replace(
             incoming, is_form=self._is_navigation, is_over=self._is_over, waits=waits
@@ -248,7 +249,8 @@ class FormRequest(PlainRequest):
         """Give a repeat the first click's messages, and its other changes unless it is late."""
         is_late = self._is_late(first)
         result.restore(self._before, response, is_late=is_late)
-        if self._is_navigation or not is_late:  # JavaScript loads no next page that would show them
+        # A late repeat from JavaScript gets no messages, since it loads no page to show them.
+        if self._is_navigation or not is_late:
             form_messages.add_again(self._request, result.messages)
 
     # Row 6: a key doesn't last if the response may show the form again, as with "Try again".
@@ -268,7 +270,7 @@ class FormRequest(PlainRequest):
     # Row 7: an edited form runs. ``script_forms`` has the exceptions.
 
     def _take_edit(self, incoming: Incoming, click: Click) -> TakenKey | StoredResponse:
-        """Take a row whose id includes the content, because the key's first row has another."""
+        """Take a row whose id includes the content, since the key's first row has other content."""
         self._transaction.roll_back_handler()
         return self._take_after_first(replace(incoming, identity=self._sent.identity()), click)
 
@@ -283,7 +285,8 @@ class FormRequest(PlainRequest):
         """Make the first click's changes, if they are stored, for a click without its response."""
         first, result = self._found or (None, None)
         if first and result:
-            responses.count_repeat(first)  # so that a much later reload changes nothing
+            # Note the time of this reload, so that a much later one leaves the session alone.
+            responses.count_repeat(first)
             self._restore(first, result, own_page)
         else:
             self._before.session.restore()

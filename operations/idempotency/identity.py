@@ -1,4 +1,4 @@
-"""To whom a key belongs."""
+"""Combines an idempotency key with its user and scope into the id of a stored response."""
 
 import hashlib
 import json
@@ -32,15 +32,17 @@ class Caller(NamedTuple):
     former_names: tuple[str, ...] = ()
 
     def check(self, stored: str | None) -> None:
-        """
-        :param stored: the name beside a used key. Rows of 0.10.0 have None
-        :raises ApiProblem: it may be another caller's
+        """Check that this caller is the one who first used the key.
+
+        :param stored: the caller's name in the key's row. Rows of 0.10.0 have None
+        :raises ApiProblem: the key may be another caller's
         """
         if stored is None or stored in (self.name, *self.former_names):
             return
         if not (stored.startswith(_CREDENTIALS) and self.name.startswith(_CREDENTIALS)):
             raise idempotency_key.reused()
-        # The caller may only have renewed its token, and the advice of a 422 would repeat its work.
+        # Respond with 409, since the same caller may only have renewed its token. A 422 advises a
+        # new key, which would run the work twice.
         detail = "This key was used with other credentials. If they were yours, check the outcome."
         raise ApiProblem(409, "outcome_unknown", detail)
 
@@ -61,11 +63,11 @@ class Identity(NamedTuple):
 
 
 def identify(request: Any, user: Any, options: Options, key: str, place: list[str]) -> Identity:
-    """Return the identity of an authenticated request.
+    """Return the identity of a request that has passed authentication.
 
-    Stored rows depend on the ``id``, so a change of its formula lets repeats run again.
+    Stored rows depend on the ``id``, so a change of its formula lets duplicate requests run again.
 
-    :param place: what the key belongs to, besides the user and the scope
+    :param place: further strings that go into the id, such as a webhook's view name and path
     :raises ApiProblem: the key is too short, or the scope is missing or not valid
     """
     user_type, pk = _type_and_pk(user)
@@ -81,7 +83,7 @@ def identify(request: Any, user: Any, options: Options, key: str, place: list[st
     id = UUID(bytes=hashlib.sha256(parts.encode()).digest()[:16])
     if user_type and isinstance(user, Model):
         return Identity(id, key, "", scope, Caller(f"{user_type} {pk}"))
-    # An event has one id, whoever delivers it.
+    # With ``key=``, callers are not compared: an event is the same, whoever delivers it.
     caller = Caller() if pk or options.key else _caller_without_pk(request, user, options)
     return Identity(id, key, pk, scope, caller)
 
@@ -104,10 +106,10 @@ def _caller_without_pk(request: Any, user: Any, options: Options) -> Caller:
         return Caller()
     if name := _name_of(user):
         return Caller(name)
-    if options.scope:  # the view names its callers, whose tokens may then change
+    if options.scope:  # the scope tells callers apart, so their tokens may change
         return Caller()
-    # What is left may be a secret, such as a token that stands for its caller.
-    # A lazy object has the ``__class__`` of the caller that it wraps.
+    # Identify the caller by its credentials, which are hashed because they may be secret. Use
+    # ``__class__`` and not ``type()``, to see through a lazy object.
     has_text = any("__str__" in vars(cls) for cls in user.__class__.__mro__[:-1])
     auth = getattr(request, "auth", None)
     texts = [str(user)] if has_text else []

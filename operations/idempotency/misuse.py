@@ -1,4 +1,4 @@
-"""Refuses each use of ``@idempotent`` that would protect nothing, or would skip an access check."""
+"""Rejects each use of ``@idempotent`` that would protect nothing, or would skip an access check."""
 
 import inspect
 from collections.abc import Callable
@@ -25,8 +25,9 @@ def refuse_async(view: Any) -> None:
 
 
 def check_class(view: Any, cls: Any) -> None:
-    """
-    :param view: the class itself, or a function that serves it
+    """Raise ``TypeError`` unless ``cls`` is a view class that the decorator may change.
+
+    :param view: what was decorated: the class itself, or a function that serves the class
     """
     if not (isinstance(cls, type) and issubclass(cls, View)):
         raise TypeError(
@@ -47,7 +48,7 @@ def check_class(view: Any, cls: Any) -> None:
 
 
 def is_submit_view(cls: type) -> bool:
-    """``SubmitView`` is in a package above this one, so its own method identifies it."""
+    """Whether the class is a ``SubmitView``, which this lower package must not import."""
     return hasattr(cls, "task_endpoint")
 
 
@@ -63,7 +64,7 @@ def check_function(view: Callable[..., Any]) -> None:
             f'Put @idempotent(actions=["{name}"]) above its class. '
             "In a ModelAdmin, write @method_decorator(idempotent)."
         )
-    if hasattr(view, "login_url"):  # Django's access decorators set it
+    if hasattr(view, "login_url"):  # ``@login_required`` and the like set this attribute
         raise TypeError(
             f"@idempotent would give a repeat of {name} its response before the access check. "
             "Put it below @login_required and the like, nearest to the function."

@@ -1,7 +1,8 @@
-"""Lets a decorated function serve as an endpoint of Django Ninja, if the project uses that.
+"""Lets an ``@idempotent`` function serve as an endpoint of Django Ninja.
 
-Ninja authenticates before it calls the function, and serializes the result afterwards. So the
-request begins around Ninja's operation, and only its key is taken at the function.
+Ninja authenticates before it calls the function, and serializes the result afterwards. So Sekali
+wraps Ninja's whole ``Operation.run()`` to get the response, but takes the idempotency key only when
+Ninja calls the function.
 """
 
 import inspect
@@ -18,7 +19,10 @@ from operations.idempotency import dispatching
 
 
 def prepare(wrapper: Any, function: dispatching.Function) -> None:
-    """Mark the wrapper for ``@api.post()``. The marks mean nothing to Django's own URLs."""
+    """Ask Ninja, if it is imported, to run this function's endpoint under the request's key.
+
+    This only sets attributes on the wrapper, which mean nothing to Django's own URLs.
+    """
     if "ninja" not in sys.modules:
         return
 
@@ -36,7 +40,8 @@ def prepare(wrapper: Any, function: dispatching.Function) -> None:
         return run_with_key
 
     import_module("ninja.decorators").decorate_view(around)(wrapper)
-    # Ninja would look for the names in postponed annotations in the wrapper's module.
+    # Resolve string annotations now, since Ninja would look for their names in the wrapper's
+    # module.
     annotations = inspect.signature(function.view).parameters.values()
     if any(isinstance(each.annotation, str) for each in annotations):
         signatures = import_module("ninja.signature.utils")
@@ -44,14 +49,14 @@ def prepare(wrapper: Any, function: dispatching.Function) -> None:
 
 
 def _instead_of_mock(mock: Any) -> HttpRequest:
-    """In earlier releases, Ninja's ``TestClient`` sends a ``Mock`` with only a few attributes."""
+    """Return a real request for the ``Mock`` that the ``TestClient`` of older Ninjas sends."""
     request = HttpRequest()
     vars(request).update(vars(mock), _body=force_bytes(mock.body))
     return request
 
 
 def _complete_test_request(request: HttpRequest) -> None:
-    """Ninja's ``TestClient`` names no host, and doesn't write its headers in capitals."""
+    """Add the host and the upper-case header names that Ninja's ``TestClient`` leaves out."""
     if "SERVER_NAME" not in request.META and "HTTP_HOST" not in request.META:
         host = {"SERVER_NAME": "testserver", "SERVER_PORT": "80"}
         request.META.update(host | {name.upper(): value for name, value in request.META.items()})

@@ -21,13 +21,13 @@ ON_DISPATCH = (
     "On dispatch(), @idempotent would come before the access checks of mixins. "
     "Put it above the class."
 )
-# Servers drop a header whose name has an underscore.
+# A header's name must have no underscore, because servers drop such headers.
 _HEADER_NAME = re.compile(r"[A-Za-z0-9-]+")
 
 
 @dataclass(frozen=True)
 class Options:
-    """:func:`~operations.api.idempotent` describes them."""
+    """The validated arguments of :func:`~operations.api.idempotent`, which documents each one."""
 
     required: bool = False
     actions: Collection[str] | None = None
@@ -86,5 +86,5 @@ def options_for(view: Any, method: str) -> Options | None:
 
 
 def is_marked_non_atomic(function: object) -> bool:
-    """Whether ``transaction.non_atomic_requests`` has marked it for the default database."""
+    """Whether the function has ``transaction.non_atomic_requests`` for the default database."""
     return DEFAULT_DB_ALIAS in getattr(function, "_non_atomic_requests", ())

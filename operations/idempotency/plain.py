@@ -1,4 +1,4 @@
-"""A request with a key to a view without DRF: one of Django's, or an endpoint of Django Ninja."""
+"""Handles a request with an idempotency key for a view of Django or of Django Ninja."""
 
 from collections.abc import Callable
 from typing import Any
@@ -20,7 +20,10 @@ _REFUSALS = (Http404, PermissionDenied, BadRequest, SuspiciousOperation, MultiPa
 
 
 class PlainRequest(KeyedRequest):
-    """Only a view class's handler is replaced here. A function's wrapper calls :meth:`handle`.
+    """Runs a view outside DRF under the request's key.
+
+    A class's handler, such as ``post()``, is wrapped here to go through :meth:`handle`. For a
+    function, the decorator's wrapper calls :meth:`handle`.
 
     :param api: the ``NinjaAPI`` of an endpoint
     """
@@ -33,7 +36,10 @@ class PlainRequest(KeyedRequest):
             self._replace_handler()
 
     def respond(self, dispatch: Callable[[], Any]) -> Any:
-        """A raised 403 or 404 ends the transaction as such a response does, and is raised then."""
+        """Call the view, and treat ``Http404`` and the like as a 4xx response in the transaction.
+
+        So such an exception frees the key without a rollback. It is raised again afterwards.
+        """
         refusals: list[Exception] = []
 
         def dispatch_or_refuse() -> Any:
@@ -60,7 +66,10 @@ class PlainRequest(KeyedRequest):
         return problems.response(problem.problem, problem.headers)
 
     def _user(self) -> Any:
-        """Ninja's ``auth`` is whatever the project's callback has returned: a user, or a token."""
+        """Return Ninja's ``request.auth`` if that is set, and otherwise ``request.user``.
+
+        ``auth`` may be a mere token. If it has no ``pk``, a logged-in user takes precedence.
+        """
         user = getattr(self._handlers_request, "user", None)
         auth = getattr(self._handlers_request, "auth", None) if self._api else None
         if not auth or (not hasattr(auth, "pk") and getattr(user, "is_authenticated", False)):

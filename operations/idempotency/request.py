@@ -1,13 +1,14 @@
 """One request to an ``@idempotent`` view, from ``dispatch()`` to its response.
 
-The events come in this order:
+The *handler* is the view function, or a method such as ``post()``. To *take* an idempotency key is
+to insert its row, and to *free* the key is to delete that row. A *repeat* is a duplicate request.
 
 1. :meth:`KeyedRequest.respond` calls the view, which checks the caller's access.
 2. The view calls its handler through :meth:`KeyedRequest.handle`. The user and the tenant are known
-   now, so that begins the transaction and takes the key. A repeat skips the handler.
-3. The view makes its response. ``respond()`` stores it or frees the key, and commits.
+   now, so ``handle()`` begins the transaction and takes the key. A repeat skips the handler.
+3. The view makes its response. ``respond()`` stores the response or frees the key, and commits.
 
-``rest``, ``plain`` and ``forms`` have the subclasses for each kind of view.
+``rest``, ``plain`` and ``forms`` have the subclasses for each type of view.
 """
 
 from abc import ABC, abstractmethod
@@ -44,7 +45,7 @@ from operations.observability import logs, metrics, process_counts
 from operations.submission import calls_of_request
 from sekali.database import is_postgres
 
-# A project's ``LOGGING`` may name this logger, or ``operations.api``.
+# The logger keeps its earlier name, because a project's ``LOGGING`` may refer to that name.
 log = logs.get_logger("operations.api.keyed.request")
 
 #: This is in ``request.META`` while the view runs under its key.
@@ -79,7 +80,8 @@ class KeyedRequest(ABC):
         self._content = Content(request, options.ignore)
         self._transaction = ViewTransaction()
         self._until_response = ExitStack()
-        #: A new key has ``_taken``, a repeat has ``_first``, and a refused one has ``_problem``.
+        #: ``_taken`` is set for a new key, ``_first`` for a repeat, and ``_problem`` for a rejected
+        #: request.
         self._taken: TakenKey | None = None
         self._first: StoredResponse | None = None
         self._problem: ApiProblem | None = None
@@ -103,9 +105,9 @@ class KeyedRequest(ABC):
 
     @abstractmethod
     def _instead_of_repeat(self) -> Any:
-        """Return what the view's own code sees instead of the stored response.
+        """Return the placeholder that the view's ``dispatch()`` gets for a repeat.
 
-        That code would wrap a success, or act on it, a second time.
+        If that code got the stored success, it would wrap it or act on it a second time.
         """
 
     @abstractmethod
@@ -145,7 +147,11 @@ class KeyedRequest(ABC):
 
     @contextmanager
     def _committing(self) -> Iterator[None]:
-        """After an error, only what the view has written before its handler is left to commit."""
+        """Commit after the block. If the block raises, record the failure first.
+
+        In a transaction, that rolls back the key and the handler's writes. Only what the view wrote
+        before its handler is then left to commit.
+        """
         try:
             yield
         except BaseException:
@@ -160,7 +166,7 @@ class KeyedRequest(ABC):
         view, method = self._view, (self._request.method or "").lower()
         handler = getattr(view, method)
 
-        @wraps(handler)  # permission classes may read its attributes
+        @wraps(handler)  # permission classes may read the handler's attributes
         def handle(request: Any, *args: Any, **kwargs: Any) -> Any:
             setattr(view, method, handler)
             return self.handle(request, partial(handler, request, *args, **kwargs))
@@ -256,9 +262,11 @@ class KeyedRequest(ABC):
         return responses.take(incoming)
 
     def _decrypt(self, first: StoredResponse, key: str) -> None:
-        """Read what a form has stored. Its repeat may be no form, as with its key in a header.
+        """Put the decrypted headers and body of a form's stored response on ``first``.
 
-        :raises ApiProblem: there is no response to repeat
+        This serves a repeat that is not handled as a form, as when its key is in a header.
+
+        :raises ApiProblem: the response is missing or can't be decrypted
         """
         result = FormResult.stored_in(first, cipher_for(key, self._fingerprint))
         if result is None or result.body is None:
@@ -266,7 +274,9 @@ class KeyedRequest(ABC):
         first.headers, first.body = responses.without_cookies(result.headers), result.body
 
     def _roll_back_if_failed(self, outcome: Any) -> None:
-        """Roll back as soon as that is certain, so that the project can still record the failure.
+        """Roll back the handler's writes at once after a 5xx, or if they can no longer commit.
+
+        The project's error handling can then still record the failure in the database.
 
         :param outcome: a response, or an exception that may yet become a 4xx
         """
@@ -304,14 +314,14 @@ class KeyedRequest(ABC):
             except Error as error:
                 if self._is_atomic:
                     raise
-                # The work has committed, so the client must still hear of it.
+                # Only log the error: the work has committed, so the client needs its response.
                 log.warning("response_not_stored", extra={"reason": str(error)})
 
     def _record_failure(self, taken: TakenKey) -> None:
         if self._is_atomic:
             self._transaction.roll_back()
             return
-        with suppress(Error):  # the key then looks like that of a killed request
+        with suppress(Error):  # If this write fails, the row keeps no status, as after a crash.
             taken.store_status(500)
 
     def _store(self, taken: TakenKey, response: Any) -> None:
@@ -323,7 +333,8 @@ class KeyedRequest(ABC):
             if len(taken.calls) > stored:
                 taken.store_calls()
 
-        # A test case never commits, and may count the hooks.
+        # ``on_commit`` callbacks may call further tasks, so store those calls' ids afterwards. Skip
+        # that in a ``TestCase``, which never commits and may count the callbacks.
         if commit_hooks(db) and not is_in_test_case(db):
             db.on_commit(store_later_calls, robust=True)
 
@@ -342,7 +353,11 @@ def _follows_caught_error(error: Exception) -> bool:
 
 
 def _stop_noting_calls(**_: object) -> None:
-    """Under ``ATOMIC_REQUESTS``, ``on_commit`` hooks still make calls after ``dispatch()``."""
+    """Stop attributing task calls to the request, once Django has finished the request.
+
+    The end of ``dispatch()`` is too early: under ``ATOMIC_REQUESTS``, ``on_commit`` callbacks still
+    make calls after it.
+    """
     calls_of_request.set(None)
 
 

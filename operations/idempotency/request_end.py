@@ -16,13 +16,14 @@ _thread = threading.local()
 
 
 def is_expected(request: HttpRequest) -> bool:
-    """Whether Django's handler has called the view. Nothing ends a ``RequestFactory``'s request."""
+    """Whether Django will close this request. It never closes one from a ``RequestFactory``."""
     return request.resolver_match is not None
 
 
 def call(request: HttpRequest, function: Callable[[bool], None]) -> None:
-    """
-    :param function: it is called once, and told whether Django has dropped the response
+    """Arrange for ``function`` to be called once, when Django has finished the request.
+
+    :param function: gets True if Django has dropped the response because the browser hung up
     """
     close, functions = request.close, [function]
 
@@ -32,7 +33,8 @@ def call(request: HttpRequest, function: Callable[[bool], None]) -> None:
             while functions:
                 functions.pop()(is_dropped)
         finally:
-            if not was_connected:  # Django has already done its last closing for this request
+            # Close a database connection that was opened here, since Django's own cleanup is over.
+            if not was_connected:
                 connection.close()
 
     def end_and_close() -> None:

@@ -1,6 +1,7 @@
-"""Gives the requests of a project's tests a key, and sends each success a second time.
+"""Implements ``resend_requests()``, which sends each successful request of a test twice.
 
-It acts at the view, so it works with every test client and with ``APIRequestFactory``.
+Both requests get the same idempotency key, and the second one is called the *repeat*. This happens
+at the view, so it works with every test client and with ``APIRequestFactory``.
 """
 
 import copy
@@ -55,7 +56,7 @@ _ids: ContextVar[list[uuid.UUID] | None] = ContextVar("ids", default=None)
 
 
 class _View(NamedTuple):
-    """A decorated view, with two functions of a request that each call it once."""
+    """A decorated view. ``first`` calls it for the test's request, and ``again`` for the repeat."""
 
     options: Options | None
     is_rest: bool
@@ -79,7 +80,10 @@ def resending(*, review: bool = False) -> Iterator[list[str]]:
 
 
 def _take_noted(incoming: responses.Incoming) -> Any:
-    """The repeat is sent from inside the first request, so it can't wait for the end of that."""
+    """Take the key as ``responses.take()`` does, note its id, and never wait.
+
+    The repeat is sent from inside the first request, so it can't wait for that request to end.
+    """
     if (ids := _ids.get()) is not None:
         ids.append(incoming.identity.id)
         incoming = replace(incoming, waits=False)
@@ -91,7 +95,7 @@ def _given_token_of(request: Any, content: Content) -> str | None:
 
 
 def _given_secret_of(request: Any) -> str:
-    """A test's guest has loaded no page, and so has no CSRF cookie."""
+    """Return the CSRF secret, or a substitute, since a test client often has no CSRF cookie."""
     return _secret_of(request) or request.META.get(_TOKEN, "")
 
 
@@ -165,7 +169,7 @@ def _send_twice(resent: list[str], view: _View, request: Any) -> Any:
             return
         if repeated_ids or view.is_rest:
             _compare(name, first, repeat, gets_cookies=is_form)
-        else:  # such as a mixin that redirects
+        else:  # the repeat was answered before the handler, as by a mixin that redirects
             statuses = f"got {first.status_code}, but its repeat gets {repeat.status_code}"
             _warn(f"{name} {statuses} earlier.")
         if misses_session:
@@ -178,7 +182,10 @@ def _send_twice(resent: list[str], view: _View, request: Any) -> Any:
 
 
 def _after_rendering(response: Any, function: Callable[[Any], None]) -> None:
-    """A form's page is stored only once Django, or the test, has rendered it."""
+    """Call the function with the response, but for a ``TemplateResponse`` only once it is rendered.
+
+    A form's HTML is not stored before then.
+    """
     if isinstance(response, SimpleTemplateResponse) and not isinstance(response, Response):
         response.add_post_render_callback(function)
     else:
@@ -186,7 +193,11 @@ def _after_rendering(response: Any, function: Callable[[Any], None]) -> None:
 
 
 def _warn_if_unprotected(request: Any, response: Any, *, is_resent: bool) -> None:
-    """Without the review, warn only of a redirect that the fixture could not send again."""
+    """Warn if the request's form was reported as not protected.
+
+    Without ``review=True``, warn only of a form that would have been resent, but changes the
+    session key and redirects, as a login does.
+    """
     ending = request.META.pop(form_protection.REPORT, None)
     is_login = is_resent and ending is Unprotected.NEW_SESSION and "Location" in response
     if ending and (is_reviewing() or is_login):
@@ -194,7 +205,10 @@ def _warn_if_unprotected(request: Any, response: Any, *, is_resent: bool) -> Non
 
 
 def _what_client_adds(view: _View, request: Any) -> dict[str, str]:
-    """Return the entries of ``META`` that give the request a key, unless its test knows of keys."""
+    """Return the entries of ``META`` that give the request a key, or make it a browser's form.
+
+    The result is empty if the request must not be resent, as when the test sends its own key.
+    """
     options = view.options
     if options is None or options.key or IS_RUNNING in request.META:
         return {}
@@ -213,7 +227,7 @@ def _what_client_adds(view: _View, request: Any) -> dict[str, str]:
 
 @contextmanager
 def _adding(request: Any, entries: dict[str, str]) -> Iterator[None]:
-    """Remove them afterwards, since a test may pass the same request object again."""
+    """Add the entries to ``META`` only for the block, since a test may reuse its request object."""
     request.META.update(entries)
     try:
         yield
@@ -238,7 +252,10 @@ def _is_session_modified(request: Any) -> bool:
 
 @contextmanager
 def _rolled_back() -> Iterator[None]:
-    """Keep a refused repeat from rolling back the first request under ``ATOMIC_REQUESTS``."""
+    """Inside the project's transaction, run the block in a savepoint and roll that back.
+
+    Under ``ATOMIC_REQUESTS``, a rejected repeat would otherwise roll back the first request.
+    """
     if not is_in_own_block(transaction.get_connection()):
         yield
         return
@@ -251,7 +268,7 @@ def _copy_of_view(view: Any) -> Any:
     second = copy.copy(view)
     for method, action in (getattr(view, "action_map", None) or {}).items():
         setattr(second, method, getattr(second, action))
-    second.check_throttles = lambda _request: None  # the test counts only its own requests
+    second.check_throttles = lambda _request: None  # a repeat must not use up a rate limit
     return second
 
 
@@ -263,7 +280,8 @@ def _copy_of_request(request: Any) -> Any:
     elif not getattr(request, "_read_started", True):
         body = request._stream.read()
         request._stream, second._stream = io.BytesIO(body), io.BytesIO(body)
-    if hasattr(request, "_files"):  # middleware has parsed the form, which the view may change
+    # Copy a form that middleware has parsed, because the first request's view may change it.
+    if hasattr(request, "_files"):
         second._post = request.POST.copy()
         files = {name: [*map(_copy_of_upload, each)] for name, each in request.FILES.lists()}
         second._files = MultiValueDict(files)
@@ -271,7 +289,7 @@ def _copy_of_request(request: Any) -> Any:
         second.session = copy.copy(request.session)
         if hasattr(request.session, "_session_cache"):
             second.session._session_cache = form_session.copy_of_values(second.session)
-    if hasattr(request, "_messages"):  # the test sees only those of its own request
+    if hasattr(request, "_messages"):  # keep the repeat's messages out of the test's request
         second._messages = copy.copy(request._messages)
         second._messages.request, second._messages._queued_messages = second, []
     return second

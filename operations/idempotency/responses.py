@@ -1,4 +1,9 @@
-"""Takes a key, stores its response, and finds that response for a repeat."""
+"""Reads and writes the ``StoredResponse`` row of an idempotency key.
+
+To *take* a key is to insert its row. A *repeat* is a duplicate request, which gets the stored
+response. A form's row is *busy* from its commit until Django has finished the request. ``is_page``
+marks a form's response that may show the form again, and so holds its key only briefly.
+"""
 
 import json
 from collections.abc import Callable, Iterable
@@ -27,24 +32,27 @@ from operations.observability import logs
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
-# A project's ``LOGGING`` may name this logger, or ``operations.api``.
+# The logger keeps its earlier name, because a project's ``LOGGING`` may refer to that name.
 log = logs.get_logger("operations.api.keyed.responses")
 
 #: The bytes of the largest body that is stored.
 BODY_LIMIT = 2**20
-#: A request without a transaction stores so many calls as it makes them, and the rest at its end.
+#: A request with ``atomic=False`` stores the ids of this many calls as it makes them, and the rest
+#: at its end.
 CALLS_STORED_AT_ONCE = 1000
 REPLAYED = "Idempotent-Replayed"
 
 #: The client sends the request again after these redirects, with the same key.
 _RESENT = (307, 308)
-#: A form's row is busy for at most this long, since a request that was killed can't end that.
+#: A form's row is busy for at most this long, since a killed request never clears ``busy_until``.
 _BUSY_FOR = timedelta(seconds=20)
-#: A page is large, and is repeated only briefly. Its content may be deleted after this time.
+#: The content of an ``is_page`` response may be pruned after this time, because it is large and is
+#: needed only briefly.
 _PAGE_RETENTION = timedelta(hours=1)
 
-# The primary key decides between two requests. The lock only spares the second one the wait for
-# the first one's transaction, and it ends with that transaction, so it works behind PgBouncer.
+# Inserts the key's row, unless the row exists or another request holds its advisory lock. The
+# primary key alone would decide, but would block the second request until the first one commits.
+# The lock ends with the transaction, so it works behind PgBouncer.
 _TAKE = """
 INSERT INTO operations_storedresponse (
     id, key, owner, scope, caller, fingerprint, method, path, is_form, non_atomic,
@@ -54,12 +62,14 @@ SELECT %(id)s, %(key)s, %(owner)s, %(scope)s, %(caller)s, %(fingerprint)s, %(met
     statement_timestamp(), statement_timestamp() + make_interval(secs => %(retention)s)
 WHERE pg_try_advisory_xact_lock(%(lock)s) ON CONFLICT DO NOTHING RETURNING created_at::text
 """
-# The row stays for support. As its primary key it gets its public id, which thus stays the same.
+# Makes a key usable again, but keeps its old row for the admin. The row's public id becomes its
+# primary key, which leaves that public id unchanged.
 _SET_ASIDE = f"""
 UPDATE operations_storedresponse SET id = {PUBLIC_ID}
 WHERE id = %s AND created_at = %s AND pg_try_advisory_xact_lock(%s)
 """  # noqa: S608
-# An operator may have freed the key meanwhile, and then the id belongs to a later request.
+# Matches only this request's row. The id is not enough: after an operator has freed the key, a
+# later request can have the same id.
 _OWN_ROW = "id = %s AND created_at = %s::timestamptz"
 _STORE = f"""
 UPDATE operations_storedresponse
@@ -80,7 +90,8 @@ UPDATE operations_storedresponse SET status = %s, encrypted = %b, messages = %s,
     is_page = %s, content_expires_at = clock_timestamp() + %s::interval
 WHERE {_OWN_ROW} AND encrypted IS NOT NULL
 """  # noqa: S608
-# It doesn't wait for the disk, because a form without an end only stays a repeat.
+# Clears ``busy_until``, and may set ``ended_at``. The commit doesn't wait for the disk: if the
+# write is lost, the same form merely keeps counting as a repeat.
 _SET_END = f"""
 UPDATE operations_storedresponse
 SET ended_at = CASE WHEN %s THEN clock_timestamp() ELSE ended_at END, busy_until = NULL
@@ -88,7 +99,7 @@ FROM set_config('synchronous_commit', 'off', true) WHERE {_OWN_ROW}
 """  # noqa: S608
 _SET_CALLS = f"UPDATE operations_storedresponse SET calls = %s WHERE {_OWN_ROW}"  # noqa: S608
 _FREE = f"DELETE FROM operations_storedresponse WHERE {_OWN_ROW} AND checked_at IS NULL"  # noqa: S608
-# It waits neither for another repeat nor for the disk.
+# Counts a repeat, but skips a locked row and doesn't wait for the disk, so a count can be lost.
 _COUNT_REPEAT = """
 UPDATE operations_storedresponse SET repeats = repeats + 1, repeated_at = statement_timestamp()
 FROM set_config('synchronous_commit', 'off', true)
@@ -102,21 +113,25 @@ class Incoming:
 
     identity: Identity
     method: str
-    #: Without its secret parts.
+    #: The request's path, with its secret parts hidden.
     path: str
     fingerprint: str
     #: Computes the fingerprint that a request with a large body stores once it has succeeded.
     final_fingerprint: Callable[[], str] | None
     is_atomic: bool
-    #: A browser leaves its page with it.
+    #: Whether this is an ordinary form submission, and not one by JavaScript.
     is_form: bool = False
-    #: Only a form has this, whoever sends it. It tells whether a row's key is new again.
+    #: Tells from the key's existing row whether the view may run again. Only forms have this
+    #: function, including those from JavaScript.
     is_over: Callable[[StoredResponse], bool] | None = None
     #: Whether a row that is busy counts as still running.
     waits: bool = False
 
     def stored_form_of(self, fingerprint: str) -> str:
-        """A form may have a password, so its fingerprint is always sealed."""
+        """Return the fingerprint to store, which a setting may seal with ``SECRET_KEY``.
+
+        A form's fingerprint is always sealed, because the form may contain a password.
+        """
         is_sealed = self.is_over or conf.SEKALI_SEAL_FINGERPRINTS
         return seals.seal(fingerprint) if is_sealed else fingerprint
 
@@ -127,7 +142,9 @@ class Incoming:
         try:
             final = self.final_fingerprint
             return matches(self.fingerprint) or bool(final and matches(final()))
-        except seals.SecretGone:  # a refusal would advise a new key, and so a second payment
+        # The content can't be compared, so compare only the method and the path. A 422 would advise
+        # a new key, and so cause a second payment.
+        except seals.SecretGone:
             return (first.method, first.path) == (self.method, self.path)
 
 
@@ -140,7 +157,7 @@ class StillRunning(ApiProblem):
 
 
 class Encrypted(NamedTuple):
-    """The result of a form, and what support may see of it."""
+    """A form's encrypted result, with the status and the messages' levels that the admin shows."""
 
     status: int
     data: bytes
@@ -156,13 +173,15 @@ def uses_key(response: Any) -> bool:
 
 
 def is_too_large(response: Any) -> bool:
-    """Whether the body can't be stored. That of a template is judged once it has been rendered."""
+    """Whether the body is streamed or too large to store. This is False before it is rendered."""
     is_rendered = getattr(response, "is_rendered", True)
     return bool(response.streaming or (is_rendered and len(response.content) > BODY_LIMIT))
 
 
 def take(incoming: Incoming) -> "TakenKey | StoredResponse":
-    """Take a new key, or return the row of a known one. A form's row has ``read_at``.
+    """Take a new key, or return the row of a known key.
+
+    For a form, the returned row has the database's current time in ``read_at``.
 
     :raises ApiProblem: the key is in use, and has no response for this request
     """
@@ -187,7 +206,7 @@ def take(incoming: Incoming) -> "TakenKey | StoredResponse":
 
 
 def is_busy(first: Any) -> bool:
-    """Whether the first click of a form may still render its page or save its session."""
+    """Whether a form's first request may still run callbacks, render, or save its session."""
     return bool(first.busy_until and first.busy_until > first.read_at)
 
 
@@ -264,9 +283,10 @@ class TakenKey:
         is_busy: bool,
         has_ended: bool,
     ) -> None:
-        """Store a form's result, beside a content type and a body that reveal nothing.
+        """Store a form's encrypted result.
 
-        :param has_ended: False if :meth:`store_end` follows
+        :param body: a fixed text or None, which is not encrypted. Release 0.11.0 reads only this
+        :param has_ended: whether to set ``ended_at`` now. Otherwise :meth:`store_end` follows
         """
         self._write(
             _STORE_FORM,
@@ -285,7 +305,10 @@ class TakenKey:
         return self._incoming.stored_form_of(final()) if final else None
 
     def _write(self, sql: str, *values: Any) -> None:
-        """Django's cursor would show the body to query logs and toolbars, and send it as text."""
+        """Run a statement on this request's row, through psycopg's own cursor.
+
+        Django's cursor would show the response to query logs and toolbars, and send it as text.
+        """
         with connection.wrap_database_errors, sql_cursor() as wrapper:
             wrapper.db.validate_no_broken_transaction()
             cursor = psycopg.Cursor(wrapper.db.connection)
@@ -296,8 +319,9 @@ class TakenKey:
         _execute(_STORE, status, None, None, array(self.calls), fingerprint, *self._own_row)
 
     def store_end(self, *, has_ended: bool = True) -> None:
-        """
-        :param has_ended: False if the form is no longer busy, but its user has got no result
+        """Mark a form's row as no longer busy, and set its ``ended_at``.
+
+        :param has_ended: False leaves ``ended_at`` as it is, because the user has got no response
         """
         _execute(_SET_END, has_ended, *self._own_row)
 
@@ -310,10 +334,11 @@ class TakenKey:
 
 
 class _StoredAtOnce(set[UUID]):
-    """The calls of a request without a transaction, which an operator needs if it is killed.
+    """The ids of an ``atomic=False`` request's calls, which are stored as they are added.
 
-    In a transaction of the view they are stored by its first commit hook. A statement inside it
-    could break it, and would lock the row against repeats and against the view's other threads.
+    An operator needs the ids if the request is killed. Inside the view's own transaction, the first
+    ``on_commit`` callback stores them. A statement within that transaction could break it, and
+    would lock the row against repeats and against the view's other threads.
     """
 
     def __init__(self, store: Callable[[], None]) -> None:
@@ -332,7 +357,10 @@ class _StoredAtOnce(set[UUID]):
             run_last_hook_first(connection)
 
     def _try_to_store(self) -> None:
-        """The call itself reports a database that is down, and the request's end tries again."""
+        """Store the ids if the connection is in autocommit mode, and ignore a database error.
+
+        The task's call itself reports a database that is down, and the request's end tries again.
+        """
         with suppress(Error, SynchronousOnlyOperation):
             if connection.get_autocommit():
                 self._store()
@@ -342,10 +370,10 @@ def count_repeat(first: StoredResponse) -> None:
     """Count a repeat in its row. Under ``ATOMIC_REQUESTS``, that follows the commit."""
 
     def count() -> None:
-        with suppress(Error):  # the client needs its response more than support needs the count
+        with suppress(Error):  # a failed count must not cost the client its response
             _execute(_COUNT_REPEAT, first.pk)
 
-    if is_in_test_case(connection):  # which never commits
+    if is_in_test_case(connection):  # a ``TestCase`` never commits, so count at once
         count()
     else:
         connection.on_commit(count)
@@ -370,7 +398,7 @@ def repeated(
     for name, value in headers:
         response[name] = value
     response[REPLAYED] = "true"
-    if "Location" in response:  # middleware and Django's test client read this of a redirect
+    if "Location" in response:  # middleware and Django's test client read a redirect's ``url``
         response.url = response["Location"]
     return response
 

@@ -1,7 +1,7 @@
-"""A request to a view of Django REST framework.
+"""Handles a request with an idempotency key for a view of Django REST framework.
 
-DRF makes a view instance for each request, and only that instance is changed. Its handler is
-replaced, because the user and the tenant are known once DRF calls the handler.
+DRF makes a view instance for each request, and only that instance is changed. Its handler, such as
+``post()``, is wrapped, because the user and the tenant are known once DRF calls the handler.
 """
 
 import json
@@ -43,13 +43,19 @@ class RestRequest(KeyedRequest):
 
     def _handle_late(self, error: Exception) -> Any:
         view = self._view
-        view.headers = view.default_response_headers  # the first response has used some up
+        # Reset the headers, because ``finalize_response()`` has already run once and removed
+        # ``Vary``.
+        view.headers = view.default_response_headers
         response = view.handle_exception(error)
         view.response = view.finalize_response(view.request, response, *view.args, **view.kwargs)
         return view.response
 
     def _instead_of_repeat(self) -> Response:
-        """``finalize_response()`` runs only if it may have to end what ``initial()`` has begun."""
+        """Return the placeholder 409 that the view's own code sees for a duplicate request.
+
+        The project's ``finalize_response()`` is skipped, unless the view overrides ``initial()``.
+        It may then have to clean up what ``initial()`` has begun.
+        """
         view = self._view
         if type(view).initial is APIView.initial:
             view.finalize_response = partial(APIView.finalize_response, view)
@@ -57,7 +63,7 @@ class RestRequest(KeyedRequest):
         return Response({"detail": detail}, 409, headers={responses.REPLAYED: "true"})
 
     def _replay(self, first: StoredResponse) -> Any:
-        """Tests and middleware expect the attributes of DRF's response."""
+        """Return the stored response, with DRF's attributes that tests and middleware expect."""
         view, response = self._view, responses.fill(Response(), first)
         if "json" in response.get("Content-Type", ""):
             with suppress(ValueError):
@@ -69,7 +75,10 @@ class RestRequest(KeyedRequest):
 
 
 def _complete(response: Any, problem: ApiProblem) -> None:
-    """Add what DRF's exception handler leaves out. A project's own format of errors stays."""
+    """Add the problem's headers and fields, which DRF's exception handler leaves out.
+
+    A body in the project's own error format stays unchanged.
+    """
     for name, value in problem.headers.items():
         response.headers.setdefault(name, value)
     data = getattr(response, "data", None)

@@ -1,8 +1,8 @@
-"""Warns a project's tests of what a view does that doesn't fit the transaction of its key.
+"""Warns in tests when an ``@idempotent`` view does something that is unsafe in a transaction.
 
 :func:`reviewing` wraps a few methods of Django, Celery and Sekali. The wrappers only take notes,
-and only for the request that :func:`watching` surrounds. The warning follows that request, so it
-changes nothing in the view even if the project turns warnings into errors.
+and only for the request that :func:`watching` surrounds. The warning comes after that request, so
+it changes nothing in the view even if the project turns warnings into errors.
 """
 
 import inspect
@@ -45,7 +45,7 @@ _SESSION_PREFIX = "django.contrib.sessions."
 
 #: The views that this process has warned of.
 _warned: set[Hashable] = set()
-#: The patches of the open block, if there is one.
+#: The patches of the active :func:`reviewing` block. The list is empty outside such a block.
 _blocks: list["_Patches"] = []
 _watch: ContextVar["_Watch | None"] = ContextVar("watch", default=None)
 
@@ -73,12 +73,12 @@ def is_reviewing() -> bool:
 
 @contextmanager
 def watching(view: Any, action: str = "") -> Iterator[None]:
-    """Surround a request to a view. Outside :func:`reviewing`, this does nothing.
+    """Note what a view does in this block, and warn afterwards. This needs :func:`reviewing`.
 
-    :param view: its function or its class
+    :param view: the view's function or class
     :param action: the method of that class which handles the request
     """
-    if not _blocks or _watch.get():  # A view that another one calls counts as a part of that.
+    if not _blocks or _watch.get():  # A nested view's findings belong to the outer view.
         yield
         return
     _wrap_caches(_blocks[0])
@@ -90,7 +90,7 @@ def watching(view: Any, action: str = "") -> Iterator[None]:
 
 
 class _Watch:
-    """What one request has done."""
+    """Collects the findings of one request, and warns once for each view and process."""
 
     def __init__(self, view: Any, action: str) -> None:
         self._view = view, action
@@ -125,16 +125,19 @@ def _noting_in(watch: _Watch | None) -> Iterator[None]:
 
 
 class _Patches(ExitStack):
-    """Wraps methods until it is closed."""
+    """Wraps methods of classes, and restores the originals on exit."""
 
     def __init__(self) -> None:
         super().__init__()
         self._wrapped: set[tuple[type, str]] = set()
 
     def wrap(self, cls: type, name: str, wrapper: Callable[..., Any]) -> None:
-        """While a request is watched, the wrapper gets its watch, the method and the arguments."""
+        """Route a method's calls through ``wrapper`` while a request is watched.
+
+        The wrapper gets the :class:`_Watch`, the original method and the arguments.
+        """
         original, is_inherited = getattr(cls, name, None), name not in vars(cls)
-        # A test's mock is no function, and would get other arguments through a wrapper.
+        # Leave a test's mock alone, because a wrapper would pass ``self`` as an extra argument.
         if (cls, name) in self._wrapped or not inspect.isfunction(original):
             return
 
@@ -164,13 +167,13 @@ def _begin(watch: _Watch, begin: Callable[..., Any], transaction: Any, /, *args:
 
 
 def _wrap_caches(patches: _Patches) -> None:
-    """Wrap the backends of this moment, since a test may override ``CACHES``."""
+    """Wrap the cache backends that are configured now, since a test may override ``CACHES``."""
     for cache in settings.CACHES.values():
-        with suppress(ImportError, KeyError):  # Django reports that if the cache is used.
+        with suppress(ImportError, KeyError):  # Django reports a bad backend when it is used.
             backend = import_string(cache["BACKEND"])
             patches.wrap(backend, "add", partial(_lock, "add"))
             patches.wrap(backend, "lock", partial(_lock, "lock"))
-            # This uses ``add()`` only to fill the cache.
+            # Ignore ``get_or_set()``, which calls ``add()`` to fill the cache and not as a lock.
             patches.wrap(backend, "get_or_set", _unwatched)
 
 
@@ -191,7 +194,10 @@ def _unwatched(_: _Watch, method: Callable[..., Any], /, *args: Any, **kwargs: A
 def _call_task(
     name: str, watch: _Watch, method: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Note the call. What it does further, such as running an eager task, is not the view's."""
+    """Make a task's call, and note a finding if a callback makes it or it precedes the commit.
+
+    Whatever happens inside the call, such as an eager task, is not attributed to the view.
+    """
     call = observing.call_of(name, args, kwargs)
     if call is None:
         return method(*args, **kwargs)
@@ -218,7 +224,11 @@ def _on_commit(
 
 
 def _is_sekalis(hook: Any) -> bool:
-    """Whether Sekali has registered the hook. ``job.enqueue`` is its code, but a view's hook."""
+    """Whether Sekali itself, and not the view, has registered this ``on_commit`` callback.
+
+    A method such as ``enqueue`` or ``delay`` may be Sekali's code, but counts as the view's
+    callback.
+    """
     function = hook.func if type(hook) is partial else hook
     owner = getattr(function, "__self__", None)
     if isinstance(owner, Enqueuer) or hasattr(owner, "apply_async"):
@@ -227,9 +237,10 @@ def _is_sekalis(hook: Any) -> bool:
 
 
 class _Hook:
-    """Stands in for a view's ``on_commit`` hook, also in ``captureOnCommitCallbacks()``.
+    """Wraps a view's ``on_commit`` callback, to note the calls that the callback makes.
 
-    A test case, or ``ATOMIC_REQUESTS``, runs it only after the view has responded.
+    The wrapper equals the callback, for tests that use ``captureOnCommitCallbacks()``. It also
+    issues the warning if it runs after the view has responded, as under ``ATOMIC_REQUESTS``.
     """
 
     def __init__(self, watch: _Watch, function: Callable[[], Any]) -> None:

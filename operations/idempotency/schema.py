@@ -1,4 +1,4 @@
-"""Shows the key in drf-spectacular's document, whichever schema class the view has."""
+"""Adds the ``Idempotency-Key`` header to drf-spectacular's OpenAPI document."""
 
 import copy
 from functools import cache
@@ -14,7 +14,7 @@ _key_header = lazy.function("operations.http.schema:key_header")
 
 
 class SchemaWithKey(ViewInspector):
-    """A class's ``schema``. It finds the one that the class would have had, and extends it."""
+    """Replaces a view class's ``schema``, and adds the key's header to the original schema."""
 
     def __init__(self, cls: type) -> None:
         super().__init__()

@@ -1,6 +1,7 @@
-"""A form that stays on its page, because a script such as htmx sends it.
+"""Handles a form that JavaScript, such as htmx, sends without leaving the page.
 
-Its key comes from the view's ``field``, and stays the same while the user edits the form.
+The form's idempotency key comes from the view's ``field``, and stays the same while the user edits
+the form. So other content under a known key is usually an *edit*, which runs the view.
 """
 
 from typing import Any
@@ -20,11 +21,12 @@ _LATE = (
 
 
 class ScriptsFormRequest(FormRequest):
-    """A form that a page's script sends with a key in the view's ``field``."""
+    """A form that JavaScript sends with a key in the view's ``field``."""
 
     _renders_in_transaction = True
     _is_navigation = False
-    _response_to = PlainRequest._response_to  # a script would take a page with 202 for a success
+    # Send errors as JSON, because JavaScript would take an HTML notice with 202 for a success.
+    _response_to = PlainRequest._response_to
 
     def _take_edit(self, incoming: Incoming, click: Click) -> TakenKey | StoredResponse:
         """Reject other content with 422 while a request with the key runs, and after JSON.
@@ -41,17 +43,18 @@ class ScriptsFormRequest(FormRequest):
         return found
 
     def _may_be_edited(self, incoming: Incoming) -> bool:
-        """Whether the key's first response is known, and is not JSON, which programs read."""
+        """Whether the key's first response is stored and is not JSON, which indicates an API."""
         first = StoredResponse.objects.filter(pk=incoming.identity.id)
         headers = first.values_list("headers", flat=True).first()
         types = (value for name, value in headers or () if name.lower() == "content-type")
         return headers is not None and not any("json" in each.lower() for each in types)
 
     def _is_over(self, first: StoredResponse) -> bool:
-        """A form that stays on its page may be edited back to an earlier value, which must run.
+        """Whether the view runs again, which it also does for an edit back to an earlier value.
 
-        An edit that has only got its form back has had errors, unless the first response was such a
-        form too. A view that saves as the user types may always respond with its form.
+        A later row with the same key shows such an edit. A later row whose response has the form
+        again (``is_page``) probably had errors, and is ignored. It does count if ``first`` has the
+        form too, since a view that saves as the user types may always respond with its form.
         """
         if super()._is_over(first):
             return True
@@ -62,7 +65,10 @@ class ScriptsFormRequest(FormRequest):
         return (later if first.is_page else later.filter(is_page=False)).exists()
 
     def _replay(self, first: StoredResponse) -> Any:
-        """Nothing tells a late retry from a button that is clicked again, so that is reported."""
+        """Return the stored response, and log ``form_repeated_late`` if it is HTML and is late.
+
+        A late retry looks the same as a deliberate second click, which would silently do nothing.
+        """
         response = super()._replay(first)
         if response.status_code < 300 and is_html(response) and self._is_late(first):
             log.warning("form_repeated_late", extra={"view": self.view_name, "reason": _LATE})

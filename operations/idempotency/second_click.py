@@ -1,7 +1,8 @@
-"""Lets a few repeated forms wait for their first request.
+"""Lets a few duplicate forms wait for their first request.
 
-A click that waits occupies a web worker, and a worker may be a whole process. So the places are
-advisory locks, which all processes share. They end with a transaction, as PgBouncer requires.
+A waiting click occupies a web worker, which may be a whole process, so only :data:`PLACES` clicks
+may wait. Each place is an advisory lock, so the limit holds across processes. The locks end with a
+transaction, as PgBouncer requires.
 """
 
 import time
@@ -11,7 +12,7 @@ from django.db import transaction
 from operations.idempotency.identity import Identity
 from sekali.database import sql_cursor
 
-#: Seconds from its arrival for which a click waits.
+#: The longest time for which a click waits, in seconds from its arrival.
 LONGEST_WAIT = 20.0
 #: How many clicks wait at once on one database.
 PLACES = 4
@@ -21,8 +22,9 @@ _LOCK_CLASS = int.from_bytes(b"form")
 _TAKE_PLACE = """
 SELECT EXISTS (SELECT FROM generate_series(1, %s) place WHERE pg_try_advisory_xact_lock(%s, place))
 """
-# A request in a transaction holds the key's lock. One without has a row, but no status yet. After
-# its commit, a request is busy while it renders its page and saves its session.
+# A running request shows in one of three ways. In a transaction, it holds the key's advisory lock.
+# With ``atomic=False``, its row has no status yet. After the commit, its row has ``busy_until``
+# while Django renders the response and saves the session.
 _IS_RUNNING = "((status IS NULL AND checked_at IS NULL) OR busy_until > statement_timestamp())"
 _HAS_ENDED = f"""
 SELECT CASE WHEN EXISTS (SELECT FROM operations_storedresponse WHERE id = %s AND {_IS_RUNNING})
@@ -39,16 +41,18 @@ class Click:
 
     def __init__(self, identity: Identity) -> None:
         self.arrived = time.monotonic()
-        #: Whether an earlier request with the same id was still running at that time.
+        #: Whether this click has found an earlier request with the same id still running.
         self.has_overlapped = False
         #: The name of the cookie which says that the user has not yet seen this form's response.
         self.cookie = f"sekali_form_{identity.id.hex[:12]}"
 
 
 def wait_for_first(identity: Identity, arrived: float) -> bool:
-    """Return whether the first request has ended. Without a free place, that is False at once.
+    """Wait for the first request, and return whether it has ended in time.
 
-    :param arrived: by the monotonic clock
+    Return False at once if too many clicks are already waiting.
+
+    :param arrived: when this click arrived, by ``time.monotonic()``
     """
     with transaction.atomic():
         has_ended = False
@@ -56,7 +60,8 @@ def wait_for_first(identity: Identity, arrived: float) -> bool:
             while not has_ended and time.monotonic() + _INTERVAL < arrived + LONGEST_WAIT:
                 time.sleep(_INTERVAL)
                 has_ended = _ask(_HAS_ENDED, identity.id, identity.lock)
-        transaction.set_rollback(True)  # so that a savepoint releases the locks too
+        # Roll back, because a savepoint that is merely released would keep the locks.
+        transaction.set_rollback(True)
     return has_ended
 
 

@@ -1,19 +1,20 @@
-"""Tells from its headers whether a browser has sent a request, and how."""
+"""Tells from a request's headers whether a browser has sent the request, and how."""
 
 from enum import Enum, auto
 
 from django.http import HttpRequest
 
-# Node's ``fetch`` sends ``Sec-Fetch-Mode`` too, so that header doesn't show a browser.
+# The headers that indicate JavaScript in a browser. ``Sec-Fetch-Mode`` is not among them, because
+# Node's ``fetch`` sends it too.
 _OF_SCRIPT = ("HTTP_HX_REQUEST", "HTTP_X_REQUESTED_WITH", "HTTP_SEC_FETCH_SITE", "HTTP_ORIGIN")
 
 
 class Sender(Enum):
-    #: The browser is leaving its page, and shows only the response to the last click.
+    #: An ordinary form submission. The browser shows only the response to the last click.
     NAVIGATION = auto()
-    #: A page's script, such as htmx, sends it. That may use one token many times on purpose.
+    #: JavaScript in a page, such as htmx, which may use one CSRF token for many actions.
     SCRIPT = auto()
-    #: It is no browser.
+    #: A client that is not a browser.
     OTHER = auto()
 
 

@@ -1,4 +1,4 @@
-"""Finds the key that a client has sent: in a header, in the body, or with the view's function."""
+"""Finds a request's idempotency key: in a header, in the body, or with the option ``key=``."""
 
 from typing import Any
 from uuid import UUID
@@ -12,7 +12,7 @@ from operations.idempotency.options import Options
 
 
 def may_be_in(request: HttpRequest, options: Options) -> bool:
-    """Whether the request must be examined. This reads no body, so other requests cost nothing."""
+    """Whether the request may have a key, or must have one. This check doesn't read the body."""
     return bool(
         is_in_header(request, options)
         or options.key

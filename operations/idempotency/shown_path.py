@@ -1,4 +1,4 @@
-"""The path of a request as support may see it."""
+"""Hides the secrets in a request's path, before the path is stored and shown in the admin."""
 
 import re
 
@@ -9,7 +9,7 @@ from operations.observability.redaction import redact
 from operations.observability.secret_patterns import Place, is_secret, without
 from operations.observability.stored_text import storable
 
-#: Characters that are kept.
+#: The stored path is cut off after this many characters.
 LIMIT = 500
 _ID = re.compile(r"(.*_)?(pk|id|slug)")
 _CODE_OR_KEY = re.compile(r"(.*code|.*key|otp|pin)s?")
@@ -28,7 +28,9 @@ def shown_path(request: HttpRequest) -> str:
 
 
 def _hidden_places(request: HttpRequest) -> list[Place] | None:
-    """Match the path again, since Django keeps neither unnamed groups nor any group's place.
+    """Return the start and end of each parameter in the path that must be hidden.
+
+    This matches the path again, since Django keeps neither unnamed groups nor groups' positions.
 
     :returns: None if the patterns no longer fit, as after a change of the language
     """

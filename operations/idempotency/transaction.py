@@ -1,11 +1,12 @@
-"""The transaction of a request with a key.
+"""The transaction of a request with an idempotency key.
 
-It begins at the handler, and ends when the response is rendered. So what authentication and
-throttles have written is committed as it is without a key, and holds no lock against a repeat.
-Under ``ATOMIC_REQUESTS`` it is a savepoint.
+The transaction begins at the view's *handler*, such as ``post()``, and ends once the response is
+stored. So the writes of authentication and throttles commit as they do without a key, and hold no
+lock against a duplicate request. Under ``ATOMIC_REQUESTS`` the transaction is a savepoint.
 
-A view's own ``dispatch()`` or ``initial()`` may open a transaction that ends before the response
-is rendered. Such a view gets an outer transaction first, which is kept only if that has happened.
+A view's own ``dispatch()`` or ``initial()`` may open a transaction that ends before the response is
+stored. So such a view gets an *outer* transaction first. That one stays open beyond the start of
+the handler only if the view has really opened its own.
 """
 
 from collections.abc import Iterator
@@ -27,7 +28,10 @@ from sekali.database import refuses_commit
 
 
 class ViewTransaction:
-    """Its blocks begin and end in different methods of the view, so ``with`` cannot hold them."""
+    """Opens and closes the ``atomic()`` blocks of one request.
+
+    The blocks begin and end in different methods of the view, so ``with`` cannot hold them.
+    """
 
     def __init__(self) -> None:
         self.db = connections[DEFAULT_DB_ALIAS]
@@ -37,7 +41,7 @@ class ViewTransaction:
         self._rollback_requests: list[bool] = []
         self._is_nested = False
         self._has_committed = False
-        #: The key and the handler's writes wait for :meth:`commit` or :meth:`roll_back`.
+        #: Whether the key and the handler's writes still await :meth:`commit` or :meth:`roll_back`.
         self.is_pending = False
 
     def open_outer(self) -> None:
@@ -83,7 +87,7 @@ class ViewTransaction:
 
     @property
     def is_broken(self) -> bool:
-        """Whether it is doomed although the view has not asked for that."""
+        """Whether the writes cannot commit because of an error, rather than ``set_rollback()``."""
         return self.is_doomed and self._rollback_requests[-1:] != [True]
 
     def _has_failed(self) -> bool:
@@ -94,9 +98,10 @@ class ViewTransaction:
 
     @contextmanager
     def handling_exception(self) -> Iterator[None]:
-        """Surround DRF's exception handler, which asks for the rollback of ``ATOMIC_REQUESTS``.
+        """Surround DRF's exception handler, which may call ``set_rollback(True)``.
 
-        If only our transaction is open, the view's writes would have stayed without a key.
+        That call is meant for ``ATOMIC_REQUESTS``. It is undone if only Sekali's transaction is
+        open, because the view's writes would have stayed without a key.
         """
         was_marked = self.db.needs_rollback
         yield
@@ -115,21 +120,23 @@ class ViewTransaction:
             was_marked, self.is_pending = self.db.needs_rollback, False
             self.db.set_rollback(True)
             self._close_handlers()
-            if was_marked and self._is_in_projects_block():  # the mark was meant for that block
+            # Pass the request for a rollback on to the project's block, for which it was meant.
+            if was_marked and self._is_in_projects_block():
                 self.db.set_rollback(True)
 
     def roll_back(self) -> None:
-        """After ``dispatch()``, undo them in any case."""
+        """Undo the key and the handler's writes, if necessary together with the enclosing block."""
         self.roll_back_handler()
         if self.is_pending and self.db.in_atomic_block:
             self.db.set_rollback(True)
         self.is_pending = False
 
     def commit(self) -> None:
-        """Commit whatever has not been rolled back, and run the ``on_commit`` hooks."""
+        """Commit whatever has not been rolled back, and run the ``on_commit`` callbacks."""
         self.is_pending = False
         if self._depth == 0 and self.db.in_atomic_block and commit_hooks(self.db):
-            # An error of a hook leaves the block in the same way as an error of the commit.
+            # Note the commit in the first callback. Otherwise :meth:`was_refused` could not tell a
+            # callback's error from a failed commit.
             self.db.on_commit(self._note_commit)
             run_last_hook_first(self.db)
         try:
@@ -141,9 +148,10 @@ class ViewTransaction:
         self._has_committed = True
 
     def was_refused(self, error: Exception) -> bool:
-        """Whether it is certain that this error, at the transaction's end, has rolled it back.
+        """Whether this error, raised at the transaction's end, proves that nothing has committed.
 
-        After a lost connection nobody knows, and after an error of a hook it has committed.
+        After a lost database connection the outcome is unknown. After an error in an ``on_commit``
+        callback, the transaction has committed.
         """
         if self._has_committed:
             return False
