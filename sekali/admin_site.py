@@ -1,4 +1,4 @@
-"""Sekali's models on the project's admin site."""
+"""Registers Sekali's models on the project's admin site."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,10 +12,11 @@ from sekali.routing import home_of
 
 @contextmanager
 def registering(app_label: str) -> Iterator[None]:
-    """Surround the imports that register an app's pages.
+    """Prepare the admin site for the imports in the block, which register an app's models.
 
-    Some projects register every model that has no page yet; Sekali's pages replace those. Without
-    PostgreSQL there are no pages, since none of them would open.
+    Existing registrations are removed first, since some projects register every model
+    automatically. Without PostgreSQL the new ones are removed too, since none of the pages would
+    open.
     """
     _unregister(app_label)
     yield

@@ -25,16 +25,16 @@ else:
 
 
 def resolve(written: Any, namespace: dict[str, Any], *, include_extras: bool = False) -> Any:
-    """The type that one annotation stands for.
+    """Return the type that one annotation stands for.
 
-    :raises NameError: it has a name that is not defined at run time
+    :raises NameError: the annotation has a name that is not defined at run time
     """
     holder: Any = SimpleNamespace(__annotations__={"value": written})
     return typing.get_type_hints(holder, namespace, include_extras=include_extras)["value"]
 
 
 def type_hints(owner: Any, *, include_extras: bool = False) -> dict[str, Any]:
-    """Like ``typing.get_type_hints()``, with ``Any`` for each one that cannot be resolved."""
+    """Return ``typing.get_type_hints()``, but with ``Any`` for each unresolvable annotation."""
     try:
         return typing.get_type_hints(owner, include_extras=include_extras)
     except NameError:
@@ -44,6 +44,7 @@ def type_hints(owner: Any, *, include_extras: bool = False) -> dict[str, Any]:
         for name, written in _as_written(part).items():
             try:
                 hints[name] = resolve(written, namespace, include_extras=include_extras)
-            except (NameError, TypeError):  # only a class may have a ClassVar
+            # TypeError comes from ClassVar, which can't be resolved outside its class.
+            except (NameError, TypeError):
                 hints[name] = Any
     return hints

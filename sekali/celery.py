@@ -31,18 +31,18 @@ class Loader(BaseLoader):  # type: ignore[misc]
 
 
 class Application(Celery):  # type: ignore[misc]
-    """Stays apart from the project's Celery, unless :meth:`adopt_project` is called.
+    """A Celery application that is separate from the project's, until :meth:`adopt_project`.
 
-    It never becomes the current application, so a ``shared_task`` that a handler sends goes to
-    the project's workers. It ignores ``$CELERY_BROKER_URL`` and ``$CELERY_RESULT_BACKEND``, which
-    Celery prefers to any setting.
+    This application never becomes the current one, so a ``shared_task`` that a handler sends goes
+    to the project's workers. It also ignores ``$CELERY_BROKER_URL`` and ``$CELERY_RESULT_BACKEND``,
+    which Celery prefers to any setting.
     """
 
     has_project_tasks = False
     backend_cls: str | None = "disabled"
 
     def adopt_project(self) -> None:
-        """Also run the project's own Celery tasks, as its current application."""
+        """Become the project's current Celery application, and run the project's tasks too."""
         self.has_project_tasks, self.backend_cls = True, None
         self.set_current()
         self.set_default()
@@ -66,7 +66,8 @@ class Application(Celery):  # type: ignore[misc]
         return super().connection(hostname or self._own_url(), *args, **options)
 
     def _own_url(self) -> str | None:
-        # Celery's command line copies $BROKER_URL there, in a form that kombu may not know.
+        # Use the configured URL if $CELERY_BROKER_URL only repeats Sekali's. Celery's command line
+        # copies $BROKER_URL to that variable, in a form that kombu may not know.
         leave_to_celery = os.getenv("CELERY_BROKER_URL") != conf.BROKER_URL
         return None if self.has_project_tasks and leave_to_celery else self.conf["broker_url"]
 
@@ -82,7 +83,8 @@ app = Application(
     "sekali",
     loader="sekali.celery:Loader",
     amqp=lambda app: _call("operations.worker.startup:Amqp", app),
-    # Celery applies its Django fixup only if $DJANGO_SETTINGS_MODULE is already set.
+    # Always install Celery's Django fixup. Celery would do so only if $DJANGO_SETTINGS_MODULE is
+    # already set.
     fixups=[lambda app: instantiate("celery.fixups.django:DjangoFixup", app).install()],
 )
 app.steps["worker"].update(

@@ -1,8 +1,9 @@
-"""The private names of Celery and kombu that Sekali uses, and the check that they still exist.
+"""Lists the *hooks*, the private names of Celery and kombu that Sekali uses, and checks them.
 
 Celery may drop such a name in any release. A worker would then fail with an unrelated error, or
-silently skip a method that Sekali has overridden. So each worker checks its names when it starts.
-It cannot check the attributes of objects that are made later, such as the pool.
+silently skip a method that Sekali has overridden. So each worker checks at start-up that its hooks
+exist. Attributes of objects that are created later, such as the pool, can't be checked.
+
 A test compares these lists with ``docs/reference/hooks.md``.
 """
 
@@ -20,8 +21,9 @@ TESTED = ("5.6", "5.7")
 
 
 def _names(owner: str, names: str) -> list[str]:
-    """Spell hooks as ``module:Class.name``, ``module:function(parameter)`` or ``<app>:name``.
+    """Return the space-separated ``names``, each prefixed with ``owner``.
 
+    A hook is written as ``module:Class.name``, ``module:function(parameter)`` or ``<app>:name``.
     The last form is for a name that only an instance has.
     """
     return [f"{owner}{name}" for name in names.split()]
@@ -73,7 +75,7 @@ CELERY_WORKER = (
     *_names("<consumer>:", "strategies task_buckets"),
 )
 
-#: What ``make_durable()`` needs to keep a task's database session.
+#: The private names that ``make_durable()`` needs to keep a task's database connection open.
 KEPT_SESSIONS = (
     "django.db.backends.postgresql.base:DatabaseWrapper.get_new_connection(conn_params)",
     "psycopg:Connection._connect_attempt(conninfo) or psycopg:Connection._connect_gen(conninfo)",
@@ -133,14 +135,16 @@ def refusal(hooks: Iterable[str], **instances: Any) -> str:
 
 
 def require(hooks: Iterable[str], **instances: Any) -> None:
-    """End this process if a hook is missing. Celery would log any other exception and go on."""
+    """Raise ``SystemExit`` if a hook is missing. Celery would log other exceptions and go on."""
     if why := refusal(hooks, **instances):
         raise SystemExit(why)
 
 
 @contextmanager
 def explaining(hooks: Iterable[str], **instances: Any) -> Iterator[None]:
-    """Name the missing hooks if the block fails, as it may before a worker can check them.
+    """Explain an ``ImportError`` or ``AttributeError`` in the block by naming missing hooks.
+
+    This is for code that uses hooks before a worker can check them.
 
     :raises ImproperlyConfigured: the block has failed, and a hook is missing
     """
@@ -168,6 +172,10 @@ def _exists(hook: str, instances: dict[str, Any]) -> bool:
 
 
 def _takes(function: Any, parameter: str) -> bool:
-    """A wrapper, such as Sentry's, may pass on its ``**kwargs`` without naming them."""
+    """Return whether the function accepts this parameter.
+
+    ``**kwargs`` counts too, since a wrapper such as Sentry's passes arguments on without naming
+    them.
+    """
     parameters = inspect.signature(function).parameters.values()
     return any(each.name == parameter or each.kind is each.VAR_KEYWORD for each in parameters)

@@ -1,8 +1,13 @@
-"""What the rest of Sekali must know about the kinds of ``operations.celery``."""
+"""How Celery tasks appear in stored rows, for code that doesn't import ``operations.celery``.
 
-#: Begins their names, which therefore never replace the task itself in a worker's registry.
+The column ``kind`` names a task or an operation. The task ``shop.ship`` is ``celery:shop.ship``.
+"""
+
+#: The prefix of a Celery task's ``kind``. With it, that name never replaces the task itself in a
+#: worker's registry.
 CELERY_PREFIX = "celery:"
-#: The control of a queue is named by this and the queue. No kind has a space in its name.
+#: The prefix under which an operator's controls for a whole queue are stored, as in "queue mail".
+#: No ``kind`` has a space, so the names can't clash.
 QUEUE_CONTROL = "queue "
 #: The error type of an attempt that called ``retry()`` without having an error.
 PLANNED_RETRY = "Retry"
@@ -11,23 +16,23 @@ IS_PLANNED_RETRY = (
     f"(outcome = 'retry' AND error_type = '{PLANNED_RETRY}' "
     f"AND starts_with(kind, '{CELERY_PREFIX}'))"
 )
-#: Matches the keys that Sekali itself gives to links, callbacks and the bodies of chords.
+#: Matches the idempotency keys that Sekali itself gives to links, callbacks and chord bodies.
 FOLLOW_UP_KEY = "[0-9a-f-]{36}:[0-9a-f]{12}"
 
 
 def is_task(kind: str) -> bool:
-    """Whether a stored name is that of a Celery task. Where there is a ``Kind``, ask its ``task``.
+    """Return whether a stored ``kind`` names a Celery task. Given a ``Kind``, use its ``task``.
 
-    Rows outlive code, and a process may not have imported a task, so this needs no registry.
+    This function needs no registry, since the task's code may be gone or not imported.
     """
     return kind.startswith(CELERY_PREFIX)
 
 
 def task_name(kind: str) -> str:
-    """Return the name that Celery has for a kind. An operation's name stays as it is."""
+    """Return Celery's task name for a stored ``kind``. An operation's name stays as it is."""
     return kind.removeprefix(CELERY_PREFIX)
 
 
 def of_task(name: str) -> str:
-    """Return the name of a task's kind, or the same for a pattern of names."""
+    """Return the stored ``kind`` for a Celery task's name, or for a pattern of names."""
     return CELERY_PREFIX + name

@@ -11,16 +11,19 @@ from sekali.redis_urls import completed, uses_tls
 
 
 def name_prefix() -> str:
-    """What keeps Sekali's queues, keys and channels apart from those of the project's Celery.
+    """Return the prefix that separates Sekali's queues, keys and channels from the project's.
 
-    A project that runs its tasks in Sekali's application has no other one. It keeps the plain
-    names, under which its broker may hold messages.
+    The prefix is empty if the project runs its own tasks in Sekali's Celery application. There is
+    no second application then, and the broker may hold messages under the plain names.
     """
     return "" if hasattr(settings, "WORKER_BUILTIN_TASKS") else "sekali."
 
 
 def configuration() -> dict[str, Any]:
-    """``CELERY_*`` settings count only in a project that runs its tasks in this application."""
+    """Return the configuration of Sekali's Celery application.
+
+    ``CELERY_*`` settings apply only in a project that runs its own tasks in that application.
+    """
     if prefix := name_prefix():
         return defaults(conf, prefix)
     names = [name for name in dir(settings) if name.startswith("CELERY_")]
@@ -35,11 +38,12 @@ def defaults(conf: Conf, prefix: str = "") -> dict[str, Any]:
         "broker_heartbeat": 10,
         "broker_connection_retry_on_startup": True,
         "broker_connection_max_retries": None,
-        # RabbitMQ closes the channel, not the connection, when an acknowledgement is overdue.
+        # Reconnect after a channel error too, since RabbitMQ closes only the channel when an
+        # acknowledgement is overdue.
         "broker_channel_error_retry": True,
         "control_exchange": f"{prefix}celery",
         "event_exchange": f"{prefix}celeryev",
-        # RabbitMQ 4.3 refuses transient queues that are not exclusive.
+        # RabbitMQ 4.3 rejects transient queues that are not exclusive.
         "control_queue_exclusive": True,
         "event_queue_exclusive": True,
         "accept_content": ["json"],
@@ -53,10 +57,11 @@ def defaults(conf: Conf, prefix: str = "") -> dict[str, Any]:
         "task_time_limit": conf.SEKALI_TIME_LIMIT,
         "worker_consumer": "operations.worker.consumer:Consumer",
         "worker_pool": "operations.worker.prefork:TaskPool",
-        # A message that waits in a busy worker could be running in another one.
+        # Prefetch little, since a message that waits in a busy worker could run in another one.
         "worker_prefetch_multiplier": 1,
         "worker_eta_task_limit": 1000,
-        # A running attempt holds its claim, so a second copy of its message does nothing.
+        # Let attempts continue when the broker connection is lost. A running attempt holds its
+        # claim, so a redelivered copy of its message does nothing.
         "worker_cancel_long_running_tasks_on_connection_loss": False,
         "worker_enable_prefetch_count_reduction": False,
         "worker_lost_wait": 1.0,
@@ -69,7 +74,7 @@ def defaults(conf: Conf, prefix: str = "") -> dict[str, Any]:
 
 
 def _rabbitmq(conf: Conf) -> dict[str, Any]:
-    # By default kombu accepts any certificate.
+    # Require a valid certificate, since kombu accepts any by default.
     tls = {"cert_reqs": ssl.CERT_REQUIRED, "ca_certs": conf.BROKER_CA_CERTS or None}
     return {
         "broker_url": conf.BROKER_URL,
@@ -110,14 +115,15 @@ def _redis(conf: Conf, prefix: str) -> dict[str, Any]:
         "socket_connect_timeout": 1.0,
         "socket_keepalive": True,
         "health_check_interval": 5,
-        "priority_steps": [0],  # one list per queue: the claim applies priorities
+        # Use one Redis list per queue. Priorities apply when a worker claims a call in PostgreSQL.
+        "priority_steps": [0],
         "master_name": query.get("master_name"),
         "sentinel_kwargs": {
             "username": query.get("sentinel_username"),
             "password": query.get("sentinel_password"),
             "socket_timeout": 1.0,
             "socket_connect_timeout": 1.0,
-            # Otherwise redis-py retries a sentinel that is down before it asks the next one.
+            # Don't retry a sentinel that is down, so that redis-py asks the next one at once.
             "retry": retry.Retry(backoff.NoBackoff(), 0),
             "ssl": bool(tls),
             **tls,
@@ -127,5 +133,8 @@ def _redis(conf: Conf, prefix: str) -> dict[str, Any]:
 
 
 def _timeout(conf: Conf) -> float:
-    """A consumer blocks for a second in each read, but a request must not wait for a broker."""
+    """Return the broker's socket timeout: at least five seconds, except in an API process.
+
+    A consumer blocks for a second in each read, whereas a request must not wait long for a broker.
+    """
     return max(conf.SEKALI_PUBLISH_TIMEOUT, 0 if conf.SEKALI_ROLE == "api" else 5)

@@ -1,4 +1,4 @@
-"""Indexes that a migration builds and drops while the platform runs."""
+"""Migration operations that build and drop indexes without blocking writes."""
 
 from typing import Any
 
@@ -8,12 +8,16 @@ from django.db.migrations.operations.base import Operation
 
 from sekali.migration import lock_wait
 
-#: Deprecated, since ``PostgresMigration`` limits the wait itself.
+#: Deprecated, since ``PostgresMigration`` now sets ``lock_timeout`` itself.
 SHORT_LOCK_WAIT = migrations.RunSQL("SET LOCAL lock_timeout = '5s'", migrations.RunSQL.noop)
 
 
 class _Patient(Operation):
-    """Waits for as long as other transactions need, such as that of a backup. It blocks nobody."""
+    """A mixin that runs a migration operation without ``lock_timeout``.
+
+    A concurrent index change must outwait other transactions, such as a backup, but blocks no
+    query.
+    """
 
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
@@ -29,32 +33,32 @@ class _Patient(Operation):
 
 
 class AddIndexConcurrently(_Patient, operations.AddIndexConcurrently):
-    """Django's operation, for a database that is in use.
+    """Django's ``AddIndexConcurrently``, without a lock timeout and safe to run again.
 
-    A build that was aborted leaves an invalid index, which the next try replaces.
+    An aborted build leaves an invalid index, which the next try replaces.
     """
 
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        # It exists only if an earlier try has failed.
+        # First drop the index, in case an earlier, failed try has left one behind.
         self.database_backwards(app_label, schema_editor, to_state, from_state)
         super().database_forwards(app_label, schema_editor, from_state, to_state)
 
 
 class RemoveIndexConcurrently(_Patient, operations.RemoveIndexConcurrently):
-    """The same for an index that is dropped. Here the way back builds one."""
+    """Django's ``RemoveIndexConcurrently``, without a lock timeout and safe to reverse again."""
 
     def database_backwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        # It exists only if an earlier try has failed.
+        # First drop the index, in case an earlier, failed try has left one behind.
         self.database_forwards(app_label, schema_editor, to_state, from_state)
         super().database_backwards(app_label, schema_editor, from_state, to_state)
 
 
 class AddUniqueConcurrently(migrations.AddConstraint):
-    """The same for a unique constraint with a condition, which is only an index."""
+    """Concurrently adds a conditional unique constraint, which in PostgreSQL is just an index."""
 
     def database_forwards(
         self,
@@ -72,7 +76,7 @@ class AddUniqueConcurrently(migrations.AddConstraint):
 
 
 class RemoveUniqueConcurrently(migrations.RemoveConstraint):
-    """Drops such a constraint. The way back builds it."""
+    """Concurrently drops a conditional unique constraint, and builds it again when reversed."""
 
     def database_forwards(
         self,

@@ -1,7 +1,8 @@
-"""Every setting of Sekali, with its default. Durations are seconds.
+"""Every setting of Sekali, with its default. Durations are in seconds.
 
-A project sets ``SEKALI_NAME`` in its Django settings or in the environment; ``conf.BROKER_URL`` is
-``SEKALI_BROKER_URL`` there. System checks hold the relations between them.
+A project sets them in its Django settings or in the environment, with the prefix ``SEKALI_``. For
+example, ``conf.BROKER_URL`` reads ``SEKALI_BROKER_URL``. System checks verify that related settings
+fit together.
 """
 
 import os
@@ -283,7 +284,7 @@ class Conf(Source):
     )
 
     def variables(self) -> list[env.Variable]:
-        """These settings, then the project's own that it reads with ``sekali.env``."""
+        """Return Sekali's settings, and then those that the project reads with ``sekali.env``."""
         own = [each.read(self) for each in self.declared()]
         names = {
             name for each in self.declared() for name in (each.name, each.attribute, each.formerly)
@@ -297,7 +298,7 @@ class Conf(Source):
     def _as_assigned(self, variable: env.Variable) -> env.Variable:
         try:
             value = getattr(self.assigned, variable.name)
-        except (AttributeError, ImproperlyConfigured):  # Django refuses an empty SECRET_KEY
+        except (AttributeError, ImproperlyConfigured):  # Django rejects an empty SECRET_KEY
             return variable
         return variable._replace(value=value, is_given=variable.is_given or value != variable.value)
 
@@ -309,10 +310,11 @@ def _local(database: int) -> str:
 conf = Conf(settings)
 setting_changed.connect(conf.forget)
 
-#: For a settings module, which cannot read Django's settings yet. It accepts the short names.
+#: The settings from the environment alone, for a settings module, which cannot read Django's
+#: settings yet. Names without the prefix, such as ``BROKER_URL``, are accepted too.
 environment = Conf(SimpleNamespace(LOCKS_URL=None))
 
 
 def short_names() -> dict[str, Any]:
-    """The environment as Django settings, for a project that uses names such as ``BROKER_URL``."""
+    """Return all values from the environment as Django settings, named like ``BROKER_URL``."""
     return {each.attribute: each.read(environment).value for each in environment.declared()}

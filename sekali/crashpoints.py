@@ -1,15 +1,16 @@
 """Named places in the code at which a test can kill or stop the process.
 
-They do nothing unless ``CRASH_DIR`` is set when the process starts. Then :func:`crash_point`
-looks for a file of its name in that directory and renames it. The one process that succeeds does
-what the file says:
+A crash point does nothing unless ``CRASH_DIR`` is set when the process starts. Then
+:func:`crash_point` looks in that directory for a file with the point's name, and renames the file.
+The one process that succeeds does what the file says:
 
 - ``visit``: nothing more
 - ``kill``: SIGKILL to this process
 - ``stop``: SIGSTOP to this process
 - ``kill-parent``: SIGKILL to the parent, then to this process
 
-A test can thus kill one process, once, at an exact line, without a restart.
+A test can thus kill one process, once, at an exact line, without a restart. The comments in
+:data:`POINTS` say how far the work has got at each point.
 """
 
 import os
@@ -23,25 +24,26 @@ POINTS = (
     "claim.made",
     "lease.acquired",
     "handler.returned",  # the effects of an atomic handler are written, not committed
-    "fence.committed",  # an effect is committed and not the last one, cached values are not dropped
+    # A handler has committed an effect that isn't its last, but the cache isn't invalidated yet.
+    "fence.committed",
     "step.before",
-    "step.ran",  # a step's work is done or its call has returned, and nothing of it is committed
+    "step.ran",  # a step's function has returned, but nothing of the step is committed
     "step.committed",
-    "wait.committed",  # the operation is asleep, its lease is still held
-    "settle.committed",  # the end is committed, the woken operation is not published
-    "woken.chosen",  # the woken operation is unparked, and no worker is woken for it
+    "wait.committed",  # the call is stored as sleeping, but its lease is still held
+    "settle.committed",  # the outcome is committed, but no worker is woken for the next call
+    "woken.chosen",  # a waiting call is free to start, but no worker has been woken for it
     "attempt.over",  # all is written and released, the message is not acknowledged
-    "dispatch.taken",  # operations are chosen, and no worker is woken for them
+    "dispatch.taken",  # the dispatcher has chosen due calls, but has woken no worker yet
     "dispatch.published",
     "rescue.committed",  # the row is rescued, the lease of the lost attempt is still held
     "letters.read",  # dead messages are read, none is stored
     "letters.stored",  # dead letters are committed, the messages are still in the queue
-    "run.decided",  # a step of a replay run is made, not committed
-    "run.committed",  # dead letters are replayed, their operations have no messages
+    "run.decided",  # a step of a bulk action is made, but not committed
+    "run.committed",  # dead letters are replayed, but their calls have no messages yet
     "message.taken",  # the worker's main process has received the message and not read it
-    "broker.forgotten",  # operations no longer wait for their own messages, and nobody is woken
+    "broker.forgotten",  # calls have stopped waiting for overdue messages; no worker is woken yet
     "purchase.reserved",
-    "purchase.answered",  # nothing of the answer of the gateway is stored
+    "purchase.answered",  # the payment gateway has responded, but nothing of that is stored
     "purchase.compensated",
     "repair.refunded",
     "sync.fetched",
@@ -63,7 +65,7 @@ def _crash(name: str) -> None:
     requested = Path(_directory, name)
     try:
         what = requested.read_text().strip()
-        # Only one process can rename the file. The test may delete it at once.
+        # The rename picks one process. Read the file first, since the test may delete it at once.
         requested.rename(f"{requested}.{os.getpid()}.reached")
     except FileNotFoundError:
         return
@@ -71,9 +73,9 @@ def _crash(name: str) -> None:
         return
     if what == "stop":
         os.kill(os.getpid(), signal.SIGSTOP)
-        time.sleep(0.05)  # until the signal arrives, if this is not the main thread
+        time.sleep(0.05)  # wait for the signal, which isn't immediate outside the main thread
         return
     if what == "kill-parent":
         os.kill(os.getppid(), signal.SIGKILL)
     os.kill(os.getpid(), signal.SIGKILL)
-    time.sleep(60)  # until the signal arrives
+    time.sleep(60)  # wait for the signal

@@ -1,4 +1,4 @@
-"""What all of Sekali's SQL shares: its cursors, and the test for an outage."""
+"""Cursors for Sekali's raw SQL, and functions that classify database errors."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from psycopg.errors import ProgramLimitExceeded, ReadOnlySqlTransaction
 
 from sekali.error_causes import causes_of
 
-#: The classes of SQLSTATE with which the server refuses a commit: an error in the data, a
+#: The classes of SQLSTATE with which the server rejects a commit: an error in the data, a
 #: constraint, a conflict between transactions, and an exception in a deferred trigger.
 _REFUSALS = ("22", "23", "40", "P0")
 _COMPLETION_UNKNOWN = "40003"
@@ -22,9 +22,9 @@ class DatabaseUnavailable(Exception):
 
 
 def is_outage(error: BaseException) -> bool:
-    """Whether the database could not run a statement that may succeed later.
+    """Return whether this is a temporary database error, so that a later try may succeed.
 
-    Unless the server itself has refused the statement, nobody knows whether it has committed.
+    Unless the server itself has rejected the statement, the statement may still have committed.
     """
     for each in causes_of(error):
         if isinstance(each, OperationalError | InterfaceError):
@@ -35,12 +35,12 @@ def is_outage(error: BaseException) -> bool:
 
 
 def is_read_only(error: BaseException) -> bool:
-    """Whether the server refused a change because it is a standby, or under maintenance."""
+    """Return whether the server rejected a write as a standby, or during maintenance."""
     return isinstance(error.__cause__, ReadOnlySqlTransaction)
 
 
 def refuses_commit(error: BaseException) -> bool:
-    """Whether this error of a COMMIT proves a rollback. After a lost connection nobody knows."""
+    """Return whether this error of a COMMIT proves a rollback. A lost connection does not."""
     code = getattr(error.__cause__, "sqlstate", None) if isinstance(error, Error) else None
     return code is not None and code.startswith(_REFUSALS) and code != _COMPLETION_UNKNOWN
 
@@ -50,9 +50,7 @@ def is_postgres(alias: str = DEFAULT_DB_ALIAS) -> bool:
 
 
 def require_postgres(database: BaseDatabaseWrapper) -> None:
-    """
-    :raises ImproperlyConfigured: it is another kind of database
-    """
+    """Raise ``ImproperlyConfigured`` unless the database is PostgreSQL."""
     if database.vendor != "postgresql":
         raise ImproperlyConfigured(
             f"Sekali needs PostgreSQL, but the {database.alias} database is "
@@ -62,9 +60,9 @@ def require_postgres(database: BaseDatabaseWrapper) -> None:
 
 
 def sql_cursor(database: BaseDatabaseWrapper | None = None) -> CursorWrapper:
-    """A cursor that writes the parameters into the statement, as Django's does by default.
+    """Return a cursor that binds parameters on the client, even with ``server_side_binding``.
 
-    With ``server_side_binding``, PostgreSQL could not infer the types of some parameters.
+    PostgreSQL could not infer the types of some parameters in Sekali's SQL.
 
     :param database: by default, ``default``
     """

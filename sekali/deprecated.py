@@ -196,12 +196,12 @@ NAMES = {
 
 
 def warn(old: str, new: str) -> None:
-    """Warn the caller of the function that calls this."""
+    """Issue a ``DeprecationWarning`` that points at the caller of the deprecated function."""
     warnings.warn(f"{old} is deprecated. Use {new}.", DeprecationWarning, stacklevel=3)
 
 
 def aliases(module: str) -> Callable[[str], Any]:
-    """The ``__getattr__`` of a module with deprecated names."""
+    """Return a module's ``__getattr__``, which finds its deprecated names and warns of them."""
 
     def find(name: str) -> Any:
         homes = [] if name.startswith("_") else MODULES.get(module, [])
@@ -216,7 +216,7 @@ def aliases(module: str) -> Callable[[str], Any]:
 
 
 def renamed(old: str, new: str) -> Any:
-    """A deprecated name for another attribute of the same class."""
+    """Return a property that warns that ``old`` is deprecated, and reads the attribute ``new``."""
 
     def read(self: object) -> Any:
         warn(f"{type(self).__name__}.{old}", new)
@@ -231,9 +231,10 @@ def _new_path(module: str) -> str | None:
 
 
 class _MovedModules(MetaPathFinder, Loader):
-    """Makes ``MOVED`` and ``MODULES`` importable without a file for each.
+    """Makes the old modules in ``MOVED`` and ``MODULES`` importable without a file for each.
 
-    Those of the example project do have files, since a host may have packages of the same names.
+    The example project's old modules, such as ``config.env``, do have files, since a user's project
+    may have packages of the same names.
     """
 
     def find_spec(self, fullname: str, *_: object, **__: object) -> ModuleSpec | None:
@@ -248,5 +249,5 @@ class _MovedModules(MetaPathFinder, Loader):
             vars(module)["__getattr__"] = aliases(module.__name__)
 
 
-# Python's own finder would load the modules of a moved package a second time.
+# Put this finder first, or Python's own would load the modules of a moved package a second time.
 sys.meta_path.insert(0, _MovedModules())

@@ -1,7 +1,8 @@
 """Imports the modules in which a project declares its operations and caches.
 
-Other apps have modules of the same names, which may need a library that the project doesn't have.
-Nothing imported them before Sekali was installed, so their errors must not stop the project.
+Unrelated apps may have modules of the same names, which may need a library that the project lacks.
+Nothing imported those modules before Sekali was installed, so their errors must not stop the
+project.
 """
 
 import logging
@@ -24,18 +25,22 @@ log = logging.getLogger(__name__)
 
 #: The modules that could not be imported, each with its error.
 skipped: dict[str, str] = {}
-#: Declare further kinds, from modules that cannot be imported while Django starts.
+#: Functions that :func:`finish` calls to register further tasks, whose modules cannot be imported
+#: while Django starts.
 postponed: list[Callable[[], None]] = []
-#: They are being called in a web process, where nothing may run that prepares a worker.
+#: Whether the ``postponed`` functions are running for a web request, and so must not run code that
+#: prepares a worker.
 is_for_request: ContextVar[bool] = ContextVar("is_for_request", default=False)
 
 _IMPORTS_SEKALI = re.compile(rb"^\s*(from|import)\s+(operations|locks)\b", re.MULTILINE)
 
 
 def discover(name: str, *, optional: bool = False) -> None:
-    """Import the module ``name`` of each app. An error is raised if the module uses Sekali.
+    """Import the module ``name`` of each app that has one.
 
-    :param optional: a project's own module of this name may also have another purpose
+    A third-party module that fails is skipped, unless it uses Sekali. Other errors are raised.
+
+    :param optional: treat the project's own modules likewise, since they may have another purpose
     """
     for app in apps.get_app_configs():
         if app.name in ("operations", "locks") or not module_has_submodule(app.module, name):
@@ -51,16 +56,19 @@ def discover(name: str, *, optional: bool = False) -> None:
 
 
 def finish() -> None:
-    """For workers and dispatchers, which must know every kind before they start."""
+    """Run the ``postponed`` functions. Workers and dispatchers need every task before starting."""
     with logging_kept("operations", "locks", "sekali"):
         while postponed:
             postponed.pop()()
 
 
 def finish_for_operators(*, is_command: bool = False) -> None:
-    """For the admin, the API and commands, which are still of use if a module is broken."""
+    """Run the ``postponed`` functions, and only log their errors.
+
+    The admin, the API and commands are still useful if one of the project's modules is broken.
+    """
     if is_command:
-        postponed.append(_import_urls)  # the last one runs first
+        postponed.append(_import_urls)  # finish() starts from the end, so this runs first
     while postponed:
         token = is_for_request.set(not is_command)
         try:
@@ -72,10 +80,10 @@ def finish_for_operators(*, is_command: bool = False) -> None:
 
 
 def _import_urls() -> None:
-    """Import the project's URLs, as Django's checks do in beat and in a worker.
+    """Import the project's URLconf, as Django's checks do in beat and in a worker.
 
-    They may import a module that adds a schedule in ``on_after_finalize``. That signal is sent only
-    once, so this must happen before the tasks are declared.
+    The URLconf may import a module that adds a schedule in ``on_after_finalize``. Celery sends that
+    signal only once, so this import must happen before the tasks are declared.
     """
     if isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str):
         import_module(urls)
@@ -95,7 +103,7 @@ def _uses_sekali(module: str, error: Exception) -> bool:
 
 
 def _sources(module: str, error: Exception) -> Iterator[Path]:
-    """The files of the module, and those that it was importing when it failed."""
+    """Yield the module's source files, and the files that it was importing when it failed."""
     if spec := find_spec(module):
         yield Path(spec.origin or "")
         for folder in spec.submodule_search_locations or ():

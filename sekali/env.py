@@ -1,11 +1,12 @@
 """Typed readers for environment variables.
 
-Each reader takes the name of the variable, its default and what it means, which ``manage.py
-settings`` shows. ``change`` is accepted for earlier releases' callers. ``NAME_FILE`` may name a
-file that contains the value, as containers get their secrets.
+Each reader takes the variable's name, its default and a help text, which ``manage.py settings``
+shows. The parameter ``change`` is accepted for callers written for earlier releases. Instead of
+``NAME``, the variable ``NAME_FILE`` may name a file with the value, as is usual for a container's
+secrets.
 
-Every reader raises :class:`django.core.exceptions.ImproperlyConfigured` with the name of the
-variable and the form that it should have, so a typing error stops the process when it starts.
+For an invalid value, a reader raises :class:`django.core.exceptions.ImproperlyConfigured` with the
+variable's name and the expected form. So a typo stops the process when it starts.
 """
 
 import codecs
@@ -30,7 +31,8 @@ ADDRESSES = "a list of mail addresses and URLs"
 _BOOLEANS = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 _FILE = "_FILE"
 _UTF_16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-#: What follows the name of a Kubernetes Service in the variables that pods get for it.
+#: Matches the underscore after a Service's name in the variables that Kubernetes gives to pods,
+#: such as ``REDIS_SERVICE_HOST``.
 _SERVICE_LINK = re.compile(
     r"_(?=SERVICE_(HOST|PORT(_\w+)?)$|PORT(_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)?$)"
 )
@@ -41,16 +43,16 @@ class Variable(NamedTuple):
 
     topic: str
     name: str
-    #: Its type and its unit.
+    #: The type and the unit in words, such as "seconds above 0".
     type: str
     default: Any
     help: str
     change: str
     #: The value in force.
     value: Any
-    #: Converts its text form. The second argument names the source, for the error message.
+    #: Parses a text into a value. The second argument names the source, for the error message.
     convert: Callable[[str, str], Any] = lambda raw, _: raw
-    #: The project has set it, even if only to its default.
+    #: Whether the project has set the variable, even if only to its default.
     is_given: bool = False
 
 
@@ -93,7 +95,7 @@ class _Reader(Generic[T]):
         with suppress(ValueError, KeyError):
             if self.accepts(value := self.parse(raw)):
                 return value
-        # The value itself may hold a password, so it is not repeated, also not as the cause.
+        # The value may hold a password, so neither the message nor a chained exception quotes it.
         raise ImproperlyConfigured(f"{source} must be {self.expected or self.form}.")
 
 
@@ -114,34 +116,35 @@ words = _Reader(
     lambda raw: [part.strip() for part in raw.split(",") if part.strip()],
     "words separated by commas",
 )
-#: Mail addresses and URLs. A comma inside a URL separates nothing unless another URL follows it.
+#: Reads a list of mail addresses and URLs. A comma inside a URL is part of that URL, unless another
+#: URL follows.
 addresses = _Reader(
     lambda raw: re.findall(r"\w+://(?:(?!,(?:\s|$|\w+://))\S)+|[^\s,]+", raw), ADDRESSES
 )
 
 
 def text(name: str, default: str = "", help: str = "", change: str = "") -> str:
-    """The variable as it is; an empty one counts as not set."""
+    """Read a variable as plain text. An empty variable counts as not set."""
     return _Reader(str, "text")(name, default, help, change)
 
 
 def secret(name: str, help: str = "", change: str = "", *, default: str = "") -> str:
-    """A text that nobody may see in logs or pages."""
+    """Read a variable whose value must be hidden in logs and on admin pages."""
     return _Reader(str, SECRET)(name, default, help, change)
 
 
 def url(
     name: str, default: str, help: str = "", change: str = "", *, schemes: tuple[str, ...] = ()
 ) -> str:
-    """The address of a server, or several with semicolons between. They may contain passwords.
+    """Read a server's URL, or several separated by semicolons. The URLs may contain passwords.
 
-    :param schemes: what it may begin with, such as ``https``; empty: anything
+    :param schemes: the allowed schemes, such as ``https``; if empty, any scheme is allowed
     """
 
     def parse(raw: str) -> str:
         for part in raw.split(";"):
-            # Reading the port fails if the password contains / # or ? as they are. Later errors
-            # would show a part of it.
+            # Read the port now, which fails if the password has an unescaped /, # or ?. A later
+            # error elsewhere would show a part of that password.
             address = urlsplit(part)
             known = not schemes or address.scheme in schemes
             if "://" not in part or address.port == 0 or not known:
@@ -157,22 +160,22 @@ def url(
 def choice(
     name: str, default: str, values: tuple[str, ...], help: str = "", change: str = ""
 ) -> str:
-    """One of these words."""
+    """Read a variable that must be one of ``values``."""
     form = " or ".join(values)
     return _Reader(str, form, lambda word: word in values)(name, default, help, change)
 
 
 def whole(name: str, default: int, help: str = "", change: str = "", *, least: int = 0) -> int:
-    """A whole number not below ``least``."""
+    """Read an integer that must be at least ``least``."""
     form = f"a whole number >= {least}"
     return _Reader(int, form, lambda value: value >= least)(name, default, help, change)
 
 
 def database(name: str, default: str, help: str = "", change: str = "") -> dict[str, Any]:
-    """``postgresql://user:password@host:port/name?option=value`` as Django's settings.
+    """Read ``postgresql://user:password@host:port/name?option=value`` as a ``DATABASES`` entry.
 
-    A socket directory may stand in the ``host`` option, as libpq allows. Several servers may be
-    given, as ``host:port,host:port``. Then the one that accepts changes is used.
+    The ``host`` option may name a socket directory, as libpq allows. Several servers may be given,
+    as ``host:port,host:port``. Then the one that accepts writes is used.
     """
     return _database(_Reader(str, DATABASE, accepts=_database)(name, default, help, change))
 
@@ -198,7 +201,8 @@ def unknown(prefix: str) -> list[tuple[str, str]]:
 
 
 def _database(url: str) -> dict[str, Any]:
-    # Current Pythons refuse an IPv6 address beside another host, unless its brackets are hidden.
+    # Escape the brackets, since urlsplit() in current Pythons rejects an IPv6 address in a list of
+    # hosts.
     parts = urlsplit(url.replace("[", "%5B").replace("]", "%5D"))
     if parts.scheme not in {"postgresql", "postgres"} or not parts.path.strip("/"):
         raise ValueError(url)

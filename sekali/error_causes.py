@@ -1,7 +1,8 @@
-"""The one walk along the causes of an error.
+"""Walks safely along the causes of an exception.
 
-A project's errors may form a circle, as after ``raise error from error``, and their chain may be
-longer than Python's stack. Their own ``==`` and ``bool()`` may do anything.
+A project's exceptions may form a cycle, as after ``raise error from error``, or a chain that is too
+long for recursion. They are compared by identity, since their ``==`` and ``bool()`` may do
+anything.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -1,8 +1,9 @@
-"""Hides users' text from the staff who lack the permission ``view_sensitive``.
+"""Hides users' text from staff who lack the permission ``view_sensitive``.
 
-A text may be a reset link whatever its name is, so these rules name what may be shown, and hide
-the rest. They apply only inside :func:`hiding`, which the admin and the staff routes enter for
-each request. Elsewhere, as in workers and commands, each function returns its input.
+Any string may be a password reset link, whatever its argument is called. So these functions list
+what may be shown, and hide the rest. They apply only inside :func:`hiding`, which the admin and the
+staff's REST routes enter for each request. Elsewhere, as in workers and commands, each function
+returns its input.
 """
 
 import re
@@ -25,14 +26,16 @@ _UUID = "(?i:[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})"
 _DATE = "[0-9]{4}-[0-9]{2}-[0-9]{2}"
 _TIME = r"[0-9]{2}:[0-9]{2}(?::[0-9]{2}(?:\.[0-9]{1,9})?)?(?:Z|[+-][0-9]{2}:[0-9]{2})?"
 _NUMBER = r"-?[0-9]+(?:\.[0-9]+)?(?:E[+-]?[0-9]+)?"
-#: The strings that are no text. A string of digits is one, since it may be a login code.
+#: The strings that may be shown: a UUID, a date with or without a time, and the empty string. A
+#: string of digits is hidden, since it may be a login code.
 _PLAIN = re.compile(f"{_UUID}|{_DATE}(?:[T ]{_TIME})?|")
-#: The same where nothing tells a number from its digits, as in a key or a filter.
+#: What may be shown where all values are strings, as in a key or a filter. That also includes
+#: numbers, times, booleans and null.
 _PRINTED = re.compile(f"{_PLAIN.pattern}|{_NUMBER}|{_TIME}|(?i:true|false|none|null)")
 _CODE_NAME = re.compile("[a-z_]+")
-#: A part of a key or a name. Colons, blanks and brackets separate those.
+#: Matches one part of a key or a name, between separators such as colons, blanks and parentheses.
 _PART = re.compile(rf"{re.escape(HIDDEN)}|(?:(?!{re.escape(HIDDEN)})[^\s:/|(),=#])+")
-#: The first word of a key. That of a cached value has its version.
+#: Matches a key's first word, before a colon. In a cache key, a version such as ``@2`` follows it.
 _PREFIX = re.compile("^[a-z_.-]+(?:@[0-9]+)?(?=:)")
 _WORD = re.compile(rf"{_UUID}|[^-_.]+")
 
@@ -52,15 +55,19 @@ _templates: set[str] = set()
 
 
 def applies_to(user: Any, *, in_rest: bool = False) -> bool:
-    """Whether text is hidden from this user. Programs read REST, so there it must be asked for."""
+    """Return whether text is hidden from this user.
+
+    By default, only the admin hides text. Programs read the REST API, so hiding there needs
+    ``SEKALI_HIDE_TEXT``.
+    """
     wanted = not in_rest if conf.SEKALI_HIDE_TEXT is None else conf.SEKALI_HIDE_TEXT
-    # A project that has only the app `locks` could give the permission to nobody.
+    # Hide nothing without the app `operations`, since the permission then doesn't exist.
     return bool(wanted) and apps.is_installed("operations") and not user.has_perm(PERMISSION)
 
 
 @contextmanager
 def hiding(is_on: bool) -> Iterator[None]:
-    """Turn the rules on or off for a block. Code that compares whole values turns them off."""
+    """Turn hiding on or off for a block. Code that must compare the real values turns it off."""
     token = _is_hiding.set(is_on)
     try:
         yield
@@ -73,7 +80,7 @@ def is_on() -> bool:
 
 
 def message(text: str) -> str:
-    """Hide a sentence whole. It may quote a part of an argument, or anything in the database."""
+    """Hide a whole message, since it may quote part of an argument or anything in the database."""
     return HIDDEN if text and is_on() else text
 
 
@@ -94,9 +101,10 @@ def error(line: str) -> str:
 
 
 def traceback(text: str) -> str:
-    """Keep the frames and the type of each error. A line of code may hold a text as well.
+    """Reduce a traceback to the locations of its frames and the type of each error.
 
-    A message may quote another traceback, so it lasts until the next error of a chain or a group.
+    Source lines are dropped, since they may contain text too. A message may quote another
+    traceback, so everything up to the next error of a chain or a group counts as the message.
     """
     if not (text and is_on()):
         return text
@@ -118,12 +126,15 @@ def traceback(text: str) -> str:
 
 
 def data(value: Any) -> Any:
-    """Keep the numbers, booleans, dates and UUIDs of JSON data, and the keys that code may have."""
+    """Hide the strings in JSON data, but keep numbers, booleans, dates and UUIDs.
+
+    An object's key is shown only if it consists of lower-case letters and underscores.
+    """
     return _without_text(value, _CODE_NAME.fullmatch) if is_on() else value
 
 
 def arguments(named: Any) -> Any:
-    """Like :func:`data`, for arguments by name. A parameter's name may have digits or capitals."""
+    """Hide the text in named arguments as :func:`data` does, but show any parameter's name."""
     return _without_text(named, str.isidentifier) if is_on() else named
 
 
@@ -144,7 +155,7 @@ def _without_text(value: Any, is_name: Callable[[str], object] = _CODE_NAME.full
 
 
 def _is_typed(value: dict[str, Any]) -> bool:
-    """Whether this is all that Celery's JSON stores for a UUID, a time or a decimal."""
+    """Return whether this is Celery's JSON for a UUID, time or decimal, with no further text."""
     match value:
         case {"__value__": {"hex": str() as text, **rest}} if len(value) == 2 and not rest:
             return bool(re.fullmatch("[0-9a-f]{32}", text))
@@ -154,20 +165,20 @@ def _is_typed(value: dict[str, Any]) -> bool:
 
 
 def printed(text: str) -> str:
-    """Hide a value as a person has typed it, unless it is a number, a boolean, a date or a UUID."""
+    """Hide a value that a person has typed, unless it is a number, boolean, date or UUID."""
     return text if _PRINTED.fullmatch(text) else message(text)
 
 
 def declare(template: str) -> None:
-    """Note the template of a resource or a lease. Its own words are code, so keys show them."""
+    """Register a resource's or lease's key template, so :func:`key` shows its literal words."""
     _templates.add(template)
 
 
 def key(text: str, template: str = "") -> str:
     """Hide the text in a key: ``mail:ann@example.com:7`` becomes ``mail:[hidden]:7``.
 
-    :param template: what has made the key. Without it, the key's prefix counts as code, and so do
-        the words of all declared templates
+    :param template: the key's template, whose literal words are shown. By default, the key's prefix
+        and the literal words of all declared templates are shown
     """
     if not is_on():
         return text
@@ -179,14 +190,18 @@ def key(text: str, template: str = "") -> str:
 
 
 def words(texts: Iterable[str]) -> set[str]:
-    """Return the words by which a text is recognized if code has split it or changed its case."""
+    """Return the texts' words of four or more characters, in lower case.
+
+    :func:`name` recognizes an argument by these, even if code has split it or changed its case.
+    """
     return {word for text in texts for word in re.findall("[a-z0-9]{4,}", text.lower())}
 
 
 def name(text: str, quoted: Container[str] | None = None) -> str:
-    """Keep the plain words of a name that code has made, such as that of a step.
+    """Hide what may be users' text in a name that code has built, such as a step's name.
 
-    :param quoted: the :func:`words` of the arguments. Without them, only the first word stays
+    :param quoted: the :func:`words` of the call's arguments, which are hidden while other plain
+        words stay. If None, only the first word stays
     """
     if not is_on():
         return text
@@ -213,5 +228,8 @@ def _only_words(text: str, is_known: Callable[[str], object]) -> str:
 
 
 def stand_in(text: str) -> str:
-    """Return what a form's hidden field holds for a text. The view compares it with its own."""
+    """Return a keyed hash of the text, to put in a form's hidden field in place of the text.
+
+    The view finds the text again by hashing each candidate.
+    """
     return salted_hmac(__name__, text, algorithm="sha256").hexdigest() if is_on() else text

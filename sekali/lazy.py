@@ -1,7 +1,7 @@
-"""Imports that wait for their first use.
+"""Helpers that delay an import until its first use.
 
 Every process of a project loads Sekali's apps, but a web process that only calls Celery tasks needs
-neither the code that runs work nor a client of Redis. A test holds the list of what it imports.
+neither the workers' code nor a Redis client. A test checks which modules such a process imports.
 """
 
 import sys
@@ -16,11 +16,11 @@ from typing import Any
 def exports(
     package: str, *homes: str, otherwise: Callable[[str], Any] | None = None
 ) -> Callable[[str], Any]:
-    """Return the ``__getattr__`` of a package, which imports its modules and its ``__all__``.
+    """Return a package's ``__getattr__``, which lazily imports submodules and ``__all__``.
 
     The package also gets a ``__dir__``, so that ``help()`` and a mock's ``autospec`` see the names.
 
-    :param homes: the package's modules that have those names. They are searched in this order
+    :param homes: the submodules that define the names in ``__all__``, in the order to search them
     :param otherwise: the ``__getattr__`` for all other names, such as deprecated ones
     """
     namespace = vars(sys.modules[package])
@@ -42,10 +42,10 @@ def exports(
 
 @cache
 def function(path: str) -> Callable[..., Any]:
-    """Return a function that calls the one at ``module:name``, for a check or another callback."""
+    """Return a proxy for the function at ``module:name``, which imports it only when called."""
     return lambda *args, **kwargs: resolve_name(path)(*args, **kwargs)  # noqa: PLW0108
 
 
 def is_instance(value: object, path: str) -> bool:
-    """Like ``isinstance()``, for the class at ``module:name``, whose module it does not import."""
+    """Return ``isinstance()`` for the class at ``module:name``, without importing its module."""
     return path.partition(":")[0] in sys.modules and isinstance(value, resolve_name(path))

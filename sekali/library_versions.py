@@ -1,7 +1,8 @@
-"""The versions of libraries that Sekali's hooks work with. ``docs/reference/hooks.md`` lists those.
+"""A system check for the versions of libraries whose private names Sekali uses.
 
-The wheel's requirements have no upper bounds, and pip installs in spite of a conflict. Without this
-check, a hook that does not fit would only fail in a worker.
+``docs/reference/hooks.md`` lists those names. The wheel's requirements have no upper bounds, and
+pip installs in spite of a conflict. Without this check, an unsuitable version would fail only in a
+worker.
 """
 
 from collections.abc import Iterator
@@ -14,13 +15,13 @@ from packaging.version import InvalidVersion, Version
 
 class Library(NamedTuple):
     name: str
-    #: Earlier versions do not work.
+    #: The oldest version that works.
     oldest: str = "0"
-    #: From this version on, the private names may have changed.
+    #: The first untested version, in which the private names may have changed.
     untested: str = ""
-    #: The row applies only if this is installed too. It has the form ``kombu>=5.7``.
+    #: A requirement such as ``kombu>=5.7``. If given, the entry applies only where that is met.
     beside: str = ""
-    #: What to install instead, for a project that must keep its version.
+    #: What to install instead, for a project that can't upgrade this library.
     instead: str = ""
 
 
@@ -52,7 +53,8 @@ def _objections(library: Library) -> Iterator[checks.CheckMessage]:
         return
     if version < Version(library.oldest):
         beside = f" beside {library.beside}" if library.beside else ""
-        # The smallest step, since the project's other libraries may not work with the newest.
+        # Suggest the smallest upgrade, since the project's other libraries may not work with the
+        # newest version.
         enough = f"{library.name}>={library.oldest},<{Version(library.oldest).major + 1}"
         keeping = library.instead and f"\n\tTo keep {version}, run: pip install {library.instead}"
         yield checks.Error(
@@ -75,7 +77,7 @@ def _is_met(requirement: str) -> bool:
 
 
 def _installed(name: str) -> Version | None:
-    """A pre-release counts as the release that it leads to."""
+    """Return the installed version, or None. A pre-release such as 5.7rc1 counts as 5.7."""
     try:
         return Version(Version(metadata.version(name)).base_version)
     except (metadata.PackageNotFoundError, InvalidVersion):

@@ -11,7 +11,7 @@ from django.db.migrations.state import ProjectState
 #: queues up behind a statement that waits to alter the table.
 LONGEST_WAIT = 5000
 
-#: By app: a role that may update this table belongs to processes that run Sekali.
+#: Each app's main table. Database roles that may update it are taken to be those that run Sekali.
 _MAIN_TABLES = {"operations": "operations_operation", "locks": "locks_lease"}
 
 _RELATIONS = """
@@ -27,9 +27,10 @@ WHERE oid = to_regclass(%s) AND privilege_type = 'UPDATE'
 
 
 class PostgresMigration(Migration):
-    """Gives up behind a long transaction, and leaves other databases than PostgreSQL alone.
+    """A migration that waits at most five seconds for a lock, and runs only on PostgreSQL.
 
-    Without a router, Django migrates every app on each database.
+    Other databases are skipped because, without a router, Django migrates every app on each
+    database.
     """
 
     def apply(
@@ -79,17 +80,18 @@ def _giving_up(schema_editor: Any) -> Iterator[None]:
     own = _lock_timeout(schema_editor.connection) or LONGEST_WAIT
     with lock_wait(schema_editor, min(own, LONGEST_WAIT)):
         yield
-        # Django would add indexes and foreign keys after the limit has ended. It would then also
-        # record the migration outside its transaction.
+        # Run the deferred SQL now. Django would add these indexes and foreign keys after the lock
+        # timeout has been reset, and would then record the migration outside its transaction.
         while schema_editor.deferred_sql:
             schema_editor.execute(schema_editor.deferred_sql.pop(0), None)
 
 
 @contextmanager
 def _granting_what_is_new(database: Any, app_label: str) -> Iterator[None]:
-    """Let the roles of running processes use the tables and sequences that the block creates.
+    """Grant the tables and sequences that the block creates to the roles that run Sekali.
 
-    A new trigger uses them on behalf of the previous release, before anybody could grant them.
+    A new trigger may use those tables in the previous release's statements, before an administrator
+    could grant access.
     """
 
     def read(query: str, parameter: str) -> set[Any]:

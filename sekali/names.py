@@ -5,7 +5,7 @@ from typing import Any
 
 
 def name_of(value: Any) -> Any:
-    """Return the text for which a member of an enumeration, a queue or an exchange stands.
+    """Return the name of a queue or exchange object, or the value of an enumeration's member.
 
     A member has a ``name`` too, but stands for its value. Anything else is returned as it is.
     """

@@ -1,11 +1,11 @@
-"""Users' text in output that has one entry on each line."""
+"""Escapes users' text for output that has one entry on each line."""
 
 
 def one_line(text: object) -> str:
-    """Escape line feeds, and every other character that is not seen or changes how others look.
+    """Escape line feeds and every other unprintable character.
 
-    These are control characters, which a terminal obeys, and marks that turn the direction of a
-    text, so that it reads as another one.
+    That includes control characters, which a terminal obeys, and direction marks, which can
+    disguise a text.
     """
     if (text := str(text)).isprintable():
         return text
@@ -16,5 +16,5 @@ def one_line(text: object) -> str:
 
 
 def quoted(text: str) -> str:
-    """Several lines, such as a traceback, each marked so that it cannot pass for an entry."""
+    """Prefix each line of a text, such as a traceback, with ``|``, so none looks like an entry."""
     return "\n".join(f"    | {one_line(line)}" for line in text.rstrip("\n").split("\n"))

@@ -11,9 +11,9 @@ M = TypeVar("M", bound=models.Model)
 
 
 class PinnedQuerySet(models.QuerySet[M]):
-    """On another engine than PostgreSQL the tables don't exist, and count as empty.
+    """A queryset that ignores routers, and is empty on any database but PostgreSQL.
 
-    So a project can delete its users and dump its data there.
+    Sekali's tables don't exist there, yet a project must be able to delete users and dump data.
     """
 
     _db: str | None
@@ -37,7 +37,10 @@ class PinnedManager(models.Manager[M]):
 
 
 class _WithManager(models.Model):
-    """Django takes the base manager from the parent, so this option is in no model's migration."""
+    """Makes :class:`PinnedManager` the base manager, which Django uses for related objects.
+
+    Models inherit the base manager from this parent, so the option appears in no migration.
+    """
 
     objects: ClassVar[PinnedManager[Self]] = PinnedManager()
 
@@ -47,9 +50,9 @@ class _WithManager(models.Model):
 
 
 class PinnedModel(_WithManager):
-    """Uses its app's database, also when it is reached through a relation.
+    """A model that uses its app's database, even when it is reached through a relation.
 
-    A model's own ``Meta`` must inherit from this one.
+    A subclass's ``Meta`` must inherit from ``PinnedModel.Meta``.
     """
 
     class Meta:

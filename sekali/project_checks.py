@@ -13,7 +13,7 @@ from sekali.database import is_postgres
 
 
 def check_driver(**_: Any) -> list[checks.CheckMessage]:
-    """Django prefers psycopg 3 as soon as it is installed."""
+    """Warn if psycopg2 is installed, since Django now uses the psycopg 3 that Sekali brings."""
     if not (find_spec("psycopg2") and any(map(is_postgres, connections))):
         return []
     message = "psycopg2 is installed, but Django now uses psycopg 3, which Sekali needs."
@@ -26,7 +26,10 @@ def check_driver(**_: Any) -> list[checks.CheckMessage]:
 
 
 def check_commands(**_: Any) -> list[checks.CheckMessage]:
-    """Of two commands with one name, Django runs that of the app that is listed first."""
+    """Warn if one of Sekali's management commands hides another app's command of that name.
+
+    Django runs the command of the app that comes first in ``INSTALLED_APPS``.
+    """
     own, owners = ("operations", "locks"), get_commands()
     return [
         checks.Warning(

@@ -1,7 +1,7 @@
 """Keeps django-cachalot from caching Sekali's tables.
 
-Triggers and statements that bypass Django's cursor change them, so it would never learn that a
-cached result is out of date.
+Those tables are changed by triggers and by statements that bypass Django's cursor, so cachalot
+would never learn that a cached result is out of date.
 """
 
 from importlib import import_module
@@ -13,7 +13,10 @@ _UNCACHABLE = "CACHALOT_UNCACHABLE_TABLES"
 
 
 def exempt(app: AppConfig) -> None:
-    """Call it from ``ready()``. The project's settings stay as they are."""
+    """Add the app's tables to cachalot's uncachable ones, without changing Django's settings.
+
+    Call this function from ``AppConfig.ready()``.
+    """
     if not apps.is_installed("cachalot"):
         return
     loaded = import_module("cachalot.settings").cachalot_settings
@@ -23,6 +26,7 @@ def exempt(app: AppConfig) -> None:
     def with_ours(value: Any) -> frozenset[str]:
         return frozenset({*convert(value), *tables})
 
-    # It reads its settings in its own ``ready()``, which may come before or after ours.
+    # Change both the converter and the loaded value. Cachalot reads its settings in its own
+    # ``ready()``, which may come before or after ours.
     loaded.add_converter(_UNCACHABLE)(with_ours)
     setattr(loaded, _UNCACHABLE, frozenset({*getattr(loaded, _UNCACHABLE), *tables}))

@@ -1,4 +1,4 @@
-"""One Redis URL for all clients: what the settings add to it, in the spelling of redis-py."""
+"""Adds Sekali's TLS and Sentinel settings to a Redis URL, in the form that redis-py expects."""
 
 from urllib.parse import parse_qsl, urlencode
 
@@ -6,7 +6,7 @@ from sekali.conf import Conf
 
 
 def completed(url: str, conf: Conf) -> str:
-    """The URL with the settings for TLS and sentinels. What it says itself takes precedence."""
+    """Return the URL with the settings for TLS and sentinels added. The URL's own options win."""
     parts = [part.partition("?") for part in url.split(";")]
     servers = ";".join(server for server, _, _ in parts)
     given = {name: value for _, _, query in parts for name, value in parse_qsl(query)}
@@ -18,7 +18,7 @@ def completed(url: str, conf: Conf) -> str:
     if uses_tls(servers):
         options |= _verification(options, conf)
     else:
-        # Projects append these to $REDIS_URL, also where it names a local server without TLS.
+        # Drop ssl_* options. Projects append them to $REDIS_URL even for a server without TLS.
         options = {name: value for name, value in options.items() if not name.startswith("ssl_")}
     return f"{servers}?{urlencode(options)}" if options else servers
 
@@ -28,7 +28,7 @@ def uses_tls(url: str) -> bool:
 
 
 def _verification(options: dict[str, str], conf: Conf) -> dict[str, str]:
-    # Celery's documentation writes CERT_NONE, which redis-py refuses.
+    # Turn CERT_NONE, as Celery's documentation writes it, into the "none" that redis-py needs.
     wanted = options.get("ssl_cert_reqs", "required").lower().removeprefix("cert_")
     found = {"ssl_cert_reqs": wanted}
     if wanted == "none":

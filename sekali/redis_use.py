@@ -1,6 +1,6 @@
-"""Whether the project has a Redis at all. If not, nothing may try its default address.
+"""Tells whether the project uses Redis at all. If not, nothing may try the default address.
 
-Only the app ``operations`` can tell, and it says so here for the layers below it.
+Only the app ``operations`` knows the answer. It registers functions here for the lower layers.
 """
 
 from collections.abc import Callable
@@ -17,5 +17,5 @@ def is_needed() -> bool:
 
 
 def is_used() -> bool:
-    """Whether it does more than keep counters, so that it must meet the demands of leases."""
+    """Return whether Redis is used for more than counters, and so must be fit to keep leases."""
     return _deciders["used"]()

@@ -1,4 +1,4 @@
-"""An error in logging, tracing or counting must not fail the work that it reports on."""
+"""Keeps an error in logging, tracing or metrics from failing the work that is reported on."""
 
 import logging
 import traceback
@@ -11,13 +11,13 @@ from billiard.exceptions import SoftTimeLimitExceeded
 from django.conf import settings
 
 _FIELDS = "sekali_fields"
-#: Each is called with every record of a :class:`GuardedLogger`, and with its ``extra``.
+#: Functions that are called with every record of a :class:`GuardedLogger` and its ``extra``.
 completers: list[Callable[[logging.LogRecord, dict[str, Any]], None]] = []
 _already_logged: set[tuple[str, type[BaseException]]] = set()
 
 
 class Guard:
-    """A block whose errors are swallowed. Each type of error is logged once in a process."""
+    """A context manager that swallows errors, and logs each type once per part and process."""
 
     def __init__(self, part: str) -> None:
         self._part = part
@@ -26,12 +26,12 @@ class Guard:
         pass
 
     def __exit__(self, _: object, error: BaseException | None, trace: TracebackType | None) -> bool:
-        # The time limit is meant for the handler, wherever its signal happens to arrive.
+        # Don't swallow a soft time limit. It is meant for the handler, wherever its signal arrives.
         if not isinstance(error, Exception) or isinstance(error, SoftTimeLimitExceeded):
             return False
         if (self._part, type(error)) not in _already_logged:
             _already_logged.add((self._part, type(error)))
-            # Without the error's text, which may quote what was to be reported.
+            # Leave out the error's message, which may quote the data that was being reported.
             place = "".join(traceback.format_tb(trace))
             text = f"reporting_failed: {type(error).__qualname__} in {self._part}\n{place}".rstrip()
             try:
@@ -47,7 +47,7 @@ _logging = Guard("logging")
 
 
 class GuardedLogger(logging.LoggerAdapter[logging.Logger]):
-    """A logger that survives the project's handlers, filters and record factory."""
+    """A logger that swallows errors from the project's handlers, filters and record factory."""
 
     def __init__(self, name: str) -> None:
         super().__init__(logging.getLogger(name))
@@ -55,7 +55,8 @@ class GuardedLogger(logging.LoggerAdapter[logging.Logger]):
 
     def log(self, level: int, msg: object, *args: object, **options: Any) -> None:
         if self.logger.isEnabledFor(level):
-            # ``extra`` itself raises KeyError for a name that a record factory has set.
+            # Nest the fields under one key, which ``_add_fields()`` unpacks. Passed directly, a
+            # field would raise KeyError if a record factory has set an attribute of the same name.
             options["extra"] = {_FIELDS: options.get("extra") or {}}
             options["stacklevel"] = options.get("stacklevel", 1) + 1
             with _logging:
@@ -64,13 +65,14 @@ class GuardedLogger(logging.LoggerAdapter[logging.Logger]):
 
 @contextmanager
 def logging_kept(*packages: str) -> Iterator[None]:
-    """Surrounds code that may set Django up again, as the fixup of each Celery application does.
+    """Keep ``django.setup()`` from applying ``LOGGING`` again during the block.
 
-    Applied twice, ``LOGGING`` may disable every logger that the project has created since, and
-    replaces listeners by ones that nobody starts.
+    The Django fixup of each Celery application sets Django up again. Applied twice, ``LOGGING`` may
+    disable every logger that the project has created since, and replaces queue listeners by new
+    ones that nobody starts.
 
-    :param packages: enable their loggers, which ``disable_existing_loggers`` has caught the first
-        time if the project imports them before Django is set up
+    :param packages: re-enable the loggers of these packages. ``disable_existing_loggers`` has
+        disabled them if the project imported the packages before Django was set up
     """
     for name, logger in list(logging.root.manager.loggerDict.items()):
         if isinstance(logger, logging.Logger) and name.partition(".")[0] in packages:

@@ -1,6 +1,6 @@
-"""Which database Sekali's models use. The project's routers have no say in that.
+"""Chooses the database of Sekali's models, regardless of the project's routers.
 
-A replica can't see the transaction in which a row was just written, even if it has no lag.
+A router might choose a replica, which can't see a row that the open transaction has just written.
 """
 
 from typing import Any
@@ -12,11 +12,11 @@ from sekali.conf import conf
 
 
 def home_of(app_label: str) -> str:
-    """The alias of the database that has the tables of one of Sekali's apps."""
+    """Return the alias of the database that has the tables of one of Sekali's apps."""
     return conf.LOCKS_DATABASE if app_label == "locks" else DEFAULT_DB_ALIAS
 
 
 def primary_users() -> models.QuerySet[Any]:
-    """The project's users, in the database that it writes them to."""
+    """Return a queryset of the project's users on the database for writes, never a replica."""
     users = get_user_model()
     return users._default_manager.using(router.db_for_write(users))

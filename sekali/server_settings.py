@@ -17,7 +17,7 @@ _server_settings = {
     ),
 }
 _statement_timeout = environment.DATABASE_STATEMENT_TIMEOUT
-if environment.SEKALI_ROLE == "exporter":  # Prometheus waits for 10 s
+if environment.SEKALI_ROLE == "exporter":  # finish well within Prometheus's scrape timeout of 10 s
     _statement_timeout = min(_statement_timeout, 4.0)
 if environment.SEKALI_ROLE != "manage":
     _server_settings["statement_timeout"] = f"{_statement_timeout * 1000:.0f}"
@@ -29,7 +29,7 @@ _startup_options = " ".join(f"-c {name}={value}" for name, value in _server_sett
 #: on a new connection when the old one turns out to be dead.
 DATABASE_CONNECTION: dict[str, Any] = {
     "ATOMIC_REQUESTS": False,
-    # Such a cursor belongs to a session.
+    # Server-side cursors don't work behind a transaction pooler.
     "DISABLE_SERVER_SIDE_CURSORS": environment.DATABASE_POOLED,
     "CONN_MAX_AGE": None,
     "OPTIONS": {
@@ -54,7 +54,7 @@ CACHES: dict[str, Any] = {
             "SOCKET_TIMEOUT": environment.CACHE_TIMEOUT,
             "SERIALIZER": "django_redis.serializers.json.JSONSerializer",
             "CONNECTION_POOL_KWARGS": {
-                # One try: what a reader cannot have at once it takes from the database.
+                # Don't retry, since a reader can load the value from the database instead.
                 "retry": Retry(NoBackoff(), 0),
                 "protocol": 2,
                 **({} if environment.CACHE_URL.startswith("unix") else {"socket_keepalive": True}),

@@ -31,8 +31,8 @@ class Source:
     def has_short_names(self) -> bool:
         """Whether names without the prefix, such as ``BROKER_URL``, are meant for Sekali.
 
-        In most projects they belong to the project. One that is set up with short names always
-        has one of these two among its settings.
+        In most projects, such names are the project's own settings. A project that uses them for
+        Sekali always sets ``LOCKS_URL`` or ``LOCKS_BACKEND``.
         """
         return hasattr(self.assigned, "LOCKS_URL") or hasattr(self.assigned, "LOCKS_BACKEND")
 
@@ -76,14 +76,16 @@ class Setting(Generic[T]):
 
     def read(self, source: Source) -> env.Variable:
         short = self.attribute if source.has_short_names else ""
-        # The former name comes first, since `sekali.settings` assigns the present one.
+        # The deprecated name takes precedence, since `sekali.settings` always assigns the current
+        # one.
         names = [name for name in (self.formerly, self.name, short) if name]
         default = self.default(source) if callable(self.default) else self.default
         in_environment = next(filter(env.is_set, names), self.name)
         self.reader(in_environment, default=default, help=self.help, **self.limits)
         variable = env.VARIABLES[in_environment]._replace(topic=self.topic, name=self.name)
         if callable(self.default):
-            # It may hold the password of the URL from which it is derived.
+            # Don't show a derived default, which may hold the password of the URL that it comes
+            # from.
             variable = variable._replace(default=None)
         for name in names:
             value = getattr(source.assigned, name, None)
@@ -97,7 +99,11 @@ class Setting(Generic[T]):
 
 
 def _assigned(variable: env.Variable, value: Any, source: Source) -> env.Variable:
-    """``short_names()`` assigns every setting, so there only a different value is the project's."""
+    """Return the variable with the value from Django's settings, marked as given by the project.
+
+    ``conf.short_names()`` copies every setting into Django's settings. In a project that uses it,
+    the assignment counts as given only if the value differs from that copy.
+    """
     is_copy = hasattr(source.assigned, "WORKER_BUILTIN_TASKS") and value == variable.value
     return variable._replace(value=value, is_given=variable.is_given or not is_copy)
 

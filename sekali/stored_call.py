@@ -1,4 +1,4 @@
-"""The payload that stores a call of a Celery task. Apart from SQL, only this module knows its keys.
+"""Reads and builds the payload of a Celery call. Apart from SQL, only this module has its keys.
 
 A payload has ``args`` and ``kwargs``, and under ``celery`` the *request*: the headers, the route
 and the canvas, by Celery's own names. Sekali's *notes* are in ``celery["sekali"]``, which rows of
@@ -14,12 +14,14 @@ Payload = dict[str, Any]
 
 REQUEST = "celery"
 MEMBERS = ("args", "kwargs", REQUEST)
-#: The members of a request that name a call. They outlast a debounce.
+#: The members of a request that identify a call. They are kept when a debounce replaces the
+#: payload.
 IDENTITY = ("id", "correlation_id", "root_id", "parent_id")
 #: The members of a request that hold further calls.
 CANVAS = ("callbacks", "errbacks", "chain", "chord")
-#: Where the call of a loop names its task. The second place is for arguments that are pickled,
-#: packed or erased. Calls that release 0.7 has stored have only the first.
+#: The paths at which a ``map()`` or ``starmap()`` call names the task that it loops over. The
+#: second path serves when the arguments are pickled, stored as text or erased. Calls from release
+#: 0.7 have only the first.
 LOOP_PATHS = ("kwargs", "task", "task"), (REQUEST, "sekali", "loops_over")
 
 
@@ -68,7 +70,7 @@ class StoredCall:
 
     @property
     def args(self) -> Any:
-        """A list, or a text if the arguments are packed or opaque."""
+        """The positional arguments: a list, or a string if stored as JSON text or Base64."""
         return self.payload.get("args")
 
     @property
@@ -77,7 +79,7 @@ class StoredCall:
 
     @property
     def has_request(self) -> bool:
-        """False for an operation's payload, and for one that was emptied with its owner's data."""
+        """Whether the payload has a Celery request. An operation's or an emptied one has none."""
         return REQUEST in self.payload
 
     @property
@@ -94,22 +96,22 @@ class StoredCall:
 
     @property
     def time_limits(self) -> list[float | None]:
-        """The hard and the soft limit in its message."""
+        """The hard and the soft time limit in the call's message."""
         return self.request.get("timelimit") or [None, None]
 
     @property
     def route(self) -> dict[str, Any]:
-        """Its exchange, routing key and priority."""
+        """The call's exchange, routing key and priority."""
         return self.request.get("delivery_info") or {}
 
     @property
     def has_links(self) -> bool:
-        """Whether a callback, an errback or the rest of a chain follows it."""
+        """Whether a callback, an errback or the rest of a chain follows the call."""
         return not self.request.keys().isdisjoint(("callbacks", "errbacks", "chain"))
 
     @property
     def is_erased(self) -> bool:
-        """Whether the arguments of an ended call are gone. A whole call has its route."""
+        """Whether the call's arguments were erased, which also removes ``delivery_info``."""
         is_left_over = self.has_request and "delivery_info" not in self.request
         return is_left_over and not (self.args or self.kwargs)
 
@@ -124,22 +126,22 @@ class StoredCall:
 
     @property
     def noted_queue(self) -> str | None:
-        """Empty if only the broker knows where its route ends, and None without that note."""
+        """The call's queue: empty if only the broker knows it, and None if it wasn't noted."""
         return self._notes.get("queue")
 
     @property
     def queue(self) -> str:
-        """The noted queue, or else its routing key."""
+        """The noted queue, or the routing key if there is no such note."""
         return self._notes["queue"] if "queue" in self._notes else self.route.get("routing_key", "")
 
     @property
     def app(self) -> str:
-        """The name of the application that has sent it."""
+        """The name of the Celery application that has sent the call."""
         return self._notes.get("app", "")
 
     @property
     def format(self) -> list[str] | None:
-        """The content type and the encoding of its body."""
+        """The content type and the encoding of the message's body."""
         return self._notes.get("format")
 
     @property
@@ -149,27 +151,27 @@ class StoredCall:
 
     @property
     def is_opaque(self) -> bool:
-        """Whether its body is not JSON. ``args`` then has it in Base64, for workers only."""
+        """Whether the body is not JSON. ``args`` then has it in Base64, for workers to decode."""
         return bool(self._notes.get("opaque"))
 
     @property
     def args_are_list(self) -> bool:
-        """Whether its caller has passed a list, and not the tuple of ``delay()``."""
+        """Whether the caller passed ``args`` as a list, rather than a tuple as ``delay()`` does."""
         return self._notes.get("list", False)
 
     @property
     def packed(self) -> dict[str, str]:
-        """The members of its request that PostgreSQL cannot store, each as a JSON text."""
+        """The members of the request that ``jsonb`` cannot store, each as a JSON text."""
         return self._notes.get("packed", {})
 
     @property
     def key_orders(self) -> list[Any] | None:
-        """The order of the keys in each of its objects, unless PostgreSQL keeps it."""
+        """The original order of each JSON object's keys, or None if ``jsonb`` keeps that order."""
         return self._notes.get("order")
 
     @property
     def chosen(self) -> list[str] | None:
-        """Which time limits and routing options its caller has chosen; None if that is unknown."""
+        """The time limits and routing options that the caller set explicitly; None if unknown."""
         return self._notes.get("chosen")
 
     @property
@@ -178,7 +180,7 @@ class StoredCall:
 
     @property
     def is_next(self) -> bool:
-        """Whether it is the link of its parent, although it lacks Sekali's key for links."""
+        """Whether the call is its parent's link, although it lacks a link's idempotency key."""
         return self._notes.get("is_next", False)
 
     @property
@@ -214,11 +216,11 @@ class StoredCall:
 
     @property
     def quoted(self) -> list[Any]:
-        """The places where its result quotes a hidden argument; see ``Done.quoted``."""
+        """The offsets at which the call's result quotes a hidden argument; see ``Done.quoted``."""
         places = self.request.get("sekali_quoted")
         return places if isinstance(places, list) else []
 
-    # Changed copies
+    # Methods that return changed copies
 
     def with_request(self, request: Payload) -> Self:
         return type(self)(self.payload | {REQUEST: request})
@@ -251,7 +253,7 @@ class StoredCall:
         return self.with_request(request)
 
     def as_new_task(self, id: str, *, without: list[str]) -> Self:
-        """Return the same call under another task id, since workers discard one that was revoked.
+        """Return the same call under a new task id, since workers discard a revoked id.
 
         :param without: further headers to leave out
         """
@@ -262,7 +264,7 @@ class StoredCall:
         return self.with_request(request | {"id": id, "correlation_id": id})
 
     def problem_with_edit(self, new: Payload) -> str:
-        """Return why an operator may not change the payload like this; empty if they may.
+        """Return why an operator may not replace the payload by ``new``, or "" if that is allowed.
 
         Whoever could choose a body or its format could make a worker unpickle anything.
         """
@@ -280,7 +282,10 @@ def _without(members: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]
 
 
 def unpacked(data: Any) -> Any:
-    """Return the data in a JSON text, which stands for what PostgreSQL would refuse or change."""
+    """Parse data that was stored as a JSON text because ``jsonb`` would reject or change it.
+
+    Any other value is returned as it is.
+    """
     if isinstance(data, str):
         with suppress(ValueError):
             return json.loads(data)

@@ -1,7 +1,8 @@
-"""What an attempt at a Celery task stores besides its outcome. Only SQL also knows these keys.
+"""The notes that an attempt of a Celery task stores besides its outcome.
 
-Each is a JSON text under the key ``celery``, because it may hold what ``jsonb`` would refuse or
-reorder. A reader ignores the members that it doesn't know, so a release may add some.
+Each note is a JSON text under the key ``celery``, because it may hold what ``jsonb`` would reject
+or reorder. Readers ignore unknown members, so a release may add some. Apart from SQL, only this
+module knows the members' names.
 """
 
 import json
@@ -16,17 +17,17 @@ KEY = "celery"
 
 @dataclass(frozen=True)
 class AttemptNote:
-    """How Celery saw an attempt end, in the attempt's ``details``. Most successes leave none."""
+    """How an attempt ended in Celery's terms, kept in its ``details``. Most successes have none."""
 
-    #: Celery's name of the state. It is empty if the attempt has left no note.
+    #: Celery's state, such as ``RETRY``. Empty if the attempt has left no note.
     state: str = ""
     #: The payload of the next attempt, which ``retry()`` has made.
     next: Payload | None = None
-    #: The id of the row that ``retry(throw=False)`` has stored for that payload.
+    #: The id of the call that ``retry(throw=False)`` has stored with the payload ``next``.
     retry_row: str | None = None
     #: The ids of the tasks that the attempt has called.
     children: Sequence[str] = ()
-    #: Clients may see the result of the replacement, if the task has called ``replace()``.
+    #: Whether clients may see the replacement's result, if the task has called ``replace()``.
     shows_result: bool = False
     #: The exception that ``AsyncResult`` shows without a result backend, in Celery's form.
     error: Any = None
@@ -56,9 +57,9 @@ _NO_NOTE = AttemptNote()
 
 @dataclass(frozen=True)
 class ReportedState:
-    """A task's last ``update_state()``, in its call's ``progress``, unless a backend keeps it."""
+    """A call's last ``update_state()``, kept in ``progress`` unless a result backend has it."""
 
-    #: The epoch of the attempt that has reported it.
+    #: The epoch (the number of the claim) of the attempt that has reported the state.
     epoch: int | None = None
     state: str | None = None
     meta: Any = None
@@ -74,7 +75,7 @@ class ReportedState:
         return is_exception or self.state == "FAILURE"
 
     def as_progress(self) -> dict[str, str]:
-        """Return the member that it adds to a call's progress."""
+        """Return this state as the entry to add to a call's ``progress``."""
         return {KEY: json.dumps(vars(self))}
 
     @staticmethod

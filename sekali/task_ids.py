@@ -1,9 +1,9 @@
-"""The ids of Celery tasks, and of the operations that store their calls.
+"""Converts between a call's Celery task id and the id of its row, the ``operation_id``.
 
-An operation's id is a UUIDv7. It begins with the time, on which pruning and the admin's lists rely.
-A task's id must be random from its first character, because people abbreviate it. So it is the
-operation's id, scrambled with its own random bits into a UUIDv4. Each follows from the other, and
-no index is needed to find a call.
+The row's id is a UUIDv7. It begins with the time, on which pruning and the admin's lists rely. A
+task id must be random from its first character, because people abbreviate it. So the task id is the
+row's id, scrambled with its own random bits into a UUIDv4. Each id can be computed from the other,
+so finding a call by its task id needs no further index.
 """
 
 import hashlib
@@ -15,38 +15,38 @@ from uuid import UUID
 
 _RANDOM_BITS = 50
 _RANDOM = (1 << _RANDOM_BITS) - 1
-#: Milliseconds, until the year 2109.
+#: The bits that hold the time in milliseconds. They suffice until the year 2109.
 _TIME = ((1 << 42) - 1) << 80
 _VERSION_AND_VARIANT = (0xF << 76) | (0b11 << 62)
 _V4, _V7 = ((version << 76) | (0b10 << 62) for version in (4, 7))
 
 
 def new_operation_id() -> UUID:
-    """The id for a call that has no task id yet."""
+    """Return a new row id for a call that has no task id yet."""
     return UUID(int=(time.time_ns() // 1_000_000 << 80) | _V7 | secrets.randbits(_RANDOM_BITS))
 
 
 def timestamp_of(operation_id: UUID) -> float:
-    """When the id was made, in seconds since 1970."""
+    """Return when the id was created, in seconds since 1970."""
     return (operation_id.int >> 80) / 1000
 
 
-@lru_cache(maxsize=16)  # a caller asks several times
+@lru_cache(maxsize=16)  # making one call converts the same id several times
 def task_id_of(operation_id: UUID) -> str:
-    """For an id from :func:`new_operation_id`. Any other one is its own task id."""
+    """Return the task id for a row's id. Only ids from :func:`new_operation_id` are scrambled."""
     number = operation_id.int
     return str(UUID(int=_scrambled(number)) if _is_ours(number) else operation_id)
 
 
 def resolved(id: UUID) -> UUID:
-    """The operation's id, given that or the id of its task."""
+    """Return the row's id, given either that id or the call's task id."""
     if id.version == 4 and _is_ours(number := _scrambled(id.int)):
         return UUID(int=number)
     return id
 
 
 def operation_id_of(task_id: str) -> UUID | None:
-    """:func:`resolved` for any text."""
+    """Return the row's id for a task id given as text, or None if the text is not a UUID."""
     try:
         return resolved(UUID(task_id))
     except ValueError:
@@ -54,9 +54,9 @@ def operation_id_of(task_id: str) -> UUID | None:
 
 
 def request_id_of(task_id: str) -> str:
-    """Return the request id by which the operation of a task id is found.
+    """Return the ``request_id`` by which a call with a caller-chosen task id is found.
 
-    A task id that the caller chose is no operation's id, since it may be any text, and repeat.
+    Such a task id can't be the row's id, since it may be any text and may be used twice.
     """
     if re.fullmatch(r"[\w.:-]{1,128}", task_id, re.ASCII):
         return task_id
@@ -64,11 +64,11 @@ def request_id_of(task_id: str) -> str:
 
 
 def _is_ours(number: int) -> bool:
-    """Its 30 remaining bits are zero, which tells it from any other UUID."""
+    """Return whether :func:`new_operation_id` made this id, as its 30 unused zero bits show."""
     return number & ~(_TIME | _RANDOM) == _V7
 
 
 def _scrambled(number: int) -> int:
-    """Applying this twice gives the number back."""
+    """Turn a row's id into a task id, or back: the function is its own inverse."""
     noise = hashlib.sha256((number & _RANDOM).to_bytes(8)).digest()[:16]
     return number ^ (int.from_bytes(noise) & ~(_RANDOM | _VERSION_AND_VARIANT)) ^ _V4 ^ _V7

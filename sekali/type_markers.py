@@ -1,4 +1,7 @@
-"""The objects with which kombu's JSON marks a decimal, a date or another type that JSON lacks."""
+"""Reads the markers with which kombu's JSON stores types that JSON lacks.
+
+For example, a decimal is stored as ``{"__type__": "decimal", "__value__": "1.50"}``.
+"""
 
 import json
 from collections.abc import Mapping
@@ -16,14 +19,14 @@ def is_marker(data: Mapping[Any, Any]) -> bool:
 
 
 def with_types(data: Any) -> Any:
-    """Return JSON data with each marked value as Celery restores it, or unchanged if one fails."""
+    """Decode each marked value as Celery would. If a decoder fails, return the data unchanged."""
     with suppress(Exception):  # a decoder that a project has registered may raise anything
         return _loads(json.dumps(data))
     return data
 
 
 def without_markers(data: Any) -> Any:
-    """Return JSON data with each marked value as an operation would show it.
+    """Return JSON data with each marker replaced by its plain value, such as ``"1.50"``.
 
     No decoder runs, since one that a project has registered may fail or query the database.
     """

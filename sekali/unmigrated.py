@@ -1,8 +1,8 @@
-"""Complete tables in a test database that is made without migrations.
+"""Gives Sekali its full schema in a test database that is created without migrations.
 
 Django would create the tables from the models, which know nothing of Sekali's functions, triggers
-and sequences. So a stand-in takes the place of each table while Django creates the project's, and
-then Sekali's migrations run after all.
+and sequences. So a placeholder, called a stand-in, takes the place of each table while Django
+creates the project's tables. Afterwards the stand-ins are dropped, and Sekali's migrations run.
 """
 
 from typing import Any
@@ -19,7 +19,7 @@ from django.db.models.signals import post_migrate, pre_migrate
 from sekali.database import is_postgres
 
 _LABELS = ("locks", "operations")
-#: The comment of a stand-in. A database that is kept between test runs may still have them.
+#: The table comment that marks a stand-in, since a database kept between test runs may have some.
 _MARK = "Replaced by the migrations of Sekali"
 _STAND_INS = f"""
 SELECT oid::regclass::text FROM pg_class
@@ -35,14 +35,15 @@ _waiting: set[str] = set()
 
 def connect(app: Any) -> None:
     pre_migrate.connect(_add_stand_ins, sender=app)
-    # For any sender, since the receivers of earlier apps may enqueue.
+    # Replace the stand-ins at the first app's signal, since its receivers may already make calls.
     post_migrate.connect(_replace_stand_ins)
 
 
 def _add_stand_ins(sender: Any, using: str, **_: Any) -> None:
     models = router.get_migratable_models(sender, using)
     if not is_postgres(using):
-        # SQLite refuses to write a table whose foreign key leads to a missing one.
+        # Create stand-ins for the tables that the project refers to. SQLite rejects writes to a
+        # table whose foreign key leads to a missing table.
         _create([model for model in models if _project_refers_to(model)], using)
     elif MigrationLoader.migrations_module(sender.label)[0] is None:
         _create(models, using)
@@ -84,7 +85,7 @@ def _replace_stand_ins(using: str, **_: Any) -> None:
     with database.cursor() as cursor:
         cursor.execute(_STAND_INS)
         tables = [table for (table,) in cursor.fetchall()]
-        # Without --run-syncdb, Django has created no table that Sekali's could refer to.
+        # Stop if the users' table is missing, as without --run-syncdb. Sekali's tables refer to it.
         has_users = get_user_model()._meta.db_table in database.introspection.table_names()
         if not (tables and has_users):
             return
@@ -106,7 +107,10 @@ def _replace_stand_ins(using: str, **_: Any) -> None:
 
 
 def _project_models() -> set[type[Model]]:
-    """Users, groups and all that they refer to. Rendering every model would take seconds."""
+    """Return the user and group models, and every model that they refer to.
+
+    Sekali's migrations need only those, and rendering all of a project's models would take seconds.
+    """
     found: set[type[Model]] = set()
     unread: list[Any] = [get_user_model(), installed.get_model("auth.Group")]
     while unread:
@@ -138,7 +142,7 @@ class _Loader(MigrationLoader):
 
 
 def _migrations() -> list[Migration]:
-    """The squashed migration comes first, and the others follow by their numbers."""
+    """Return Sekali's migrations: the squashed one first, and then the others by their numbers."""
     loader = _Loader(None, load=False)
     loader.load_disk()
     found = loader.disk_migrations
