@@ -1,4 +1,4 @@
-"""Commands to a Valkey or Redis server, with short time-outs and no waiting between retries."""
+"""Sends commands to a Valkey or Redis server, without waiting between retries."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -18,10 +18,9 @@ Command = tuple[Argument, ...]
 def send(pool: redis.ConnectionPool, commands: Sequence[Command]) -> list[Any]:
     """Run commands in one round trip, and return the unparsed reply or the error of each.
 
-    Scripts that the server does not have yet are repeated with their text, in a second one.
+    If the server doesn't know a Lua script's hash, a second round trip sends the script's source.
 
-    Raises:
-        RedisError: The server did not respond, or has become a replica.
+    :raises RedisError: the server did not respond, or has become a replica
     """
     replies = _send(pool, commands)
     if unknown := [at for at, reply in enumerate(replies) if isinstance(reply, NoScriptError)]:
@@ -32,9 +31,10 @@ def send(pool: redis.ConnectionPool, commands: Sequence[Command]) -> list[Any]:
 
 
 def send_or_reconnect(pool: redis.ConnectionPool, commands: Sequence[Command]) -> list[Any]:
-    """:func:`send`, once more on a new connection, which finds a restarted server or a new primary.
+    """Call :func:`send`, and try once more on a new connection if that fails.
 
-    A silent server is not asked again, so that the caller waits for only one time-out.
+    The new connection finds a restarted server or a new primary. A timeout is not retried, so that
+    the caller waits for only one.
     """
     try:
         return send(pool, commands)
@@ -54,7 +54,8 @@ def _send(pool: redis.ConnectionPool, commands: Sequence[Command]) -> list[Any]:
             if isinstance(reply, ReadOnlyError):
                 raise reply
     except RedisError:
-        # The idle connections lead to the same server, and each would cost another time-out.
+        # Close the idle connections too. They lead to the same server, and each would cost another
+        # timeout.
         pool.disconnect(inuse_connections=False)
         raise
     return replies

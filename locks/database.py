@@ -10,16 +10,17 @@ from sekali.conf import conf
 
 
 def database_alias() -> str:
-    """Alias of the database: ``settings.LOCKS_DATABASE``, or ``default``."""
+    """Return the database's alias: ``settings.LOCKS_DATABASE``, or ``default``."""
     alias: str = conf.LOCKS_DATABASE
     return alias
 
 
 @contextmanager
 def own_connection() -> Iterator[Any]:
-    """A new connection, whose statements commit whatever transaction the caller has open.
+    """Yield a new connection, whose statements commit independently of the caller's transaction.
 
-    It is not from Django's pool, which callers that each need a second one could exhaust.
+    The connection bypasses Django's pool, which could be exhausted by callers that each hold one
+    connection and wait for a second.
     """
     connection = connections.create_connection(database_alias())
     options = dict(connection.settings_dict["OPTIONS"])

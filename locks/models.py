@@ -10,9 +10,9 @@ from sekali.pinned_model import PinnedModel
 class LeaseRow(PinnedModel):
     """A key that is leased, or was leased before.
 
-    The key is free when ``expires_at`` has passed by the clock of the database. The row stays
-    then, because a fence must be drawn while the row is locked. Without a row, two acquires at
-    the same time could draw their fences in one order and insert in the other.
+    The key is free when ``expires_at`` has passed by the database's clock. The row stays, because
+    the next holder must take its fence number while it locks the row. Without a row, two
+    simultaneous acquires could take their fences in one order and insert in the other.
     """
 
     key = models.TextField(primary_key=True)

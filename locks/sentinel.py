@@ -1,8 +1,8 @@
-"""Connections to a Valkey or Redis server, or to the master that sentinels name.
+"""Connections to a Valkey or Redis server, directly or through Redis Sentinel.
 
-``sentinel://[:PASSWORD@]HOST:PORT/DATABASE?master_name=NAME`` is the address of a sentinel. Others
-follow after semicolons. With ``sentinels://`` they and their servers speak TLS. Each new connection
-asks them for the master, so it finds the one that a failover has chosen. The options
+``sentinel://[:PASSWORD@]HOST:PORT/DATABASE?master_name=NAME`` is the address of a sentinel. Further
+sentinels follow after semicolons. With ``sentinels://``, both the sentinels and the servers use
+TLS. Each new connection asks the sentinels for the master, and so follows a failover. The options
 ``sentinel_username`` and ``sentinel_password`` are for sentinels that require a login.
 """
 
@@ -22,7 +22,8 @@ _MASTER = "mymaster"
 #: Options of a connection to the master that are also used for the sentinels.
 _SHARED = ("socket_", "ssl", "retry")
 _ONLY_TCP = ("socket_keepalive", "socket_connect_timeout")
-#: Replies have the same form in every version, and a new connection needs no extra round trips.
+#: Default options, where this version of redis-py has them. RESP2 gives replies the same form in
+#: every version, and without ``driver_info`` a new connection needs no extra round trips.
 _DEFAULTS = {
     name: value
     for name, value in {"protocol": 2, "driver_info": None}.items()
@@ -44,7 +45,8 @@ class MasterPool(SentinelConnectionPool):
             options = {**part, **options}
         if options.pop("connection_class", None) is SSLConnection:
             options["ssl"] = True
-        # What is not given for the sentinels is the same as for the master.
+        # Unless ``sentinel_kwargs`` is given, sentinels get the master's socket, TLS and retry
+        # options.
         shared = {name: value for name, value in options.items() if name.startswith(_SHARED)}
         for name in ("username", "password"):
             if login := options.pop(f"sentinel_{name}", None):
@@ -54,19 +56,20 @@ class MasterPool(SentinelConnectionPool):
 
 
 def place_of(url: str) -> str:
-    """Hosts and ports of an address, without the password, for lines of a log."""
+    """Return a URL's hosts and ports without the password, such as "redis:6379", for logs."""
     if url.startswith("unix"):
         return urlsplit(url).path
     return ", ".join(urlsplit(part).netloc.rpartition("@")[2] for part in url.split(";"))
 
 
 def pool_for(url: str, **options: Any) -> ConnectionPool:
-    """A pool for either form of address. ``options`` are passed to redis-py."""
+    """Return a pool for a Redis or Sentinel URL. ``options`` are passed to redis-py."""
     url, options = completed(url, conf), _DEFAULTS | options
     if url.startswith("unix"):
         options = {name: value for name, value in options.items() if name not in _ONLY_TCP}
     if uses_tls(url) or options.get("ssl"):
-        # Without a first round trip, redis-py takes TLS session tickets for an unread reply.
+        # With TLS, let redis-py send its driver info after all. Without that first round trip,
+        # redis-py mistakes TLS session tickets for an unread reply.
         options.pop("driver_info", None)
     if url.startswith("sentinel"):
         return MasterPool.from_url(url, **options)
@@ -74,7 +77,7 @@ def pool_for(url: str, **options: Any) -> ConnectionPool:
 
 
 def client_for(url: str, **options: Any) -> "redis.Redis":
-    """A client for either form of address. ``options`` are passed to redis-py."""
+    """Return a client for a Redis or Sentinel URL. ``options`` are passed to redis-py."""
     client = redis.Redis(connection_pool=pool_for(url, **options))
     client.auto_close_connection_pool = True
     return client

@@ -1,8 +1,9 @@
-"""One pool of connections per Redis URL and process, which each caller uses with its own time-out.
+"""One connection pool per Redis URL and process, which each caller uses with its own timeout.
 
-redis-py fixes the time-outs of a pool when it is made. The broker, leases, the cache and circuit
-breakers need different ones, and managed servers limit the number of connections. For the
-same reason, threads take turns when a process has more of them than connections.
+redis-py fixes a pool's timeouts when the pool is created. The broker, leases, the cache and circuit
+breakers need different timeouts, but should share a pool because managed servers limit the number
+of connections. For the same reason, a thread needs a *turn*, one of a limited number of permits, to
+borrow a connection.
 """
 
 import os
@@ -33,45 +34,51 @@ _turns: "WeakKeyDictionary[redis.ConnectionPool, _Turns]" = WeakKeyDictionary()
 def shared_pool(
     url: str, timeout: float, connect_timeout: float | None = None, *, blocking: bool = False
 ) -> redis.ConnectionPool:
-    """The connections to a server, for all threads. No command is retried.
+    """Return the process's pool for ``url``, with these timeouts. No command is retried.
 
-    Args:
-        timeout: Seconds to wait for each reply.
-        connect_timeout: The same for each step of connecting. Default: ``timeout``.
-        blocking: For commands that wait on the server. They take no turn, since they would keep
-            it from quick ones, so the caller must limit them.
+    :param timeout: seconds to wait for each reply
+    :param connect_timeout: seconds to wait for each step of connecting; by default ``timeout``
+    :param blocking: for commands such as ``BLPOP``. These bypass the limit on connections, so that
+        they don't hold up quick commands, and the caller must limit their number
     """
     pool = _TimedPool(url, timeout, connect_timeout or timeout, blocking=blocking)
     return cast("redis.ConnectionPool", pool)
 
 
 def shared_client(url: str, timeout: float, connect_timeout: float | None = None) -> redis.Redis:
-    """A client on :func:`shared_pool`. Closing it leaves the connections open."""
+    """Return a client on :func:`shared_pool`. Closing the client leaves the connections open."""
     return redis.Redis(connection_pool=shared_pool(url, timeout, connect_timeout))
 
 
 def in_turns(pool: redis.ConnectionPool, timeout: float) -> redis.ConnectionPool:
-    """A pool of the project, for threads that wait for a connection instead of failing.
+    """Wrap a project's own pool, so that threads wait for a connection instead of failing.
 
-    Args:
-        timeout: A thread stops waiting after so many seconds in which the server answered nobody.
+    :param timeout: a thread gives up after this many seconds in which the server answered nobody
     """
     return cast("redis.ConnectionPool", _WaitingPool(lambda: pool, timeout))
 
 
 class _Turns:
-    """The right to borrow from one pool. redis-py's blocking pool does not work with sentinels."""
+    """The permits to borrow a connection from one pool.
+
+    redis-py's ``BlockingConnectionPool`` would do the same, but does not work with sentinels.
+    """
 
     def __init__(self, pool: redis.ConnectionPool) -> None:
-        #: Unlike a semaphore, it may be used from ``__del__``, where a pipeline ends its turn.
+        #: One item for each free permit. Unlike a semaphore, a ``SimpleQueue`` is safe in
+        #: ``__del__``, where a pipeline returns its connection.
         self.free: SimpleQueue[None] = SimpleQueue()
         self.answered_at = 0.0
-        # The project needs connections of its own pool, too.
+        # Use at most half of the pool, since the project's own code may need connections too.
         for _ in range(max(1, min(CONNECTIONS, pool.max_connections // 2))):
             self.free.put(None)
 
     def wait(self, timeout: float) -> None:
-        """Wait while the server answers others. A silent one must not be tried by all in turn."""
+        """Take a permit, and keep waiting for one as long as the server answers other threads.
+
+        Raise ``redis.TimeoutError`` after ``timeout`` seconds without any answer. Otherwise the
+        waiting threads would try an unresponsive server one after another.
+        """
         while True:
             began = time.monotonic()
             try:
@@ -82,7 +89,7 @@ class _Turns:
 
 
 class _WaitingPool:
-    """Stands for a pool, and lends its connections in turns."""
+    """A proxy for a pool, which makes a thread wait for a permit before it gets a connection."""
 
     def __init__(self, find: Callable[[], redis.ConnectionPool], timeout: float) -> None:
         self._find, self._timeout = find, timeout
@@ -101,7 +108,8 @@ class _WaitingPool:
 
     def release(self, connection: Any) -> None:
         turns = vars(connection).pop("sekali_turns", None)
-        if turns and getattr(connection, "_sock", None):  # an error would have disconnected it
+        # An open socket shows that the server has answered, since an error would have closed it.
+        if turns and getattr(connection, "_sock", None):
             turns.answered_at = time.monotonic()
         try:
             self._find().release(connection)
@@ -114,14 +122,15 @@ class _WaitingPool:
 
 
 class _TimedPool(_WaitingPool):
-    """Stands for the process's pool, and sets the time-outs of each connection that it lends."""
+    """A proxy for the process's pool, which sets the timeouts of each connection that it lends."""
 
     def __init__(self, url: str, timeout: float, connect_timeout: float, *, blocking: bool) -> None:
         super().__init__(partial(_pool_at, url), timeout)
         self._connect_timeout, self._blocking = connect_timeout, blocking
 
     def get_connection(self, *args: Any, **options: Any) -> Any:
-        # The pool connects before it returns the connection.
+        # Pass the connect timeout in a context variable, because the pool connects before it
+        # returns the connection.
         _connect_timeout.set(self._connect_timeout)
         lend = self._find().get_connection if self._blocking else super().get_connection
         connection = lend(*args, **options)
@@ -145,7 +154,7 @@ def _new_pool(url: str) -> redis.ConnectionPool:
 def _adjustable(base: Any) -> Any:
     class Connection(base):  # type: ignore[misc]
         def connect(self) -> Any:
-            """A pool calls this each time that it lends the connection."""
+            """Apply the borrower's connect timeout. A pool calls this for every borrower."""
             self.socket_timeout = self.socket_connect_timeout = _connect_timeout.get()
             return super().connect()
 
@@ -160,7 +169,8 @@ def _adjustable(base: Any) -> Any:
             except redis.ResponseError:
                 raise
             except BaseException:
-                # Behind sentinels redis-py stays connected; the next caller would get the reply.
+                # Disconnect, or the next borrower would read this command's late reply. With
+                # sentinels, redis-py doesn't disconnect by itself.
                 self.disconnect()
                 raise
 
@@ -173,6 +183,6 @@ def _forget_pools(setting: str, **_: object) -> None:
 
 
 setting_changed.connect(_forget_pools)
-# At the fork, another thread of the parent may have held the lock of one.
+# A forked child starts with new pools, since a thread of the parent may have held a pool's lock.
 os.register_at_fork(after_in_child=_pools.clear)
 os.register_at_fork(after_in_child=_turns.clear)

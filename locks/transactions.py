@@ -1,6 +1,7 @@
 """Helpers that work on Django's private transaction state.
 
-Other modules use parts of that state too, such as ``needs_rollback`` and ``savepoint_ids``.
+A commit hook is an ``on_commit()`` callback. Other modules use parts of the private state too, such
+as ``needs_rollback`` and ``savepoint_ids``.
 """
 
 from collections.abc import Iterator
@@ -12,49 +13,51 @@ from django.db import Error
 
 
 def commit_hooks(connection: Any) -> list[Any]:
-    """What ``on_commit()`` has registered, as ``(savepoints, function, robust)``.
+    """Return the pending ``on_commit()`` callbacks, each as ``(savepoints, function, robust)``.
 
-    Django has no public way to tell which hooks are left after the rollback of a savepoint.
+    Django has no public way to tell which callbacks are left after the rollback of a savepoint.
     """
     hooks: list[Any] = connection.run_on_commit
     return hooks
 
 
 def run_commit_hooks(connection: Any, hooks: list[Any]) -> None:
-    """Run the hooks of a transaction that has committed, although Django saw an error."""
+    """Run the ``on_commit()`` callbacks of a transaction that committed despite an error."""
     connection.run_on_commit = hooks
     connection.run_and_clear_commit_hooks()
 
 
 class InvalidationHook(partial[None]):
-    """A commit hook that deletes cached values. Its only argument is their keys."""
+    """An ``on_commit()`` callback that deletes cached values. Its argument is their cache keys."""
 
 
 def run_last_hook_after_invalidations(connection: Any) -> None:
-    """Like :func:`run_last_hook_first`, but leave each :class:`InvalidationHook` before it."""
+    """Move the newest ``on_commit()`` callback up, behind the last :class:`InvalidationHook`."""
     hooks = enumerate(commit_hooks(connection), start=1)
     after = max((n for n, hook in hooks if isinstance(hook[1], InvalidationHook)), default=0)
     run_last_hook_first(connection, after)
 
 
 def run_last_hook_first(connection: Any, after: int = 0) -> None:
-    """Move what ``on_commit()`` has just registered before the transaction's other hooks.
+    """Move the newest ``on_commit()`` callback before the transaction's other callbacks.
 
-    :param after: how many hooks stay before it
+    :param after: how many callbacks stay ahead of the moved one
     """
     blocks, hooks = open_blocks(connection), commit_hooks(connection)
     of_test = sum(block._from_testcase for block in blocks)
     if of_test == len(blocks):
         return
     first = 0
-    if of_test:  # ``captureOnCommitCallbacks()`` relies on the positions of earlier hooks
+    # In a TestCase, stay behind the callbacks from before the code's own ``atomic()`` block.
+    # ``captureOnCommitCallbacks()`` relies on their positions.
+    if of_test:
         savepoint = connection.savepoint_ids[of_test - 1]
         first = next(n for n, hook in enumerate(hooks) if savepoint in hook[0])
     hooks.insert(max(first, after), hooks.pop())
 
 
 def open_blocks(connection: Any) -> list[Any]:
-    """The ``atomic()`` blocks that were entered and not left, outermost first."""
+    """Return the open ``atomic()`` blocks, outermost first."""
     blocks: list[Any] = connection.atomic_blocks
     return blocks
 
@@ -65,7 +68,7 @@ def is_in_test_case(connection: Any) -> bool:
 
 
 def own_blocks(connection: Any) -> list[Any]:
-    """The open ``atomic()`` blocks, apart from those of a ``TestCase``."""
+    """Return the open ``atomic()`` blocks, apart from those of a ``TestCase``."""
     return [block for block in open_blocks(connection) if not block._from_testcase]
 
 
@@ -76,7 +79,7 @@ def is_in_own_block(connection: Any) -> bool:
 
 @contextmanager
 def reopened(connection: Any) -> Iterator[None]:
-    """Inside ``commit()``, go on with the ``atomic()`` block that Django has just left.
+    """Let code inside ``commit()`` run as if the ``atomic()`` block were still open.
 
     Any error rolls the transaction back. Django itself does that only for database errors.
     """
@@ -93,9 +96,10 @@ def reopened(connection: Any) -> Iterator[None]:
 
 @contextmanager
 def rollback_requests(connection: Any) -> Iterator[list[bool]]:
-    """Collect the arguments of ``set_rollback()`` that concern the current ``atomic()`` block.
+    """Yield a list that collects the ``set_rollback()`` values for the current ``atomic()``.
 
-    ``get_rollback()`` is also true after an error in ``save()`` that the caller has swallowed.
+    ``get_rollback()`` can't show whether a rollback was requested, since it is also true after an
+    error in ``save()`` that the caller has swallowed.
     """
     requests: list[bool] = []
     set_rollback, depth = connection.set_rollback, len(connection.savepoint_ids)
@@ -113,20 +117,30 @@ def rollback_requests(connection: Any) -> Iterator[list[bool]]:
 
 
 def close_at_once(connection: Any) -> None:
-    """After a plain ``close()``, Django connects again only when every open block has ended."""
+    """Close the connection so that the next query reconnects, even inside ``atomic()``.
+
+    After a plain ``close()``, Django reconnects only when every open block has ended.
+    """
     connection.in_atomic_block = connection.closed_in_transaction = False
     connection.close()
 
 
 def close_as_lost(connection: Any) -> None:
-    """Close it after an error. An attempt can tell that from a ``close()`` by its own handler."""
+    """Close the connection after an error, in a way that looks like a lost connection.
+
+    The driver's connection is closed first. That lets a running attempt tell this from a
+    ``close()`` by its own handler.
+    """
     if connection.connection is not None:
         connection.connection.close()
     connection.close()
 
 
 def forget_session(connection: Any) -> None:
-    """Drop the session without closing it. An open ``atomic()`` block can then only fail."""
+    """Make Django forget the driver's connection, without closing it.
+
+    An open ``atomic()`` block can then only fail.
+    """
     if connection.in_atomic_block:
         connection.closed_in_transaction = connection.needs_rollback = True
     connection.connection = None

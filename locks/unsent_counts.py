@@ -1,4 +1,4 @@
-"""Counts that a process keeps until its next call to a server takes them along."""
+"""Counts that a process collects, to send along with its next command to a server."""
 
 import os
 import threading
@@ -31,7 +31,7 @@ class UnsentCounts(Generic[Key]):
                 mine[key] += amount
 
     def take(self) -> Counter[Key]:
-        """Return all counts and start again at zero. The caller sends them or adds them again."""
+        """Return all counts and reset them. The caller adds them back if sending fails."""
         with self._lock:
             taken, self._counts = self._counts, Counter()
         return taken

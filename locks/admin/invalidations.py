@@ -1,4 +1,4 @@
-"""The waiting invalidations in Django admin: which key, and for how long."""
+"""The admin page that lists the cache invalidations that are still to be carried out."""
 
 from datetime import timedelta
 from typing import Any
@@ -27,7 +27,7 @@ class InvalidationAdmin(ReadOnlyAdmin):
     show_full_result_count = False
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        # By the clock of the database, like ``recorded_at``.
+        # Compute the age by the database's clock, which also wrote ``recorded_at``.
         age = ExpressionWrapper(Now() - F("recorded_at"), output_field=DurationField())
         records: QuerySet[Any] = super().get_queryset(request).annotate(age=age)
         return records
@@ -37,7 +37,11 @@ class InvalidationAdmin(ReadOnlyAdmin):
         return ["shown_key" if name == "key" and hidden_text.is_on() else name for name in columns]
 
     def get_search_fields(self, request: HttpRequest) -> Any:
-        """A search for parts of a hidden key would spell it out, and so would a lookup."""
+        """Allow only an exact search if keys are hidden from this user.
+
+        Searches for parts of a key would reveal it piece by piece. ``lookup_allowed()`` rejects
+        filters such as ``key__startswith`` for the same reason.
+        """
         return ("key__exact",) if hidden_text.is_on() else super().get_search_fields(request)
 
     def lookup_allowed(self, lookup: str, value: str, request: Any = None) -> bool:

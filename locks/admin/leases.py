@@ -1,4 +1,4 @@
-"""The leases that are held now, in Django admin, and their release by force."""
+"""The admin page that lists the leases that are held now, and releases them by force."""
 
 from typing import Any
 
@@ -18,16 +18,18 @@ from locks.models import LeaseRow
 from sekali import hidden_text
 
 _MAY_RELEASE = "locks.delete_leaserow"
-#: Also refuses what the log cannot store. ``force_release`` refuses an empty reason.
+#: Validates the reason for a forced release. The field also rejects NUL characters, which the
+#: admin's log can't store. ``force_release()`` rejects an empty reason.
 _REASON = forms.CharField(max_length=1_000, required=False)
 
 
 @admin.register(LeaseRow)
 class LeaseAdmin(ReadOnlyAdmin):
-    """A list of the leases in the configured backend, which need not be the database.
+    """Lists the leases in the configured backend, which need not be the database.
 
-    It needs the permission to view leases, and a forced release the permission to delete them. A
-    release asks the guards, and needs a reason; so no row is ever deleted in another way.
+    The list requires the permission to view leases, and a forced release the permission to delete
+    them. Django's own deletion is off, because ``force_release()`` must demand a reason and check
+    that the lease's work isn't running.
     """
 
     def changelist_view(

@@ -21,10 +21,13 @@ else:
 
 
 class GuardedAdmin(_ModelAdmin):
-    """Protects its own views, so that the project needs no middleware for them."""
+    """An admin whose views hide sensitive text, reject NUL in URLs and send a CSP header.
+
+    Each view is wrapped here, so that the project needs no middleware for that.
+    """
 
     def get_page_urls(self) -> list[URLPattern]:
-        """Patterns that are matched before Django's."""
+        """Return additional URL patterns, which are matched before Django's."""
         return []
 
     def get_urls(self) -> list[URLPattern]:
@@ -37,14 +40,16 @@ class GuardedAdmin(_ModelAdmin):
 def _guarded(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
     @wraps(view)
     def guarded(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
-        if "%00" in request.get_full_path():  # PostgreSQL would refuse it
+        if "%00" in request.get_full_path():  # PostgreSQL rejects NUL in a query
             return HttpResponseBadRequest("The URL contains the character NUL.")
         discovery.finish_for_operators()
         hiding = hidden_text.hiding(hidden_text.applies_to(request.user))
         response = hiding(view)(request, *args, **kwargs)
-        if isinstance(response, SimpleTemplateResponse):  # it computes a list's cells later
+        # A template response computes a list's cells when it is rendered, so hide text then too.
+        if isinstance(response, SimpleTemplateResponse):
             response.render = hiding(response.render)  # type: ignore[method-assign]
-        # The project may serve static files from a CDN, and theme its admin with inline styles.
+        # Allow the host of the static files, which may be a CDN, and allow inline styles, with
+        # which the project may theme its admin.
         own = f"'self' {urlsplit(static('admin/css/base.css')).netloc}".strip()
         response["Content-Security-Policy"] = (
             f"default-src {own}; style-src {own} 'unsafe-inline'; img-src {own} data:; "
@@ -56,7 +61,7 @@ def _guarded(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
 
 
 class ReadOnlyAdmin(GuardedAdmin):
-    """Shows rows."""
+    """An admin in which nobody can add, change or delete rows."""
 
     def has_add_permission(self, request: HttpRequest) -> bool:  # noqa: ARG002
         return False

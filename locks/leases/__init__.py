@@ -1,31 +1,31 @@
-"""Leases. Application code imports their names from ``locks``.
+"""Leases, which are locks that expire. Application code imports their names from ``locks``.
 
-1. A holder uses them:
+1. Holding a lease:
 
-   - ``lease`` has the class, and ``lease_state`` what its process knows. Start there.
-   - ``decorator`` has ``@leased``, and ``decorator_types`` what type checkers know about it.
-   - ``release`` releases by the owner's token, ``fenced_update`` writes with a fence, and
-     ``errors`` has what they raise.
+   - ``lease`` has the class, and ``lease_state`` what the holder's process knows. Start there.
+   - ``decorator`` has ``@leased``, and ``decorator_types`` its types for type checkers.
+   - ``release`` releases by the owner's token, ``fenced_update`` keeps a former holder from
+     writing, and ``errors`` has the exceptions.
 
-2. A store keeps them:
+2. Storing and renewing leases:
 
-   - ``backends`` has Valkey and PostgreSQL, and ``retry`` repeats a call whose response is lost.
-   - ``fence_blocks`` draws fences from the database.
-   - ``renewal`` renews them on the ``renewal_thread``, by the ``boot_clock``.
+   - ``backends`` has Valkey and PostgreSQL, and ``retry`` resends a command whose reply is lost.
+   - ``fence_blocks`` fetches fences, the numbers that grow with each holder, from the database.
+   - ``renewal`` renews leases on the ``renewal_thread``, by the ``boot_clock``.
    - ``side_thread`` does blocking work for async code.
 
-3. They meet a job, a request or another block:
+3. Leases inside a task, an operation, a request or another lease's block:
 
-   - ``jobs`` says what a lease needs to know about its job, and ``marks`` whether a wrapper is on
-     that job's own function. ``skipping`` decides whether the function may be left out.
-   - ``blocks`` lists the open blocks, and ``borrowing`` lets one share a lease that is held.
+   - ``jobs`` describes the running attempt, and ``marks`` says whether ``@leased`` is on that
+     attempt's own function. ``skipping`` decides whether a function may be skipped.
+   - ``blocks`` lists the open blocks, and ``borrowing`` lets a block share a lease that is held.
    - ``requests`` keeps a request's leases until its commit, through the protocol in ``keepers``.
    - ``early_release`` warns of a release before the commit.
 
-4. Operators watch them:
+4. Tools for operators:
 
-   - ``held_leases`` lists them with their ``process_identity``, and ``forced_release`` ends one.
-   - ``counters`` and ``metrics`` count, and ``checks`` serves ``manage.py check``.
+   - ``held_leases`` lists leases with their ``process_identity``, and ``forced_release`` ends one.
+   - ``counters`` and ``metrics`` count events, and ``checks`` serves ``manage.py check``.
 """
 
 from typing import TYPE_CHECKING

@@ -1,7 +1,7 @@
-"""The ``with`` blocks and ``@leased`` functions that are running in this process.
+"""Tracks the ``with Lease(...)`` blocks and ``@leased`` functions running in this process.
 
-They tell whether code is inside a block that holds a lease. A lease from ``acquire()`` has no
-block, so no other code can share it.
+Both are called blocks here. The list tells whether code is inside a block that holds a lease, and
+so may share that lease. A lease from ``acquire()`` has no block, so no other code can share it.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from locks.leases.lease_state import LeaseState
 
 
 class Runner(NamedTuple):
-    """Who runs a block: a thread, in the attempt of a job and in an asyncio task, if any."""
+    """Identifies who runs a block: the thread, and the attempt and asyncio task, if any."""
 
     thread: object
     job: object
@@ -26,13 +26,14 @@ class Runner(NamedTuple):
 class Block:
     state: LeaseState
     runner: Runner
-    #: Other code has taken the lease, and will release it.
+    #: Whether the block only borrows a lease that other code has acquired and will release.
     is_shared: bool
-    #: It holds ``state.borrower``, as the outermost block under a lease does.
+    #: Whether this is the outermost block under its lease, and so holds ``state.borrower``.
     is_outermost: bool
 
 
-#: ``async with`` does its work on a side thread, and sets this to the runner that waits for it.
+#: The runner for which this thread acts. ``async with`` acquires on another thread, and sets this
+#: variable so that the block belongs to the coroutine that waits.
 on_behalf_of: ContextVar[Runner | None] = ContextVar("lease_runner", default=None)
 
 #: The keys are the open blocks, in the order in which they began.
@@ -43,14 +44,15 @@ _thread = threading.local()
 def current_runner() -> Runner:
     if runner := on_behalf_of.get():
         return runner
-    # A number may be reused, and ``_thread`` is older than a late patch by gevent, so take both.
+    # Identify the thread by both its id and a thread-local token. An id may be reused, and
+    # greenlets share ``_thread`` if gevent patched ``threading`` after this module's import.
     thread = threading.get_ident(), vars(_thread).setdefault("token", object())
     task = asyncio.current_task() if side_thread.has_event_loop() else None
     return Runner(thread, jobs.current.get(), task)
 
 
 def begin(state: LeaseState, *, is_shared: bool, wait: float = 0) -> Block:
-    """Open a block.
+    """Record that the caller has entered a block under the lease ``state``.
 
     :param wait: seconds to wait for the end of the other blocks under this lease
     """
@@ -67,7 +69,7 @@ def end(block: Block) -> None:
 
 
 def enclosing(key: str, backend: object) -> LeaseState | None:
-    """Return the lease on ``key`` of a block that surrounds the caller. It may be lost."""
+    """Return the lease on ``key`` of a block around the caller, even if that lease is lost."""
     here = current_runner()
     for block in reversed(_open.copy()):
         state, runner = block.state, block.runner
@@ -77,6 +79,7 @@ def enclosing(key: str, backend: object) -> LeaseState | None:
             continue
         if state.released or state.foreign:
             continue
-        # A block around an event loop surrounds all its tasks, but only one may be inside.
+        # Don't share a block of another asyncio task. A block around the event loop surrounds all
+        # tasks, but once one task has entered a block of its own, the others are kept out.
         return state if runner.task in (None, here.task) else None
     return None

@@ -11,5 +11,5 @@ _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def now() -> float:
-    """Seconds since a fixed instant, usually the start of the machine. Never goes backward."""
+    """Return the seconds since a fixed instant, usually the boot. The value never decreases."""
     return time.clock_gettime(_CLOCK)

@@ -1,6 +1,7 @@
-"""Lets a block share a lease that its own thread or job already holds.
+"""Lets a block of code share a lease that its own thread or attempt already holds.
 
-Whoever has taken that lease renews and releases it.
+A block is a ``with Lease(...)`` statement or a ``@leased`` function. The code that acquired the
+lease still renews and releases it. Each ``from_*`` function returns None if it has none to share.
 """
 
 from contextlib import suppress
@@ -15,15 +16,16 @@ from locks.leases.retry import retry_once
 
 
 def from_enclosing_block(key: str, backend: Backend) -> Block | None:
-    """Begin a block under the lease of a block that surrounds it."""
+    """Begin a block that shares the lease on ``key`` of a block around the caller."""
     state = blocks.enclosing(key, backend)
     return None if state is None else blocks.begin(state, is_shared=True)
 
 
 def from_resource(key: str, backend: Backend, *, wait: float, even_if_lost: bool) -> Block | None:
-    """Begin a block under the lease of the job's resource.
+    """Begin a block that shares the lease that Sekali holds for the attempt's ``resource``.
 
-    Only one block has it at a time, so that it still keeps the job's threads apart.
+    Only one block may share that lease at a time, so that the attempt's threads still exclude each
+    other.
     """
     job = jobs.current.get()
     lease = job.resource_lease if job else None
@@ -40,9 +42,10 @@ def from_resource(key: str, backend: Backend, *, wait: float, even_if_lost: bool
 
 
 def from_returned_function(key: str, backend: Backend, *, needs_fence: bool) -> Block | None:
-    """Begin a block under a lease that the job's function has left held for the commit.
+    """Begin a block that shares a lease that is kept until the attempt's commit.
 
-    A hook such as ``on_success`` runs in between, and must not wait for its own job.
+    A callback such as ``on_success`` runs after the ``@leased`` function has returned but before
+    the commit, and must not wait for its own attempt's lease.
     """
     job = jobs.current.get()
     kept = job.kept_leases.get(key) if job and not job.entered else None
@@ -54,10 +57,11 @@ def from_returned_function(key: str, backend: Backend, *, needs_fence: bool) -> 
 
 
 def add_fence(state: LeaseState) -> None:
-    """Get a fence for a lease that has none. The store adds one when its owner asks again."""
+    """Get a fence for a held lease that has none, by acquiring it again as the same owner."""
     with state.lock:
         if state.held:
-            renew([state])  # asking again would hide that the store has lost it
+            # Renew first to notice a lost lease, which acquire() would silently take again.
+            renew([state])
         if not state.held:
             return
         answer = retry_once(lambda: state.backend.acquire(state.claim, fenced=True, wait=0))
@@ -68,7 +72,11 @@ def add_fence(state: LeaseState) -> None:
 
 
 def notice_loss(state: LeaseState) -> None:
-    """Ask the store about the lease, since a shared block has no release that reveals a loss."""
-    # PostgreSQL's backend refuses a call inside a transaction. The clock then decides.
+    """Ask the store whether the lease is still held, and mark it as lost if not.
+
+    A release would reveal the loss, but a block that shares a lease doesn't release it.
+    """
+    # The PostgreSQL backend raises LeaseError inside a transaction. Only the local clock then
+    # decides whether the lease has expired.
     with state.lock, suppress(LeaseError):
         is_still_held(state)

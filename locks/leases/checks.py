@@ -1,6 +1,6 @@
-"""System checks that refuse a lease server which could lose leases.
+"""System checks that report a lease server whose configuration could lose leases.
 
-They do not fail when the server is down: commands that need no lease must work without it.
+The checks pass when the server is down, since commands that need no lease must work without it.
 """
 
 import re
@@ -16,12 +16,13 @@ from locks.leases.errors import LeaseUnavailable
 from sekali import lazy, redis_use
 from sekali.conf import conf
 
-# These import the client of Redis, which most projects' commands don't need.
+# Import these lazily: they load the Redis client, which most management commands don't need.
 backend_for = lazy.function("locks.leases.backends.selection:backend_for")
 server_for = lazy.function("locks.leases.backends.valkey.server:server_for")
 _VALKEY = "locks.leases.backends.valkey.backend:ValkeyBackend"
 
-#: The scripts ask INFO for two sections at once, which older servers do not support.
+#: The oldest supported major version of Redis. The Lua scripts ask INFO for two sections at once,
+#: which older servers do not support.
 _OLDEST_REDIS = 7
 
 
@@ -48,7 +49,11 @@ def check_lease_server(
 
 
 def _has_own_url() -> bool:
-    """One URL for everything is allowed: a lost lease costs work, but fences keep data right."""
+    """Return whether leases have a URL other than the general ``SEKALI_REDIS_URL``.
+
+    Only then are eviction and a database shared with the cache reported. One URL for everything is
+    allowed: a lost lease wastes work, but fences keep the data right.
+    """
     return conf.LOCKS_URL != conf.SEKALI_REDIS_URL
 
 
@@ -75,7 +80,8 @@ def _check_server() -> list[checks.CheckMessage]:
         return []
     found: list[checks.CheckMessage] = []
     policy = info.get("maxmemory_policy", "noeviction")
-    if policy.startswith("volatile") and _has_own_url():  # the default of managed servers
+    # Only warn about a "volatile-*" policy, since managed servers have one by default.
+    if policy.startswith("volatile") and _has_own_url():
         found.append(
             checks.Warning(
                 f"The lease server evicts leases when it is full (maxmemory-policy {policy}).",
@@ -99,7 +105,8 @@ def _check_server() -> list[checks.CheckMessage]:
                 id="locks.E005",
             )
         )
-    if "cluster" in (info.get("redis_mode"), info.get("server_mode")):  # Redis, Valkey
+    # Redis calls the field "redis_mode", and Valkey "server_mode".
+    if "cluster" in (info.get("redis_mode"), info.get("server_mode")):
         found.append(
             checks.Error(
                 "The lease server is a cluster; leases need a single primary.", id="locks.E006"
@@ -121,7 +128,7 @@ def _locations(cache: dict[str, Any]) -> list[str]:
 
 def _database_of(url: str) -> tuple[str, int, str]:
     if url.startswith("sentinel"):
-        return url, 0, ""  # the name of the master counts, too
+        return url, 0, ""  # compare the whole URL, which includes the master's name
     parts = urlsplit(url)
     database = dict(parse_qsl(parts.query)).get("db")
     if parts.scheme == "unix":

@@ -13,14 +13,14 @@ from locks.unsent_counts import UnsentCounts
 Name = Literal[
     "acquired",  # acquires that succeeded
     "refused",  # acquires that failed because of another holder, after the wait if any
-    "unavailable",  # acquires and renewals that the store did not respond
+    "unavailable",  # acquires and renewals to which the store did not respond
     "waited",  # acquires that had to wait
     "waited_ms",  # total time of those waits, in milliseconds
     "lost_expired",  # leases that expired while they were in use
     "lost_taken",  # leases that were gone or had another owner before their TTL ended
-    "release_failed",  # releases that the store did not respond
+    "release_failed",  # releases to which the store did not respond
     "release_mismatched",  # releases that found another owner
-    "stale_write",  # fenced updates that were refused because of a newer fence
+    "stale_write",  # fenced updates that changed no row, as after a newer holder's write
 ]
 
 _unsent: UnsentCounts[str] = UnsentCounts()
@@ -31,7 +31,7 @@ def add(name: Name, amount: int = 1) -> None:
 
 
 def take() -> Counter[str]:
-    """Return all unsent counts. The caller sends them, or gives them back if that fails."""
+    """Remove and return the unsent counts. Call :func:`give_back` if sending them fails."""
     return _unsent.take()
 
 
@@ -40,5 +40,5 @@ def give_back(taken: Counter[str]) -> None:
 
 
 def unsent() -> dict[str, int]:
-    """What this process has counted and not sent yet."""
+    """Return the counts that this process has not sent yet, without removing them."""
     return _unsent.read()

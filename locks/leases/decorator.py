@@ -18,7 +18,7 @@ from sekali.annotations import signature_of
 
 T = TypeVar("T")
 
-_skip = lazy.function("locks.leases.skipping:skip")  # it imports Celery
+_skip = lazy.function("locks.leases.skipping:skip")  # lazy, since that module imports Celery
 
 
 @overload
@@ -65,7 +65,7 @@ def leased(
 
     On the function of an operation, a durable task or a step, the lease also covers the transaction
     that Sekali opens for it, and an operation's model arguments are read again under it. The key
-    may be the job's ``resource``, whose lease the function then shares.
+    may be the call's ``resource``, whose lease the function then shares.
     If a lost attempt at the same call still holds the lease, the call waits and uses no retry.
 
     A call raises :class:`LeaseHeld`, :class:`LeaseUnavailable`, or :class:`LeaseLost` if the
@@ -73,7 +73,7 @@ def leased(
 
     :param key: may contain arguments of the function: ``"report:{report_id}"``
     :param ttl: as for :class:`Lease`, like the other parameters
-    :param if_held: with ``"skip"``, a call returns None while another owner holds the lease. A job
+    :param if_held: with ``"skip"``, a call returns None while another owner holds the lease. A call
         that has begun before waits instead, and a step raises :class:`LeaseHeld`
     :param reentrant: share the lease of an enclosing block, so that a holder may call the function
     :raises ValueError: the TTL, the wait or ``if_held`` is not valid
@@ -124,11 +124,13 @@ def leased(
                     if if_held == "skip" and _skip(full_key, run, job, str(error)):
                         return None
                     raise
-                lease.ttl = lease._state.claim.ttl  # a shared lease has its own
+                # A shared lease keeps the TTL with which it was first acquired.
+                lease.ttl = lease._state.claim.ttl
                 if job is not None:
                     job.leased_function_began(run, held)
                     args, kwargs = job.with_fresh_rows(args, kwargs)
-                    stack.callback(job.invalidate_early)  # the next holder may read the cache
+                    # Invalidate the cache before the release, since the next holder may read it.
+                    stack.callback(job.invalidate_early)
                 result = function(*args, **({"lease": held} if takes_lease else {}), **kwargs)
                 if job is not None:
                     job.leased_function_returned()
@@ -142,18 +144,25 @@ def leased(
 
 
 def _job_running(wrapper: object) -> jobs.Job | None:
-    """Return the current job if this is its function, and not a call from inside that function."""
+    """Return the current attempt if ``wrapper`` decorates its task's or operation's function.
+
+    Return None for any other function, and for a recursive call.
+    """
     job = jobs.current.get()
     return job if job and wrapper in marks.of(job.function) and wrapper not in job.entered else None
 
 
 def _take(lease: Lease, wrapper: object, stack: ExitStack) -> Lease:
-    """Hold the lease until ``stack`` ends, or until the commit of the wrapper's job or step."""
+    """Acquire the lease until ``stack`` ends, and return it.
+
+    If ``wrapper`` decorates a function that Sekali calls in a transaction (a task, an operation or
+    a step), the lease is kept until that transaction ends.
+    """
     job = jobs.current.get()
     if job is None:
         return stack.enter_context(lease)
     called_by_sekali = marks.of(job.function) + marks.of(jobs.step_function.get())
-    # A function that calls itself is an ordinary function the second time.
+    # Only the outermost call keeps the lease for the commit. A recursive call is an ordinary one.
     if wrapper in called_by_sekali and wrapper not in job.entered:
         job.entered.add(wrapper)
         stack.callback(job.entered.discard, wrapper)
@@ -164,8 +173,9 @@ def _take(lease: Lease, wrapper: object, stack: ExitStack) -> Lease:
 
 @contextmanager
 def _kept(lease: Lease, job: jobs.Job) -> Iterator[Lease]:
-    """Take the lease, and leave it to the job to release it after the commit or rollback."""
-    # A decorator above ``@leased`` may call the function again, which must not wait for itself.
+    """Acquire the lease, which the attempt ``job`` releases after its commit or rollback."""
+    # Reuse a lease that the attempt already keeps. A decorator above ``@leased`` may call the
+    # function again, and the second call must not wait for the first call's lease.
     kept: Lease | None = job.kept_leases.get(lease.key)
     with ExitStack() as stack:
         if kept is None or not (kept.held or kept.lost):
@@ -174,7 +184,7 @@ def _kept(lease: Lease, job: jobs.Job) -> Iterator[Lease]:
         else:
             stack.callback(blocks.end, blocks.begin(kept._state, is_shared=True))
         yield kept
-    # The function may have released the lease itself, which is no loss.
+    # Raise LeaseLost only after a real loss, and not if the function has released the lease itself.
     if kept.lost:
         kept.check()
 

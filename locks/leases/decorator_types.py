@@ -13,8 +13,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-#: mypy takes this name for true. It cannot match one keyword among others, so there the signature
-#: is kept only for a function that has no keyword-only parameter and is never skipped.
+#: mypy treats this name as true. mypy can't match one keyword among others, so its types below keep
+#: the signature only of a function that has no keyword-only parameter and is never skipped.
 MYPY = False
 
 

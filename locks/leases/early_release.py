@@ -20,7 +20,9 @@ _warned_places: set[str] = set()
 
 
 def warn_if_in_transaction(key: str, function_name: str) -> None:
-    """Log the warning, once in this process for each place in the project's code.
+    """Log ``lease_released_before_commit`` if a transaction is open.
+
+    A process logs the warning once for each place in the project's code.
 
     :param function_name: the function that ``@leased`` decorates; empty for a ``with`` block
     """

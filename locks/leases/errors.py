@@ -2,7 +2,7 @@
 
 
 class LeaseError(Exception):
-    """Base class. Raised itself only when a lease is used in a wrong way."""
+    """Base class of lease errors. Raised directly when a lease is misused."""
 
 
 class LeaseUnavailable(LeaseError):
@@ -19,7 +19,7 @@ class LeaseUnavailable(LeaseError):
 
 
 class LeaseHeld(LeaseError):
-    """Another owner holds the lease, also at the end of the wait."""
+    """Another owner still holds the lease after any wait."""
 
 
 class LeaseLost(LeaseError):

@@ -1,6 +1,6 @@
-"""Fences from the database: numbers that only grow, whatever happens to the lease server.
+"""Fetches fences: numbers that grow with each holder, even if the lease server loses data.
 
-They come from one Postgres sequence in blocks, so that most acquires need no database. A new
+Fences come from one PostgreSQL sequence in blocks, so that most acquires need no database. A new
 block is fetched when the block on the lease server is used up, or cannot be trusted (see
 ``backends/valkey/lua/acquire.lua``).
 """
@@ -15,8 +15,8 @@ from sekali.database import sql_cursor
 #: Number of fences in a block: the increment of the sequence.
 BLOCK = 1000
 
-# A transaction id makes the commit wait for the disk, also for numbers that the sequence has
-# already logged for other sessions.
+# pg_current_xact_id() assigns a transaction id, which makes the commit wait for the disk. Otherwise
+# the commit wouldn't wait if the sequence had logged this number in advance on another connection.
 _NEXT_BLOCK = """
 SELECT nextval('locks_fence'), pg_current_xact_id()
 FROM set_config('synchronous_commit', 'on', true)
@@ -25,10 +25,11 @@ FROM set_config('synchronous_commit', 'on', true)
 
 @off_event_loop
 def next_block() -> tuple[int, int]:
-    """First and last fence of a block that nobody else gets.
+    """Reserve a new block of fences, and return its first and last number.
 
-    Uses a connection of its own and commits at once. If a fence were used before the commit,
-    the database could give out the same number again after a crash.
+    The statement commits at once, on a connection of its own. If a fence were used before the
+    commit, the database could give out the same number again after a crash.
+
     Raises :class:`LeaseUnavailable`.
     """
     try:

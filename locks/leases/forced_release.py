@@ -1,4 +1,4 @@
-"""Release of a lease by an operator, against its holder."""
+"""Lets an operator release a lease that another process holds."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,13 +12,13 @@ from sekali.reporting import GuardedLogger
 log = GuardedLogger(__name__)
 backend_for = lazy.function("locks.leases.backends.selection:backend_for")
 
-#: Returns why a lease must not be released by force, or None if it knows no reason.
+#: A function that returns why a lease must not be released by force, or None to allow that.
 Guard = Callable[[HeldLease], str | None]
 
 
 @dataclass(frozen=True)
 class ForcedRelease:
-    """A release that has happened. The other fields are the arguments of :func:`force_release`."""
+    """A completed forced release: the lease, and the arguments of :func:`force_release`."""
 
     lease: HeldLease
     by: str
@@ -32,7 +32,7 @@ _recorders: list[Callable[[ForcedRelease], None]] = []
 
 
 class LeaseInUse(LeaseError):
-    """A forced release was refused, because the work that the lease protects is running."""
+    """A forced release was rejected, because the work that the lease protects is running."""
 
 
 def register_guard(guard: Guard) -> Guard:
@@ -43,13 +43,16 @@ def register_guard(guard: Guard) -> Guard:
 
 
 def register_recorder(record: Callable[[ForcedRelease], None]) -> None:
-    """Call ``record`` after every forced release. The audit log is in an app above this one."""
+    """Call ``record`` after every forced release.
+
+    This is how ``operations``, which ``locks`` must not import, writes its audit log.
+    """
     if record not in _recorders:
         _recorders.append(record)
 
 
 def objection_to_release(lease: HeldLease) -> str | None:
-    """The reason of the first guard that refuses a forced release, or None."""
+    """Return the reason of the first guard that objects to a forced release, or None."""
     return next((reason for guard in _guards if (reason := guard(lease))), None)
 
 
@@ -63,15 +66,17 @@ def force_release(
     user_id: Any = None,
     from_command: bool = False,
 ) -> HeldLease | None:
-    """Release a lease against its holder. Only the holder that the guards have seen can lose it.
+    """Release a lease that another process holds, unless a registered guard objects.
 
-    :param by: who releases it, for the log
+    If the holder changes after the guards were asked, the new holder keeps the lease.
+
+    :param by: who releases the lease, for the log
     :param reason: why, for the log
-    :param owner: release it only if this owner holds it; None: whoever does
+    :param owner: release the lease only if this owner holds it; None accepts any owner
     :param user_id: the primary key of the user whom ``by`` names, for the audit log
     :param from_command: ``by`` is a login on this machine, and not a user of the project
-    :returns: the released lease; None: nobody holds it, or the holder has changed meanwhile
-    :raises LeaseInUse: a guard refuses
+    :returns: the released lease, or None if nobody holds it or the holder has changed
+    :raises LeaseInUse: a guard objects
     :raises ValueError: the reason is empty
     :raises LeaseUnavailable: the store does not answer
     """

@@ -1,6 +1,6 @@
-"""What leases need to know about the job in which they are taken.
+"""What leases need to know about the attempt of a task or operation that acquires them.
 
-``locks`` runs no jobs. The app ``operations`` sets :data:`current` during each attempt.
+``locks`` runs no attempts. The app ``operations`` sets :data:`current` during each one.
 """
 
 from collections.abc import Iterator
@@ -12,39 +12,42 @@ from typing import Any, Protocol
 class Job(Protocol):
     """One attempt at an operation or at a durable Celery task."""
 
-    #: The leases that the job releases when its open transaction has ended, by their keys.
+    #: The leases that the attempt releases when its open transaction has ended, by their keys.
     kept_leases: dict[str, Any]
-    #: The wrappers of ``@leased`` on :attr:`function`, or on a step's, that it is inside of now.
+    #: The ``@leased`` wrappers of :attr:`function`, or of a step's function, that are running now.
     entered: set[object]
-    #: Those that have called their function in this attempt.
+    #: The ``@leased`` wrappers that have called their function in this attempt.
     begun: set[object]
 
     @property
     def function(self) -> object:
-        """The project's function that the job runs, with all its decorators."""
+        """The project's function that the attempt runs, with all its decorators."""
 
     @property
     def is_in_own_transaction(self) -> bool:
-        """Whether a transaction is open that Sekali has begun for the job."""
+        """Whether a transaction is open that Sekali has begun for the attempt."""
 
     @property
     def resource_lease(self) -> Any:
-        """The ``Lease`` that Sekali has taken for the job's resource, or None."""
+        """The ``Lease`` that Sekali has acquired for the call's ``resource``, or None."""
 
     @property
     def owner_prefix(self) -> str:
         """The hexadecimal digits that begin the owner token of each lease of this attempt."""
 
     def wait_if_own(self, key: str, holder: str, remaining: float) -> None:
-        """Raise an error that makes the job wait, if ``holder`` is one of its earlier attempts.
+        """Raise an error that defers the call, if ``holder`` is one of its earlier attempts.
 
-        Raise :class:`LeaseHeld` if it holds the lease as its resource, since no wait would help.
+        Raise :class:`LeaseHeld` if this very attempt holds the lease for its ``resource``, since no
+        wait would help.
         """
 
     def skip_or_wait(self, key: str, *, has_begun: bool) -> None:
-        """Record that the job skips its function, or raise an error that makes it wait.
+        """Record that the attempt skips its function, because another owner holds ``key``.
 
-        :param has_begun: the caller knows of earlier work. So may the job
+        If the call has already begun its work, raise an error that defers the call instead.
+
+        :param has_begun: whether the caller knows of such work. The attempt checks that too
         """
 
     def leased_function_began(self, wrapper: object, lease: Any) -> None:
@@ -54,10 +57,13 @@ class Job(Protocol):
         """Note that :attr:`function` has done its work, although its lease may turn out lost."""
 
     def leased_function_ended(self, wrapper: object) -> None:
-        """Release the resource's lease, if :attr:`function` has shared it and is now over."""
+        """Release the resource's lease, if :attr:`function` shared that lease and has ended."""
 
     def invalidate_early(self) -> None:
-        """Delete the cached values that the job declares, since its writes have committed."""
+        """Delete the cached values that the call invalidates, unless the call is ``atomic``.
+
+        Without a transaction, the function's writes have committed by the time it ends.
+        """
 
     def note_rows(self) -> None:
         """Remember the model arguments as they are before :attr:`function` is called."""
@@ -75,7 +81,7 @@ step_function: ContextVar[object] = ContextVar("step_function", default=None)
 
 @contextmanager
 def in_step(function: object) -> Iterator[None]:
-    """Surround the call of a step's function."""
+    """Set :data:`step_function` to ``function`` during the block."""
     token = step_function.set(function)
     try:
         yield
@@ -84,6 +90,6 @@ def in_step(function: object) -> Iterator[None]:
 
 
 def owner_prefix() -> str:
-    """Return the start of a new owner token, which is empty outside a job."""
+    """Return the prefix for a new owner token. The prefix is empty outside an attempt."""
     job = current.get()
     return "" if job is None else job.owner_prefix

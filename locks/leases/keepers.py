@@ -1,4 +1,4 @@
-"""What a lease needs to know about the request that keeps it until a commit.
+"""The interface through which a request keeps its leases until its transaction ends.
 
 :func:`locks.leases.requests.keyed_request` sets :data:`current`.
 """
@@ -10,16 +10,20 @@ from typing import Any, Protocol
 class Keeper(Protocol):
     """Postpones the release of leases. Each ``state`` is a ``LeaseState``."""
 
-    #: Whether its transaction has yet to end.
+    #: Whether the request's transaction is still open.
     is_open: bool
 
     def before_acquire(self, state: Any) -> None:
-        """Note an acquisition. If its lease is being kept, give it the owner that the store has."""
+        """Note that ``state`` is about to be acquired.
+
+        If the request still keeps a lease on that key, give ``state`` the kept lease's owner token,
+        so that the store grants it.
+        """
 
     def keep(self, backend: object, key: str, owner: str) -> bool | None:
-        """Take over a lease in place of its release, and return whether ``owner`` held it.
+        """Postpone a lease's release, and return whether ``owner`` held the lease.
 
-        None means that the caller must release it in the store.
+        None means that the lease is not kept, so the caller must release it in the store.
         """
 
 

@@ -1,4 +1,7 @@
-"""The lease, as its holder uses it."""
+"""The class :class:`Lease`, with which a holder acquires, renews and releases a lease.
+
+The store is the backend that keeps leases. Each acquisition has its own ``LeaseState``.
+"""
 
 import asyncio
 import math
@@ -39,7 +42,7 @@ MIN_TTL, MAX_TTL = 0.001, 86_400.0
 class Lease:
     """The right to work on ``key`` alone, for ``ttl`` seconds at a time.
 
-    A ``with`` block acquires it, keeps it renewed and releases it at the end::
+    A ``with`` block acquires the lease, keeps it renewed and releases it at the end::
 
         with Lease("report:42", ttl=30, wait=5) as lease:
             for row in rows:
@@ -62,7 +65,7 @@ class Lease:
     :param fenced: whether the lease gets a fence; None: yes, except for a caller that names the
         owner, because it has a fence of its own
     :param on_lost: called once for each loss, from the thread that notices it
-    :param reentrant: a ``with`` block shares the lease of an enclosing block or of its job's
+    :param reentrant: a ``with`` block shares the lease of an enclosing block or of its call's
         ``resource``, instead of raising :class:`LeaseHeld`, and doesn't release it
     :raises ValueError: the key, TTL, owner or wait is not valid
     """
@@ -98,8 +101,9 @@ class Lease:
         self._reentrant = reentrant
         # ``@leased`` sets this, so that a warning names the decorated function.
         self._function_name = ""
-        # ``@leased`` changes these two. It shares its job's resource without ``reentrant``, and
-        # spares a shared lease the request for a fence that the function cannot read.
+        # ``@leased`` overrides these two. It shares the lease of the call's ``resource`` even
+        # without ``reentrant``, and fetches a fence for a shared lease only if the function can
+        # read one.
         self._shares_resource = reentrant
         self._needs_shared_fence = self._fenced
         self._reset()
@@ -107,16 +111,16 @@ class Lease:
     def _reset(self) -> None:
         self._latest = self._new_state()
         self._thread = threading.local()
-        #: The acquisition of each task that is inside ``async with``.
+        #: The acquisition of each asyncio task that is inside ``async with``.
         self._tasks: dict[asyncio.Task[Any] | None, LeaseState] = {}
         #: The open ``with`` blocks of this object, the innermost last.
         self._blocks: list[Block] = []
-        #: The acquisition that a ``with`` block has shared, until this object makes its own.
+        #: The acquisition that a ``with`` block has borrowed. The next ``acquire()`` clears it.
         self._shared: LeaseState | None = None
         self._release_failed = False
 
     def _new_state(self) -> LeaseState:
-        # The owner is known before the first call, so that a repeated call changes nothing.
+        # Choose the owner token before asking the store, so that a retried request changes nothing.
         prefix = "" if self._named_owner else jobs.owner_prefix()
         claim = Claim(self.key, self._named_owner or _new_owner(prefix), self.ttl)
         state = LeaseState(claim, self._backend, self._on_lost and self._call_on_lost)
@@ -150,10 +154,10 @@ class Lease:
 
     @property
     def lost(self) -> bool:
-        """Whether the lease ended before it was released. True until the next acquire.
+        """Whether the lease ended before its release. Stays true until the next acquire.
 
-        Uses only the clock of this process. So it is also right after the process
-        was paused, or while the store does not respond.
+        This property reads only the local clock, so it works after the process was paused, or while
+        the store does not respond.
         """
         return self._state.lost
 
@@ -184,16 +188,19 @@ class Lease:
         if self._latest.foreign:
             if self._named_owner is not None and self._latest.may_be_stored:
                 raise LeaseError(f"The owner of {self.key!r} is the parent process.")
-            # Two children must not share an owner, also if the parent never used the lease.
+            # Start afresh in a forked child, even if the parent never used the lease. Two children
+            # must not share an owner token.
             self._reset()
         state = self._new_state()
-        # If this call fails, a release() after it must not free another thread's lease.
+        # Give this thread a state of its own first. If acquire() then fails, the thread's release()
+        # won't free another thread's lease.
         own = vars(self._thread).setdefault("state", state)
         with self._latest.lock:
             before = self._latest
             if before.held:
                 raise LeaseHeld(f"The lease on {self.key!r} is held already.")
-            # An object that outlives a job must not take the lease in that job's name.
+            # Don't reuse a token from another attempt, unless the store may still have it. A
+            # token's prefix names its attempt, and this object may outlive that attempt.
             fits = before.may_be_stored or before.owner_prefix == state.owner_prefix
             if fits and not before.released and (before is own or not before.lost):
                 state.claim = before.claim  # the store may have the lease under this owner
@@ -213,7 +220,8 @@ class Lease:
                 self._backend.wait(self._state.claim, refused, wait_left)
                 wait_left = self.wait - (boot_clock.now() - started)
                 if wait_left < MIN_TTL:
-                    wait_left = 0  # the last try; it also ends the wait in the store
+                    # try once more, which also takes this owner off the list of waiters
+                    wait_left = 0
         except BaseException as error:
             if isinstance(error, LeaseUnavailable):
                 counters.add("unavailable")
@@ -227,7 +235,7 @@ class Lease:
         return refused is None
 
     def _try(self, wait: float) -> Refused | None:
-        """Ask the store once. None means that it has granted the lease."""
+        """Ask the store for the lease. Return None if it was granted, or else ``Refused``."""
         state = self._state
         if keeper := keepers.open_keeper():
             keeper.before_acquire(state)
@@ -249,7 +257,7 @@ class Lease:
         try:
             self._backend.stop_waiting(self._state.claim)
         except LeaseUnavailable as error:
-            # The store drops the waiter when its wait would have ended.
+            # Only log the error: the store drops the waiter when its wait would have ended.
             log.debug("waiter_not_removed", extra={"resource": self.key, "reason": str(error)})
 
     def renew(self) -> None:
@@ -267,7 +275,7 @@ class Lease:
         self.check()
 
     def keep_renewed(self) -> None:
-        """Renew it in the background, as a ``with`` block does, until :meth:`stop_renewing`."""
+        """Renew the lease in the background, as ``with`` does, until :meth:`stop_renewing`."""
         if self._state is not self._shared:
             keep_renewed(self._state)
 
@@ -276,11 +284,11 @@ class Lease:
             stop_renewing(self._state)
 
     def release(self) -> bool:
-        """Release the lease. True if this object held it until now.
+        """Release the lease, and return whether this object still held it.
 
-        False: the lease was not held, was lost, or belongs to the parent process. Can be
-        called again. After :class:`LeaseUnavailable` it should be, because otherwise the
-        lease stays in the store until its TTL ends.
+        Returns False if the lease was not held, was lost, or belongs to the parent process. Calling
+        again is safe. Do so after :class:`LeaseUnavailable`, or the lease stays in the store until
+        its TTL ends.
         """
         if self._state.foreign:
             return False
@@ -298,7 +306,7 @@ class Lease:
             except LeaseUnavailable:
                 self._release_failed = True
                 raise
-            # A retry finds nothing if the first call has released the lease.
+            # If a retried release finds no lease, assume that the first try has released it.
             released_before = (
                 found is Release.ABSENT and in_time and (repeated or self._release_failed)
             )
@@ -310,7 +318,10 @@ class Lease:
     # --- as a context manager -----------------------------------------------------------
 
     def __enter__(self) -> Self:
-        """Acquire and keep renewed. Raises :class:`LeaseHeld`, :class:`LeaseUnavailable`."""
+        """Acquire the lease, or share one that is already held, and keep it renewed.
+
+        Raises :class:`LeaseHeld` or :class:`LeaseUnavailable`.
+        """
         if (block := self._borrow()) is not None:
             self._share(block)
             return self
@@ -321,8 +332,8 @@ class Lease:
                 raise self._held_by_this_thread() from None
             raise
         except BaseException:
-            # The store may have granted the lease: an answer was lost, or a time limit of
-            # the task interrupted the call.
+            # Release, because the store may have granted the lease although its reply was lost or a
+            # task's time limit interrupted acquire().
             self._release_or_log()
             raise
         if not acquired:
@@ -372,7 +383,10 @@ class Lease:
         )
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        """Release. Raises :class:`LeaseLost` if the block succeeded but the lease was lost."""
+        """Release the lease, unless this block only shared it.
+
+        Raises :class:`LeaseLost` if the block succeeded but the lease was lost.
+        """
         state, block = self._state, self._innermost_block()
         is_shared = block is not None and block.is_shared
         try:
@@ -390,7 +404,7 @@ class Lease:
             raise LeaseLost(f"The lease on {self.key!r} ended before the work did: {reason}.")
 
     def _end_block(self) -> None:
-        """Close the caller's innermost block of this object, and leave the lease as it is."""
+        """Forget the caller's innermost ``with`` block of this object, without a release."""
         if (block := self._innermost_block()) is None:
             return
         state = block.state
@@ -398,10 +412,13 @@ class Lease:
         blocks.end(block)
         state.on_lost_in_block.pop(block, None)
         if state is self._latest and not any(each.is_shared for each in self._blocks_under(state)):
-            self._shared = None  # the object was nested in itself, and its outer block goes on
+            # If ``with lease:`` was nested in itself, the outer block owns the lease again.
+            self._shared = None
 
     def _innermost_block(self) -> Block | None:
-        if not (found := self._blocks_under(self._state)):  # a block may call ``acquire()`` again
+        # If the block has called ``acquire()`` again, the state has changed. Then find the block by
+        # the thread, attempt and asyncio task that run it.
+        if not (found := self._blocks_under(self._state)):
             runner = blocks.current_runner()
             found = [block for block in self._blocks.copy() if block.runner == runner]
         return found[-1] if found else None
@@ -410,7 +427,7 @@ class Lease:
         return [block for block in self._blocks.copy() if block.state is state]
 
     async def __aenter__(self) -> Self:
-        """Like ``with``, on another thread."""
+        """Run :meth:`__enter__` on another thread, so that the event loop isn't blocked."""
 
         runner = blocks.current_runner()
 
@@ -426,16 +443,18 @@ class Lease:
         try:
             state = await asyncio.wrap_future(entering)
         except asyncio.CancelledError:
-            entering.add_done_callback(give_back)  # the thread goes on, and may get the lease
+            # The thread can't be cancelled, so release the lease if the thread still gets it.
+            entering.add_done_callback(give_back)
             raise
         self._tasks[asyncio.current_task()] = state
         return self
 
     async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        # An async generator may end the block in another task than it began it in.
+        # If this asyncio task has no entry, take the newest. An async generator may leave the block
+        # in a different task from the one that entered it.
         task = asyncio.current_task()
         state = self._tasks.pop(task) if task in self._tasks else self._tasks.popitem()[1]
-        if len(self._blocks_under(state)) > 1:  # an outer block of this object goes on
+        if len(self._blocks_under(state)) > 1:  # keep the entry for this object's outer block
             self._tasks[task] = state
         await asyncio.wrap_future(side_thread.start(partial(self._exit, state, error_type)))
 
@@ -447,7 +466,7 @@ class Lease:
         try:
             self.release()
         except LeaseUnavailable as error:
-            # The store drops the lease at the end of its TTL.
+            # Only log the error: the store drops the lease at the end of its TTL.
             log.warning("lease_not_released", extra={"resource": self.key, "reason": str(error)})
 
     def __repr__(self) -> str:
@@ -455,5 +474,8 @@ class Lease:
 
 
 def _new_owner(prefix: str) -> str:
-    """Return 32 hexadecimal digits. Projects store the token, so its form must not change."""
+    """Return a random owner token of 32 hexadecimal digits that starts with ``prefix``.
+
+    Projects store the token, so its format must not change.
+    """
     return prefix + secrets.token_hex(16)[len(prefix) :]

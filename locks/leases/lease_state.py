@@ -22,14 +22,13 @@ class _Phase(Enum):
 
 
 class LeaseState:
-    """The state of one lease by the clock of this process.
+    """The state of one acquisition of a lease, by the clock of this process.
 
-    ``claim`` and ``backend`` say what to ask of which store. Whoever calls the store holds
-    ``lock``, so that a renewal cannot find a key that was just released. ``on_lost`` is
-    called once for each loss, from the thread that notices it.
+    ``claim`` has the key, the owner and the TTL, and ``backend`` is the store. Hold ``lock`` while
+    calling the store, so that a renewal and a release can't overlap. ``on_lost`` is called once for
+    each loss, from the thread that notices the loss.
 
-    A forked child has a copy of its parent's state: there it is ``foreign``, and the child
-    holds nothing.
+    A forked child inherits a copy of the state. That copy is ``foreign``, and never counts as held.
     """
 
     def __init__(
@@ -38,20 +37,21 @@ class LeaseState:
         self.claim = claim
         self.backend = backend
         self.lock = threading.Lock()
-        #: Held by the outermost block under this lease; see :mod:`locks.leases.blocks`.
+        #: A lock that the outermost ``with`` block or ``@leased`` function under this lease holds.
+        #: See :mod:`locks.leases.blocks`.
         self.borrower = threading.Lock()
         #: The ``on_lost`` of each open block that shares this lease.
         self.on_lost_in_block: dict[object, Callable[[], object]] = {}
         self.fence = 0
-        #: The start of the owner token, which stands for the attempt of a job that has made it.
+        #: The start of the owner token, which identifies the attempt that created the token.
         self.owner_prefix = ""
-        #: The holder has read the fence, and so is taken to guard its writes with it.
+        #: Whether the holder has read ``fence``. If so, its writes are assumed to be fenced.
         self.is_fence_used = False
         #: The store's last answer, if another owner had the lease.
         self.refusal: Refused | None = None
-        #: The request that keeps the lease after its release, until a commit.
+        #: The request that postpones the release in the store until its transaction commits.
         self.keeper: Keeper | None = None
-        #: It counts as released, but another state stands for the same lease in the store.
+        #: Whether another ``LeaseState`` has taken over the lease. This one counts as released.
         self.is_handed_over = False
         self._on_lost = on_lost
         self._pid = os.getpid()
@@ -87,11 +87,11 @@ class LeaseState:
         return not self.lost and self._phase is _Phase.HELD
 
     def remaining(self) -> float:
-        """Seconds until the lease ends; 0.0 if it is not held."""
+        """Return the seconds until the lease ends, or 0.0 if it is not held."""
         return max(0.0, self._ends_at - boot_clock.now()) if self.held else 0.0
 
     def why_not_held(self) -> str:
-        """The reason, for an error message."""
+        """Return a reason for an error message, such as "its time ran out"."""
         if self.foreign:
             return "it belongs to the parent process"
         return self._loss or self._phase.value
@@ -105,16 +105,16 @@ class LeaseState:
     # --- changes ------------------------------------------------------------------------
 
     def request(self) -> None:
-        """The store is about to be asked for the lease."""
+        """Note that the store is about to be asked for the lease."""
         self._phase = _Phase.REQUESTED
         self._loss = ""
 
     def refuse(self) -> None:
-        """Another owner has the lease."""
+        """Note that the store has replied that another owner holds the lease."""
         self._phase = _Phase.FREE
 
     def grant(self, fence: int, sent: float) -> bool:
-        """The store has granted the lease. False if the answer came too late to use it.
+        """Mark the lease as held, or return False if it expired before the reply came.
 
         :param sent: when the request was sent, by :mod:`boot_clock`
         """
@@ -125,26 +125,27 @@ class LeaseState:
         return True
 
     def extend(self, sent: float) -> None:
-        """The store has renewed the lease. Changes nothing if it is lost already."""
+        """Note a renewal that was requested at ``sent``. A lost lease stays lost."""
         if self.held:
             self._ends_at = self._end(sent)
 
     def take_away(self) -> None:
-        """The store has no lease of this owner any more."""
+        """Mark the lease as lost, because the store no longer has it for this owner."""
         self._lose("the store does not have it, or has another owner for it", "lost_taken")
 
     def release(self) -> None:
-        """The store was asked to release the lease, and answered."""
+        """Mark the lease as released, unless it was already lost."""
         if self._phase is not _Phase.LOST:
             self._phase = _Phase.RELEASED
 
     def hand_over(self) -> None:
-        """Another state goes on with the lease."""
+        """Mark this state as released, because another ``LeaseState`` takes over the lease."""
         self.is_handed_over = True
         self.release()
 
     def _end(self, sent: float) -> float:
-        # Earlier than in the store: its clock may drift, and Redis rounds to milliseconds.
+        # Let the lease end slightly earlier here than in the store. The store's clock may drift,
+        # and Redis rounds to milliseconds.
         ttl = self.claim.ttl
         return sent + ttl - 0.01 * ttl - min(0.002, 0.1 * ttl)
 

@@ -2,8 +2,9 @@
 
 from functools import partial
 
-#: The attribute in which a function has the wrapper of each of its ``@leased``. ``functools.wraps``
-#: copies it to the decorators above, and so to the function that a job runs.
+#: The name of the function attribute that lists a function's ``@leased`` wrappers.
+#: ``functools.wraps`` copies the attribute to outer decorators, so the outermost function has it
+#: too.
 ATTRIBUTE = "sekali_leases"
 
 
@@ -15,5 +16,5 @@ def of(function: object) -> tuple[object, ...]:
 
 
 def ends_with_lease(function: object) -> bool:
-    """Whether ``@leased`` is its outermost decorator, so that no code follows the release."""
+    """Return whether ``@leased`` is the outermost decorator, so no code follows the release."""
     return getattr(function, "__func__", function) in of(function)

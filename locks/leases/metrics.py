@@ -9,9 +9,9 @@ from locks.leases.retry import retry_once
 
 
 def totals(backend: Backend | str | None = None) -> dict[str, int]:
-    """Every counter of ``leases/counters.py``, summed over all processes.
+    """Return every counter of ``leases/counters.py``, summed over all processes.
 
-    Includes what this process has not sent yet. The counters start again at zero when the
+    The sums include what this process has not sent yet. The counters start again at zero when the
     lease server loses its data. Raises :class:`locks.LeaseUnavailable`.
     """
     summed = Counter(retry_once(backend_for(backend).counts))

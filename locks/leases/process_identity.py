@@ -17,13 +17,13 @@ def set_process_name(name: str) -> None:
 
 
 def process_name() -> str:
-    """The name given by :func:`set_process_name`, or an empty string."""
+    """Return the name given by :func:`set_process_name`, or an empty string."""
     return _names[0] if _names else ""
 
 
 @cache
 def identity_json() -> str:
-    """JSON list of host, pid and name."""
+    """Return this process's host, pid and name as a JSON list."""
     return json.dumps([HOST, os.getpid(), process_name()])
 
 

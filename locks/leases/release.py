@@ -20,7 +20,7 @@ def release(key: str, owner: str, *, backend: Backend | str | None = None) -> bo
 
 
 def release_from(backend: Backend, key: str, owner: str) -> tuple[Release, bool]:
-    """Release ``key`` in this store. Returns what was found, and whether a retry found it."""
+    """Release ``key`` in ``backend``. Return the outcome, and whether a retry was needed."""
     tries = 0
 
     def call() -> Release:

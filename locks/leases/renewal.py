@@ -14,8 +14,8 @@ from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
 
-#: The background renews a lease this many times per TTL, and after a failure four times as
-#: often.
+#: How many times per TTL the background thread renews a lease. After a failure, the thread tries
+#: four times as often.
 _RENEWALS_PER_TTL = 3
 
 
@@ -40,9 +40,9 @@ def renew(leases: Sequence[LeaseState]) -> None:
 
 
 def is_still_held(lease: LeaseState) -> bool:
-    """Ask the store by renewing the lease. If it does not respond, the clock decides.
+    """Renew the lease to learn whether it is still held. The caller holds the lease's lock.
 
-    The caller holds the lease's lock.
+    If the store does not respond, the local clock decides.
     """
     if lease.held:
         with suppress(LeaseUnavailable):
@@ -96,11 +96,11 @@ def _due_in(lease: LeaseState, renewed: bool) -> float | None:
         return None
     remaining, interval = lease.remaining(), lease.claim.ttl / _RENEWALS_PER_TTL
     if renewed:
-        # The interval begins with the request, not with its answer. So an answer that was
-        # read late, because the interpreter was busy, does not delay the next renewal.
+        # Count the interval from the request, not from the reply. Then a reply that was read late,
+        # because the interpreter was busy, does not delay the next renewal.
         return max(0.0, remaining - (lease.claim.ttl - interval))
     return min(interval / 4, remaining)
 
 
-# The Postgres backend opens a database connection for the thread.
+# ``at_end`` closes the database connection that the PostgreSQL backend opens in the thread.
 _thread: RenewalThread[LeaseState] = RenewalThread(_renew_all, at_end=connections.close_all)

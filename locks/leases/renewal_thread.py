@@ -1,4 +1,4 @@
-"""One background thread for each process, which renews everything that is due."""
+"""The background thread, one in each process, that renews leases when they are due."""
 
 import os
 import threading
@@ -35,7 +35,7 @@ class RenewalThread(Generic[T]):
         self._renew = renew
         self._at_end = at_end
         self._reset()
-        # A forked child has neither the thread nor the leases of its parent.
+        # Start empty after a fork, since the child has neither the thread nor the parent's leases.
         os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
@@ -70,7 +70,8 @@ class RenewalThread(Generic[T]):
             try:
                 answers = self._renew(items)
             except BaseException:
-                # If this thread ended, every lease of the process would expire.
+                # Survive any error and try again in a second. If this thread ended, every lease of
+                # the process would expire.
                 log.exception("renewal_failed")
                 answers = [(item, 1.0) for item in items]
             with self._changed:
@@ -83,7 +84,7 @@ class RenewalThread(Generic[T]):
                         self._due[item] = boot_clock.now() + seconds
 
     def _next(self) -> list[T]:
-        """Wait until items are due. Returns none when the thread may end."""
+        """Wait until items are due, and return them. An empty list tells the thread to end."""
         with self._changed:
             while True:
                 now = boot_clock.now()

@@ -1,7 +1,8 @@
-"""Keeps the leases of a request until the transaction of its idempotency key has ended.
+"""Keeps a request's leases until the transaction that stores its idempotency key has ended.
 
-Without a key, a view's writes have committed when it releases a lease. With one they have not, and
-the next holder would read old rows. So the view sees a release, while the store keeps the lease.
+An ordinary view's writes have committed by the time it releases a lease. With an idempotency key,
+the whole view runs in one transaction, so the next holder would read old rows. Therefore the lease
+only appears released to the view, while the store keeps it until the commit.
 """
 
 import threading
@@ -34,7 +35,8 @@ class RequestLeases:
         self._taken: dict[tuple[int, str, str], LeaseState] = {}
         #: The leases that the view has released, by backend and key.
         self._kept: dict[tuple[int, str], LeaseState] = {}
-        #: Those, and the acquisitions that continue them. None may be lost before the commit.
+        #: The leases that must not be lost before the commit: the kept ones, and those with which
+        #: the view has acquired a kept key again.
         self._needed: list[LeaseState] = []
 
     def before_acquire(self, state: LeaseState) -> None:
@@ -66,9 +68,11 @@ class RequestLeases:
         return True
 
     def confirm(self) -> None:
-        """Check the leases, and have the commit release them. Call it last in the transaction.
+        """Check that the kept leases are still held, and release them after the commit.
 
-        :raises LeaseLost: one that the view has released has ended since, so roll back
+        Call this method last in the transaction.
+
+        :raises LeaseLost: a kept lease has ended, so the caller must roll back
         """
         if not self._needed:
             self.is_open = False
@@ -78,7 +82,8 @@ class RequestLeases:
                 if not (state.is_handed_over or is_still_held(state)):
                     key, reason = state.claim.key, state.why_not_held()
                     raise LeaseLost(f"The lease on {key!r} ended before the commit: {reason}.")
-        # The next holder must read no stale value, and a later hook may send a job that needs one.
+        # Release right after the cache invalidations, so that the next holder reads no stale value.
+        # The remaining on_commit callbacks follow, since one may send a call that needs the lease.
         transaction.on_commit(self.release)
         run_last_hook_after_invalidations(self._db)
 
@@ -92,11 +97,15 @@ class RequestLeases:
             key = kept.claim.key
             try:
                 release_from(kept.backend, key, kept.claim.owner)
-            except LeaseUnavailable as error:  # the store drops it at the end of its TTL
+            except LeaseUnavailable as error:  # the store drops the lease at the end of its TTL
                 log.warning("lease_not_released", extra={"resource": key, "reason": str(error)})
 
     def end(self) -> None:
-        """Release the leases, unless their commit is that of ``ATOMIC_REQUESTS``, which follows."""
+        """Release the kept leases, unless an outer transaction has yet to commit.
+
+        That is the case with ``ATOMIC_REQUESTS``. Its commit, or else the end of the request, then
+        releases the leases.
+        """
         self._close()
         if not self._kept:
             return
@@ -115,7 +124,10 @@ class RequestLeases:
 
 @contextmanager
 def keyed_request() -> Iterator[RequestLeases]:
-    """Surround the ``atomic()`` block of a request that has an idempotency key."""
+    """Postpone the release of leases during a request that has an idempotency key.
+
+    Put this context manager around the request's ``atomic()`` block.
+    """
     request = RequestLeases()
     token = keepers.current.set(request)
     try:
@@ -131,6 +143,9 @@ _awaiting_commit = threading.local()
 
 
 def _release_after_rollback(**_: object) -> None:
-    """Django has no hook for a rollback, so the end of the request stands in for it."""
+    """Release the leases that still wait for a commit when the request finishes.
+
+    Django has no callback for a rollback, so ``request_finished`` serves as one.
+    """
     if request := vars(_awaiting_commit).pop("request", None):
         request.release()

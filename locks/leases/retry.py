@@ -1,4 +1,4 @@
-"""Repeating a call to a store whose answer was lost."""
+"""Retries a request to the lease store when the reply was lost."""
 
 from collections.abc import Callable
 from typing import TypeVar

@@ -1,4 +1,4 @@
-"""Blocking calls for async code, where Django refuses to use the database."""
+"""Runs blocking functions on another thread, since Django forbids queries in an event loop."""
 
 import asyncio
 import contextvars
@@ -15,9 +15,12 @@ T = TypeVar("T")
 
 
 def start(function: Callable[[], T]) -> Future[T]:
-    """Call it on a new thread. In a pool, those who wait for a lease could keep out its release."""
+    """Call ``function`` on a new thread, and return a future for the result.
+
+    A thread pool could fill up with waiters for a lease, and have no thread left to release it.
+    """
     future: Future[T] = Future()
-    future.set_running_or_notify_cancel()  # so that it cannot be cancelled
+    future.set_running_or_notify_cancel()  # a running future can't be cancelled
 
     def run() -> None:
         try:

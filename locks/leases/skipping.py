@@ -9,11 +9,13 @@ log = GuardedLogger(__name__)
 
 
 def skip(key: str, wrapper: object, job: jobs.Job | None, reason: str) -> bool:
-    """Note a skip, or return False if the caller must raise ``LeaseHeld``.
+    """Log that the function is skipped and return True, or return False if it must not be.
 
-    Work that has begun is never skipped, since it would stay half done.
+    After False, the caller raises ``LeaseHeld``. Steps and work that has begun are never skipped,
+    since the work would stay half done. A stored call that has begun is deferred instead, by an
+    exception from ``job``.
 
-    :param job: the job whose own function ``wrapper`` is. It raises an error if it must wait
+    :param job: the current attempt, if ``wrapper`` decorates that attempt's own function
     :param reason: says who holds the lease
     """
     if wrapper in marks.of(jobs.step_function.get()):
@@ -21,14 +23,14 @@ def skip(key: str, wrapper: object, job: jobs.Job | None, reason: str) -> bool:
     is_continued = _continues_celery_call(wrapper)
     if job is not None:
         job.skip_or_wait(key, has_begun=is_continued or wrapper in job.begun)
-    elif is_continued:  # a call that is not stored cannot wait
+    elif is_continued:  # a Celery call that Sekali hasn't stored can't be deferred
         return False
     log.info("leased_work_skipped", extra={"resource": key, "reason": reason})
     return True
 
 
 def _continues_celery_call(wrapper: object) -> bool:
-    """Whether it is the running task's function, and that follows ``retry()`` or ``replace()``."""
+    """Return whether ``wrapper`` decorates the running task, in a retry or after ``replace()``."""
     task = current_task
     if not task or wrapper not in marks.of(task.run):
         return False

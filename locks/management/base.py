@@ -12,9 +12,10 @@ from sekali.database import is_outage
 
 
 class ReportCommand(BaseCommand):
-    """Exits quietly when the reader of its output does, as in ``manage.py ... | head``.
+    """A command that exits quietly on a broken pipe, as in ``manage.py ... | head``.
 
-    Operators run these commands during an outage, so that gets a message instead of a traceback.
+    If the database is unavailable, the command prints a message instead of a traceback, since
+    operators run these commands during outages.
     """
 
     def execute(self, *args: Any, **options: Any) -> Any:
@@ -28,7 +29,7 @@ class ReportCommand(BaseCommand):
             finally:
                 sys.stdout.flush()
         except BrokenPipeError:
-            # Python flushes once more when it exits.
+            # Redirect stdout to /dev/null, or Python's flush at exit would fail again.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             sys.exit(128 + signal.SIGPIPE)
         except Exception as error:

@@ -5,8 +5,8 @@ import os
 
 
 def login_name() -> str:
-    """The login on this machine. A container may run under a number that has no name."""
+    """Return the user's login name, or "uid 1000" for a user without one, as in a container."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # until Python 3.12, and since 3.13
+    except (KeyError, OSError):  # KeyError until Python 3.12, OSError since 3.13
         return f"uid {os.getuid()}"

@@ -6,7 +6,7 @@ from sekali.one_line import one_line
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """One line for each row, with cells padded to the width of their column."""
+    """Yield one line for each row, with cells padded to the width of their column."""
     rows = [[one_line(cell) for cell in cells] for cells in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for cells in rows:

@@ -9,7 +9,8 @@ class Migration(PostgresMigration):
     dependencies = []
 
     operations = [
-        # Each number stands for a block of fences (locks/leases/fence_blocks.py).
+        # Each number from this sequence reserves a block of 1,000 fences for leases (see
+        # locks/leases/fence_blocks.py).
         migrations.RunSQL(
             sql="CREATE SEQUENCE locks_fence AS bigint START 1000 INCREMENT 1000 CACHE 1",
             reverse_sql="DROP SEQUENCE locks_fence",

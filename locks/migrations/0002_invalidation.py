@@ -2,7 +2,8 @@ from django.db import migrations, models
 
 from sekali.migration import PostgresMigration
 
-# Rows come and go with every write; what is dead must not pile up in front of the due ones.
+# Vacuum this table often. Each invalidation inserts and deletes a row, and the search for due rows
+# would otherwise have to skip many dead ones.
 VACUUM = """
 ALTER TABLE locks_invalidation SET (
     autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 1000,

@@ -1,8 +1,8 @@
-"""What a store of leases must be able to do.
+"""The interface of a backend, which stores leases.
 
-A backend remembers nothing about a lease: ``locks.Lease`` does. Each method is one attempt,
-and the caller may repeat it, so a second call must not change the store again. Every method
-raises :class:`locks.LeaseUnavailable` when the store does not answer.
+A backend object remembers nothing about a lease: ``locks.Lease`` does. Each method tries once, and
+the caller may repeat it, so a second call must not change the store again. Every method raises
+:class:`locks.LeaseUnavailable` when the store does not answer.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,7 +22,7 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class Granted:
-    """The claim has the key. ``fence`` is 0 when no fence was requested."""
+    """The reply that the owner now holds the key. ``fence`` is 0 if none was requested."""
 
     fence: int
 
@@ -41,7 +41,7 @@ class Refused:
 
 
 class Release(Enum):
-    """What a release found."""
+    """The outcome of trying to release a lease."""
 
     DONE = "the owner had the key, and it is free now"
     ABSENT = "nobody had the key"
@@ -72,19 +72,19 @@ class Backend(Protocol):
         """
 
     def renew(self, claims: Sequence[Claim]) -> list[bool]:
-        """Start the TTL again. Returns for each claim whether its owner still had the key."""
+        """Restart each claim's TTL, and return for each whether its owner still held the key."""
 
     def release(self, key: str, owner: str) -> Release:
         """Free the key if ``owner`` has it, and wake up one waiter."""
 
     def wait(self, claim: Claim, refused: Refused, seconds: float) -> None:
-        """Return when it makes sense to try again, after about ``seconds`` at most."""
+        """Block until another ``acquire()`` is worth trying, for about ``seconds`` at most."""
 
     def stop_waiting(self, claim: Claim) -> None:
         """Remove the claim from the list of waiters."""
 
     def held(self) -> Iterator[HeldLease]:
-        """All leases that are held now, in any order."""
+        """Yield all leases that are held now, in any order."""
 
     def counts(self) -> dict[str, int]:
-        """The counters (``leases/counters.py``) that all processes have sent."""
+        """Return the totals of the counters (``leases/counters.py``) that processes have sent."""

@@ -1,9 +1,11 @@
-"""Leases as rows in Postgres, by the clock of the database.
+"""Stores leases as rows in PostgreSQL, which expire by the database's clock.
 
-Every call is one statement in a transaction of its own. So it works behind a pooler that
-lends a session only for a transaction, where session-level advisory locks do not. It cannot
-be used inside a transaction: other sessions would see the lease only after the commit. A view does
-not choose the transaction of an idempotency key, so there each call gets a connection of its own.
+Every statement is a transaction of its own. So the backend works behind a pooler in transaction
+mode, where session-level advisory locks do not.
+
+Inside a transaction, the backend raises ``LeaseError``, because other connections would see the
+lease only after the commit. The exception is the transaction that Sekali opens for a request with
+an idempotency key. The view can't avoid that transaction, so each statement gets a new connection.
 """
 
 import os
@@ -30,8 +32,9 @@ _PAUSES = 0.1, 0.5
 class PostgresBackend:
     """See :class:`locks.leases.backends.interface.Backend`."""
 
-    # The fence is drawn while the row is locked. If the row has changed meanwhile, Postgres
-    # evaluates the statement again. So fences grow in the order in which leases are granted.
+    # The statement takes the next fence while it holds the row's lock. If the row has changed
+    # meanwhile, PostgreSQL evaluates the statement again. So fences grow in the order in which
+    # leases are granted.
     _ACQUIRE = """
     WITH granted AS (
         UPDATE locks_lease SET
@@ -116,9 +119,9 @@ class PostgresBackend:
         return Release.DONE if rows[0][0] else Release.FOREIGN
 
     def wait(self, claim: Claim, refused: Refused, seconds: float) -> None:  # noqa: ARG002
-        """Sleep for a random time, because a release wakes up nobody here.
+        """Sleep for a random time, because this backend can't wake a waiter on a release.
 
-        ``LISTEN`` would need a session, which a pooler does not give.
+        ``LISTEN`` would need a dedicated connection, which a pooler does not provide.
         """
         time.sleep(min(seconds, random.uniform(*_PAUSES)))  # noqa: S311
 
@@ -136,7 +139,7 @@ class PostgresBackend:
         return (HeldLease(*row) for row in _run(self._HELD))
 
     def counts(self) -> dict[str, int]:
-        """No counters: a write for each would cost too much."""
+        """Return no counters. This backend stores none, since the writes would cost too much."""
         return {}
 
 
@@ -173,7 +176,8 @@ def _connection() -> Iterator[Any]:
         try:
             yield connection
         except (OperationalError, InterfaceError) as error:
-            close_as_lost(connection)  # it may be broken; the next call opens another one
+            # The connection may be broken, so let the next statement open a new one.
+            close_as_lost(connection)
             raise LeaseUnavailable(f"The database did not respond: {error}") from error
         except DatabaseError as error:
             raise LeaseUnavailable(f"The database refused: {error}", answered=True) from error

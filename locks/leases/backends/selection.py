@@ -12,9 +12,9 @@ _IN_MEMORY = MemoryBackend()
 
 
 def backend_for(choice: "Backend | str | None") -> Backend:
-    """The backend with this name, or the one of the settings for None.
+    """Return the backend with this name, or ``settings.LOCKS_BACKEND`` for None.
 
-    A backend object is returned as it is. Raises :class:`ValueError` for an unknown name.
+    A backend object is returned as it is. An unknown name raises :class:`ValueError`.
     """
     if choice is None:
         choice = conf.LOCKS_BACKEND

@@ -29,7 +29,7 @@ _COLUMNS = (
     "invalidated by",
     "without the cache",
 )
-#: The most important counters. --json has all of them.
+#: The counters that the table of --state shows. --json has all counters.
 _COUNTERS = (
     "hit",
     "stale",
@@ -45,9 +45,9 @@ _COUNTERS = (
     "audited",
     "mismatched",
 )
-#: Random keys of the cache server that --compare looks at.
+#: How many random keys of the cache server --compare looks at.
 _SAMPLE = 1_000
-#: Values between two lines of progress.
+#: --compare --all prints a line of progress after this many values.
 _PROGRESS_STEP = 1_000
 
 
@@ -95,7 +95,7 @@ class Command(ReportCommand):
 
     def _compare(self, chosen: Sequence[CacheEntry[Any]], *, everything: bool) -> None:
         try:
-            if not chosen:  # the project may have no cache server
+            if not chosen:  # with no entries, don't connect: there may be no cache server
                 found = Comparison()
             elif everything:
                 found = self._compare_all(chosen)
@@ -105,7 +105,7 @@ class Command(ReportCommand):
             raise CommandError(f"The cache does not respond. {error}") from error
         except ImproperlyConfigured as error:
             raise CommandError(str(error)) from error
-        # A sample also meets the values of entries that were not chosen.
+        # Also list entries that weren't asked for, if the random sample found wrong values in them.
         names = dict.fromkeys([*(entry.name for entry in chosen), *found.mismatched])
         rows = [(name, str(found.compared[name]), str(found.mismatched[name])) for name in names]
         self._table(("entry", "compared", "wrong"), rows)
@@ -145,7 +145,7 @@ class Command(ReportCommand):
         return found
 
     def _remark(self, text: str) -> None:
-        """Write to stderr, since programs read the table, but not in the colour of an error."""
+        """Write a note to stderr, uncoloured, so that stdout has only the table for programs."""
         self.stderr.write(text, style_func=str)
 
     def _show_state(self, chosen: Sequence[CacheEntry[Any]], *, as_json: bool) -> None:
@@ -193,7 +193,7 @@ class Command(ReportCommand):
 
 
 def _entries_named(names: Sequence[str]) -> list[CacheEntry[Any]]:
-    """The entries with these names, or all entries if there are no names."""
+    """Return the cache entries with these names, or all entries if there are no names."""
     known = {entry.name: entry for entry in entries()}
     if unknown := [name for name in names if name not in known]:
         raise CommandError(f"{unknown[0]!r} is not a cache entry. Choose from: {', '.join(known)}.")

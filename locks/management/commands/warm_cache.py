@@ -55,7 +55,7 @@ class Command(ReportCommand):
 
 
 def _hot_entries(names: list[str]) -> list[CacheEntry[Any]]:
-    """The entries with these names, or all that declare hot values if there are no names."""
+    """Return the named cache entries, or without names, all entries that declare ``hot``."""
     hot = {entry.name: entry for entry in entries() if entry.hot is not None}
     for name in names:
         if name not in hot:

@@ -27,30 +27,32 @@ _ACQUIRE = LuaScript(__file__, "acquire")
 _RENEW = LuaScript(__file__, "renew")
 _RELEASE = LuaScript(__file__, "release")
 
-#: How many blocks of fences one acquire requests before it gives up. It needs more than one
-#: only if the server loses its data or is replaced in between.
+#: How many blocks of fence numbers one ``acquire()`` fetches from the database before it gives up.
+#: More than one is needed only if the server loses its data or is replaced in between.
 _MAX_BLOCKS = 3
 
-#: Seconds between the tries of two waiters when a lease expires without a release.
+#: Seconds of random delay for each waiter, so that waiters don't all try at once when a lease
+#: expires without a release.
 _SPREAD = 0.01
 
-#: Threads of a process that wait on the server, each on a connection. Further ones poll.
+#: How many threads of a process may block in ``BLPOP``, each on a connection. Further waiters poll.
 _MOST_BLOCKED = 128
-#: Seconds between two of their tries: least and most.
+#: The shortest and the longest pause of a waiter that polls, in seconds.
 _PAUSES = 0.1, 0.5
 
 _HELD_FIELDS = ("owner", "who", "fence", "since")
 
 
 class _Limits:
-    """What only some threads of a process may do at once."""
+    """Limits how many threads of this process fetch fences or block on the server at once."""
 
     def __init__(self) -> None:
         self._reset()
         os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
-        #: Each fetch of fences opens a database connection, and one block serves all threads.
+        #: Lets one thread fetch fences at a time. Each fetch opens a database connection, and one
+        #: block of fences serves all threads.
         self.fetching = threading.Lock()
         self.waiting = threading.Semaphore(_MOST_BLOCKED)
 
@@ -145,7 +147,11 @@ class ValkeyBackend:
 
 
 def _with_new_fences(ask: Callable[[str], Any], patience: float) -> Any:
-    """Ask again with a block of fences, unless another thread brings one first."""
+    """Repeat an acquire for which the server had no fences left, and return the reply.
+
+    The first try brings no new block of fences, since another thread may have supplied one
+    meanwhile. Each further try brings a block from the database.
+    """
     fetching = _limits.fetching
     if not fetching.acquire(timeout=patience):
         raise LeaseUnavailable("No fences from the database in time.", answered=True)
@@ -163,9 +169,9 @@ def _with_new_fences(ask: Callable[[str], Any], patience: float) -> Any:
 
 @contextmanager
 def _counts_to_send() -> Iterator[list[str | int]]:
-    """The unsent counts as the scripts take them: name, amount, name, amount, …
+    """Yield the unsent counts as the Lua scripts take them, such as ``["acquired", 2]``.
 
-    If the block fails, the counts stay unsent.
+    If the ``with`` block raises, the counts are kept for a later command.
     """
     taken: Counter[str] = counters.take()
     try:
@@ -183,7 +189,7 @@ def _read_leases(server: Server, names: list[bytes]) -> Iterator[HeldLease]:
     now = int(seconds) + int(microseconds) / 1e6
     for name, fields, remaining in zip(names, answers[::2], answers[1::2], strict=True):
         if remaining < 0:
-            continue  # it ended after the scan
+            continue  # the lease ended after the scan
         owner, who, fence, since = (field.decode() for field in fields)
         host, pid, process_name = json.loads(who)
         yield HeldLease(

@@ -1,4 +1,4 @@
-"""Connections to the lease server, with short time-outs and no retries."""
+"""Connections to the lease server, with short timeouts and no retries."""
 
 import math
 from typing import Any
@@ -15,10 +15,10 @@ from sekali.conf import conf
 
 
 def server_for(ttl: float | None = None) -> "Server":
-    """The server at ``settings.LOCKS_URL``, with a time-out that fits leases of this TTL.
+    """Return the server at ``settings.LOCKS_URL``, with a timeout that suits this TTL.
 
-    The time-out is ``settings.LOCKS_TIMEOUT`` (seconds), halved until it is at most a quarter
-    of the TTL. It is halved so that leases with different TTLs have few time-outs.
+    The timeout is ``settings.LOCKS_TIMEOUT`` (seconds), halved until it is at most a quarter of the
+    TTL. Halving keeps the number of distinct timeouts small, however many TTLs there are.
     """
     timeout = conf.LOCKS_TIMEOUT
     while ttl is not None and timeout > ttl / 4:
@@ -27,13 +27,13 @@ def server_for(ttl: float | None = None) -> "Server":
 
 
 class Server:
-    """Calls that wait at most ``timeout`` seconds for each answer. Safe for threads."""
+    """A thread-safe client of the lease server, which waits ``timeout`` seconds for a reply."""
 
     def __init__(self, url: str, timeout: float) -> None:
         self._url, self._timeout = url, timeout
 
     def run(self, script: LuaScript, keys: list[str], arguments: list[str | int]) -> Any:
-        """Run a script by its hash: one round trip, or two if the server does not have it yet.
+        """Run a Lua script by its hash, with a second round trip if the server doesn't know it.
 
         Raises :class:`LeaseUnavailable`.
         """
@@ -48,7 +48,8 @@ class Server:
 
     def pipeline(self, commands: list[Command], blocks: float = 0) -> list[Any]:
         """Run commands in one round trip. If one fails, its answer is the error."""
-        # Rounded up to a power of two, since `shared_pool` remembers each time-out.
+        # Round the blocking time up to a power of two, since ``shared_pool()`` keeps an object for
+        # each distinct timeout.
         blocks = blocks and 2 ** math.ceil(math.log2(max(blocks, 1)))
         pool = shared_pool(self._url, self._timeout + blocks, self._timeout, blocking=bool(blocks))
         try:
