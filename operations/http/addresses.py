@@ -1,4 +1,4 @@
-"""Where the project has put the API and the admin."""
+"""Finds the URLs under which the project has mounted Sekali's REST API and the admin."""
 
 from collections.abc import Iterator
 from functools import lru_cache
@@ -15,7 +15,7 @@ DEAD_LETTERS = "sekali-dead-letters"
 
 
 def operations_url(request: HttpRequest) -> str:
-    """The path of the list of operations; empty if the project does not include it."""
+    """Return the path of the REST API's list of calls, or "" if the URLconf lacks it."""
     match = request.resolver_match
     resolver = get_resolver(getattr(request, "urlconf", None))
     arguments = tuple((name, str(value)) for name, value in match.kwargs.items()) if match else ()
@@ -26,7 +26,10 @@ def operations_url(request: HttpRequest) -> str:
 def _operations_url(
     resolver: URLResolver, _path: str, arguments: tuple[tuple[str, str], ...]
 ) -> str:
-    """``_path`` is part of the cache's key, since it contains the script prefix and language."""
+    """Reverse the list's URL, filling its prefix from the current request's URL arguments.
+
+    ``_path`` only extends the cache key, since the result depends on script prefix and language.
+    """
     for name, parameters in _mounts(resolver, OPERATIONS):
         try:
             kwargs = {key: value for key, value in arguments if key in parameters}
@@ -43,7 +46,7 @@ def serves_staff_routes() -> bool:
 
 
 def _mounts(entry: Any, wanted: str) -> Iterator[tuple[str, set[str]]]:
-    """Yield the URL's name with its namespaces, and the parameters of its prefix."""
+    """Yield the namespaced name and the prefix's parameters of each URL named ``wanted``."""
     if isinstance(entry, URLResolver):
         namespace = f"{entry.namespace}:" if entry.namespace else ""
         for inner in entry.url_patterns:

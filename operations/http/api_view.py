@@ -28,12 +28,12 @@ from operations.models import Operation
 class ApiView(APIView):
     """Reads strict JSON of limited size, logs each request, and reports errors as problems.
 
-    Authentication and permissions are the project's. Anonymous callers are refused even where the
+    Authentication and permissions are the project's. Anonymous callers are rejected even where the
     project's default is ``AllowAny``: a view admits them by listing ``AllowAny`` in its own
     ``permission_classes``, or by having no permission or authentication classes.
 
-    ``ATOMIC_REQUESTS`` does not apply, since an operation must be committed before the response
-    reports it or waits for it.
+    ``ATOMIC_REQUESTS`` does not apply, since a call must be committed before the response reports
+    it or waits for it.
     """
 
     parser_classes = [StrictJSONParser]
@@ -44,7 +44,8 @@ class ApiView(APIView):
     versioning_class = None
     #: Tells ``DjangoModelPermissions``, a common default, which permissions to require.
     queryset = Operation.objects.none()
-    #: Two users of one browser may get the same ETag for the same URL.
+    #: The ``Vary`` header. It names ``Authorization`` because two users of one browser may get the
+    #: same ETag for the same URL.
     vary = "Authorization, Prefer"
 
     @classmethod
@@ -60,7 +61,7 @@ class ApiView(APIView):
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
         if issubclass(cast("type", APIView.versioning_class or object), URLPathVersioning):
-            # The version in the project's URL prefix is not an argument of the view.
+            # Drop the version from the project's URL prefix, since the view takes no such argument.
             kwargs.pop(api_settings.VERSION_PARAM, None)
         dispatch = super().dispatch
         response = observe(request, lambda request: dispatch(request, *args, **kwargs))
@@ -79,9 +80,10 @@ class ApiView(APIView):
 
     def initial(self, request: Any, *args: Any, **kwargs: Any) -> None:
         self.format_kwarg = None
-        if "\0" in request.path_info:  # PostgreSQL would refuse it as a parameter.
+        if "\0" in request.path_info:  # PostgreSQL would reject NUL in a parameter.
             raise Http404
-        # Before authentication, which reads the body for a CSRF token or a signature.
+        # Read the body within its limit before authentication, which may read the body for a CSRF
+        # token or a signature.
         request.body = read_body(self._django_request)
         super().initial(request, *args, **kwargs)
 

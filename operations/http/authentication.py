@@ -14,7 +14,7 @@ class BearerAuthentication(BaseAuthentication):
     """Sets ``request.user``, and ``request.auth`` to the token."""
 
     def authenticate(self, request: Request) -> tuple[AbstractBaseUser, ApiToken] | None:
-        """Return the token's user and the token; None: the request has no token.
+        """Return the user and the token, or None if the request has no Sekali token.
 
         :raises AuthenticationFailed: the token is not valid
         :raises DatabaseUnavailable: the token cannot be looked up
@@ -24,9 +24,9 @@ class BearerAuthentication(BaseAuthentication):
             return None
         scheme, _, token = header.partition(" ")
         if scheme.lower() != "bearer" or not token.lstrip().startswith(tokens.PREFIX):
-            return None  # It may be for another authentication class of the project.
-        # This is usually the first statement of a request. A kept connection that is dead is
-        # found here, where nothing is lost by a second try.
+            return None  # The header may be meant for another authentication class.
+        # Retry on a new connection. This is usually a request's first query, so a dead persistent
+        # connection shows up here, where a second try is harmless.
         found = persistently(lambda: tokens.find(token.strip(" \t")))
         if found is None:
             raise AuthenticationFailed(

@@ -6,15 +6,16 @@ from django.http import HttpRequest
 
 from sekali.conf import conf
 
-#: Some proxies add the port, which is another one for each connection.
+#: Matches an address with the port that some proxies add. The port is dropped, since it differs for
+#: each connection.
 _WITH_PORT = re.compile(r"\[(?P<v6>[^\]]+)\](?::[0-9]+)?|(?P<v4>[0-9.]+):[0-9]+")
 
 
 def client_address(request: HttpRequest) -> str:
-    """The address from which the first of our own proxies was called, or this server.
+    """Return the client's IP address, trusting ``SEKALI_PROXIES`` proxies before this server.
 
-    Each proxy appends to ``X-Forwarded-For`` who has called it. What stands before the entries of
-    our own proxies comes from the client, which may write there what it wants.
+    Each proxy appends its caller's address to ``X-Forwarded-For``. Entries before those of the
+    trusted proxies are ignored, since the client can forge them. The fallback is ``REMOTE_ADDR``.
     """
     proxies = conf.SEKALI_PROXIES
     named = [part.strip() for part in request.META.get("HTTP_X_FORWARDED_FOR", "").split(",")]

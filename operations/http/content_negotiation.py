@@ -1,4 +1,4 @@
-"""Which format an answer has."""
+"""Chooses the format of a response."""
 
 from collections.abc import Iterable
 
@@ -8,9 +8,9 @@ from rest_framework.request import Request
 
 
 class LenientNegotiation(DefaultContentNegotiation):
-    """Ignores ``Accept`` where a view has one format only.
+    """Ignores ``Accept`` if a view has only one format.
 
-    So a client gets its replay as JSON whatever its HTTP library puts into ``Accept``.
+    So a client that resends a request gets JSON, whatever its HTTP library puts into ``Accept``.
     """
 
     def select_renderer(

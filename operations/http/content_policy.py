@@ -1,4 +1,4 @@
-"""What admin pages may load and run. They show text that clients have sent."""
+"""A Content-Security-Policy for admin pages, which show text that clients have sent."""
 
 from collections.abc import Callable
 
@@ -15,7 +15,7 @@ POLICY = (
 
 
 class ContentPolicyMiddleware:
-    """Optional: protects the project's whole admin in the way that Sekali's pages are."""
+    """Optional middleware that adds the policy to all admin pages, and rejects NUL in URLs."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self.get_response = get_response
@@ -23,7 +23,7 @@ class ContentPolicyMiddleware:
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         if not is_admin(request):
             return self.get_response(request)
-        if "%00" in request.get_full_path():  # PostgreSQL would refuse it.
+        if "%00" in request.get_full_path():  # PostgreSQL would reject NUL in a query.
             return HttpResponseBadRequest("The URL contains the character NUL.")
         response = self.get_response(request)
         response.headers.setdefault("Content-Security-Policy", POLICY)

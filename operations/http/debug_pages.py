@@ -1,4 +1,4 @@
-"""What Django's debug pages show. They exist only with ``DEBUG``."""
+"""Hides secrets on the error pages that Django shows with ``DEBUG``."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""The problem that answers each exception: in views, and where Django finds no view."""
+"""Turns exceptions into problem responses (RFC 9457), for DRF's and Django's error handlers."""
 
 import math
 import sys
@@ -41,7 +41,7 @@ _BUG = (
 
 
 def exception_handler(error: Exception, _context: Mapping[str, Any]) -> Response:
-    """Answer whatever exception a view raises."""
+    """Return a problem response for any exception that a view raises."""
     problem, headers = _problem_of(error)
     return Response(problem, status=problem["status"], headers=headers, content_type=MEDIA_TYPE)
 
@@ -113,7 +113,7 @@ def _field_errors(detail: Any) -> Any:
 def _of_outage(error: Exception) -> tuple[Problem, dict[str, str]]:
     log.warning("database_unavailable", extra={"reason": str(error)})
     if not connection.in_atomic_block:
-        # The next request of this thread gets a new connection.
+        # Close the connection, so that this thread's next request gets a new one.
         connection.close()
     return _unavailable("The database does not respond.", RETRY_AFTER_OUTAGE)
 
@@ -123,7 +123,7 @@ def _unavailable(why: str, wait: int) -> tuple[Problem, dict[str, str]]:
     return describe(503, "unavailable", detail), {"Retry-After": str(wait)}
 
 
-# --- outside of them: config.urls names these functions --------------------------------
+# --- outside DRF's views: Django's error handlers, which config.urls names -------------
 
 
 def handler400(request: HttpRequest, exception: Exception) -> HttpResponseBase:
@@ -145,7 +145,7 @@ def handler404(request: HttpRequest, exception: Exception | None = None) -> Http
 
 
 def handler500(request: HttpRequest) -> HttpResponseBase:
-    """Answer what Django has caught: 503 if the database does not answer."""
+    """Respond to an uncaught exception with 500, or with 503 if the database is unavailable."""
     error = sys.exc_info()[1]
     if isinstance(error, DatabaseUnavailable | InterfaceError | OperationalError):
         return response(*_of_outage(error))

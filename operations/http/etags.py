@@ -1,10 +1,10 @@
-"""ETags, and answers that a client can ask for again with ``If-None-Match``.
+"""ETags, and conditional responses for ``If-None-Match``.
 
 A version is a whole number that grows with every change that a client can see. Its ETag is the
 number in quotes. A resource without a version gets an ETag made from its content.
 
-The ETag of an operation names its state too: ``"2-running"``. After a crash PostgreSQL may have
-forgotten the last claims, and then another change gets the same version.
+The ETag of a call also has the state, as in ``"2-running"``. That is because a crash of PostgreSQL
+may undo the latest claims, and a different change then gets the same version.
 """
 
 import hashlib
@@ -17,17 +17,17 @@ from django.utils.http import parse_etags
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-#: The client may keep the answer, and must ask whether it has changed each time.
+#: The client may cache the response, but must revalidate it before each use.
 CACHE_CONTROL = "private, no-cache"
 
 
-#: A proxy that compresses an answer marks its ETag: nginx as ``W/"3"``, Apache as ``"3-gzip"``,
-#: others as ``"3;gzip"``. It passes the marked one on when a client sends it back.
+#: Extracts our ETag from one that a compressing proxy has changed: nginx to ``W/"3"``, Apache to
+#: ``"3-gzip"``, others to ``"3;gzip"``. Clients send the changed ETag back.
 _MARKS = re.compile(r'(?:W/)?"(?P<tag>[^"]*?)(?:(?:--?|;)(?:gzip|br|zstd|deflate))?"')
 
 
 def sent_etags(header: str) -> list[str]:
-    """Return the ETags in ``If-Match`` or ``If-None-Match``, as this API has made them.
+    """Return the ETags in ``If-Match`` or ``If-None-Match``, without a proxy's changes.
 
     ``["*"]`` stands for every ETag. The list is empty if the header is malformed.
     """
@@ -37,7 +37,7 @@ def sent_etags(header: str) -> list[str]:
 def etag(version: int, state: str = "") -> str:
     """Return the strong ETag of a version, quotes included.
 
-    :param state: an operation's state
+    :param state: a call's state
     """
     return f'"{version}-{state}"' if state else f'"{version}"'
 
@@ -72,7 +72,7 @@ def _respond(
 def _is_known(request: Request, tag: str) -> bool:
     """Whether ``If-None-Match`` names this ETag."""
     header = request.META.get("HTTP_IF_NONE_MATCH", "")
-    if header in ("", tag):  # as nearly always
+    if header in ("", tag):  # the two usual cases need no parsing
         return bool(header)
     known = sent_etags(header)
     return known == ["*"] or tag in known

@@ -1,4 +1,4 @@
-"""The syntax of a request's key and its errors, for ``@idempotent`` and ``SubmitView``."""
+"""Parses and validates a request's idempotency key, for ``@idempotent`` and ``SubmitView``."""
 
 import os
 import re
@@ -13,14 +13,15 @@ from operations.middleware import chain
 from operations.observability import logs
 from operations.submission import check_key, check_scope
 
-# A project's ``LOGGING`` may name this logger, or ``operations.api``.
+# The logger isn't named after this module, because a project's ``LOGGING`` may refer to this name
+# or to ``operations.api``.
 log = logs.get_logger("operations.api.idempotency_key")
 
 HEADER = "HTTP_IDEMPOTENCY_KEY"
 MISSING = "Send the header Idempotency-Key, with a new key for each new request."
 
-# A bare key lacks the characters of a list of header values. Two header lines arrive as
-# one, joined by a comma, and must not become one key.
+# Characters that an unquoted key must not contain. Two header lines arrive joined by a comma, and
+# must not be taken for one key.
 _NOT_BARE = frozenset(',;"')
 _QUOTED = re.compile(r'"(?P<text>(?:[ !#-\[\]-~]|\\["\\])*)"(?P<parameters>.*)', re.DOTALL)
 # Parameters of a structured-field item (RFC 8941, section 3.1.2).
@@ -59,9 +60,9 @@ def _unquoted(value: str) -> str:
 
 
 def checked(key: object) -> str | None:
-    """Return the text of a key that the project's code has found in a request.
+    """Validate a key that the project's code has found in a request, and return it as text.
 
-    :raises InvalidKey: it is neither None, an integer nor a valid string
+    :raises InvalidKey: the key is neither None, an integer nor a valid string
     """
     check_key(str(key) if type(key) is int else key)
     return None if key is None else str(key)
@@ -79,9 +80,9 @@ def checked_scope(named: Any) -> str:
 
 @contextmanager
 def refusing_missing_scope(*, passes_own_errors: bool = False) -> Iterator[None]:
-    """Turn the ``LookupError`` of a project's function that names the scope into a 400 response.
+    """Turn a ``LookupError`` from the project's scope function into a 400 response.
 
-    :param passes_own_errors: leave a project's subclass to its exception handler
+    :param passes_own_errors: re-raise the project's own subclasses, for its exception handler
     """
     try:
         yield
@@ -89,12 +90,16 @@ def refusing_missing_scope(*, passes_own_errors: bool = False) -> Iterator[None]
         is_own = type(error).__module__.partition(".")[0] not in ("builtins", "django")
         if is_missing_variable(error) or (passes_own_errors and is_own):
             raise
-        log.warning("scope_missing", exc_info=error)  # the server may be at fault all the same
+        # Log the error, since the cause may be a bug on the server rather than the request.
+        log.warning("scope_missing", exc_info=error)
         raise ApiProblem(400, "malformed_request", "The request names no scope.") from error
 
 
 def is_missing_variable(error: Exception) -> bool:
-    """Whether ``os.environ`` has raised it. That is the server's fault, so a sender must retry."""
+    """Return whether ``os.environ`` raised the error, for a missing environment variable.
+
+    That is the server's fault, so the client must get a 500 and retry, rather than a 400.
+    """
     *_, (innermost, _) = traceback.walk_tb(error.__traceback__)
     return innermost.f_globals is vars(os)
 

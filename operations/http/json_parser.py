@@ -1,7 +1,7 @@
 """A strict JSON parser for request bodies.
 
-It refuses what two parsers may read differently, such as a member that appears twice, and what
-PostgreSQL cannot store.
+The parser rejects what two parsers may read differently, such as a member that appears twice, and
+what PostgreSQL cannot store.
 """
 
 import json
@@ -12,13 +12,13 @@ from typing import IO, Any
 from rest_framework.exceptions import ParseError, UnsupportedMediaType
 from rest_framework.parsers import BaseParser
 
-#: Levels of nested arrays and objects, the outermost included.
+#: The most levels of nested arrays and objects, including the outermost.
 MAX_DEPTH = 64
-#: Digits of a whole number. No field takes so many, and reading them costs no time yet.
+#: The most digits of an integer. No field needs that many, and they are still quick to parse.
 MAX_DIGITS = 100
 
-#: Charsets of a body that may be UTF-8 all the same: some clients name one of these whatever they
-#: send, and ASCII is the same in all of them.
+#: The charsets that ``Content-Type`` may name, although the body must be UTF-8. Some clients name
+#: one of these whatever they send, and ASCII is the same in all of them.
 _CHARSETS = frozenset(
     (
         *("utf-8", "utf8", "us-ascii", "ascii", "iso-8859-1", "iso8859-1", "iso_8859-1", "latin-1"),
@@ -38,7 +38,8 @@ class StrictJSONParser(BaseParser):
         media_type: str | None = None,
         _parser_context: Mapping[str, Any] | None = None,
     ) -> dict[str, Any]:
-        """
+        """Return the JSON object in the body.
+
         :raises UnsupportedMediaType: the content type is not JSON in UTF-8
         :raises ParseError: see :func:`load`
         """
@@ -52,9 +53,9 @@ class StrictJSONParser(BaseParser):
 
 
 def _is_json(media_type: str) -> bool:
-    # Not DRF's own comparison: that accepts wildcards, which belong into Accept only.
+    # Compare the media type here, because DRF accepts wildcards, which belong only in Accept.
     name, *parameters = (part.strip().lower() for part in media_type.split(";"))
-    # The empty parameter is a semicolon at the end.
+    # Ignore the empty parameter that a trailing semicolon leaves.
     charsets = [parameter for parameter in parameters if parameter]
     return (
         name == StrictJSONParser.media_type
@@ -139,7 +140,7 @@ def _texts(value: Any) -> Iterator[str]:
 
     :raises ParseError: the value is nested too deep
     """
-    # With a stack of its own: a deep body would exceed Python's recursion limit.
+    # Use an explicit stack, since a deep body would exceed Python's recursion limit.
     stack = [(value, 1)]
     while stack:
         item, depth = stack.pop()

@@ -1,6 +1,6 @@
-"""The id, log line, span and counts of a request.
+"""Gives each request an id, a log line, a tracing span and metrics.
 
-API views record these themselves. The middleware is optional, and extends them to all other views.
+Sekali's API views do this themselves. The optional middleware extends it to all other views.
 """
 
 import logging
@@ -32,7 +32,10 @@ def add_log_fields(request: HttpRequest | Request, **fields: object) -> None:
 
 
 def observe(request: HttpRequest, get_response: Handler) -> HttpResponseBase:
-    """Handle a request with its id in every log line and in the response, and record it once."""
+    """Call ``get_response``, and record the request in the log, the trace and the metrics.
+
+    The request's id is added to every log line and to the response. A nested call records nothing.
+    """
     if _LOG_FIELDS in request.META:
         return get_response(request)
     fields = request.META[_LOG_FIELDS] = {}
@@ -47,7 +50,7 @@ def observe(request: HttpRequest, get_response: Handler) -> HttpResponseBase:
             continue_trace(request, span.traceparent)
         response = get_response(request)
         response.headers["X-Request-ID"] = request_id
-        # Not the path, which may contain personal data.
+        # Record the URL pattern rather than the path, which may contain personal data.
         route = request.resolver_match.route if request.resolver_match else ""
         method, status = request.method or "", response.status_code
         seconds = time.perf_counter() - started
@@ -57,14 +60,18 @@ def observe(request: HttpRequest, get_response: Handler) -> HttpResponseBase:
         span.fields = {**logs.current_fields(), **line, **fields}
         span.error = str(status) if status >= 500 else ""
         if log.isEnabledFor(logging.INFO):
-            # Only the log says who it was. Traces go to other services.
+            # Put the client's address and user only in the log, since traces go to other services.
             who = {"client": client_address(request), **_user_of(request, status)}
             log.info("request_finished", extra={**who, **line, **fields})
     return response
 
 
 def _user_of(request: HttpRequest, status: int) -> dict[str, object]:
-    """The user's id, unless it would take a session that the view did not or could not load."""
+    """Return ``{"user": pk}`` for the log, or an empty dictionary.
+
+    A lazy user is left out after a 5xx response, or if the view never read the session, so that
+    logging doesn't load the session.
+    """
     user = getattr(request, "user", None)
     has_session = status < 500 and getattr(getattr(request, "session", None), "accessed", False)
     if isinstance(user, SimpleLazyObject) and not has_session:

@@ -1,4 +1,4 @@
-"""Pages of a list that grows at its start, by cursors that new rows do not shift."""
+"""Cursor pagination for lists with the newest row first, so that new rows shift no page."""
 
 import re
 from typing import Any, NoReturn
@@ -24,8 +24,9 @@ class NewestFirst(CursorPagination):
     max_page_size = 200
 
     def decode_cursor(self, request: Request) -> Cursor | None:
-        """
-        :raises ValidationError: the list did not give out this cursor
+        """Return the request's cursor, if it has one.
+
+        :raises ValidationError: this list can't have given out that cursor
         """
         try:
             cursor = super().decode_cursor(request)
@@ -36,8 +37,9 @@ class NewestFirst(CursorPagination):
         return cursor
 
     def get_page_size(self, request: Request) -> int:
-        """
-        :raises ValidationError: not a number from 1 to ``max_page_size``
+        """Return the requested page size, or the default.
+
+        :raises ValidationError: ``page_size`` is not a number from 1 to ``max_page_size``
         """
         given = request.query_params.get("page_size")
         if given is None:

@@ -1,4 +1,4 @@
-"""Problem objects (RFC 9457), the form of every error of the API. A type never changes."""
+"""Problem objects (RFC 9457), the format of every API error. A ``type`` stays stable."""
 
 import json
 from collections.abc import Mapping
@@ -63,7 +63,8 @@ class ApiProblem(APIException):
     ) -> None:
         super().__init__(detail, name)
         self.status_code = status
-        # Many exception handlers report ``default_code``. A subclass may have chosen its own.
+        # Put the name in ``default_code``, which many exception handlers report, unless a subclass
+        # has set its own.
         if self.default_code == APIException.default_code:
             self.default_code = name
         self.problem = describe(status, name, detail, title=title, **extra)
@@ -84,7 +85,7 @@ def describe(status: int, name: str, detail: str, *, title: str = "", **extra: A
 
 
 def response(problem: Problem, headers: Mapping[str, str] | None = None) -> HttpResponse:
-    """Answer with a problem outside the views of Django REST framework."""
+    """Return a plain ``HttpResponse`` with the problem, for use outside DRF's views."""
     return HttpResponse(
         json.dumps(problem),
         status=problem["status"],

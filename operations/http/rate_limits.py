@@ -1,7 +1,7 @@
-"""Rate limits per owner, counted in Valkey with one round trip a request.
+"""Rate limits for each API user, counted in Valkey with at most one round trip per request.
 
-The limits fail open: when Valkey does not answer, every request passes. The cache on the same
-server shares the circuit breaker, so a request waits for one time-out and not for two.
+The limits fail open: when Valkey does not answer, every request passes. The limits share a circuit
+breaker with the cache on that server, so a request waits for one timeout and not for two.
 """
 
 import math
@@ -60,12 +60,12 @@ class Counters:
         try:
             count, left = self._count(keys=[key], args=[math.ceil(window * 1000), number])
         except ResponseError as error:
-            # The server is full or has become a replica. It answers, so the cache may go on
-            # asking it.
+            # The server is full or has become a replica. It did respond, so report a success to the
+            # circuit breaker, and the cache can keep using the server.
             log.warning("rate_limit_not_counted", extra={"reason": str(error)})
             breaker.succeeded()
             if isinstance(error, ReadOnlyError):
-                # Only a new connection finds the new primary.
+                # Drop the idle connections, since only a new connection finds the new primary.
                 self._client.connection_pool.disconnect(inuse_connections=False)
             return None
         except (RedisError, OSError) as error:
@@ -108,7 +108,7 @@ def count_read(owner: int) -> float | None:
 
 
 class ReadLimit(BaseThrottle):
-    """Limits the reads of every view. Views count their writes themselves, for each kind."""
+    """Limits each user's reads across all views. Views count writes themselves, by operation."""
 
     _wait: float | None = None
 
@@ -124,10 +124,10 @@ class ReadLimit(BaseThrottle):
 
 
 class Share(NamedTuple):
-    """Requests that this process has let pass and has not counted at the server yet.
+    """The requests that this process has allowed, but not yet added to the server's counter.
 
-    :param uncounted: their number
-    :param most: when there are so many, they are counted
+    :param uncounted: how many such requests there are
+    :param most: the number at which they are sent to the server
     :param end: the end of the window, by the monotonic clock
     """
 
@@ -136,8 +136,8 @@ class Share(NamedTuple):
     end: float
 
 
-#: By key. A process counts a hundredth of the limit at once, so that most requests need no call to
-#: the server. So many may pass above the limit for each further process.
+#: The unsent counts, by the counter's key. A process sends a hundredth of the limit at once, so
+#: that most requests need no round trip. Each further process may exceed the limit by that much.
 _shares: dict[str, Share] = {}
 _SHARES_LIMIT = 10_000
 
@@ -146,14 +146,14 @@ def _count(key: str, limit: int) -> float | None:
     share, now = _shares.get(key), time.monotonic()
     if share is None or now >= share.end:
         share = Share(0, max(1, limit // 100), now + conf.SEKALI_RATE_WINDOW)
-    # Two threads may count the same request. That is one too many for the limit.
+    # There is no lock here, so simultaneous threads may make the count slightly wrong.
     number = share.uncounted + 1
     if number < share.most:
         if len(_shares) >= _SHARES_LIMIT:
             _shares.clear()
         _shares[key] = share._replace(uncounted=number)
         return None
-    # Before the call, so that other threads do not count the same requests again.
+    # Reset the share before the round trip, so that other threads don't send these requests too.
     _shares[key] = share._replace(uncounted=0)
     counted = _counters(conf.CACHE_URL, conf.CACHE_TIMEOUT).count(
         key, conf.SEKALI_RATE_WINDOW, number
@@ -161,7 +161,7 @@ def _count(key: str, limit: int) -> float | None:
     if counted is None:
         return None
     count, seconds = counted
-    uncounted = _shares.get(key, Share(0, 0, 0)).uncounted  # by other threads meanwhile
+    uncounted = _shares.get(key, Share(0, 0, 0)).uncounted  # what other threads added meanwhile
     _shares[key] = Share(uncounted, max(1, min(limit // 100, limit - count)), now + seconds)
     return seconds if count > limit else None
 

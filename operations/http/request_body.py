@@ -32,7 +32,7 @@ def read_body(request: HttpRequest) -> bytes:
         length = int(meta.get("CONTENT_LENGTH") or 0)
         if length > limit:
             raise RequestDataTooBig
-        # Under WSGI, Django takes a chunked body for an empty one.
+        # Under WSGI, Django sees a chunked body as empty, so read ``wsgi.input`` directly then.
         is_hidden = transfer and not length and "wsgi.input" in meta
         if is_hidden and not meta.get("wsgi.input_terminated"):
             raise ApiProblem(411, "malformed_request", "This server needs Content-Length.")
@@ -43,7 +43,7 @@ def read_body(request: HttpRequest) -> bytes:
         raise ApiProblem(
             413, "body_too_large", f"The body must not exceed {limit} bytes."
         ) from None
-    except RawPostDataException:  # Middleware has read it as a multipart form.
+    except RawPostDataException:  # Middleware has consumed the body as a multipart form.
         raise UnsupportedMediaType(request.content_type or "") from None
     except ApiProblem:
         raise

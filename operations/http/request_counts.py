@@ -1,6 +1,6 @@
-"""Counts of answered requests, for metrics.
+"""Counts HTTP requests and their durations, for metrics.
 
-Every request pays for them, so it changes two numbers only. The exporter makes several metrics of
+To stay cheap, each request changes only two numbers. The exporter derives several metrics from
 them.
 """
 
@@ -10,13 +10,14 @@ from operations.observability import process_counts
 
 #: The number of requests, by method, route, status, bucket, and result of a submission.
 REQUESTS = "requests"
-#: Their time in microseconds, by route.
+#: The total duration of requests in microseconds, by route.
 MICROSECONDS = "request_us"
 #: Upper bounds of the buckets, in seconds.
 BOUNDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, float("inf"))
 
 _BUCKETS = [str(bound) for bound in BOUNDS]
-#: Clients may send any other word as method, and each would become a series.
+#: Any other method is counted as "other", since each word that a client invents would become a time
+#: series.
 _METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 _RESULTS = {None: "", False: "accepted", True: "replayed"}
 
@@ -24,10 +25,11 @@ _RESULTS = {None: "", False: "accepted", True: "replayed"}
 def count(
     method: str, route: str, status: int, seconds: float, replayed: bool | None = None
 ) -> None:
-    """Count an answered request.
+    """Count a request that has got its response.
 
-    :param route: the pattern of the address, not the address; empty if there is none
-    :param replayed: whether the request got the operation of an earlier one; None: it got none
+    :param route: the URL pattern, not the path; empty if no pattern matched
+    :param replayed: True for a duplicate request, False for the first request with its idempotency
+        key, and None for any other
     """
     method = method if method in _METHODS else "other"
     bucket = _BUCKETS[bisect_left(BOUNDS, seconds)]

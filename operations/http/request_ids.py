@@ -1,4 +1,4 @@
-"""The ids that lead from a request to its log lines and to its operation."""
+"""The ids that connect a request with its log lines and with the call that it creates."""
 
 import re
 import secrets
@@ -14,7 +14,8 @@ _META = "sekali.request_ids"
 
 
 class RequestIds(NamedTuple):
-    """
+    """The request id and the trace context of one request.
+
     :param request_id: the client's ``X-Request-ID``, or a new one if that is missing or malformed
     :param traceparent: the client's ``traceparent`` (W3C Trace Context); empty if malformed
     """
@@ -24,7 +25,7 @@ class RequestIds(NamedTuple):
 
 
 def ids_of(request: HttpRequest) -> RequestIds:
-    """Return the ids of a request: the same ones at every call."""
+    """Return the request's ids, which are read once and then kept on the request."""
     ids: RequestIds | None = request.META.get(_META)
     if ids is None:
         ids = request.META[_META] = _read(request)
@@ -32,7 +33,7 @@ def ids_of(request: HttpRequest) -> RequestIds:
 
 
 def continue_trace(request: HttpRequest, traceparent: str) -> None:
-    """Let operations of this request continue its trace here, instead of at the client's place."""
+    """Replace the client's ``traceparent``, so that the request's calls descend from our span."""
     request.META[_META] = ids_of(request)._replace(traceparent=traceparent)
 
 

@@ -51,7 +51,7 @@ def header(
     on: list[int] | None = None,
     pattern: str = "",
 ) -> OpenApiParameter:
-    """Describe a header of the request, or of the answers with the statuses in ``on``."""
+    """Describe a header of the request, or of the responses with the statuses in ``on``."""
     return OpenApiParameter(
         name,
         {"type": "string", "pattern": pattern} if pattern else OpenApiTypes.STR,
@@ -73,9 +73,9 @@ def page_parameters(size: int, most: int) -> list[OpenApiParameter]:
 
 
 def describe_strictness(result: dict[str, Any], **_: object) -> dict[str, Any]:
-    """Say what is refused in each request body, whatever its serializer. A hook of drf-spectacular.
+    """Add the API's strict rules to each request's schema, as a hook of drf-spectacular.
 
-    No other members, no character NUL, and no text of blanks where a text is required.
+    The API rejects unknown members, the character NUL, and blank text where text is required.
     """
     for name, component in result["components"]["schemas"].items():
         if name.endswith("Request") and component["type"] == "object":
@@ -93,7 +93,7 @@ def _describe_text(member: dict[str, Any]) -> None:
 
 
 def text(longest: int | None) -> dict[str, Any]:
-    """The schema of a text that is not blank, with at most so many characters."""
+    """Return the schema of a non-blank string with at most ``longest`` characters."""
     return {"type": "string", "minLength": 1, "maxLength": longest, "pattern": _SOME_TEXT}
 
 
@@ -128,7 +128,7 @@ NOT_MODIFIED = OpenApiResponse(description="The client has the current version."
 
 
 def problems(*statuses: int) -> dict[tuple[int, str], OpenApiResponse]:
-    """Return the problems of an endpoint, as ``responses`` of ``extend_schema``."""
+    """Return the error responses with these statuses, for ``extend_schema(responses=...)``."""
     return {
         (status, MEDIA_TYPE): OpenApiResponse(ProblemRepresentation, description=_MEANINGS[status])
         for status in statuses
@@ -136,12 +136,12 @@ def problems(*statuses: int) -> dict[tuple[int, str], OpenApiResponse]:
 
 
 def etag_header(*statuses: int) -> OpenApiParameter:
-    """Describe the ETag of answers that a client can ask for again with If-None-Match."""
+    """Describe the ``ETag`` header of the responses with these statuses."""
     return header("ETag", "The version, in quotes.", on=list(statuses))
 
 
 def etag_headers(*statuses: int) -> list[OpenApiParameter]:
-    """Describe the headers of answers that show an operation."""
+    """Describe ``ETag`` and ``Retry-After`` for the responses that show a call."""
     text = "Seconds to wait before asking again, while the operation is open."
     return [etag_header(*statuses), header("Retry-After", text, on=list(statuses))]
 

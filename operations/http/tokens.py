@@ -23,7 +23,7 @@ M = TypeVar("M", bound=models.Model)
 
 PREFIX = "sk_"
 _RANDOM_BYTES = 32
-#: Tokens of version 0.1 have no checksum.
+#: The format of a token. The checksum is optional, since tokens from version 0.1 have none.
 _FORM = re.compile(r"(?P<secret>sk_[A-Za-z0-9_-]{43})(?P<checksum>[A-Za-z0-9_-]{6})?", re.ASCII)
 
 
@@ -49,9 +49,9 @@ def issue(user: AbstractBaseUser, name: str, lifetime: timedelta) -> str:
 
 
 def find(token: str) -> ApiToken | None:
-    """Return the row of a valid token together with its active user; else None.
+    """Return a valid token's row with its user, or None, also if the user is inactive.
 
-    It takes one statement, and none for a token that was mistyped or invented.
+    The lookup takes one query, and none for a token whose format or checksum is wrong.
     """
     if not _is_well_formed(token):
         return None
@@ -73,14 +73,14 @@ def _is_well_formed(token: str) -> bool:
 
 
 def _checksum(secret: str) -> str:
-    """Six characters. They prove nothing: whoever knows this function can compute them."""
+    """Return a checksum of six characters. It detects typos, but anybody can compute it."""
     return base64.urlsafe_b64encode(zlib.crc32(secret.encode()).to_bytes(4)).decode().rstrip("=")
 
 
 @cache
 def _find_statement() -> str:
-    # Every request runs this statement. The ORM would need longer to compose it than a status
-    # request takes otherwise.
+    # Build the SQL once, since every request runs it. The ORM would take longer to compose the
+    # query than the rest of a status request takes.
     user, quoted = get_user_model(), connection.ops.quote_name
     columns = [*_columns(ApiToken, "token"), *_columns(user, "owner")]
     return (
@@ -107,7 +107,7 @@ def _instance(model: type[M], table: str, row: dict[str, Any]) -> M:
 
 @cache
 def _fields(model: type[models.Model]) -> list[Any]:
-    """The fields that need no join and no conversion. Django loads the others on first use."""
+    """Return the fields that need no join or conversion. Django loads the others on access."""
     return [
         field
         for field in (model._meta.concrete_model or model)._meta.local_concrete_fields
@@ -116,5 +116,5 @@ def _fields(model: type[models.Model]) -> list[Any]:
 
 
 def revoke(id: int) -> bool:
-    """Revoke a token at once. False: there is no such token, or it is revoked already."""
+    """Revoke a token. Return False if it doesn't exist or is already revoked."""
     return ApiToken.objects.filter(pk=id, revoked_at__isnull=True).update(revoked_at=Now()) == 1
