@@ -1,4 +1,4 @@
-"""Durations and times as operators read them."""
+"""Formats durations and times for operators."""
 
 from contextlib import suppress
 from datetime import datetime
@@ -7,12 +7,12 @@ from django.utils import timezone
 
 
 def local(moment: datetime) -> datetime:
-    """In the current time zone, as Django's templates show a time."""
+    """Convert a time to the current time zone, as Django's templates do."""
     return moment.astimezone(timezone.get_current_timezone())
 
 
 def local_text(value: object) -> str:
-    """A stored value for people. One that is a time is shown in the current time zone."""
+    """Return a value as text. An ISO time with an offset is converted to the current zone."""
     with suppress(ValueError, OverflowError):
         if (moment := datetime.fromisoformat(str(value))).tzinfo:
             return local(moment).isoformat(" ", "seconds")

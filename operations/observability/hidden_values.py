@@ -1,4 +1,4 @@
-"""Collects the hidden values of a payload, and finds them in a text."""
+"""Collects a payload's secret and personal values, and finds them in texts such as log lines."""
 
 import dataclasses
 import json
@@ -12,19 +12,20 @@ from uuid import UUID
 from operations.observability.secret_patterns import is_header, is_secret
 from sekali.hidden_text import HIDDEN
 
-#: Characters. A shorter personal value would be found inside unrelated words.
+#: The minimum length of a value to search for. A shorter one would match inside unrelated words.
 SHORTEST = 4
-#: Up to this many values, one search for each costs less than an index of all.
+#: Up to this many values, searching for each one is cheaper than building an index of all.
 _FEW = 32
-#: The last characters of a value in a text, in which the index looks for the start of another.
+#: After a match, the indexed search resumes this many characters before the match's end, to find a
+#: value that overlaps it.
 _OVERLAP = 64
 
 
 def hidden_in(stored: Any, shown: Any) -> list[Any]:
-    """The parts of a payload that no text may quote: those that viewers don't see.
+    """Return the parts of a payload that viewers may not see, and no text may therefore quote.
 
-    :param shown: the payload, in which ``HIDDEN`` may have replaced some parts. Those that are
-        named like secrets need not be replaced
+    :param shown: the payload for display, in which ``HIDDEN`` may have replaced some parts. Members
+        that are named like secrets are found even if they weren't replaced
     """
     found, pairs, visited = [], [(stored, shown)], set()
     while pairs:
@@ -35,7 +36,7 @@ def hidden_in(stored: Any, shown: Any) -> list[Any]:
             found.append(stored)
         elif shown is not None and id(shown) not in visited:
             visited.add(id(shown))  # an unpickled value may contain itself
-            if isinstance(stored, str):  # what PostgreSQL would refuse is stored as text
+            if isinstance(stored, str):  # data that jsonb would reject is stored as a JSON string
                 with suppress(ValueError):
                     pairs += _parts(json.loads(stored), shown)
             else:
@@ -58,14 +59,14 @@ def _parts(stored: Any, shown: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def has_secret_type(value: Any) -> bool:
-    """Whether it is a ``SecretStr`` or the like, or such a type as Celery's JSON stores it."""
+    """Return whether the value is a ``SecretStr`` or the like, also in Celery's JSON form."""
     if isinstance(value, dict):
         return "__value__" in value and "secret" in str(value.get("__type__")).lower()
     return hasattr(type(value), "get_secret_value")
 
 
 def _fields_of(value: Any) -> dict[str, Any]:
-    """The fields of a dataclass or a pydantic model, which only an unpickled call has."""
+    """Return the fields of a dataclass or pydantic model, as found in unpickled arguments."""
     cls = type(value)
     if dataclasses.is_dataclass(cls):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(cls)}
@@ -83,7 +84,8 @@ def texts_of(value: Any, around: tuple[int, ...] = ()) -> Iterator[str]:
             return
         case int() | float():
             yield str(value)
-        case {"__type__": "uuid", "__value__": {"hex": str() as digits}}:  # as Celery stores it
+        # This is how Celery's JSON stores a UUID.
+        case {"__type__": "uuid", "__value__": {"hex": str() as digits}}:
             yield digits
             with suppress(ValueError):
                 yield str(UUID(digits))
@@ -100,7 +102,7 @@ def texts_of(value: Any, around: tuple[int, ...] = ()) -> Iterator[str]:
 
 
 class Values:
-    """Texts to hide. Finding them takes time in proportion to their size plus that of the text."""
+    """A set of values to hide, which can be found in a text in linear time."""
 
     def __init__(self, texts: Iterable[str] = ()) -> None:
         self.texts = set(texts)
@@ -111,7 +113,11 @@ class Values:
 
     @cached_property
     def _lengths(self) -> dict[str, set[int]]:
-        """Map the first 4, 8, 16 ... characters of each value to the lengths that can end there."""
+        """An index from the first 4, 8, 16 ... characters of each value to lengths of values.
+
+        A value's length is listed under its longest such prefix, so 11 under the first 8
+        characters.
+        """
         lengths: dict[str, set[int]] = {}
         for form in self.forms:
             size = SHORTEST
@@ -144,19 +150,21 @@ class Values:
 
 
 def _forms(text: str) -> set[str]:
-    """The text as it is, and as a traceback, JSON, a URL or a cache key has it."""
+    """Return the text, and its escaped forms in a traceback, JSON, a URL or a cache key."""
     if text.isascii() and text.isalnum():
         return {text}
     encoded = quote(text, safe="", errors="replace")
     forms = {text, encoded, encoded.replace("%20", "+")}
-    # A logged request escapes a text twice, because it holds the repr() of the arguments.
+    # Add doubly escaped forms too, since a logged request escapes the repr() of the arguments.
     for escaped in _escaped(text) - {text}:
         forms |= {escaped, *_escaped(escaped)}
-    # A short text must not be hidden everywhere because one of its forms is longer.
+    # Don't add encoded forms of a text shorter than SHORTEST. They may be long enough to be
+    # searched for, and would then be hidden everywhere.
     return forms if len(text) >= SHORTEST else {text} - {""}
 
 
 def _escaped(text: str) -> set[str]:
     """Return the text as Python, JSON and Celery's ``saferepr()`` write it between quotes."""
-    beside_double_quote = repr(f'{text}"')[1:-2]  # only then does Python escape an apostrophe
+    # repr() escapes an apostrophe only if the text also has a double quote, so add one.
+    beside_double_quote = repr(f'{text}"')[1:-2]
     return {repr(text)[1:-1], beside_double_quote, json.dumps(text)[1:-1], text.replace("'", "\\'")}

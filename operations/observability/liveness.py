@@ -1,7 +1,7 @@
-"""Shows that a process still works, for health checks that ask no server.
+"""Touches a file to show that a process is alive, for health checks that ask no server.
 
-It is called where the process would stop if it hung: a worker by its event loop, a dispatcher
-between two rounds. A thread of its own would go on.
+:func:`show_life` is called from code that would stop if the process hung: a worker's event loop, or
+the dispatcher's main loop. A separate thread would keep touching the file.
 """
 
 from contextlib import suppress
@@ -9,12 +9,12 @@ from pathlib import Path
 
 from sekali.conf import conf
 
-#: Seconds between two signs of a worker.
+#: Seconds between two touches of the file by a worker.
 INTERVAL = 5.0
 
 
 def show_life() -> None:
-    """Set the time of ``SEKALI_ALIVE_PATH`` to now. Without that setting this does nothing.
+    """Touch the file ``SEKALI_ALIVE_PATH``, if that setting is given.
 
     If the file cannot be written, only the health check fails.
     """

@@ -1,13 +1,13 @@
-"""Logs: each line is one event, with the ids of the request and the operation.
+"""Structured logging: each line is one event, with the ids of the current request and call.
 
 ``LOG_FORMAT`` selects :class:`JSONFormatter` for programs or :class:`TextFormatter` for people.
 
-Code uses :func:`get_logger`. The message is the name of the event, and its fields are
-in ``extra``::
+Code uses :func:`get_logger`. The message is the name of the event, and its fields are in
+``extra``::
 
     log.warning("lease_not_renewed", extra={"resource": key, "reason": str(error)})
 
-Other formatters show only the message, so they get the event together with its fields.
+Other formatters ignore ``extra``, so for them the message also spells out the fields.
 
 ``extra`` must not use the names of a ``LogRecord``'s own attributes, such as ``name``, ``module``
 or ``process``.
@@ -49,25 +49,25 @@ def context(**ids: object) -> Iterator[None]:
 
 
 def operation_context(id: UUID, **ids: object) -> AbstractContextManager[None]:
-    """:func:`context` with the ids of an operation and of its Celery task."""
+    """Return a :func:`context` that adds a call's ``operation_id`` and Celery ``job_id``."""
     return context(operation_id=str(id), job_id=task_id_of(id), **ids)
 
 
 def current(name: str) -> str:
-    """The value of a field of :func:`context`, or an empty string."""
+    """Return the value of a field of :func:`context`, or an empty string."""
     return str(_context.get().get(name, ""))
 
 
 def current_fields() -> dict[str, object]:
-    """A copy of all fields of :func:`context`."""
+    """Return a copy of all fields of :func:`context`."""
     return dict(_context.get())
 
 
 class ContextFilter(logging.Filter):
-    """Puts the ids of the current request and operation on records, for the project's formatters.
+    """Adds the ids of the current request and call to records, for the project's formatters.
 
-    Add it to a handler in ``LOGGING``, and use ``%(request_id)s``, ``%(operation_id)s`` or another
-    of the ids in the format. Where an id does not apply, it is ``-``.
+    Add this filter to a handler in ``LOGGING``, and use ``%(request_id)s``, ``%(operation_id)s`` or
+    another of the ids in the format. An id that does not apply is ``-``.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -77,7 +77,7 @@ class ContextFilter(logging.Filter):
 
 
 def get_logger(name: str) -> GuardedLogger:
-    """A logger whose records have the ids and a redacted traceback, whatever ``LOGGING`` says."""
+    """Return a logger that adds the current ids and redacts tracebacks, under any ``LOGGING``."""
     guarded = GuardedLogger(name)
     guarded.logger.addFilter(_complete)
     return guarded
@@ -87,7 +87,7 @@ def _complete(record: logging.LogRecord) -> bool:
     vars(record).update(_context.get() | vars(record))
     if record.exc_info and (error := record.exc_info[1]) is not None:
         record.exc_info = tracebacks.from_users_frame(error)
-        # The standard formatter uses this text instead of making its own.
+        # Store the redacted traceback, which the standard formatter uses instead of making its own.
         record.exc_text = _traceback_of(record)
         if record.levelno >= logging.ERROR:
             traces.report(record)
@@ -95,10 +95,14 @@ def _complete(record: logging.LogRecord) -> bool:
 
 
 class _Event(str):
-    """As ``record.msg`` it equals the event's name. As ``%(message)s`` it tells the whole event."""
+    """A log message that equals the event's name, but whose ``str()`` includes the fields.
+
+    So ``%(message)s`` shows, for example, ``lease_lost: resource=report:42``.
+    """
 
     fields: dict[str, object]
-    #: It knows which values are personal, also if a handler formats the record later.
+    #: The context variables at the time of logging. They say which values to hide, even if a
+    #: handler formats the record later.
     context: Context
 
     def __str__(self) -> str:
@@ -125,7 +129,7 @@ completers.append(_spell_out)
 
 
 def event_of(record: logging.LogRecord) -> str:
-    """The name of one of Sekali's events, or the message of another record without its secrets."""
+    """Return the name of a Sekali event, or any other record's message without its secrets."""
     text = record.msg[:] if isinstance(record.msg, _Event) else record.getMessage()
     return redact(text, TEXT_LIMIT)
 
@@ -136,7 +140,7 @@ def _traceback_of(record: logging.LogRecord) -> str:
 
 
 def _fields_of(record: logging.LogRecord) -> dict[str, object]:
-    """The fields of :func:`context` and of ``extra``, without secrets."""
+    """Return the fields of :func:`context`, and those of ``extra`` without secrets."""
     return {**_context.get(), **_extra_of(record)}
 
 
@@ -151,9 +155,10 @@ def _extra_of(record: logging.LogRecord) -> dict[str, object]:
 
 
 def plain_text(record: logging.LogRecord) -> str:
-    """The message, the fields of ``extra`` and the traceback, without secrets.
+    """Return the message, the fields of ``extra`` and the traceback, without secrets.
 
-    This is for a call's own page, so it omits that call's ids, and the private fields of libraries.
+    The text is for a call's own admin page, so it omits that call's ids and libraries' private
+    fields.
     """
     omitted = {*_IDS, *_fields_naming_own_task(record)}
     extra = {
@@ -168,7 +173,10 @@ def plain_text(record: logging.LogRecord) -> str:
 
 
 def _fields_naming_own_task(record: logging.LogRecord) -> tuple[str, ...]:
-    """Celery's formatter adds these fields to a record, as ``???`` if it knows of no task."""
+    """Return which of ``task_id`` and ``task_name`` merely identify the current call.
+
+    Celery's formatter adds those fields to a record, with the value ``???`` if it knows no task.
+    """
     task = celery_kinds.task_name(current("kind")).partition("@")[0]
     if getattr(record, "task_name", None) in (task, "???"):
         return "task_id", "task_name"
@@ -227,7 +235,7 @@ class TextFormatter(logging.Formatter):
 
 
 def _shown(value: object) -> str:
-    """The value as it is if it is one word, else as JSON."""
+    """Return a number or a single printable word as it is, and any other value as JSON."""
     if isinstance(value, str) and value.isprintable() and value and " " not in value:
         return value
     if type(value) in (int, float):

@@ -30,7 +30,7 @@ def _metric(
     return metric
 
 
-# --- operations, from PostgreSQL ------------------------------------------------------
+# --- calls, from PostgreSQL ------------------------------------------------------------
 
 PENDING = _metric(
     "sekali_operations_pending",
@@ -259,7 +259,7 @@ INVALIDATIONS_OLDEST = _metric(
     "sekali_cache_invalidations_oldest_seconds", "gauge", "Age of the oldest of them."
 )
 
-# --- from the processes themselves, by the server of the leases ------------------------
+# --- announced by the workers, through the lease server --------------------------------
 
 CONSUMERS = _metric(
     "sekali_consumers", "gauge", "Workers that take messages from a queue.", "queue"

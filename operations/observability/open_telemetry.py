@@ -12,7 +12,7 @@ from operations.observability.traces import Span
 _KINDS = {"request": SpanKind.SERVER, "attempt": SpanKind.CONSUMER, "call": SpanKind.CLIENT}
 _propagator = TraceContextTextMapPropagator()
 _tracer = trace.get_tracer("sekali")
-#: The usual samplers follow the decision of a span's parent.
+#: The parent span under which nothing is traced, since the usual samplers follow the parent.
 _UNSAMPLED = trace.NonRecordingSpan(trace.SpanContext(trace_id=1, span_id=1, is_remote=False))
 
 
@@ -30,7 +30,8 @@ def traceparent() -> str:
 
 @contextmanager
 def record(span: Span) -> Iterator[None]:
-    # The project's instrumentation of Django or Celery may have begun the trace.
+    # Nest under the current span if there is one, as the project's instrumentation of Django or
+    # Celery may have begun the trace.
     is_nested = trace.get_current_span().get_span_context().is_valid
     cause = trace.get_current_span(_propagator.extract({"traceparent": span.link}))
     with _tracer.start_as_current_span(

@@ -1,8 +1,8 @@
-"""Counts of what leaves no row in the database, such as answered requests.
+"""Counts events that leave no row in the database, such as HTTP requests.
 
-Each process adds its counts up, and sends them every two seconds to the server of the leases, where
-they are summed in one hash. So a recycled process leaves nothing behind, and a killed one loses
-only its last counts. The totals start again at zero when that server loses its data.
+Each process collects its counts, and sends them every two seconds to the lease server (Valkey or
+Redis), which sums them in one hash. So a recycled process leaves nothing behind, and a killed one
+loses only its last counts. The totals start again at zero when that server loses its data.
 """
 
 import atexit
@@ -20,9 +20,9 @@ server_for = lazy.function("locks.leases.backends.valkey.server:server_for")
 
 #: The hash with the totals of all processes. A field is the name and the labels of a series.
 KEY = "sekali:counts"
-#: Seconds between two sendings of a process.
+#: How often a process sends its counts, in seconds.
 INTERVAL = 2.0
-#: The name of the counts of leases whose store keeps none.
+#: The name of the series for lease counters with the PostgreSQL backend, which stores none itself.
 LEASES = "leases"
 _SEPARATOR = "\t"
 _guard = Guard("metrics")
@@ -31,7 +31,7 @@ Series = tuple[str, ...]
 
 
 class _Counts(UnsentCounts[Series]):
-    """Sends the counts from a thread that the first count starts, in each process anew."""
+    """The unsent counts. The first count in each process starts the thread that sends them."""
 
     def _reset(self) -> None:
         super()._reset()
@@ -61,16 +61,16 @@ def add(counts: dict[Series, int]) -> None:
 
 
 def send_lease_counts() -> None:
-    """Send also what happens to the leases of this process, if these are rows in PostgreSQL.
+    """Start sending this process's lease counters, if leases are stored in PostgreSQL.
 
-    With the other store, the calls for leases take their counts along.
+    The Valkey backend sends its counters along with its own commands.
     """
     if conf.LOCKS_BACKEND == "postgres":
         add({})
 
 
 def send() -> None:
-    """Send what this process has counted. If the server does not answer, it is sent later."""
+    """Send this process's counts. If the server does not answer, keep them for the next try."""
     with _guard:
         _send()
 
@@ -92,9 +92,9 @@ def _send() -> None:
 
 
 def totals() -> dict[Series, int]:
-    """The sums over all processes.
+    """Return each series' total over all processes.
 
-    :raises LeaseUnavailable: the server of the leases does not answer
+    :raises LeaseUnavailable: the lease server does not answer
     """
     if is_in_memory(conf.LOCKS_URL):
         return dict(_unsent.read())
@@ -106,6 +106,7 @@ def totals() -> dict[Series, int]:
 
 
 def _send_regularly() -> None:
-    never = threading.Event()  # a project's test may mock ``time.sleep()``, and count its calls
+    # Wait on an event, since a project's test may mock ``time.sleep()`` and count its calls.
+    never = threading.Event()
     while not never.wait(INTERVAL):
         send()

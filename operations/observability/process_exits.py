@@ -15,9 +15,10 @@ _USUAL_CAUSES = {
 
 
 def describe(pid: int | None, code: int | None) -> str:
-    """Return the message of a lost attempt, or an empty string if the code is unknown.
+    """Return a message such as "Child process 7 was killed by signal 9", with the usual cause.
 
-    :param code: the child's exit code, or the negative number of the signal that killed it
+    :param code: the child's exit code, or the negative number of the signal that killed it. None
+        gives an empty string
     """
     if code is None:
         return ""
@@ -35,9 +36,10 @@ def describe(pid: int | None, code: int | None) -> str:
 
 
 def code_in(error: BaseException) -> int | None:
-    """Read the code from a task's ``SystemExit``, or from the text of a ``WorkerLostError``.
+    """Return the exit code in a ``SystemExit``, or in the text of a ``WorkerLostError``.
 
-    The text also says 0 when Celery does not know the code, so there 0 counts as unknown.
+    A signal gives a negative number. "exitcode 0" gives None, since Celery also writes that when it
+    does not know the code.
     """
     if isinstance(error, SystemExit):
         code = error.code if isinstance(error.code, int) else int(error.code is not None)

@@ -5,8 +5,8 @@ import socket
 
 
 def tell_ready() -> None:
-    """Send ``READY=1``. Outside of such a unit this does nothing."""
-    # Taken away, so that no child can speak for this process.
+    """Send ``READY=1`` to systemd. Without ``NOTIFY_SOCKET``, do nothing."""
+    # Remove the variable, so that no child process notifies systemd in this one's name.
     address = os.environ.pop("NOTIFY_SOCKET", "")
     if not address:
         return

@@ -1,10 +1,11 @@
 """Removes secrets and personal data from texts that are stored or logged.
 
-The message of an exception may contain a URL with its password, a header with its token, or the
-value that a library refused. ``secret_patterns`` and ``hidden_values`` find them.
+The message of an exception may contain a URL with its password, a header with its token, or a value
+that a library rejected. ``secret_patterns`` and ``hidden_values`` find those.
 
-Every rule reads the original text and only returns places, which are then replaced together. So no
-rule can remove the word by which another one would have recognized a secret.
+Every rule reads the original text and only returns *places*, which are ``(start, end)`` offsets.
+All places are then replaced together, so no rule can remove the word by which another one would
+have recognized a secret.
 """
 
 import re
@@ -53,31 +54,35 @@ __all__ = [
 ]
 
 
-#: Characters after a cut that are read too: no pattern matches a secret that is cut in two.
+#: How many characters beyond the cut of a long text are searched too, since no pattern would match
+#: a secret that is cut in two.
 _MARGIN = 1_000
-#: A longer name of a member may be a secret or a person's address.
+#: Dictionary keys that are identifiers of up to this length aren't searched. A longer key may be a
+#: secret or a person's address.
 _LONGEST_PLAIN_NAME = 20
 
-#: Characters by which a long value is recognized in a key that has been cut.
+#: How many leading characters identify a long value in a key that has been truncated.
 _START = 32
 
 #: A frame of a traceback, a name with dots, or another word that may be the name of a task.
 _NAME_OF_CODE = re.compile(
     r'(?P<frame>File "[^"\n]{1,1000}", line \d{1,9}, in [\w<>]+)|[\w-]+(?:\.[\w-]+)*'
 )
-#: The names of tasks and kinds, and the words in them.
+#: The names of tasks and operations, and the words in those names, which are never hidden.
 _task_names: set[str] = set()
 
 
-#: A list, because a handler replaces its one item from its own copy of the context.
+#: The values that :func:`hiding` hides. They are wrapped in a list of one item, so that a handler
+#: that runs in a copy of the context can replace them for the original context too.
 _personal: ContextVar[list[Values]] = ContextVar("sekali_personal")
 
 
 @contextmanager
 def hiding(values: Iterable[Any]) -> Iterator[None]:
-    """Inside the block :func:`redact` also hides these values.
+    """Make :func:`redact` also hide these values inside the block.
 
-    :param values: those of ``kinds.hidden.Filter``; lists and objects are searched for texts
+    :param values: the values that ``kinds.hidden.Filter`` has found. Lists and objects are searched
+        for texts
     """
     token = _personal.set([])
     try:
@@ -95,7 +100,10 @@ def hide_too(values: Iterable[Any]) -> None:
 
 
 def never_hide(name: str) -> None:
-    """Declare the name of a task or a kind. Hiding a part of it would only give that part away."""
+    """Exempt the name of a task or an operation from redaction.
+
+    Readers know the name, so hiding a part of it would reveal that a secret equals that part.
+    """
     _task_names.update({name}, (word[0] for word in _NAME_OF_CODE.finditer(name)))
     _own_secrets.cache_clear()
 
@@ -103,7 +111,8 @@ def never_hide(name: str) -> None:
 def places_in(data: Any) -> list[tuple[int, int]]:
     """Return where JSON data quotes the values of :func:`hiding`, once for each value.
 
-    With these places, :func:`texts_at` finds the values again after their own copy is erased.
+    With these offsets, :func:`texts_at` can recover the values from ``data`` after the arguments
+    that held them have been erased.
     """
     hidden = _personal.get(())
     whole = _flattened(data) if hidden and data is not None else ""
@@ -112,15 +121,15 @@ def places_in(data: Any) -> list[tuple[int, int]]:
 
 
 def texts_at(data: Any, places: Iterable[tuple[int, int]]) -> list[str]:
-    """Return the texts at the result of :func:`places_in`."""
+    """Return the texts in ``data`` at the offsets that :func:`places_in` has returned."""
     whole = _flattened(data)
     return [whole[start:end] for start, end in places]
 
 
 def _flattened(data: Any) -> str:
-    """Join the names and values of JSON data, in a way that PostgreSQL's jsonb does not change."""
+    """Join the keys and values of JSON data into a text that is the same after jsonb storage."""
     parts: list[str] = []
-    unread: list[Any] = [data]  # recursion would fail on data that JSON can still hold
+    unread: list[Any] = [data]  # a stack, since deeply nested JSON would overflow recursion
     while unread:
         match item := unread.pop():
             case dict():
@@ -137,12 +146,12 @@ def _flattened(data: Any) -> str:
 def redact(text: str, limit: int | None = None) -> str:
     """Replace secrets, card numbers and the values of :func:`hiding` by ``[hidden]``.
 
-    :param limit: of a much longer text, keep only about so many characters. The patterns need a
+    :param limit: cut a much longer text to about this many characters, since the patterns need a
         second for every few megabytes
     """
     if text in _task_names:
         return text
-    text = text[:]  # it may be a lazy object
+    text = text[:]  # slicing turns a lazy string into a real one
     places = _places_of_values(text)
     if limit is not None and len(text) > limit + _MARGIN:
         return _start_of(text, places, limit)
@@ -152,7 +161,8 @@ def redact(text: str, limit: int | None = None) -> str:
 
 def _without_secrets(text: str, places: Iterable[Place]) -> str:
     text = without(text, places)
-    # A card number that stands beside hidden digits can be recognized only once they are gone.
+    # Search for cards again, since a card number next to a secret's digits can be recognized only
+    # once those digits are gone.
     return without(text, secret_patterns.cards_in(text))
 
 
@@ -170,7 +180,7 @@ def _start_of(text: str, values: list[Place], limit: int) -> str:
 def redact_key(key: str) -> str:
     """Replace the values of :func:`hiding` in a key that a template has made from arguments.
 
-    Unlike in a sentence, a short value is recognized there, and so is the start of a long one.
+    Unlike :func:`redact`, this also hides a short value, and the start of a truncated long one.
     """
     places = _places_of_values(key)
     for value in (form for values in _personal.get(()) for form in values.forms):
@@ -184,7 +194,10 @@ def redact_key(key: str) -> str:
 
 
 def _places_of_values(text: str) -> list[Place]:
-    """Return where the text has known values, in their order, except inside names of code."""
+    """Return the sorted places of the settings' secrets and of the values of :func:`hiding`.
+
+    A match inside the name of a task, a module or a file is left out.
+    """
     hidden = _own_secrets(), *_personal.get(())
     if not (places := sorted(place for values in hidden for place in values.places_in(text))):
         return places
@@ -204,7 +217,8 @@ def _names_in(text: str) -> Iterator[tuple[int, int]]:
             yield word.span()
         elif "." in word[0]:
             packages = accumulate(word[0].split(".")[:20], lambda start, part: f"{start}.{part}")
-            # An ordinary word, such as "email", may be a module by chance. A longer name may not.
+            # Only dotted names count as modules. A single word, such as "email", may be a module's
+            # name by chance.
             if modules := [each for each in packages if "." in each and each in sys.modules]:
                 yield word.start(), word.start() + len(modules[-1])
 
@@ -247,7 +261,7 @@ def _redact_member(name: Any, value: Any, limit: int | None) -> Any:
 
 
 def _is_long(number: float) -> bool:
-    """Whether it has enough digits to be recognized, and not too many for ``str()``."""
+    """Return whether a number has enough digits to be hidden, and not too many for ``str()``."""
     return type(number) is not bool and abs(number) < 1e300 and len(str(number)) >= SHORTEST
 
 

@@ -3,7 +3,7 @@
 import logging
 import time
 
-#: Events that a part logs each time when it tries a server in vain.
+#: The events that are logged each time that a server can't be reached.
 OUTAGES = frozenset(
     {
         "broker_unavailable",
@@ -21,17 +21,21 @@ FIRST_PAUSE, LAST_PAUSE = 5.0, 300.0
 
 
 class RepeatedLines(logging.Filter):
-    """Lets the same line about an outage pass once in each pause, with the number of the others."""
+    """Drops repeated lines about an outage during a pause that doubles each time.
+
+    The next line that passes has the number of dropped lines in its field ``repeated``.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        #: By line: when it may be logged again, the pause, and how many were left out.
+        #: For each logger, event and reason: when the line may be logged again, the current pause,
+        #: and how many lines were dropped.
         self._pauses: dict[tuple[str, str, str], tuple[float, float, int]] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
         event = record.msg if isinstance(record.msg, str) else ""
         if record.name == "celery.beat" and record.levelno >= logging.ERROR:
-            # Beat adds the stack to the text.
+            # Keep only the first line, since beat appends the stack to its message.
             event = record.getMessage().partition("\n")[0]
             record.msg, record.args = event, None
         elif event not in OUTAGES:
@@ -42,7 +46,8 @@ class RepeatedLines(logging.Filter):
         if now < until:
             self._pauses[line] = until, pause, left_out + 1
             return False
-        # After a long silence it is another outage.
+        # Double the pause. If the line hasn't occurred for a further pause, this is a new outage,
+        # so start again with the first pause.
         pause = min(2 * pause, LAST_PAUSE) if pause and now < until + pause else FIRST_PAUSE
         self._pauses[line] = now + pause, pause, 0
         if left_out:

@@ -1,7 +1,7 @@
-"""Which workers run, from which queues they take messages, and how many attempts they can make.
+"""Records which workers are running, with their queues and their capacity.
 
-Each worker writes this to the server of the leases every few seconds. Entries of a worker that is
-gone end by themselves.
+Each worker announces itself on the lease server (Valkey or Redis) every few seconds. The entries of
+a worker that is gone expire.
 """
 
 import json
@@ -21,12 +21,13 @@ server_for = lazy.function("locks.leases.backends.valkey.server:server_for")
 
 log = logs.get_logger(__name__)
 
-#: A sorted set: the name of a worker and of a queue, by the time at which it was announced. It is
-#: the time of the server, because the clocks of workers may differ.
+#: The key of a sorted set with one member for each worker and queue. The score is the time of the
+#: last announcement by the server's clock, because the workers' clocks may differ.
 KEY = "sekali:workers"
-#: With a worker's name: its :class:`Capacity` as JSON. Earlier releases write none.
+#: This prefix and a worker's name form the key of its :class:`Capacity` as JSON. Earlier releases
+#: write no such key.
 CAPACITY_KEY = "sekali:worker:"
-#: In Celery's configuration of a worker on threads: the capacity of each of its processes.
+#: The key in Celery's configuration under which a threaded worker keeps each process's capacity.
 THREADS_CAPACITY = "sekali_capacity"
 #: Seconds between two announcements of a worker.
 INTERVAL = 5.0
@@ -38,9 +39,9 @@ _SEPARATOR = "\t"
 class Capacity(NamedTuple):
     """What a worker can do at once.
 
-    :param slots: attempts
-    :param connections: to the default database, at most
-    :param part_of: for one process of a worker on threads, the name of the whole; otherwise empty
+    :param slots: how many attempts it can run
+    :param connections: the most connections that it opens to the default database
+    :param part_of: for one process of a threaded worker, the whole worker's name; otherwise empty
     """
 
     slots: int
@@ -54,7 +55,7 @@ class Capacity(NamedTuple):
 
 
 class Worker(NamedTuple):
-    """A running worker. ``claimed_by`` of its operations starts with its name and a slash."""
+    """A running worker. ``claimed_by`` of its calls starts with its name and a slash."""
 
     name: str
     queues: set[str]
@@ -113,7 +114,7 @@ def withdraw(worker: str, queues: Iterable[str]) -> None:
 
 
 def workers() -> list[Worker]:
-    """The running workers, by name.
+    """Return the running workers, sorted by name.
 
     :raises LeaseUnavailable: the server does not answer
     """
@@ -130,7 +131,7 @@ def workers() -> list[Worker]:
 
 
 def capacities(names: Iterable[str]) -> dict[str, Capacity]:
-    """The capacity of each of these workers that has announced it.
+    """Return the capacity of each of these workers that has announced one.
 
     :raises LeaseUnavailable: the server does not answer
     """

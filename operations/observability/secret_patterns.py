@@ -10,27 +10,28 @@ from sekali.hidden_text import HIDDEN
 #: The start and the end of a part of a text.
 Place = tuple[int, int]
 
-# The first ones also end longer names, such as `userPassword`; the others end harmless words, too.
+# The names that mark a value as secret. Most also match at the end of a longer name, such as
+# `userPassword`. The short ones at the end don't, or `pass` would match in `bypass`.
 _NAMES = (
     r"(?:password|passwd|passphrase|secret|token)(?:_?\d{1,2}|[_-]?(?:confirm(?:ation)?|again"
     r"|repeat|hash|new|old))?|secret[_-]?key|(?:access|refresh|auth|api|client|private)"
     r"[_-]?(?:key|token|secret)|credentials?|authorization|cookies?|sessionid"
     r"|(?:amz|goog)-signature|(?<=[?&])sig|(?<![a-z])(?:pass|pwd\d?|cvc|cvv)"
 )
-# It is also the name of Django's app, so it counts only as the name of an argument or a member.
+# `auth` is also Django's app, so it marks a secret only as the name of an argument or a member.
 _AUTH = r"(?:(?<![a-z])|basic|http|proxy)auth"
-# Of a text in quotes, with quotes inside it.
+# Matches a quoted string, which may contain escaped quotes.
 _IN_QUOTES = r"\"(?:[^\"\\\n]|\\.)*\"|'(?:[^'\\\n]|\\.)*'"
 _WORDS_OF_NAMES = (
     *("pass", "pwd", "secret", "key", "token", "credential", "authoriz", "cookie", "cvc", "cvv"),
     *("sessionid", "signature", "sig=", "auth=", "auth'", 'auth"', "auth\\"),
 )
-# Words and pattern. A match is hidden, except for its first group, which only announces the secret.
-# A pattern is tried only if the text contains one of its words, since looking for a word is much
-# cheaper. Messages come from outside, so no pattern may need more than linear time: each repeated
-# part is bounded, or starts at a word that it cannot repeat.
+# Each entry has trigger words and a pattern. A match is hidden, except for its first group, which
+# is the text before the secret. A pattern is tried only if the text contains one of its words,
+# since looking for a word is much cheaper. Messages come from outside, so no pattern may need more
+# than linear time: each repeated part is bounded, or starts at a word that it cannot repeat.
 _PATTERNS = (
-    # PEM, complete or cut off.
+    # A private key in PEM format, complete or cut off.
     (
         ("-----begin",),
         re.compile(r"-----BEGIN [A-Z ]{0,30}PRIVATE KEY-----(?s:.*?)(?:-----END|\Z)"),
@@ -43,7 +44,7 @@ _PATTERNS = (
     ),
     # https://token@host
     (("://",), re.compile(r"(https?://)[^\s:/@'\"]{16,300}(?=@)")),
-    # Headers whose value may be a list: all of it.
+    # The whole value of an Authorization or Cookie header, which may be a list.
     (
         ("authoriz", "cookie"),
         re.compile(
@@ -80,7 +81,7 @@ _PATTERNS = (
         ("t retry ",),
         re.compile(r"(Can\\?'t retry [^\n]{1,400}?\] args:)[^\n]*"),
     ),
-    # PostgreSQL's details show whole rows, and the values that it refused.
+    # PostgreSQL's error details show whole rows, and the values that it rejected.
     (
         ("failing row",),
         re.compile(r"(Failing row contains \()(?s:.*?)(?=\)\.(?:\\n|['\"\n]|\Z)|\Z)"),
@@ -109,13 +110,15 @@ _PATTERNS = (
     (("akia",), re.compile(r"\bAKIA[0-9A-Z]{16}\b")),
     (("eyj",), re.compile(r"\beyJ[\w-]{5,2000}\.[\w-]{5,}(?:\.[\w-]*)?")),
 )
-#: Most texts contain none of the words, and one search for all of them costs least.
+#: Matches any trigger word of ``_PATTERNS``. Most texts have none, so one search rules them out.
 _ANY_WORD = re.compile("|".join({re.escape(word) for words, _ in _PATTERNS for word in words}))
-#: The last characters of a secret, in which the name of another one may begin.
+#: After a match, the search resumes this many characters before its end, where the name of another
+#: secret may begin.
 _OVERLAP = 48
 _SECRET_NAME = re.compile(rf"(?i)(?:{_NAMES})s?\Z")
 _AUTH_NAME = re.compile(rf"(?i){_AUTH}\Z")
-#: Not a part of a longer number, nor of one with a decimal point.
+#: Matches 13 to 19 digits that may be a card number, unless they are part of a longer number or of
+#: one with a decimal point.
 _CARD = re.compile(r"(?<!\d)(?<!\d[.-])\d(?:[ \u00a0\u202f-]?\d){12,18}(?![.-]?\d)")
 #: The prefixes and lengths of Visa, Mastercard, Mir, American Express, Diners Club, JCB, Maestro,
 #: Discover, UnionPay, RuPay and Troy.
@@ -123,12 +126,13 @@ _ISSUED = re.compile(
     r"(?:4\d|35|22|5[06-8]|6\d)\d{14}(?:\d{3})?|(?:2[3-7]|5[1-5]|8[12])\d{14}|9792\d{12}"
     r"|3[47]\d{13}|3[0689]\d{12}(?:\d\d)?"
 )
-#: The digits under such a name are not taken for a card number.
+#: Matches names such as ``order_number``, whose digits are never taken for a card number.
 _NAME_OF_ID = re.compile(
     r"(?i)(?!.*(?:card|payment|\bcc))(?:.*_)?(?:id|pk|order|invoice|tracking|reference|ean|gtin|sku)"
     r"(?:_?(?:id|number|no|nr))?s?"
 )
-#: A UUID or a digest. By chance a part of one may have only digits, and pass for a card number.
+#: Matches a UUID or a digest. These are skipped, since a part may look like a card number by
+#: chance.
 _ID = re.compile(r"(?i)(?<![0-9a-f])([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{32,})")
 
 
@@ -184,18 +188,18 @@ def is_word_for_secret(text: str) -> bool:
 
 
 def is_secret(name: Any, value: Any) -> bool:
-    """Whether the name tells that the value is secret, which the value alone may not."""
+    """Return whether ``name`` marks its value as secret. Empty values and booleans never are."""
     if not _is_secret_name(name_as_text(name)) or value is None or isinstance(value, bool):
         return False
     return bool(value) if isinstance(value, str | bytes | int | float | list | dict) else True
 
 
 class Id(str):
-    """Digits that are no card number, whatever they look like."""
+    """A string of digits that is an id, and so is never hidden as a card number."""
 
 
 def as_named(name: Any, value: Any) -> Any:
-    """Mark the digits of an order number or another id, so that they are shown and found."""
+    """Wrap digits in :class:`Id` if their name is like ``order_id``, so they stay visible."""
     items = value if isinstance(value, list) else [value]
     are_digits = all(isinstance(item, str) and item.isdigit() for item in items)
     if not (are_digits and isinstance(name, str) and _NAME_OF_ID.fullmatch(name[-100:])):
@@ -214,5 +218,5 @@ def _is_secret_name(name: str) -> bool:
 
 @lru_cache(maxsize=1000)
 def is_header(name: str) -> bool:
-    """Whether, in a pair, this makes the second item a secret."""
+    """Return whether a pair such as ``("Authorization", value)`` with this name holds a secret."""
     return _SECRET_NAME.search(name) is not None

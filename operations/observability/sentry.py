@@ -1,7 +1,7 @@
-"""Adds ids, grouping and redaction to what the project's Sentry client sends about operations.
+"""Adds ids, grouping and redaction to what the project's Sentry client sends about calls.
 
-Every error is logged, and reported from its log record. Events of the project's own requests and
-tasks are left alone. This works with sentry-sdk 2 and 3.
+Sekali logs every error, and Sentry reports the error from that log record. Events of the project's
+own requests and tasks are left alone. This module works with sentry-sdk 2 and 3.
 """
 
 import logging
@@ -44,22 +44,27 @@ def record(span: Span) -> Iterator[None]:
             yield
         return
     with sentry_sdk.isolation_scope() as scope, timed(span):
-        # On the current scope it runs last, after the integrations have added their data.
+        # Add the processor to the current scope, where it runs last and so also redacts the data
+        # that integrations have added.
         processor = prepare if span.type == "attempt" else _prepare_if_ours
         sentry_sdk.Scope.get_current_scope().add_event_processor(processor)
         yield
-        # The access log names the client.
+        # Drop the breadcrumbs, since the access log's line among them identifies the client.
         scope.clear_breadcrumbs()
 
 
 @contextmanager
 def leave_out() -> Iterator[None]:
-    """Without transactions, a span that has no parent is a trace. This parent is never sent."""
+    """Keep the spans in this block from being sent, by giving them an unsampled parent.
+
+    That is needed only if Sentry streams spans, since each span without a parent is then a trace.
+    """
     if not _streams_spans():
         yield
         return
     api = import_module("sentry_sdk.traces")
-    unsampled = getattr(api, "NoOpSpan", None) or api.NoOpStreamedSpan  # the latter in version 2
+    # Version 2 calls the class NoOpStreamedSpan.
+    unsampled = getattr(api, "NoOpSpan", None) or api.NoOpStreamedSpan
     token = _outside.set(sentry_sdk.Scope.get_current_scope())
     try:
         with sentry_sdk.new_scope() as scope, unsampled(scope=scope):
@@ -75,7 +80,10 @@ def take_in() -> Iterator[None]:
 
 
 def _streams_spans() -> bool:
-    """Version 3 has no transactions. Late releases of version 2 can be told to work like it."""
+    """Return whether Sentry streams single spans instead of sending transactions.
+
+    Version 3 always does, and late releases of version 2 can be configured to.
+    """
     options = sentry_sdk.get_client().options
     experiments = options.get("_experiments") or {}
     lifecycle = options.get("trace_lifecycle") or experiments.get("trace_lifecycle")
@@ -85,7 +93,7 @@ def _streams_spans() -> bool:
 @contextmanager
 def _streamed(span: Span) -> Iterator[None]:
     api = import_module("sentry_sdk.traces")
-    # Sentry's integration for Django or Celery may have begun the trace.
+    # Start a new trace, unless Sentry's integration for Django or Celery has begun one.
     if span.type != "call" and api.get_current_span() is None:
         api.new_trace()
     with api.start_span(name=span.name, attributes={"sentry.op": span.type}) as recorded:
@@ -98,7 +106,7 @@ def _streamed(span: Span) -> Iterator[None]:
 
 @contextmanager
 def _in_transaction(span: Span) -> Iterator[None]:
-    api: Any = sentry_sdk  # these functions exist only in version 2
+    api: Any = sentry_sdk  # untyped, since the functions used below exist only in version 2
     is_root = span.type != "call" and api.get_current_span() is None
     with (
         api.start_transaction(op=span.type, name=span.name)
@@ -117,9 +125,9 @@ def _in_transaction(span: Span) -> Iterator[None]:
 
 
 def report(record: logging.LogRecord) -> None:
-    """Report a logged exception, as version 2 does by default and version 3 does not.
+    """Send a logged exception to Sentry under sentry-sdk 3. Version 2 does so by default.
 
-    If the project's logging integration reports it too, Sentry drops the duplicate.
+    If the project's logging integration reports the exception too, Sentry drops the duplicate.
     """
     if not _IS_VERSION_2:
         EventHandler().handle(record)
@@ -130,7 +138,7 @@ def flush() -> None:
 
 
 def prepare(event: Any, hint: dict[str, Any]) -> Any:
-    """Group an error by its cause, add the ids of the work, and hide secrets."""
+    """Give a Sentry event a fingerprint and the current ids as tags, and hide its secrets."""
     if event.get("type") == "transaction":
         return event
     record = hint.get("log_record")
@@ -152,7 +160,8 @@ def prepare(event: Any, hint: dict[str, Any]) -> Any:
             }
         )
     if record is not None:
-        # As one text: a secret may be known by the words before it, and parameters have none.
+        # Send the formatted message instead of its template and parameters. A secret may be
+        # recognizable only by the words before it.
         event["logentry"] = {"message": logs.event_of(record)}
     return event
 
@@ -164,12 +173,15 @@ def _frames(event: Any) -> Iterator[dict[str, Any]]:
 
 
 def _prepare_if_ours(event: Any, hint: dict[str, Any]) -> Any:
-    """With ``RequestLogMiddleware``, the request may be for one of the project's own views."""
+    """Apply :func:`prepare` only to events from Sekali's own loggers.
+
+    With ``RequestLogMiddleware``, the request may be for one of the project's own views.
+    """
     return prepare(event, hint) if event.get("logger", "").startswith("operations.") else event
 
 
 def _fingerprint(record: Any, exc_info: Any) -> list[str]:
-    """The signature of the failure, which its dead letter has, too."""
+    """Return the fingerprint by which Sentry groups a failure, as dead letters are grouped."""
     if known := getattr(record, "signature", ""):
         return [known]
     if exc_info and exc_info[1] is not None:

@@ -25,17 +25,18 @@ _WORD = (
 #: A setting with such a name is a secret, whatever its value looks like.
 _SECRET_NAME = re.compile(rf"{_WORD}(?:_FALLBACKS)?\Z")
 _SUFFIX = r"\d*(?:_[A-Z0-9]+){0,2}"
-#: The ``rest`` may say which secret is meant, as in ``SFTP_PASSWORD_LIVE`` and ``SECRETS.FAST``. An
-#: inner dictionary needs a plain name: a schedule named ``clear_tokens`` holds no secrets.
+#: Match names that go on after the secret word, such as ``SFTP_PASSWORD_LIVE`` and
+#: ``SECRETS.FAST``. ``rest`` is the part after that word. A nested dictionary counts only if its
+#: key starts with the word, since a schedule named ``clear_tokens`` holds no secrets.
 _QUALIFIED_NAMES = (
     re.compile(rf"(?P<word>{_WORD})(?P<rest>{_SUFFIX})\Z"),
     re.compile(rf"(?:\A[^.]*|\.)(?P<word>{_WORD})(?P<rest>{_SUFFIX}\..*)"),
 )
-#: Such a ``rest`` names one of several secrets.
+#: A suffix such as ``_LIVE`` or ``_2`` shows that the setting is one of several secrets.
 _VARIANT = re.compile(
     r"_?\d+|_(?:LIVE|PROD|PRODUCTION|STAGING|SANDBOX|TEST|DEV|OLD|NEW|PREVIOUS|PRIMARY|SECONDARY)"
 )
-#: With such a word in the ``rest``, the setting only says something about a secret.
+#: With one of these words in the suffix, as in ``TOKEN_URL``, a setting only describes a secret.
 _DESCRIPTIVE = re.compile(
     r"(?<![A-Z])(?:ALGORITHM|ALIAS|AUDIENCE|BACKEND|CACHE|CHANGE|CHAR|CLAIM|CLASS|CONFIG|COOKIE|DIR"
     r"|DOMAIN|ENDPOINT|ENGINE|ENV|ENVIRONMENT|FIELD|FILE|FORMAT|HANDLER|HASHER|HEADER|HOST|ID|ISSUER"
@@ -45,20 +46,22 @@ _DESCRIPTIVE = re.compile(
     r"|REGEX|SENDER|SUPPORT|SYMBOL|TIMEZONE|ZONE"
     r"|TYPE|URI|URL|USER|USERNAME|VALIDATOR|VERSION)(?:E?S)?(?![A-Z])"
 )
-#: Such a name fits ``MAPS_KEY`` as well as ``ROUTING_KEY``, so the value decides.
+#: Names that may be secret, like ``MAPS_KEY``, or not, like ``ROUTING_KEY``. Such a setting is a
+#: secret if its value looks generated.
 _DOUBTFUL_NAME = re.compile(r"KEY|TOKEN|SECRET|PASS|CREDENTIAL|SIGNATURE|SALT|AUTH|HOOK|DSN")
 _PUBLIC_NAME = re.compile(r"PUBLIC|PUBLISHABLE")
 #: A generated value has a long run of letters and digits, or digits in the middle of a word.
 _GENERATED = re.compile(r"[A-Za-z0-9]{16}|\d[A-Za-z]{1,15}\d")
-#: A chosen password has a digit or a symbol, and is neither a code in capitals nor an address.
+#: Matches what looks like a human's password: at least eight characters, with a lower-case letter
+#: and a digit or symbol, and neither a URL nor a mail address.
 _CHOSEN = re.compile(r"(?=.*[a-z])(?=.*[\d!#$%&*+=?^~])(?!.*://|.*@.*\.)\S{8,}")
 _PATH_OF_CODE = re.compile(r"(?:[a-z_][a-z0-9_]*\.)+[A-Za-z_]\w*")
-#: The path and the query of a URL, together and on their own.
+#: Captures the path and the query of a URL, both together and separately.
 _TARGET = re.compile(r"https?://[^/?#]+(([^?#]*)\??([^#]*))")
 #: Secrets are found down to this depth of dictionaries and lists.
 _DEEPEST = 6
-#: Django adds the script prefix to these settings when they are first read, and keeps the result.
-#: That prefix may be unknown outside a request.
+#: Settings that must not be read here. Django adds the script prefix when they are first read and
+#: keeps the result, but that prefix may be unknown outside a request.
 _UNREAD = {"MEDIA_URL", "STATIC_URL"}
 
 
@@ -88,15 +91,19 @@ def _declared() -> Iterator[Any]:
 
 def _named(name: str, value: Any, depth: int = 0) -> Iterator[str]:
     """Yield the secrets in one setting. An item of a dictionary is named ``SETTING.KEY``."""
-    cls = type(value)  # isinstance() would evaluate a lazy object, which may run a query
+    # Use type(), because isinstance() would evaluate a lazy object, which may run a query.
+    cls = type(value)
     if issubclass(cls, str | bytes):
-        text = force_str(value, errors="replace").strip()  # one from a file ends with a newline
+        # Strip the value, since a secret that was read from a file may end with a newline.
+        text = force_str(value, errors="replace").strip()
         if _is_secret(name, text):
             yield text
-            if target := _TARGET.match(text):  # urllib3 quotes a URL without its host
+            # Hide the path and the query separately too, since urllib3's errors omit the host.
+            if target := _TARGET.match(text):
                 yield from (part.rstrip("/") for part in target.groups() if _is_secret(name, part))
     elif hasattr(cls, "get_secret_value") and depth < _DEEPEST:
-        with suppress(Exception):  # the client of a vault has such a method too, with parameters
+        # Ignore errors, since a vault's client has a method of this name that needs arguments.
+        with suppress(Exception):
             yield from _named("SECRET", value.get_secret_value(), depth + 1)
     elif issubclass(cls, dict) and depth < _DEEPEST:
         for key, item in list(value.items()):

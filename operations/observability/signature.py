@@ -34,15 +34,16 @@ _CHANGING = re.compile(
     re.IGNORECASE | re.VERBOSE,
 )
 _NUMBER = re.compile(r"\d\w*")
-# The repr() of a string, and the values in PostgreSQL's "Key (name)=(value)".
+# Matches values that a signature ignores: the repr() of a string, and the values in PostgreSQL's
+# "Key (name)=(value)".
 _VALUE = re.compile(r"(?<!\w)b?'(?:[^'\\]|\\.)*'|(?<=\)=)\(.*\)")
 _BLANK = re.compile(r"(?:\\r|\\n|\s)+")
 
 
 def normalised(message: str) -> str:
-    """The message with placeholders for ids, numbers and addresses.
+    """Return the message with placeholders, such as ``<n>``, for ids, numbers and addresses.
 
-    Numbers that tell causes apart stay: statuses and error codes.
+    Statuses and error codes stay, since they tell causes apart.
     """
     return _CHANGING.sub(_placeholder, _BLANK.sub(" ", message[:2_000])).strip()[:500]
 
@@ -68,10 +69,10 @@ def signature(category: str, error_type: str, message: str, frame: str) -> str:
 
 
 def signature_of(category: str, error: BaseException, dependency: str = "") -> str:
-    """Compute the signature of an exception from its first cause.
+    """Compute the signature of an exception from its root cause.
 
-    So it stays the same if the error is wrapped once more (``raise X from Y``). Of the wrappers
-    only statuses and error codes count, which the cause may lack.
+    The signature therefore stays the same if the error is wrapped once more (``raise X from Y``).
+    The wrappers contribute their statuses and error codes, which the root cause may lack.
     """
     causes = list(causes_of(error))
     texts = [redact(text_of(cause), 4_000) for cause in causes]
@@ -80,21 +81,22 @@ def signature_of(category: str, error: BaseException, dependency: str = "") -> s
     trace = next(filter(innermost_own_frame, traces), None)
     text = storable(texts[-1])[:2_000]
     message = "<key>" if isinstance(causes[-1], KeyError) else _VALUE.sub("<value>", text)
-    # Without the value, only the code separates row["sku"] from row["quantity"].
+    # If a value was removed from the message, add the source line. Only that line then tells a
+    # KeyError in row["sku"] from one in row["quantity"].
     line = _innermost(trace)[1] if message != text else ""
     place = " ".join(filter(None, (innermost_own_frame(trace), line, dependency, *sorted(codes))))
     return signature(category, type(causes[-1]).__qualname__, message, place)
 
 
 def _codes(text: str) -> Iterator[str]:
-    """The numbers that tell causes apart."""
+    """Yield the statuses and error codes in a message, such as "503" for "status 503"."""
     for match in _CHANGING.finditer(text[:2_000]):
         if match.lastgroup == "keep":
             yield _NUMBER.findall(match[0])[-1]
 
 
 def innermost_own_frame(trace: TracebackType | None) -> str:
-    """``file:function`` of the innermost frame in the platform's own code. Empty without one."""
+    """Return ``file:function`` of the innermost frame in the project's code, or an empty string."""
     return _innermost(trace)[0]
 
 

@@ -1,21 +1,23 @@
-"""Text from outside in the form in which PostgreSQL can store it."""
+"""Makes arbitrary text safe to store in PostgreSQL, and has the limits on its length."""
 
 #: Characters that are kept of an error message, and of a traceback.
 MESSAGE_LIMIT = 2_000
 TRACEBACK_LIMIT = 20_000
-#: Of each text in a log line or a report, and of the detail of a refusal.
+#: Characters that are kept of each text in a log line or an error report, and of
+#: ``Refused.detail``.
 TEXT_LIMIT = 20_000
-#: Of an attempt that is retried. An outage makes many of these.
+#: Characters that are kept of a retried attempt's traceback. The limit is lower, since an outage
+#: causes many retries.
 RETRY_TRACEBACK_LIMIT = 4_000
 
 
 def storable(text: str) -> str:
-    """Escape NUL and lone surrogates, which PostgreSQL refuses."""
+    """Escape NUL and lone surrogates, which PostgreSQL rejects."""
     return text.replace("\x00", "\\x00").encode("utf-8", "backslashreplace").decode()
 
 
 def text_of(value: object) -> str:
-    """Like ``str()``, but an exception whose own ``__str__`` fails still has a text."""
+    """Return ``str(value)``, or a placeholder if the value's ``__str__`` raises an error."""
     try:
         return str(value)
     except Exception:  # noqa: BLE001  (the project's code)

@@ -1,4 +1,4 @@
-"""Tracebacks that start at the user's code, without the frames that lead a worker there."""
+"""Formats tracebacks that start at the user's code, without the worker's own outer frames."""
 
 import sys
 import traceback
@@ -6,9 +6,10 @@ from types import TracebackType
 
 from operations.observability.redaction import redact
 
-#: A part is a frame or a message.
+#: The most characters of one part of a traceback, and the most parts. A part is a frame or a
+#: message.
 _LONGEST_PART, _MOST_PARTS = 4_000, 1_000
-#: Packages whose frames may come before a handler's.
+#: The packages whose frames are skipped at the start of a traceback.
 _PLATFORM = sys.stdlib_module_names | {
     *("operations", "locks", "sekali"),
     *("asgiref", "celery", "django", "django_tasks", "psycopg", "pydantic", "rest_framework"),
@@ -18,7 +19,10 @@ _PLATFORM = sys.stdlib_module_names | {
 def from_users_frame(
     error: BaseException,
 ) -> tuple[type[BaseException], BaseException, TracebackType | None]:
-    """The error as ``exc_info``. A traceback without a frame of the user's code stays whole."""
+    """Return ``exc_info`` for the error, with a traceback that starts at the user's code.
+
+    A traceback without any frame of the user's code stays whole.
+    """
     trace = error.__traceback__
     while trace and trace.tb_frame.f_globals.get("__name__", "").partition(".")[0] in _PLATFORM:
         trace = trace.tb_next
@@ -26,12 +30,14 @@ def from_users_frame(
 
 
 def formatted(error: BaseException, trace: TracebackType | None = None) -> str:
-    """The traceback without secrets. A long message is cut, so that it displaces no frame.
+    """Return the traceback as text without secrets.
+
+    A long message is cut, so that it doesn't push the frames out of a stored traceback.
 
     :param trace: where to start; by default at the user's code
     """
     parts = traceback.format_exception(type(error), error, trace or from_users_frame(error)[2])
-    # A note comes in one part for each of its lines.
+    # Cut out the middle if there are too many parts. Each line of an exception's notes is one.
     if len(parts) > _MOST_PARTS:
         parts[_MOST_PARTS // 2 : -_MOST_PARTS // 2] = ["[cut]\n"]
     return redact("".join(map(_shortened, parts)))

@@ -1,11 +1,11 @@
-"""Traces: how long requests, attempts and calls of other services take.
+"""Traces how long requests, attempts and calls to other services take.
 
 Spans go to Sentry and OpenTelemetry if the project has set up their SDKs. Neither is imported or
-initialized otherwise. An error in either never reaches the work that is recorded.
+initialized otherwise. An error in an SDK never reaches the work that is recorded.
 
-The trace of a request may begin at the client (``traceparent``, W3C Trace Context). An operation
-stores its place in that trace. Each attempt has a trace of its own with a link to that place: the
-attempt may come hours later, and a trace of hours shows nothing.
+The trace of a request may begin at the client (``traceparent``, W3C Trace Context). A call's row
+stores the ``traceparent`` of its caller. Each attempt has a trace of its own, with a link to the
+caller's span, because the attempt may come hours later and so long a trace would be unreadable.
 """
 
 import logging
@@ -24,15 +24,14 @@ from sekali.reporting import Guard
 
 @dataclass
 class Span:
-    """One piece of work.
+    """One traced piece of work. ``name``, ``fields`` and ``error`` may change until it ends.
 
-    :param name: may be changed until the end
-    :param traceparent: the caller's place in its trace, and from the start on that of this span;
-        empty if there is none
-    :param link: the place in another trace of what has caused this work
-    :param fields: ids and results; may be added until the end
+    :param traceparent: identifies the parent span, if any. Once OpenTelemetry has started this
+        span, the value identifies this span
+    :param link: the ``traceparent`` of the span, in another trace, that has caused this work
+    :param fields: ids and results
     :param queue: an attempt's queue
-    :param error: the type of the error, if the work has failed; may be set until the end
+    :param error: the type of the error, if the work has failed
     """
 
     type: Literal["request", "attempt", "call"]
@@ -44,7 +43,7 @@ class Span:
     error: str = ""
 
     def attributes(self) -> dict[str, Any]:
-        """The fields without secrets, and what OpenTelemetry's conventions ask for."""
+        """Return the fields without secrets, and OpenTelemetry's conventional attributes."""
         named = {**redact_value(self.fields), "error.type": self.error or None}
         if self.type == "attempt":
             named |= {
@@ -75,7 +74,10 @@ def _is_active(sdk: str) -> bool:
 
 
 def current_traceparent() -> str:
-    """The position in the current OpenTelemetry trace, for an operation to link to; or empty."""
+    """Return the ``traceparent`` of the current OpenTelemetry span, or an empty string.
+
+    A new call stores the value, so that its attempts can link to that span.
+    """
     if _OPEN_TELEMETRY in sys.modules:
         with Guard(_OPEN_TELEMETRY):
             return str(_recorder(_OPEN_TELEMETRY).traceparent())
@@ -94,13 +96,16 @@ def recorded(span: Span) -> Iterator[Span]:
 
 
 def unrecorded() -> AbstractContextManager[None]:
-    """For a loop that polls: the project's integrations would begin a trace for each query."""
+    """Return a context manager that turns tracing off, for a loop that polls.
+
+    The project's integrations would otherwise begin a trace for each query.
+    """
     return _in_each_sdk(lambda recorder: recorder.leave_out())
 
 
 @contextmanager
 def recorded_again() -> Iterator[None]:
-    """Inside :func:`unrecorded`, for the work that the loop has found."""
+    """Turn tracing on again inside :func:`unrecorded`, for work that the loop has found."""
     with _in_each_sdk(lambda recorder: recorder.take_in()):
         yield
 
@@ -116,7 +121,7 @@ def _in_each_sdk(block: Callable[[ModuleType], AbstractContextManager[None]]) ->
                 begun.append((sdk, recording))
         yield
     finally:
-        # The SDKs never see the exception: they cannot replace it, or send its text unredacted.
+        # Don't pass an exception to the SDKs, so that they can't replace it or send it unredacted.
         for sdk, recording in reversed(begun):
             with Guard(sdk):
                 recording.__exit__(None, None, None)
@@ -130,12 +135,12 @@ def report(record: logging.LogRecord) -> None:
 
 
 def trace_id(traceparent: str) -> str:
-    """The id of the trace, which all its spans and log lines share."""
+    """Return the trace's id in a ``traceparent``. All spans and log lines of a trace share it."""
     return traceparent[3:35]
 
 
 def flush() -> None:
-    """Send what is left, since this process is about to end."""
+    """Make the SDKs send their buffered data, before this process ends."""
     for sdk in filter(_is_active, _RECORDERS):
         with Guard(sdk):
             _recorder(sdk).flush()
