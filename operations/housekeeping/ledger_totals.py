@@ -1,16 +1,17 @@
-"""Totals over all attempts and dead letters that ever were, for metrics.
+"""Running totals of all attempts and dead letters, including pruned ones, for metrics.
 
-The two tables are ledgers: rows are only added, until they are pruned. Their rows cannot all be
-counted at each scrape, and a count would fall when rows are pruned. So the rows are added up in
-``LedgerTotal``, and ``LedgerPosition`` stores up to which id. Both change in one transaction, so
-after a crash at any point each row is in the totals once or not yet. Pruning deletes no row that is
-not in them. :func:`totals` adds the rows after that id, so the totals are exact at every moment.
+Those two tables are called *ledgers* here: rows are only added, until they are pruned. Counting all
+rows at each scrape would be too slow, and the count would fall after pruning. So the rows are added
+up in ``LedgerTotal``, and ``LedgerPosition.counted`` stores up to which id. Both change in one
+transaction, so no crash counts a row twice. Pruning deletes only counted rows. :func:`totals` adds
+the rows after that id, so its result is exact at every moment.
 
-No statement reads more rows than a few batches, however many the tables have. The first exporter of
-an existing database has a long way to go, so its first scrapes have no totals.
+No statement reads more than a few batches of rows. On a large existing database, the first scrapes
+therefore have no totals, until the counting has caught up.
 
-A transaction may commit a row after another one has committed a higher id. So a row is added only
-when every transaction has ended that could still commit a lower id.
+A transaction may commit a row after another one has committed a higher id. So the highest id is
+first stored as ``seen``. Rows up to that id are counted only when every transaction has ended that
+could still commit a lower id.
 """
 
 import sys
@@ -27,18 +28,19 @@ from sekali.database import sql_cursor
 BOUNDS = tuple(
     map(float, (0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600, 1800, 3600))
 )
-#: Ids that one statement adds to the totals.
+#: The size of the range of ids that one statement adds to the totals.
 BATCH = 50_000
-#: Batches after the last one that was added, which :func:`totals` reads at most.
+#: The most batches of uncounted rows that :func:`totals` reads. With more, it raises an error.
 UNCOUNTED = 4
 #: Seconds between two updates by a dispatcher.
 INTERVAL = 5.0
 
 Totals = dict[str, dict[tuple[str, ...], float]]
 
-#: For each ledger, the totals over the rows with ids above ``after`` and up to ``up_to``. A bucket
-#: is named by its upper bound. Buckets are not cumulative, so that their bounds may change. Each
-#: row is read once: the totals are made from the few groups that remain.
+#: For each ledger, the SQL that sums the rows with ids above ``after`` and up to ``up_to``. A
+#: histogram's bucket is named by its upper bound. Buckets are not cumulative, so that their bounds
+#: may change. The rows are read and grouped once, and all totals are computed from those few
+#: groups.
 _SUMS = {
     "operations_attempt": f"""
 WITH times AS (
@@ -66,7 +68,8 @@ SELECT 'wait_bucket', ARRAY[kind, wait_bucket]::text[] AS l, sum(number) FROM en
 UNION ALL
 SELECT 'wait_seconds', ARRAY[kind]::text[] AS l, sum(waited) FROM ended GROUP BY l
 """,
-    # The kind of a message without an operation is whatever its sender wrote.
+    # An unreadable message without a call gets an empty ``kind`` label, since its sender may have
+    # written anything there.
     "operations_deadletter": """
 SELECT 'dead_letters' AS name,
     ARRAY[CASE WHEN operation_id IS NULL AND category = 'unroutable' THEN '' ELSE kind END,
@@ -78,11 +81,14 @@ FROM operations_deadletter WHERE id > %(after)s AND id <= %(up_to)s GROUP BY nam
 
 
 class NotCountedYet(Exception):
-    """Many rows are not in the totals yet. Counters without them would seem to jump later."""
+    """Too many rows are still uncounted.
+
+    Reporting partial totals would make counters jump later.
+    """
 
 
 def add_newest() -> None:
-    """The dispatcher's duty: add one batch of each ledger, which takes little of its time."""
+    """Add at most one batch of each ledger, which is quick enough for the dispatcher's loop."""
     for ledger in _SUMS:
         if finds(_IS_BEHIND.format(ledger), {"ledger": ledger}):
             update(batches=1)
@@ -90,9 +96,9 @@ def add_newest() -> None:
 
 
 def update(batches: int = sys.maxsize) -> None:
-    """Add rows to the totals, as many as possible. Any number of processes may do so at once.
+    """Add uncounted rows to the totals. Any number of processes may do so at once.
 
-    :param batches: so many batches of each ledger, at most
+    :param batches: the most batches to add from each ledger
     """
     for ledger in _SUMS:
         left = batches
@@ -119,11 +125,13 @@ ON CONFLICT (name, labels) DO UPDATE SET value = total.value + excluded.value
 #: Bucket ``n`` of ``AttemptTotal.run_times`` has the attempts that ran for about ``GROWTH ** n``
 #: milliseconds. Percentiles of two periods cannot be added up, but their buckets can.
 GROWTH = 1.1
-#: Nobody knows when a lost attempt stopped, or how long an interrupted one would have taken.
+#: SQL for whether an attempt has a meaningful run time. Nobody knows when a lost attempt stopped,
+#: or how long an interrupted one would have taken.
 _HAS_RUN_TIME = f"outcome <> 'lost' AND (outcome, error_type) <> ('revoked', '{INTERRUPTED}')"
-#: The rows of ``AttemptTotal`` for the attempts with ids above ``after`` and up to ``up_to``.
-#: From ``queued_at`` on, an attempt has lacked nothing but a worker. ``ran`` also counts one that
-#: was killed at its time limit, and the time of a batch once, in equal parts for its items.
+#: Computes the rows of ``AttemptTotal``, by minute and by hour, for the attempts with ids above
+#: ``after`` and up to ``up_to``. ``waited`` counts from ``queued_at``, since when the attempt
+#: lacked only a worker. ``ran`` includes attempts that were killed at their time limit, and divides
+#: the time of a batch equally among its items.
 ACTIVITY = f"""
 SELECT span, at, kind, sum(attempts) AS attempts, sum(done) AS done, sum(errors) AS errors,
     sum(waited) AS waited, sum(ran) AS ran,
@@ -169,7 +177,7 @@ _MOVE = "UPDATE operations_ledgerposition SET counted = %(up_to)s WHERE ledger =
 
 
 def _add_next(ledger: str) -> bool:
-    """Add a batch of the rows that were seen. Returns whether there was one."""
+    """Add the next batch of rows up to ``seen``, and return whether there was one to add."""
     with transaction.atomic(), sql_cursor() as cursor:
         cursor.execute(_NEXT, {"ledger": ledger})
         row = cursor.fetchone()
@@ -185,8 +193,8 @@ def _add_next(ledger: str) -> bool:
     return True
 
 
-# The last condition holds in a database that was restored from a dump on another server, whose
-# transactions have other numbers.
+# ``position.seen_by > excluded.seen_by`` repairs a database that was restored from a dump on
+# another server, where the stored transaction id may lie in the future.
 _MARK_SEEN = """
 INSERT INTO operations_ledgerposition AS position (ledger, counted, seen, seen_by)
 SELECT %(ledger)s, 0, COALESCE(CASE %(ledger)s
@@ -199,7 +207,7 @@ WHERE position.counted >= position.seen OR position.seen_by > excluded.seen_by
 
 
 def _mark_seen(ledger: str) -> None:
-    """Store the highest id, if all rows that were seen before are in the totals."""
+    """Store the highest id as ``seen``, once all rows up to the old ``seen`` are counted."""
     with sql_cursor() as cursor:
         cursor.execute(_MARK_SEEN, {"ledger": ledger})
 
@@ -212,13 +220,14 @@ _IS_BEHIND = f"SELECT FROM ({_COUNTED}) AS position WHERE counted < last"
 
 
 def totals() -> Totals:
-    """All totals by name and labels, with the rows that :func:`update` has not added yet.
+    """Return all totals by name and labels, including rows that :func:`update` hasn't added.
 
-    :raises NotCountedYet: these are too many to be read now
+    :raises NotCountedYet: there are too many such rows to read now
     """
     found: Totals = defaultdict(lambda: defaultdict(float))
     with transaction.atomic(), sql_cursor() as cursor:
-        # Otherwise rows could move into the totals between two statements, and count twice.
+        # Read from one snapshot. Otherwise rows could move into the totals between two statements,
+        # and be counted wrongly.
         cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         cursor.execute("SELECT name, labels, value FROM operations_ledgertotal")
         rows = cursor.fetchall()

@@ -1,7 +1,8 @@
-"""Tells the structure that Sekali and Celery store from the data that users have put into it.
+"""Separates users' data from the structure in which Sekali and Celery store that data.
 
-Without that, an erasure of the text ``Celery`` or ``retries`` would empty every call. Only what is
-listed here is left out, so the value of an unknown column or member is still searched.
+The erasure of a person's text searches only the data. Otherwise, erasing ``Celery`` or ``retries``
+would empty every call. Only what is listed here counts as structure, so the value of an unknown
+column or member is still searched.
 """
 
 import json
@@ -16,8 +17,9 @@ from sekali.celery_kinds import CELERY_PREFIX
 from sekali.stored_call import MEMBERS, REQUEST
 from sekali.type_markers import is_marker
 
-#: Describes a value. ``None`` means that all of it is ours. A dictionary stands for an object whose
-#: keys are ours, and has the shapes of its members. A member that it doesn't list is users' data.
+#: Says which parts of a value are structure. ``None`` means the whole value. A dictionary describes
+#: an object whose keys are all structure, and gives the shapes of its members. The value of an
+#: unlisted member is users' data.
 Shape = dict[str, "Shape"] | None
 
 
@@ -79,7 +81,8 @@ _COLUMNS: dict[str, dict[str, Shape]] = {
     "ledgerposition": _ours("ledger"),
 }
 
-#: The prefix of a task's kind, and the heading and the frames of a traceback, with their code.
+#: Matches the structure inside a text: the prefix of a Celery task's ``kind``, and a traceback's
+#: heading and frames, including their source lines.
 _IN_TEXT = re.compile(
     rf"(?<![\w.+-]){CELERY_PREFIX}(?=[\w*])"
     r"|Traceback \(most recent call last\):"
@@ -89,7 +92,7 @@ _IN_TEXT = re.compile(
 
 
 def data_in_column(table: str, column: str, value: Any) -> Any:
-    """Return what users may have put into a column of the model with this name."""
+    """Return the users' data in a column's value. ``table`` is the model's name in lower case."""
     if isinstance(value, bytes) and value == RECEIVED_PAGE:
         return None
     # Releases before 0.13.0 could store a message as a dependency's name or as a refusal's code.
@@ -104,9 +107,10 @@ def data_in_column(table: str, column: str, value: Any) -> Any:
 
 
 def data_in_object(members: dict[str, Any]) -> Any:
-    """Return the keys and values of an object, without those of a call, a signature or a type tag.
+    """Return the keys and values of a JSON object that may be users' data.
 
-    These may be anywhere, such as in the arguments of another call.
+    The structure of a stored call, a Celery signature or a type marker is left out. Those objects
+    are recognized by their keys, since they may be anywhere, even in another call's arguments.
     """
     if members.keys() >= set(MEMBERS):
         return _data_in(members, _PAYLOAD)
@@ -123,7 +127,7 @@ def data_in_text(text: str) -> str:
 
 
 def parsed(text: str) -> Any:
-    """Return the data in a JSON text, or None for any other text. Fractions stay as written."""
+    """Parse a JSON object, array or string, or return None. Floats are kept as strings."""
     with suppress(ValueError, RecursionError):
         if text.startswith(("{", "[", '"')):
             return json.loads(text, parse_float=str)

@@ -1,4 +1,4 @@
-"""What operations know about a person: show it, or erase it."""
+"""Exports or erases the data that Sekali has stored for one user."""
 
 import uuid
 from typing import Any
@@ -11,7 +11,8 @@ from sekali import hidden_text
 from sekali.database import sql_cursor
 from sekali.routing import primary_users
 
-#: Compensations have no owner, and so neither has what follows from them.
+#: Finds the calls that stem from the user's calls but have no owner. Those are compensations, and
+#: the child calls and ``on_failure`` calls that follow from them.
 _WITHOUT_OWNER = """
 WITH RECURSIVE link AS MATERIALIZED (
     SELECT o.id, CASE WHEN kind LIKE '%%.compensate' THEN payload ->> 'operation'
@@ -39,8 +40,9 @@ WHERE id IN {_THEIRS} AND (
 )
 """
 
-#: A request without a transaction that is running, or whose outcome nobody has decided. Without its
-#: row, a repeat would run the view again. The rows of 0.10.0 have no method, and no ``non_atomic``.
+#: SQL for whether a non-atomic request is still running, or has an unknown outcome that nobody has
+#: checked. Such a row must stay, or a duplicate request would run the view again. Rows from 0.10.0
+#: have neither ``method`` nor ``non_atomic``, and count as non-atomic.
 IS_OPEN_REQUEST = """(
     (non_atomic OR method IS NULL) AND (status IS NULL OR status >= 500) AND checked_at IS NULL
 )"""
@@ -71,7 +73,7 @@ _EMPTY_CALLS = (
     SET {_NO_MESSAGE}, traceback = '', idempotency_key = '', reason = '', replaced_payload = NULL
     WHERE operation_id IN {{}}
     """,
-    # A new payload for a dead letter.
+    # A replay may carry an edited payload for the call's dead letter.
     """
     UPDATE operations_replayrun SET payload = NULL
     WHERE payload IS NOT NULL AND id IN (
@@ -82,13 +84,13 @@ _EMPTY_CALLS = (
 
 _ERASE = (
     f"DELETE FROM operations_idempotencyrecord WHERE operation_id IN {_THEIRS}",
-    # A group shows the message of its newest dead letter.
+    # Clear the message of each affected group of dead letters, which copies that of its newest one.
     f"""
     UPDATE operations_lettergroup SET {_NO_MESSAGE} WHERE signature IN (
         SELECT signature FROM operations_deadletter WHERE operation_id IN {_THEIRS}
     )
     """,
-    # The name that an operator looked for.
+    # Remove the username from the filters of bulk actions.
     """
     UPDATE operations_replayrun SET filter = filter || '{"owner": ""}'
     WHERE filter ->> 'owner' = %(username)s
@@ -129,7 +131,8 @@ _EXPORT_TOKENS = """
 SELECT name, created_at, expires_at, revoked_at FROM operations_apitoken
 WHERE user_id = %(owner)s ORDER BY id
 """
-#: A body is only a short-lived copy of what the user has received, and may contain a secret.
+#: Exports requests without their response bodies. A body is only a short-lived copy of what the
+#: user has received, and may contain a secret.
 _EXPORT_REQUESTS = """
 SELECT key, scope, caller, method, path, status, messages::json, calls, created_at,
     repeats, repeated_at
@@ -147,19 +150,25 @@ def _operations_of(owner: int) -> dict[str, Any]:
 
 
 def unsettled(owner: int) -> int:
-    """How many operations of a user a worker or an operator will still continue."""
+    """Return how many of a user's calls a worker or an operator has yet to finish."""
     with sql_cursor() as cursor:
         cursor.execute(_OPEN, _operations_of(owner))
         return int(cursor.fetchone()[0])
 
 
 def open_requests(owner: int) -> list[uuid.UUID]:
-    """The public ids of a user's requests that keep their keys through an erasure."""
+    """Return the public ids of the user's requests that match :data:`IS_OPEN_REQUEST`.
+
+    An erasure leaves their idempotency keys in place.
+    """
     return [row["id"] for row in fetch_all(_OPEN_REQUESTS, {"owner": str(owner)})]
 
 
 def erase(owner: int) -> None:
-    """Empty a user's ended operations, and delete their keys, responses, tokens and schedules."""
+    """Empty a user's ended calls, and delete the user's other rows.
+
+    Those are idempotency keys, stored responses, API tokens and schedules.
+    """
     username = primary_users().get(pk=owner).get_username()
     parameters = {**_operations_of(owner), "username": username, "owner_text": str(owner)}
     parameters["declared"] = list(dependency_names.declared())
@@ -170,9 +179,9 @@ def erase(owner: int) -> None:
 
 
 def empty_calls(subquery: str, parameters: dict[str, Any]) -> None:
-    """Erase what ended calls and their histories contain. Their keys stay.
+    """Erase the contents and the history of ended calls. Their idempotency keys stay.
 
-    :param subquery: SQL in parentheses that selects their ids, and takes the parameters
+    :param subquery: SQL in parentheses that selects the calls' ids, and takes ``parameters``
     """
     parameters = parameters | {"declared": list(dependency_names.declared())}
     with sql_cursor() as cursor:
@@ -182,26 +191,28 @@ def empty_calls(subquery: str, parameters: dict[str, Any]) -> None:
 
 
 def count(owner: int) -> dict[str, int]:
-    """Count the user's rows by their noun, and the calls and requests that belong to no user."""
+    """Return the user's counts under ``call``, ``request``, ``schedule`` and ``token``.
+
+    ``unowned_calls`` and ``unowned_requests`` count the rows that belong to no user.
+    """
     (counts,) = fetch_all(_COUNT, _operations_of(owner))
     return counts
 
 
 def export(owner: int) -> list[dict[str, Any]]:
-    """The operations of a user, oldest first."""
+    """Return a user's calls, oldest first."""
     return fetch_all(_EXPORT, {"owner": owner})
 
 
 def export_requests(owner: int) -> list[dict[str, Any]]:
-    """The user's requests to ``@idempotent`` views, without the bodies of their responses."""
+    """Return a user's requests to ``@idempotent`` views, without the response bodies."""
     return fetch_all(_EXPORT_REQUESTS, {"owner": str(owner)})
 
 
 def export_schedules(owner: int) -> list[dict[str, Any]]:
-    """The stored schedules of a user."""
     return fetch_all(_EXPORT_SCHEDULES, {"owner": owner})
 
 
 def export_tokens(owner: int) -> list[dict[str, Any]]:
-    """The tokens of a user, without their secrets, which are not stored."""
+    """Return a user's API tokens, without their secrets, which are not stored."""
     return fetch_all(_EXPORT_TOKENS, {"owner": owner})

@@ -10,51 +10,54 @@ from urllib.parse import unquote
 
 from operations.housekeeping import own_structure
 
-#: A shorter text would match the data of many people.
+#: The minimum length of a text to search for. A shorter one would match many people's data.
 SHORTEST = 6
 #: What replaces a value that has the text.
 ERASED = "(erased)"
 
-# A dot, a hyphen or a plus between letters continues a word, as in ``jo.ann@example.com.au``.
+# Matches a text only as a whole word. A dot, a hyphen or a plus between letters continues a word,
+# so ``ann@example.com`` doesn't match in ``jo.ann@example.com.au``.
 _WORD = r"(?<!\w)(?<!\w[.+-])(?:{})(?!\w)(?![.-]\w)"
-#: An escape of JSON or of ``repr()``. Each further encoding doubles its backslashes.
+#: Matches an escape sequence of JSON or ``repr()``, with any number of backslashes, since each
+#: further encoding doubles them.
 _ESCAPE = re.compile(r"\\+(?:u([0-9a-fA-F]{4})|[nrt]|x[0-9a-f]{2}|(.))")
 _BASE64 = re.compile(r"[A-Za-z0-9+/]{8,}={0,2}")
 
 
 class PersonalText:
-    """One or more texts. Each matches a whole value or word, in any case.
+    """The texts to search for. Each matches a whole value or word, ignoring case.
 
-    :raises ValueError: one of them is too short. The message doesn't quote it
+    :raises ValueError: a text is too short. The message doesn't quote the text
     """
 
     def __init__(self, texts: Iterable[str]) -> None:
         stripped = [text.strip() for text in texts]
         if not stripped or min(map(len, stripped)) < SHORTEST:
             raise ValueError(f"A text must have at least {SHORTEST} characters.")
-        #: For each text, the parts that no encoding but Base64 changes.
+        #: Each text's sequences of ASCII letters and digits, which no encoding but Base64 changes.
         self.plain_parts = [re.findall("[A-Za-z0-9]+", text) for text in stripped]
         self._anywhere = re.compile(_choices(stripped), re.IGNORECASE)
         self._word = re.compile(_WORD.format(_choices(stripped)), re.IGNORECASE)
-        # Our own structure has no mail address and no quoted text, so those count anywhere.
+        # A text with ``@`` or ``"`` is also searched for in the names and options that Sekali
+        # stores, which never contain a mail address or a quoted text of their own.
         distinct = [text for text in stripped if re.search('[@"]', text)]
         self._distinct = distinct and re.compile(_WORD.format(_choices(distinct)), re.IGNORECASE)
 
     def is_in(self, value: Any) -> bool:
-        """Whether a column's value has the text as a whole value or word."""
+        """Return whether a column's value contains one of the texts as a whole value or word."""
         return any(map(self._word.search, _readings(value))) or self.is_distinctly_in(value)
 
     def is_distinctly_in(self, value: Any) -> bool:
-        """Whether it has a text that is users' data even in a place that looks like our own."""
+        """Return whether a text with ``@`` or ``"`` is in the value, even in Sekali's own parts."""
         pattern = self._distinct
         return any(map(pattern.search, _readings(value, is_whole=True))) if pattern else False
 
     def is_part_of(self, value: Any) -> bool:
-        """Whether a column's value has the text at all, if only as a part of a longer word."""
+        """Return whether a column's value contains a text, even as part of a longer word."""
         return any(map(self._anywhere.search, _readings(value)))
 
     def hidden_in(self, sentence: str) -> str:
-        """Return a sentence for the output or the audit log, without the text."""
+        """Replace the texts by "(erased)" in a sentence for the output or the audit log."""
         return str(self.removed_from(self._anywhere.sub(ERASED, sentence)))
 
     def removed_from(self, value: Any) -> Any:
@@ -69,14 +72,14 @@ class PersonalText:
 
 
 def _choices(texts: list[str]) -> str:
-    """Return a pattern for any of the texts. In a URL's query, a plus stands for a space."""
+    """Return a regex for any of the texts, in which a space also matches a URL query's plus."""
     return "|".join(r"[\s+]+".join(map(re.escape, text.split())) for text in texts)
 
 
 def _readings(value: Any, *, is_whole: bool = False) -> Iterator[str]:
-    """Yield each string in the value, and each text that those strings may encode.
+    """Yield each string in the value, also decoded from JSON, URL, HTML or Base64 encoding.
 
-    :param is_whole: Sekali's own structure is not left out
+    :param is_whole: also yield the names and options that Sekali and Celery have added
     """
     waiting = [value]
     while waiting:
@@ -102,7 +105,7 @@ def _readings(value: Any, *, is_whole: bool = False) -> Iterator[str]:
 
 
 def _from_base64(text: str) -> list[bytes]:
-    """Return what the text contains if it is Base64, in which pickled arguments are stored."""
+    """Return a list with the decoded bytes if the text is Base64, as pickled arguments are."""
     with suppress(ValueError):
         if _BASE64.fullmatch(text):
             return [base64.b64decode(text)]
@@ -110,5 +113,5 @@ def _from_base64(text: str) -> list[bytes]:
 
 
 def _unescaped(text: str) -> str:
-    """Undo the escapes in a text that only quotes JSON or a ``repr()``, as a log line does."""
+    """Undo the backslash escapes in a text that includes JSON or a ``repr()``, like a log line."""
     return _ESCAPE.sub(lambda found: chr(int(found[1], 16)) if found[1] else found[2] or " ", text)

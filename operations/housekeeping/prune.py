@@ -1,13 +1,13 @@
-"""Deletes what has been kept for its published time.
+"""Deletes the rows whose retention period has passed.
 
 Rows are deleted in small batches, each by a statement of its own, so that no other transaction
-waits. An idempotency record is deleted before its operation. So a client that repeats its request
-at this moment either gets the old operation or starts a new one. A run has no time limit: it ends
-when all has gone that was expired when it got there, so it keeps up with any rate of work.
+waits. An idempotency record is deleted before its call. So a client that resends its request at
+that moment either gets the old call or starts a new one. Pruning has no time limit: it deletes
+everything that has expired when it reaches a table, and so keeps up with any rate of work.
 
-Each batch of records and operations begins where the one before ended. PostgreSQL keeps deleted
-rows as long as an older transaction may look at them, for example that of a backup. A search from
-the beginning would read them again for each batch.
+Each batch of records or calls begins where the previous batch ended. PostgreSQL keeps deleted rows
+as long as an older transaction, such as a backup, may look at them. A search from the beginning
+would read those rows again for each batch.
 """
 
 import time
@@ -53,7 +53,8 @@ WITH deleted AS (
 )
 SELECT count(*), max(expires_at) FROM deleted
 """
-# The row stays for support, and keeps a repeat from running while its first click has no end.
+# Clears the encrypted response of a form when that content has expired. The row stays for support,
+# and keeps a duplicate submission from running while the first has no outcome.
 _PAGES = """
 UPDATE operations_storedresponse SET encrypted = NULL, content_expires_at = NULL
 WHERE id = ANY(ARRAY(
@@ -62,14 +63,15 @@ WHERE id = ANY(ARRAY(
 ))
 """
 
-# A parent reads its children again on every run, until it has ended for good.
+# Keep a child call until its parent has reached a final state, because each attempt of the parent
+# reads its children again.
 _NO_PARENT_NEEDS_IT = """(o.parent_step IS NULL OR (
     SELECT state IN ('done', 'failed', 'cancelled') FROM operations_operation
     WHERE id = (SELECT operation_id FROM operations_step WHERE id = o.parent_step)
 ) IS NOT FALSE)"""
 
-# A kind's own retention is stored, because a dispatcher that does not know the kind must not delete
-# its operations early.
+# Stores the ``retention`` option of each task and operation, so that a dispatcher that lacks their
+# definitions doesn't delete their calls early.
 _STORE_RETENTIONS = """
 WITH dropped AS (
     UPDATE operations_kindcontrol SET retention = NULL
@@ -82,7 +84,7 @@ ON CONFLICT (kind) DO UPDATE SET retention = excluded.retention
 WHERE old.retention IS DISTINCT FROM excluded.retention
 """
 _RETENTIONS = "SELECT kind, retention FROM operations_kindcontrol WHERE retention IS NOT NULL"
-# One index lookup for each kind.
+# Lists the distinct ``kind`` values of done calls, with one index lookup for each.
 _KINDS_DONE = """
 WITH RECURSIVE found (kind) AS (
     SELECT ''::varchar
@@ -95,20 +97,21 @@ WITH RECURSIVE found (kind) AS (
 SELECT kind FROM found WHERE kind > ''
 """
 
-# Ids grow with the time of acceptance, so an index that ends in the id finds old operations without
-# reading those that another kind keeps longer. With `= ANY` the first column counts for the order,
-# which only the indexes `operations_done` and `operations_not_done` can then give.
+# These conditions each scan one index in the order of ids. Ids grow with a call's creation time, so
+# the scan finds old calls without reading those that another task keeps longer. Unlike `=`, `= ANY`
+# keeps the first column in the sort order, which only the indexes `operations_done` and
+# `operations_not_done` can then supply.
 _DONE = "state = 'done' AND kind = ANY(%(kinds)s) ORDER BY kind, id"
 _NOT_DONE = "state = ANY(%(states)s) AND kind = ANY(%(kinds)s) ORDER BY state, id"
 _OTHER_NOT_DONE = "state = ANY(%(states)s) AND kind <> ALL(%(kinds)s) ORDER BY state, id"
-# Their state never changes again.
+# Matches calls whose retention has passed. Used only with final states, which never change again.
 _HAS_EXPIRED = f"""
 id > %(after)s AND id < %(accepted_before)s
 AND finished_at < statement_timestamp() - %(retention)s * interval '1 second'
 AND {_NO_PARENT_NEEDS_IT}
 """
-# The next ones, and whether their keys are still kept. With a join, PostgreSQL might read both
-# tables as a whole for each batch.
+# Selects the next batch of expired calls, and whether each still has an idempotency record. That is
+# a subquery, because with a join PostgreSQL might read both whole tables for each batch.
 _EXPIRED = f"""
 WITH expired AS MATERIALIZED (
     SELECT id FROM operations_operation AS o WHERE {_HAS_EXPIRED} AND {{}} LIMIT %(batch)s
@@ -122,15 +125,16 @@ SELECT id FROM operations_operation AS o WHERE {_HAS_EXPIRED} AND NOT EXISTS (
       AND expires_at > statement_timestamp() - %(seconds)s * interval '1 second'
 ) AND {{}} LIMIT 1
 """
-# Only a key that the project has chosen keeps a Celery call beyond its retention.
+# Deletes the idempotency keys that Sekali generated for follow-up calls in Celery. Only a key that
+# the project has chosen keeps a Celery call beyond its retention.
 _FOLLOW_UP_KEYS = f"""
 DELETE FROM operations_idempotencyrecord
 WHERE operation_id = ANY(%(ids)s) AND starts_with(kind, '{CELERY_PREFIX}')
   AND key ~ '^{FOLLOW_UP_KEY}$'
 RETURNING operation_id
 """
-# Their dead letters and attempts go first, but only rows that are in the totals. `+ 0` keeps
-# PostgreSQL from reading all rows up to that id.
+# Delete the dead letters and attempts of expired calls first, but only rows that ``ledger_totals``
+# has counted. `+ 0` keeps PostgreSQL from scanning all rows up to that id.
 _LETTERS = """
 DELETE FROM operations_deadletter WHERE operation_id = ANY(%(ids)s) AND id + 0 <= (
     SELECT counted FROM operations_ledgerposition WHERE ledger = 'operations_deadletter'
@@ -142,7 +146,7 @@ DELETE FROM operations_attempt WHERE operation_id = ANY(%(ids)s) AND id + 0 <= (
 )
 """
 
-# Runs that ended long ago, their items first. The audit log keeps what was decided.
+# Delete bulk actions that ended long ago, their items first. The audit log keeps what was decided.
 _RUN_HAS_EXPIRED = "finished_at < statement_timestamp() - %(retention)s * interval '1 second'"
 _RUN_ITEMS = f"""
 DELETE FROM operations_replayitem WHERE id IN (
@@ -161,7 +165,7 @@ DELETE FROM operations_replayrun AS run WHERE {_RUN_HAS_EXPIRED}
   AND NOT EXISTS (SELECT 1 FROM operations_replayitem WHERE run_id = run.id)
 """
 
-# Groups of which no dead letter is left, and counters that no trend shows any more.
+# Delete groups that have no dead letter left, and hourly counts too old to appear in a trend.
 _GROUPS = """
 DELETE FROM operations_lettergroup AS g
 WHERE open = 0 AND last_seen < statement_timestamp() - %(retention)s * interval '1 second'
@@ -173,7 +177,8 @@ DELETE FROM operations_lettergrouphour WHERE hour < statement_timestamp() - inte
 _HEARTBEATS = "DELETE FROM operations_heartbeat WHERE expires_at < statement_timestamp()"
 
 
-# The other tables that grow. A trigger refuses to delete entries of the audit log within a year.
+# The statements for the other tables that grow. A trigger rejects the deletion of audit entries
+# that are less than a year old.
 _OTHERS = {
     "letters": """
         DELETE FROM operations_deadletter WHERE id IN (
@@ -215,14 +220,15 @@ _OTHERS = {
         )
     """,
 }
-#: Tables of the project. They are pruned only where Sekali's settings are the project's own.
+#: The entries of ``_OTHERS`` for Django's own tables, with their apps. These tables are pruned only
+#: in a project that is built around Sekali, which shows in unprefixed settings like ``LOCKS_URL``.
 _APPS = {"sessions": "django.contrib.sessions", "admin_log": "django.contrib.admin"}
 
 
 def prune() -> dict[str, int]:
-    """Delete expired keys and responses, then expired operations, then all else that grows.
+    """Delete expired idempotency keys and responses, then expired calls, then other old rows.
 
-    :returns: how many rows of each were deleted
+    :returns: the numbers of deleted rows, such as ``{"keys": 3, "operations": 2, ...}``
     :raises LeaseUnavailable: the store of the leases does not answer
     """
     ledger_totals.update()
@@ -252,7 +258,7 @@ def prune() -> dict[str, int]:
 
 
 def is_late(seconds: float) -> bool:
-    """Whether an operation should have been deleted so long ago, and its key too."""
+    """Return whether a call remains that should have been pruned over ``seconds`` ago."""
     return any(
         _fetch(_LATE.format(rows), parameters | {"seconds": seconds})
         for rows, parameters in _searches(grace=seconds)
@@ -268,7 +274,7 @@ def _store_retentions() -> None:
 
 
 def _searches(grace: float = 0) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Conditions, with their parameters, that together find all operations that have expired."""
+    """Yield the SQL conditions, with their parameters, that together find all expired calls."""
     default = conf.SEKALI_OPERATION_RETENTION
     own = {kind: retention.total_seconds() for kind, retention in _fetch(_RETENTIONS, {})}
 
@@ -341,7 +347,7 @@ def _delete(sql: str, **parameters: Any) -> int:
 
 
 def _first_id_at(moment: float) -> uuid.UUID:
-    """The smallest UUIDv7 of a moment: it begins with 48 bits of milliseconds.
+    """Return the smallest UUIDv7 of a moment. Such an id begins with 48 bits of milliseconds.
 
     :param moment: seconds since 1970
     """

@@ -1,7 +1,8 @@
-"""Has PostgreSQL plan again when a small table grows.
+"""Makes PostgreSQL plan its queries again when a small table has grown.
 
-For a table of a few pages a sequential scan is the best plan, and workers keep their plans. After
-a burst each claim would read the whole table until autovacuum comes by, up to a minute later.
+For a table of a few pages, a sequential scan is the best plan, and workers' connections keep their
+plans. After a burst of calls, each claim would read the whole table until autovacuum analyzes it,
+up to a minute later.
 """
 
 from operations.database import execute, search
@@ -21,6 +22,9 @@ _TABLES = [
 
 
 def analyze_outgrown_tables() -> None:
-    """Update the size of each table. One column is enough for that."""
+    """Run ``ANALYZE`` on each small table that has more than doubled since its last analysis.
+
+    One column is enough to update the table's size.
+    """
     for table in search(_OUTGROWN, {"tables": _TABLES}):
         execute(f"ANALYZE (SKIP_LOCKED) {table['name']} (kind)", {})

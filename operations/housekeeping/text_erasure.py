@@ -19,7 +19,7 @@ from operations.models.stored_response import PUBLIC_ID
 from operations.states import chords
 from sekali.routing import home_of
 
-# Why a row stays. Each reads "Left <reason>: <rows>".
+# The reasons why a row keeps the text. The report prints them as "Left <reason>: <rows>".
 _OPEN = "in open calls"
 _DEAD = "in unsettled dead letters"
 _NEEDED = "because an open call or chord still needs it"
@@ -31,12 +31,12 @@ _HAS_EXPIRED = "expires_at < statement_timestamp()"
 
 @dataclass(frozen=True)
 class _Rule:
-    """What to do with a table's rows. The SQL is about the row ``c``.
+    """What to do with a table's rows that contain the text. The SQL calls the row ``c``.
 
-    :param reason: why a row stays that is not free
-    :param name: SQL for the words by which an operator finds the row
+    :param reason: what to report for a row that may not be changed
+    :param name: SQL for the words by which an operator finds the row, such as "dead letter 7"
     :param is_free: SQL for whether the row may be changed
-    :param deletion: deletes the free rows ``%(pks)s``. Without it, the text is replaced in them
+    :param deletion: SQL that deletes the rows ``%(pks)s``. If empty, the text is replaced instead
     :param is_users: SQL for whether the erasure of the user ``%(owner)s`` deletes the row anyway
     """
 
@@ -122,15 +122,18 @@ _RULES = {
     "ledgertotal": _Rule("in the labels of metrics", "name", "labels[4] <> ''", _MERGE_TOTALS),
     "auditentry": _Rule("in the audit log, which can't be changed", "'entry ' || id"),
 }
-#: The rows of these tables share the fate of their call.
+#: The rows of these tables are erased or kept together with their call.
 _PARTS_OF_CALL = ("operation", "attempt", "attemptlog", "step", "signal", "deadletter")
-#: A live request keeps these columns, and loses the text in all others.
+#: A stored request whose idempotency key is still in use keeps these columns, and loses the text in
+#: all others.
 _KEY_COLUMNS = frozenset({"key", "owner"})
-#: A response is repeated whole or not at all.
+#: If one of these columns has the text, all are cleared, so that a duplicate request never gets an
+#: altered response.
 _RESPONSE_COLUMNS = frozenset({"body", "headers", "messages"})
 
-#: A parent reads its children on every run, and a compensation reads the call that it undoes. The
-#: error callback and the chord of a cancelled call are in its payload until they have been told.
+#: Reads whether each call is open, has an unsettled dead letter, or is still needed. A parent needs
+#: its children in every attempt, and a compensation needs the call that it undoes. A cancelled
+#: call's payload is needed until the error callbacks and the chord in it have been notified.
 _CALLS = f"""
 SELECT id, kind, letter, state IN ('pending', 'running') AS is_open, (
     SELECT state NOT IN ('done', 'failed', 'cancelled') FROM operations_operation
@@ -152,21 +155,22 @@ WHERE id = ANY(%(ids)s) ORDER BY seq
 
 
 class TextErasure:
-    """The plan for the rows that a search has found. Making it changes nothing.
+    """A plan for erasing the text from the rows of a search. Only :meth:`apply` changes data.
 
-    :param owner: a user who is erased too, and whose keys and schedules therefore don't stay
+    :param owner: a user who is erased too, and whose idempotency keys and schedules therefore don't
+        stay
     """
 
     def __init__(self, text: PersonalText, hits: Sequence[Hit], owner: Any = None) -> None:
         self._text = text
         #: The calls to empty.
         self.calls: list[uuid.UUID] = []
-        #: How many calls of each kind are emptied, and how many keep the text.
+        #: How many calls are emptied, and how many keep the text, by task or operation.
         self.emptied_kinds: Counter[str] = Counter()
         self.left_kinds: Counter[str] = Counter()
         #: How many other rows lose the text, by the name of their table.
         self.rows: Counter[str] = Counter()
-        #: The names of what keeps the text, by the reason.
+        #: The names of the rows that keep the text, such as "dead letter 7", by the reason.
         self.left: defaultdict[str, list[str]] = defaultdict(list)
         self._to_delete: defaultdict[Table, list[Any]] = defaultdict(list)
         self._to_change: list[Hit] = []
@@ -176,7 +180,7 @@ class TextErasure:
         for table, found in _other_rows(whole).items():
             self._plan_rows(table, found, owner)
 
-        #: The names of what stays because it has the text only as a part of a longer word.
+        #: The names of the rows that stay because they have the text only inside a longer word.
         self.similar = self._name_similar([hit for hit in hits if not hit.columns], owner)
 
     @property
@@ -203,7 +207,7 @@ class TextErasure:
                 self.emptied_kinds[row["kind"]] += 1
                 continue
             self.left_kinds[row["kind"]] += 1
-        # An emptied call keeps some columns, such as its scope.
+        # Also replace the text in the columns that an emptied call keeps, such as its scope.
         emptied = set(self.calls)
         self._to_change += [hit for hit in hits if hit.call in emptied]
 
@@ -236,7 +240,10 @@ class TextErasure:
         return [self._text.hidden_in(name) for name in dict.fromkeys(names)]
 
     def _leave(self, reason: str, name: str) -> None:
-        """Note what stays. A name such as that of a schedule may have the text itself."""
+        """Record a row that keeps the text.
+
+        The text is hidden in ``name``, which may contain it.
+        """
         self.left[reason].append(self._text.hidden_in(name))
 
     def _replace_text(self, hit: Hit) -> None:
@@ -263,7 +270,7 @@ def _other_rows(hits: list[Hit]) -> dict[Table, list[Hit]]:
 
 
 def _read_rows(table: Table, hits: list[Hit], owner: Any) -> list[tuple[Any, str, bool]]:
-    """Return the key and the name of each row that outlasts its owner, and whether it is free."""
+    """Return ``(pk, name, may be changed)`` for each row that erasing ``owner`` won't delete."""
     rule, meta = _rule_of(table), table._meta
     sql = f"""
     SELECT "{meta.pk.column}", {rule.name}, {rule.is_free} FROM {meta.db_table} AS c

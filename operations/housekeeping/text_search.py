@@ -21,21 +21,22 @@ from sekali.routing import home_of
 Table = type[models.Model]
 
 _TYPES = ("CharField", "TextField", "JSONField", "BinaryField", "ArrayField")
-#: These columns have digests, or the names of the project's code and servers.
+#: Columns that aren't searched, since they hold only digests, or names of code and servers.
 _IMPERSONAL = {
     *("kind", "kinds", "task", "queue", "worker", "claimed_by", "deployment", "muted_kinds"),
     *("serializer", "signature", "fingerprint", "digest", "message_id"),
 }
-#: A row with one of these words may have the text in Base64, which PostgreSQL can't see.
+#: A row with one of these words is always checked in Python. It may have the text in Base64, which
+#: ``ILIKE`` can't find.
 _HINTS = ["%opaque%", "%base64%"]
 
 
 @dataclass(frozen=True)
 class Hit:
-    """A row that has the text.
+    """A row that contains the text.
 
-    :param columns: those that have it. Empty if it is only a part of a longer word
-    :param call: the operation to which the row belongs
+    :param columns: the columns with the text. Empty if the text is only part of a longer word
+    :param call: the id of the call to which the row belongs
     """
 
     table: Table
@@ -45,7 +46,7 @@ class Hit:
 
 
 def search(text: PersonalText) -> list[Hit]:
-    """Read all tables, without a lock on any row. This takes as long as they are large."""
+    """Return the rows that contain the text. This scans every table in full, but locks no row."""
     return [hit for table in tables() for hit in _search_table(table, text)]
 
 
@@ -58,7 +59,7 @@ def tables() -> list[Table]:
 
 @contextmanager
 def unlogged_cursor(table: Table, *, streams: bool = False) -> Iterator[Any]:
-    """A cursor in a transaction, whose parameters no query log of Django gets."""
+    """Yield a raw psycopg cursor in a transaction, so that Django logs no personal parameter."""
     database = connections[home_of(table._meta.app_label)]
     with transaction.atomic(database.alias), database.wrap_database_errors:
         session = database.connection
@@ -76,7 +77,7 @@ def _fields(table: Table) -> list[Any]:
 
 
 def _search_table(table: Table, text: PersonalText) -> Iterator[Hit]:
-    """PostgreSQL picks the rows that may have the text, and ``text`` decides."""
+    """Yield one table's hits. SQL preselects rows roughly, and ``text`` then checks each one."""
     fields = _fields(table)
     model, names = str(table._meta.model_name), [field.name for field in fields]
     has_call = any(field.attname == "operation_id" for field in table._meta.concrete_fields)
