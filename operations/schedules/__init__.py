@@ -1,6 +1,7 @@
 """Recurring work: the schedules that code declares, and those that are stored at run time.
 
-``declared`` and ``stored`` each keep one table, and hand their rows to ``ticks``, which fires them.
+A *tick* is one time at which a schedule is due. The modules ``declared`` and ``stored`` each keep
+one table of schedules, and hand due rows to ``ticks``, which creates a call for each.
 """
 
 import uuid
@@ -22,12 +23,12 @@ class Schedule:
     """A stored or declared schedule, as :func:`get` found it."""
 
     name: str
-    #: Empty for housekeeping.
+    #: The operation's name; empty for housekeeping.
     kind: str
     cron: str
     timezone: str
     every: timedelta | None
-    #: As the handler receives them; as JSON data if this process cannot load them.
+    #: The handler's arguments, or their JSON data if this process cannot load them.
     arguments: dict[str, Any]
     paused: bool
     next_at: datetime
@@ -74,9 +75,9 @@ def resume(name: str) -> bool:
 
 
 def delete(name: str) -> bool:
-    """Delete a stored schedule. Its operations stay. Returns whether it existed.
+    """Delete a stored schedule, but not its calls. Returns whether it existed.
 
-    :raises ValueError: code declares it
+    :raises ValueError: code declares the schedule
     """
     existed = stored.delete(name)
     if not existed and declared.is_declared(name):
@@ -87,10 +88,10 @@ def delete(name: str) -> bool:
 def run_now(name: str) -> uuid.UUID | None:
     """Run a schedule once, even if it is paused or still running. Its next tick stays.
 
-    :returns: the id of the operation; None for housekeeping, which runs in a thread of this process
-    :raises UnknownKind: this process does not know it
-    :raises NotAccepting: its kind accepts no new operations
-    :raises QuotaUsedUp: its owner has too many operations of the kind
+    :returns: the call's id; None for housekeeping, which runs in a thread of this process
+    :raises UnknownKind: this process doesn't know the schedule
+    :raises NotAccepting: the operation accepts no new calls
+    :raises QuotaUsedUp: the owner has too many calls of the operation
     """
     with transaction.atomic():
         if row := _lock_stored(name):
@@ -100,7 +101,7 @@ def run_now(name: str) -> uuid.UUID | None:
 
 @transaction.atomic
 def fire_early(name: str) -> uuid.UUID | None:
-    """Serve the next tick without waiting for it; for ``operations.testing``."""
+    """Fire a schedule's next tick now, for tests, and return the id of its call, if any."""
     row = _lock_stored(name) or declared.lock(name)
     if row is None:
         raise UnknownKind(f"No operation has a schedule named {name!r}.")

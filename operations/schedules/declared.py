@@ -1,7 +1,8 @@
-"""The schedules of kinds with ``cron`` or ``every``, and Sekali's own housekeeping.
+"""The schedules that code declares: operations with ``cron`` or ``every``, and housekeeping.
 
-While two versions disagree about a schedule, the process that started last decides. The others take
-the schedule back only when no process declares that definition any more.
+Each dispatcher periodically *declares* its schedules by writing them to their rows. While two
+versions of a project disagree about a schedule, the process that started last decides. The others
+restore their own definition only when no process declares the new one any more.
 """
 
 import json
@@ -29,10 +30,12 @@ audit = lazy.function("locks.cache.consistency_audit:audit")
 
 log = logs.get_logger(__name__)
 
-#: Seconds between two declarations of a process. After three missed ones it counts as gone.
+#: Seconds between two declarations by a process. After three missed ones, another process may
+#: replace the definition.
 DECLARE_INTERVAL = 10
 PRUNE, AUDIT_CACHES = "operations.prune", "locks.audit_caches"
-#: Housekeeping runs in threads of the dispatcher, so it needs no queue and leaves no operations.
+#: The housekeeping functions, by their schedules' names. They run in threads of the dispatcher, so
+#: they need no queue and create no calls.
 CHORES: dict[str, Callable[[], object]] = {PRUNE: prune, AUDIT_CACHES: audit}
 
 
@@ -51,12 +54,12 @@ def _timetable_of(name: str) -> Timetable:
     return Timetable.of(kind.every, kind.cron, kind.timezone)
 
 
-#: Always a row, for the time.
+#: Reads all schedules and the database's time. The join gives one row even if the table is empty.
 _READ = """
 SELECT name, definition, GREATEST(declared_at, last_at) AS served_until, now
 FROM statement_timestamp() AS now LEFT JOIN operations_schedule ON true
 """
-#: A tick that is due survives a new definition.
+#: Inserts a schedule or changes its definition. If the schedule is already due, it stays due.
 _DEFINE = """
 INSERT INTO operations_schedule AS old (name, definition, next_at, declared_at)
 VALUES (%(name)s, %(definition)s, %(next_at)s, statement_timestamp())
@@ -68,7 +71,8 @@ WHERE old.definition <> excluded.definition
   AND old.declared_at <= statement_timestamp() - %(patience)s * interval '1 second'
 """
 _IS_OURS = "(name, definition) IN (SELECT * FROM unnest(%(names)s::text[], %(texts)s::text[]))"
-#: Another version may still declare a row that this one does not, so only abandoned rows go.
+#: Renews this process's declarations, and deletes rows that nobody has declared for seven days. A
+#: newer row stays even if unknown here, since another version may declare it.
 _KEEP = f"""
 WITH kept AS (
     UPDATE operations_schedule SET declared_at = statement_timestamp()
@@ -86,7 +90,8 @@ def declare(is_first_time: bool) -> dict[str, Timetable]:
     timetables = {name: _timetable_of(name) for name in CHORES}
     for kind in registry.kinds():
         if kind.cron or kind.every:
-            # A renamed kind keeps its row, which the old version fires too during the deploy.
+            # A renamed operation keeps the row under its old name, because the old version also
+            # fires that row during the deploy.
             name = next((old for old in kind.aliases if old in stored), kind.name)
             timetables[name] = _timetable_of(kind.name)
     patience = 0 if is_first_time else 3 * DECLARE_INTERVAL
@@ -152,7 +157,7 @@ def take(name: str, timetable: Timetable) -> list[Declared]:
 
 
 def lock(name: str) -> Declared | None:
-    """Lock the schedule of a kind, also if no dispatcher has declared it yet."""
+    """Lock an operation's schedule, and create its row if no dispatcher has done so yet."""
     if name in CHORES or not is_declared(name):
         return None
     name, now = kind_named(name).name, datetime.now(UTC)
@@ -174,7 +179,7 @@ def find(name: str) -> Declared | None:
 
 
 def set_paused(name: str, paused: bool) -> bool:
-    """Returns whether that changed the schedule."""
+    """Pause or resume a schedule, and return whether that changed anything."""
     rows = fetch_all(_SET_PAUSED, {"names": _with_aliases(name), "paused": paused})
     if not rows:
         raise UnknownKind(f"No schedule named {name!r} is stored, or declared by a worker.")

@@ -1,4 +1,7 @@
-"""What ``ticks`` needs to know about a schedule, whichever table it is in."""
+"""The common interface of declared and stored schedules, which the module ``ticks`` fires.
+
+A tick is one time at which a schedule is due.
+"""
 
 import json
 import uuid
@@ -11,9 +14,9 @@ from operations.kinds import Kind, registry
 from operations.kinds.timetable import TICK, Timetable
 from operations.submission import Submission
 
-#: Comes before the statement that locks due schedules. Locks of users' transactions must not hold
-#: up the dispatcher. The owner's foreign key is checked at once, so that a locked user fails one
-#: tick and not the commit of all.
+#: SQL that precedes the statement that locks due schedules. The short lock timeout keeps users'
+#: transactions from holding up the dispatcher. The owner's foreign key is checked at once, so that
+#: a locked user row fails only one tick, and not the commit of the whole batch.
 IMPATIENTLY = "SET LOCAL lock_timeout = '50ms'; SET CONSTRAINTS ALL IMMEDIATE;"
 
 
@@ -21,9 +24,9 @@ class Locked(SimpleNamespace):
     """The columns of a schedule whose row this transaction has locked."""
 
     name: str
-    #: Empty for housekeeping, which creates no operations.
+    #: The operation's name. Empty for housekeeping, which creates no calls.
     kind: str
-    #: Empty if the kind decides.
+    #: "allow", "skip", or empty to use the operation's own ``overlap`` option.
     overlap: str
     paused: bool
     timetable: Timetable
@@ -32,38 +35,41 @@ class Locked(SimpleNamespace):
     now: datetime
 
     def submission(self, tick: datetime | None) -> Submission:
-        """The operation of a tick, with its input."""
+        """Return the call to create for this tick, with its arguments."""
         raise NotImplementedError
 
     @staticmethod
     def record(outcomes: Sequence["Outcome"]) -> None:
-        """Write the outcomes to their rows, which are all of this class."""
+        """Write each outcome to its schedule's row. All the schedules must be of this class."""
         raise NotImplementedError
 
     def following_tick(self) -> datetime:
-        """It is always in the future, so after downtime there is one run to catch up."""
+        """Return the tick after ``next_at``, leaving out any that have already passed.
+
+        So after downtime, a schedule fires only once to catch up.
+        """
         return self.timetable.next_after(max(self.now, self.next_at), self.next_at)
 
 
 class Outcome(NamedTuple):
-    """What became of a tick."""
+    """The result of firing one tick, to be written to the schedule's row."""
 
     row: Locked
     next_at: datetime
-    #: When to look at the row again.
+    #: When a dispatcher should next look at the schedule.
     due_at: datetime | None
     operation: uuid.UUID | None = None
-    #: Why the tick created no operation.
+    #: Why the tick created no call.
     problem: str = ""
 
 
 def kind_named(name: str) -> Kind:
-    """A schedule follows its kind to a new name."""
+    """Return the operation with this name, following an old name to the renamed operation."""
     return registry.get(registry.get(name).alias_of or name)
 
 
 def with_tick(captured: dict[str, Any] | None, tick: datetime | None) -> str | None:
-    """The ``captured`` column of an operation, from which its claim reads ``scheduled_for``."""
+    """Return JSON for a call's ``captured`` column, with the tick for ``claim.scheduled_for``."""
     if tick is not None:
         captured = (captured or {}) | {TICK: tick.astimezone(UTC).isoformat()}
     return json.dumps(captured) if captured else None

@@ -3,7 +3,7 @@
 from operations.database import fetch_all
 from operations.schedules import declared
 
-#: Seconds after which a tick is late.
+#: Seconds after its due time from which a schedule counts as overdue.
 GRACE = 60
 
 _OVERDUE = f"""
@@ -18,7 +18,7 @@ WHERE next_at < statement_timestamp() - interval '{GRACE} seconds' ORDER BY next
 
 
 def overdue() -> dict[str, float]:
-    """By name, how many seconds late each of the first hundred is. Housekeeping is left out."""
+    """Return the seconds by which up to 100 schedules are late, by name, without housekeeping."""
     return {
         row["name"]: row["seconds"]
         for row in fetch_all(_OVERDUE, {})

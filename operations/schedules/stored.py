@@ -1,6 +1,7 @@
-"""The schedules that are made at run time. They change in the caller's transaction.
+"""The schedules that are created at run time. Changes are made in the caller's transaction.
 
-Each change locks the row before it reads the clock, so it comes wholly before or after a tick.
+A tick is one time at which a schedule is due. Each change locks the row before it reads the clock,
+so the change comes wholly before or wholly after the firing of a tick.
 """
 
 import json
@@ -32,7 +33,7 @@ def _is_name(name: object) -> bool:
 def problems(
     name: str, every: timedelta | None, cron: str, timezone: str, overlap: str
 ) -> Iterator[tuple[str, str]]:
-    """Each option that cannot work, and why."""
+    """Yield the name and an error message for each invalid option of a schedule."""
     if not _is_name(name):
         yield "name", f"name must be a string of 1 to {MAX_NAME_LENGTH} printable characters."
     elif is_declared(name):
@@ -49,7 +50,7 @@ def timetable_of(row: Any) -> Timetable:
     return Timetable(row.every, row.cron, row.timezone)
 
 
-#: It leaves the timetable of an existing row, and returns it.
+#: Inserts or updates a schedule. An existing row keeps its timetable, which the statement returns.
 _SAVE = """
 INSERT INTO operations_storedschedule
     (name, every, cron, timezone, next_at, due_at, kind, overlap, owner_id, scope, priority,
@@ -73,9 +74,10 @@ WHERE name = %(name)s
 
 
 def save(name: str, timetable: Timetable, overlap: str, submission: Submission) -> None:
-    """Create or replace a schedule whose ticks repeat this validated submission.
+    """Create or replace a schedule that makes the validated call ``submission`` at each tick.
 
-    A pause stays. So does the next tick, if it is due or the timetable is the same.
+    A paused schedule stays paused. The next tick is kept if it is already due, or if the timetable
+    is unchanged.
     """
     assert submission.input is not None
     (clock,) = fetch_all("SELECT statement_timestamp() AS now", {})
@@ -107,12 +109,13 @@ WHERE s.id = new.id AND s.id = ANY(%(id)s::bigint[])
 
 
 def repetition_of(row: Any, captured: str | None) -> Submission:
-    """A submission with the input, owner and scope of a stored schedule or of an operation."""
+    """Return a new submission with the input, owner and scope of a stored schedule or call."""
     kind = kind_named(row.kind)
     submission = Submission(
         kind, owner=row.owner_id, priority=row.priority, captured=captured, input=_input(kind, row)
     )
-    submission.scope = row.scope  # even if empty, or this process's scope would be used
+    # Assign the scope afterwards, since the constructor replaces an empty one by the current scope.
+    submission.scope = row.scope
     return submission
 
 
@@ -123,7 +126,7 @@ def _input(kind: Kind, row: Any) -> payload.Input:
     is_current = row.payload_revision == kind.payload_revision
     if is_current and not kind.template_names:
         return stored
-    # Loading may read rows that only the row's tenant can see.
+    # Enter the middleware, since loading arguments may read rows that only their tenant can see.
     with chain.around_stored(SimpleNamespace(**{"resource": "", **vars(row)})):
         if is_current:
             return stored._replace(data=invocation.load(kind, row))
@@ -150,7 +153,7 @@ class Stored(Locked):
         execute(_RECORD, columns)
 
 
-#: One index lookup for each kind.
+#: Selects the operations that have a due schedule, with one index lookup for each operation.
 KINDS_WITH_TICKS = """
 SELECT known.kind FROM unnest(%(kinds)s::text[]) AS known (kind), LATERAL (
     SELECT FROM operations_storedschedule
@@ -166,13 +169,16 @@ ORDER BY due_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED
 
 
 def kinds_with_ticks() -> list[str]:
-    """Schedules of a kind that this process does not know stay due, for a version that does."""
+    """Return the names of the operations known here that have a due schedule.
+
+    Schedules of other operations stay due, for a version of the project that knows them.
+    """
     known = {"kinds": [kind.name for kind in registry.kinds()]}
     return [row["kind"] for row in search(KINDS_WITH_TICKS, known)]
 
 
 def take(kind: str, limit: int) -> list[Stored]:
-    """Lock due schedules that no other dispatcher has."""
+    """Lock and return an operation's due schedules, skipping those that are already locked."""
     return [Stored(row) for row in fetch_all(_TAKE, {"kind": kind, "limit": limit})]
 
 
@@ -211,6 +217,6 @@ def set_paused(row: Stored, paused: bool) -> bool:
 
 
 def delete(name: str) -> bool:
-    """Returns whether the schedule existed."""
+    """Delete a stored schedule, and return whether it existed."""
     sql = "DELETE FROM operations_storedschedule WHERE name = %(name)s"
     return _is_name(name) and bool(execute(sql, {"name": name}))

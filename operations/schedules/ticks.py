@@ -1,6 +1,6 @@
-"""Turning the ticks of schedules into operations.
+"""Creates a call for each tick, that is, each time at which a schedule is due.
 
-Rows advance in the transaction that stores their operations, so each tick gives one operation,
+A schedule's row advances in the transaction that stores the call. So each tick gives one call,
 however many dispatchers run and wherever one dies.
 """
 
@@ -27,16 +27,17 @@ from operations.submission import Submission
 
 log = logs.get_logger(__name__)
 
-#: A tick may need a savepoint, and above 64 in a transaction PostgreSQL slows down other sessions.
+#: The most schedules to fire in one transaction. Each may need a savepoint, and more than 64 of
+#: those in a transaction slow down PostgreSQL's other connections.
 BATCH = 50
-#: Seconds after which the dispatcher returns to its other work.
+#: Seconds that the dispatcher spends on stored schedules before it returns to its other work.
 TURN = 0.1
-#: When a tick that cannot fire yet is tried again.
+#: The delay before a tick that cannot fire yet is tried again.
 POSTPONEMENT = timedelta(seconds=2)
 
 
 class Scheduler:
-    """Fires the schedules that this process declares, and the stored ones of its kinds."""
+    """Fires the declared and the stored schedules of the operations that this process knows."""
 
     def __init__(self) -> None:
         self._timetables: dict[str, Timetable] = {}
@@ -45,7 +46,7 @@ class Scheduler:
         self.has_more = False
 
     def tick(self) -> None:
-        """Start what is due."""
+        """Fire the schedules that are due."""
         self.has_more = False
         if time.monotonic() >= self._next_declaration:
             self._declare()
@@ -62,9 +63,9 @@ class Scheduler:
 
 
 def fire_due() -> bool:
-    """Fire stored schedules for one :data:`TURN`. Returns whether more may be due."""
+    """Fire stored schedules for up to :data:`TURN` seconds. Return whether more may be due."""
     kinds = stored.kinds_with_ticks()
-    random.shuffle(kinds)  # the turn may not last for all of them
+    random.shuffle(kinds)  # for fairness, since the time may not suffice for all operations
     deadline = time.monotonic() + TURN
     while kinds:
         kind = kinds.pop(0)
@@ -76,7 +77,7 @@ def fire_due() -> bool:
 
 
 def _fire_batch(take: Callable[[], Sequence[Locked]], deadline: float = math.inf) -> bool:
-    """Lock, fire and advance due schedules of one kind. Returns whether more may be due."""
+    """Lock, fire and advance one operation's due schedules. Return whether more may be due."""
     with read_committed():
         if not (rows := take()):
             return False
@@ -90,16 +91,17 @@ def record(*outcomes: Outcome) -> None:
 
 
 def run_now(row: stored.Stored) -> uuid.UUID:
-    """Enqueue an extra operation of a stored schedule."""
+    """Create an extra call from a stored schedule, without moving its next tick."""
     (id,) = _accept([row.submission(None)])
     record(Outcome(row, row.next_at, row.due_at, id))
     return id
 
 
 def fire(rows: Sequence[Locked], deadline: float = math.inf) -> list[Outcome]:
-    """Serve the next tick of schedules of one kind: the first, and others until the deadline.
+    """Fire the next tick of each of these schedules, which all belong to one operation.
 
-    The caller must :func:`record` the outcomes.
+    The first schedule is always handled, and the others until ``deadline``. The caller must
+    :func:`record` the outcomes.
     """
     unfinished = _unfinished([row.last_operation for row in rows if _may_skip(row)])
     idle, skipped, firing = [], [], []
@@ -136,7 +138,11 @@ def _unfinished(ids: list[uuid.UUID | None]) -> set[uuid.UUID]:
 
 
 def _accept(submissions: list[Submission]) -> list[uuid.UUID]:
-    """One statement inserts what it can. The rest have a quota, are refused, or are merged."""
+    """Store the calls, and return their ids.
+
+    One statement inserts as many as possible. Calls that have a quota, are rejected or are merged
+    with a waiting call are then handled one by one.
+    """
     plain = [s for s in submissions if s.owner is None or not quotas.quota_of(s.owner, s.kind.name)]
     inserted = set()
     if len(plain) > 1:
@@ -149,7 +155,7 @@ def _accept(submissions: list[Submission]) -> list[uuid.UUID]:
 
 
 def _try_to_fire(rows: Sequence[Locked], deadline: float) -> list[Outcome]:
-    """One schedule's trouble must not stop the others, so after an error each is tried alone."""
+    """Fire the schedules together, or one by one after an error, so that only one is affected."""
     try:
         with transaction.atomic():
             return fire(rows, deadline)
@@ -179,12 +185,13 @@ def _outcome_of(error: Exception, row: Locked) -> Outcome:
         problem = f"Failed with {type(error).__name__}. The dispatcher's log has the details."
     try:
         next_at = row.following_tick()
-    except (LookupError, StopIteration):  # this host's time zone data may be older
+    # This host's time zone data may be too old to know the schedule's zone.
+    except (LookupError, StopIteration):
         return _postponed(row, "The dispatcher cannot compute the next run.")
     return Outcome(row, next_at, next_at, problem=problem)
 
 
 def _postponed(row: Locked, why: str) -> Outcome:
-    """The tick stays, behind the others that are due."""
+    """Return an outcome that retries the same tick later, after the other due schedules."""
     log.info("tick_postponed", extra={"schedule": row.name})
     return Outcome(row, row.next_at, row.now + POSTPONEMENT, problem=f"Postponed. {why}")
