@@ -1,12 +1,12 @@
-"""The dispatcher: does what is due because time has passed.
+"""The dispatcher, which does what is due because time has passed.
 
-=====================  =====================================================
-``presence``           keeps a process's row in the record of nodes
+=====================  ==============================================================
+``presence``           keeps this process's row in the table of running processes
 ``turns``              dispatches while no other process does
-``duties``             has the periodic work of higher layers
-``dispatcher``         makes the rounds
-``helper_threads``     keeps a silent server from holding up other duties
-``wake_ups``           sends a message for due work that has no taker
-``dependency_pacing``  sends little to a dependency that is down or recovers
-=====================  =====================================================
+``duties``             has the periodic functions that higher layers register
+``dispatcher``         has the main loop
+``helper_threads``     keeps an unresponsive server from holding up other work
+``wake_ups``           wakes workers for due calls that no worker is about to take
+``dependency_pacing``  limits wake-ups while a dependency is down or recovering
+=====================  ==============================================================
 """

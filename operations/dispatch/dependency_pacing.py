@@ -1,7 +1,8 @@
-"""Pacing towards dependencies: nothing is sent while one is down, and little while it recovers.
+"""Limits the dispatcher's messages for calls whose dependency is down or recovering.
 
-The circuit breakers of ``operations.dependencies`` tell how each dependency is. Workers would
-defer operations that may not call it; here they stay in the table until they may.
+A dependency is an outside service with a circuit breaker (see ``operations.dependencies``). Nothing
+is sent while the breaker is open, and little while the service recovers. Workers would only defer
+those calls, so the calls wait in the table instead.
 """
 
 import time
@@ -14,19 +15,19 @@ from operations.kinds import Kind, registry
 from operations.kinds.rate import refilled
 from operations.states.messages import Envelope
 
-#: Operations a second that are sent while a half-open breaker waits for one successful call.
+#: How many calls a second are sent while a half-open breaker waits for its first success.
 PROBE_RATE = 1.0
 
 
 class Allowance(NamedTuple):
-    """At most ``limit`` operations of these kinds may be sent now; None: any number."""
+    """How many calls of the operations in ``kinds`` may be sent now. None means no limit."""
 
     kinds: list[str]
     limit: int | None
 
 
 class DependencyPacing:
-    """Limits what is sent, by the state of the dependencies that each kind calls."""
+    """Limits each operation's messages by the circuit breakers of its dependencies."""
 
     def __init__(self) -> None:
         #: A token bucket for each dependency that has been limited.
@@ -34,10 +35,11 @@ class DependencyPacing:
         self._refilled_at: dict[str, float] = defaultdict(time.monotonic)
 
     def allowances(self, kinds: list[Kind]) -> Iterator[Allowance]:
-        """How many operations of these kinds may be sent now.
+        """Yield how many calls of these operations may be sent now.
 
-        Kinds that wait for the same dependencies share one allowance. Call :meth:`record_sent`
-        before you ask for the next one, which may have a dependency in common with this one.
+        Operations that are limited by the same dependencies share one allowance. Call
+        :meth:`record_sent` before taking the next allowance, since two may have a dependency in
+        common.
         """
         rates = self._rates_towards_dependencies_of(kinds)
         unlimited: list[str] = []
@@ -53,14 +55,14 @@ class DependencyPacing:
             yield Allowance(kind_names, min(tokens))
 
     def record_sent(self, envelopes: list[Envelope]) -> None:
-        """Count operations that are about to be sent."""
+        """Spend a token of each limited dependency for each message that is about to be sent."""
         for envelope in envelopes:
             for dependency in registered(registry.get(envelope.kind).dependencies):
                 if dependency.name in self._tokens:
                     self._tokens[dependency.name] = max(0.0, self._tokens[dependency.name] - 1)
 
     def _refill(self, name: str, rate: float) -> int:
-        """Returns how many whole tokens there are."""
+        """Refill the dependency's bucket, and return how many whole tokens it has."""
         before, now = self._refilled_at[name], time.monotonic()
         self._tokens[name] = refilled(self._tokens[name], rate, now - before)
         self._refilled_at[name] = now
@@ -76,7 +78,7 @@ class DependencyPacing:
 
 
 def _rate_towards(dependency: Dependency) -> float | None:
-    """Operations a second that may be sent towards a dependency; None: any number."""
+    """Return how many calls a second the dependency's breaker allows, or None for no limit."""
     breaker = dependency.breaker_state()
     match breaker.state:
         case "open":

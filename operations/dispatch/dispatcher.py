@@ -1,8 +1,11 @@
-"""The dispatcher's rounds: everything that happens because time has passed.
+"""The dispatcher's main loop, which does everything that is due because time has passed.
 
-It rescues operations, ends their waits, and wakes workers for due work that has no taker. It is not
-on the way of an ordinary operation. Any number of dispatchers may run, although ``turns`` sees to
-it that few do.
+One pass of the loop is a *round*. A round *rescues* calls whose worker is gone by making them
+pending again, ends waits, and wakes workers for due calls that no worker is about to take. An
+ordinary call runs without the dispatcher.
+
+A *node* is a running worker, dispatcher or beat. Any number of nodes may safely dispatch at once,
+although the module ``turns`` keeps that number low.
 """
 
 import math
@@ -52,15 +55,17 @@ from sekali.error_causes import causes_of
 
 log = logs.get_logger(__name__)
 
-#: The longest pause between two rounds while they fail, in seconds.
+#: The longest pause after a round has failed, in seconds.
 LONGEST_PAUSE = 4.0
-#: Seconds between two searches for expired operations, and for old rows of rates.
+#: Seconds between two searches for expired calls, and between two deletions of old rows of rate
+#: limits and nodes.
 EXPIRY_INTERVAL, TIDY_INTERVAL = 1.0, 10.0
-#: Seconds between two checks that the node's row has its tasks. A long outage deletes the row.
+#: Seconds between two checks that this node's row lists its Celery tasks. A long outage may delete
+#: the row, which then comes back without the list.
 TASKS_INTERVAL = 60.0
 #: Seconds between two pings of the broker.
 PING_INTERVAL = 1.0
-#: The server of ``SEKALI_BROKER_URL``, for ``helper_threads``.
+#: The name under which ``helper_threads`` runs steps that need ``SEKALI_BROKER_URL``.
 _OWN_BROKER = "Sekali's broker"
 
 _NOTE_PING = """
@@ -73,8 +78,9 @@ ON CONFLICT (id) DO UPDATE SET confirmed_at = excluded.confirmed_at
 class Dispatcher:
     """Makes rounds until it is told to stop.
 
-    :param broker: None where only the project's own Celery workers run operations
-    :param presence: this process's row, which knows of outages. Without it, no rescue waits
+    :param broker: None if only the project's own Celery workers run calls
+    :param presence: keeps this node's row, and tracks database outages. Without it, expired claims
+        are rescued at once, even just after an outage
     """
 
     def __init__(self, broker: Broker | None, presence: Presence | None = None) -> None:
@@ -87,27 +93,29 @@ class Dispatcher:
         self._scheduler = Scheduler()
         self._stranded_calls = stranded_calls.StrandedCalls()
         self._next_run: dict[Callable[[], object], float] = {}
-        #: The rescued operations whose leases and cache entries are yet to be dealt with.
+        #: The rescued calls whose leases must still be released and cache entries invalidated.
         self._rescued: deque[rescue.Rescued] = deque()
         self._swept_to: Row | None = None
         self._next_sweep = self._next_ping = 0.0
         self._has_more_sleepers = False
-        #: When a throttled key has room, on the monotonic clock.
+        #: When the rate limit of a throttled ``rate_key`` next allows a call, on the monotonic
+        #: clock.
         self._unthrottle_at = math.inf
 
     def with_helper_threads(self) -> AbstractContextManager[None]:
-        """Return a context in which the rounds go on beside a server that has fallen silent.
+        """Return a context manager in which an unresponsive server doesn't stop the rounds.
 
-        That server may be silent only for this node, so the next node then gets its turn.
+        When a step stalls, this node also lets the next node dispatch, which may still reach that
+        server.
         """
         step_back = self._presence.step_back if self._presence else lambda: None
         return helper_threads.enabled(self._errors_logged, on_stall=step_back)
 
     @polling()
     def run(self, stopping: Callable[[float], bool]) -> None:
-        """Make rounds, and do the other work between them. No failure ends this.
+        """Make rounds, with the other periodic steps between them. Errors are only logged.
 
-        :param stopping: waits for so many seconds, and returns whether to stop
+        :param stopping: waits for the given seconds, and returns whether to stop
         """
         failed = 0
         while True:
@@ -141,7 +149,10 @@ class Dispatcher:
                 raise
 
     def _before_round(self) -> None:
-        """Steps outside the round also run while the broker is down or full."""
+        """Fire schedules, expire calls and tidy up.
+
+        These steps are outside :meth:`round`, so they also run while the broker is down or full.
+        """
         self._every(0, self._fire_schedules)
         self._every(0, analyze_outgrown_tables)
         self._every(EXPIRY_INTERVAL, self._expire)
@@ -156,7 +167,8 @@ class Dispatcher:
 
         :param failed: how many rounds in a row have failed before
         """
-        # Before the round, which then sends at once what a run has started.
+        # Advance bulk actions, such as a replay of dead letters, before round(). That round then
+        # sends the calls that they have just made pending.
         next_step = math.inf
         with self._errors_logged():
             next_step = self._advance_runs()
@@ -165,7 +177,8 @@ class Dispatcher:
             full = full or self._scheduler.has_more
             return 0 if full else min(conf.SEKALI_DISPATCH_INTERVAL, next_step)
         if self._presence and failed:
-            self._presence.step_back()  # the cause may lie in this process
+            # Rounds keep failing, perhaps only in this process, so let the next node dispatch.
+            self._presence.step_back()
         return None
 
     def _after_round(self) -> None:
@@ -177,18 +190,19 @@ class Dispatcher:
         self._every(stranded_calls.INTERVAL, self._stranded_calls.report)
 
     def round(self) -> int:
-        """Make one round:
+        """Make one round, which has these steps.
 
-        1. repeat cache invalidations that are due;
-        2. rescue operations whose worker was lost, and wake those whose wait is over;
-        3. decide which kinds refuse new operations because too many wait;
-        4. release operations: scheduled ones that are due, parked ones that nobody has woken,
-           throttled ones whose key has room, and those whose own message has not come;
-        5. do the duties of higher layers, such as publishing the due calls of Celery tasks;
-        6. wake workers for due operations that have no taker.
+        1. Retry the cache invalidations that are due.
+        2. Rescue calls whose worker was lost, and wake calls whose wait is over.
+        3. Decide which operations reject new calls because too many are waiting.
+        4. Make calls available to workers: delayed calls that are due, calls that still wait for a
+           resource that is free, throttled calls whose rate limit has room, and calls whose own
+           message has not arrived.
+        5. Run the ``duties`` of higher layers, such as publishing the due calls of Celery tasks.
+        6. Wake workers for due calls that no worker is about to take.
 
         :returns: how many messages were sent
-        :raises BrokerUnavailable: the broker does not answer; operations were rescued all the same
+        :raises BrokerUnavailable: the broker does not answer; calls were rescued all the same
         """
         is_elsewhere = connection.alias != conf.LOCKS_DATABASE
         if is_elsewhere or finds(invalidation_records.ANY_DUE, {}):
@@ -215,7 +229,7 @@ class Dispatcher:
         return sent
 
     def _every(self, seconds: float, step: Callable[[], object]) -> None:
-        """Run a step, unless it ran less than so many seconds ago."""
+        """Run ``step`` and log its errors, unless it ran less than ``seconds`` ago."""
         if time.monotonic() >= self._next_run.get(step, 0):
             self._next_run[step] = time.monotonic() + seconds
             with self._errors_logged():
@@ -228,32 +242,36 @@ class Dispatcher:
             helper_threads.run(_OWN_BROKER, partial(after_commit.publish, *wake_ups))
 
     def _rescue(self) -> None:
-        """Rescue the operations whose claims have expired.
+        """Rescue the running calls whose claims have expired.
 
-        After an outage, the workers that are alive get a claim's length to renew theirs.
+        After a database outage, live workers first get ``SEKALI_CLAIM_TTL`` to renew their claims.
         """
-        # Read first, because a renewal during this step may find an outage and move it ahead.
+        # Read steady_until before is_steady. In between, the thread that renews this node's row may
+        # notice an outage and move steady_until forward.
         until = self._presence.steady_until if self._presence else None
         if (self._presence and not self._presence.is_steady) or not rescue.any_expired():
             return
         if self._presence and not accepts_connections():
-            # The heartbeat of ``sekali_worker`` connects when it is first needed.
+            # Treat a database that rejects new connections as an outage. The heartbeat of a live
+            # ``sekali_worker`` connects only when first needed, so it may be unable to renew
+            # claims.
             self._presence.note_outage()
             return
-        self._rescued += rescue.rescue_expired(until)[0]  # this round wakes workers
+        # Ignore the returned messages, since the end of this round wakes workers anyway.
+        self._rescued += rescue.rescue_expired(until)[0]
 
     def _complete_rescues(self) -> None:
         for _ in helper_threads.with_progress(range(len(self._rescued))):
             complete_rescue([self._rescued.popleft()], [], lambda _: None)
 
     def _advance_runs(self) -> float:
-        """Return the seconds after which a run needs its next step."""
+        """Advance the active bulk actions, and return the seconds until one needs another step."""
         if not has_active_runs():
             return math.inf
         return helper_threads.run("the servers of bulk actions", advance_runs) or math.inf
 
     def _record_held_kinds(self) -> None:
-        # That server has the circuit breakers of dependencies.
+        # This step reads the dependencies' circuit breakers, which are on the lease server.
         helper_threads.run("the lease server", backlog.record_held_kinds)
 
     def _record_dead_letters(self) -> None:
@@ -271,12 +289,12 @@ class Dispatcher:
             self._next_run[self._expire] = 0
 
     def _unthrottle(self) -> None:
-        self._unthrottle_at = math.inf  # also if the statement fails
+        self._unthrottle_at = math.inf  # reset first, so that an error leaves no time in the past
         wait = rates.unthrottle([kind for kind in registry.kinds() if kind.rate_key])
         self._unthrottle_at = time.monotonic() + wait
 
     def _until_room(self) -> float:
-        """In how many seconds a rate or another limit may have room."""
+        """Return the seconds until a rate limit or another limit may allow a waiting call."""
         again_at = self._waker.again_at if self._waker else math.inf
         return max(0, min(self._unthrottle_at, again_at) - time.monotonic())
 
@@ -288,9 +306,10 @@ class Dispatcher:
             helper_threads.run(_OWN_BROKER, partial(self._waker.wake, only_limited=True))
 
     def _sweep(self) -> None:
-        """Wake resources that have parked operations, if a sweep is due.
+        """Wake calls that still wait for a resource that is free, if this search is due.
 
-        This rarely finds anything, so it gets a hundredth of the time at most.
+        The search rarely finds anything, so the next one waits 100 times as long as this one took,
+        up to 30 seconds, but at least ``SEKALI_PARK_DELAY``.
         """
         if (started := time.monotonic()) >= self._next_sweep:
             self._swept_to = next_up.sweep(self._swept_to)
@@ -329,7 +348,8 @@ def _errors_logged(
     except Exception as error:
         if is_outage(error):
             log.warning("database_unavailable", extra={"reason": str(error)})
-            # A statement that fails in every round must not put off all rescues for ever.
+            # An outage postpones rescues, so don't note one if only the statement was rejected. A
+            # statement that fails in every round would postpone them for ever.
             if presence and not _is_only_the_statement(error):
                 presence.note_outage()
         else:  # a bug in one step must not keep the others from being done
@@ -339,7 +359,10 @@ def _errors_logged(
 
 
 def _is_only_the_statement(error: BaseException) -> bool:
-    """Whether the server has refused it, and is neither shutting down nor a standby."""
+    """Return whether PostgreSQL rejected just this statement, and is otherwise working.
+
+    That is false for a lost connection, a shutdown and a read-only standby.
+    """
     causes = list(causes_of(error))
     if any(map(is_read_only, causes)):
         return False

@@ -1,4 +1,7 @@
-"""Periodic work that higher layers give to the dispatcher. Django need not be set up to add one."""
+"""Duties: periodic functions that higher layers register for the dispatcher to call.
+
+A duty can be added before Django is set up.
+"""
 
 from collections.abc import Callable, Iterator
 
@@ -8,15 +11,17 @@ _intervals: dict[str, float] = {}
 
 
 def add(path: str, *, every: float = 0) -> None:
-    """Have a function called while this process dispatches.
+    """Register a function to be called periodically while this process dispatches.
 
-    It runs in the dispatcher's thread and outside any transaction, so it must be quick, and leave
-    any server but PostgreSQL to ``helper_threads``. Other processes may run it at the same time. An
-    exception is logged, and after ``BrokerUnavailable`` another process gets its turn to dispatch.
-    It must look for work with ``database.search()`` or ``finds()``, which are free while idle.
+    The function runs in the dispatcher's thread, outside any transaction. So it must be quick, and
+    use ``helper_threads`` for any server but PostgreSQL. It must look for work with
+    ``database.search()`` or ``finds()``, which cost no extra query while there is none.
+
+    Other processes may run the function at the same time. An exception is logged, and after
+    ``BrokerUnavailable`` another process takes over dispatching.
 
     :param path: the function's dotted name, so that only a dispatcher has to import it
-    :param every: the seconds between two calls. By default, it is called in each round
+    :param every: the seconds between two calls. By default, each pass of the dispatcher makes one
     """
     _intervals[path] = every
 
@@ -26,6 +31,6 @@ def names() -> list[str]:
 
 
 def load() -> Iterator[tuple[float, Callable[[], object]]]:
-    """Each duty's interval and function."""
+    """Import each duty, and yield its interval and its function."""
     for path, seconds in list(_intervals.items()):
         yield seconds, import_string(path)

@@ -1,4 +1,4 @@
-"""Keeps a server that has fallen silent from holding up the dispatcher's other duties.
+"""Keeps an unresponsive server from holding up the dispatcher's other work.
 
 A time-out can't do that, because those of a result backend or a broker belong to the project, and
 its clients may retry for ever. So a step that needs a server other than PostgreSQL runs in a helper
@@ -37,7 +37,10 @@ SHORT_PATIENCE = 1.0
 
 
 class _Helper:
-    """The thread for one set of servers. It stays, since Celery connects anew in each thread."""
+    """The thread that runs all steps for one set of servers.
+
+    The thread is reused, since Celery opens new connections in each thread.
+    """
 
     def __init__(self) -> None:
         self._jobs: Queue[Callable[[], None] | None] = Queue()
@@ -99,7 +102,7 @@ class _Helpers:
         return outcome.result()
 
     def stop(self) -> None:
-        """Wait for the steps that still run, because one may be in a callback of the project."""
+        """Stop the threads, but let running steps finish: one may be in a project's callback."""
         for servers, helper in self._by_servers.items():
             helper.stop()
             if helper.is_busy:
@@ -131,7 +134,7 @@ _own_helper: ContextVar[_Helper | None] = ContextVar("own_helper", default=None)
 def enabled(
     guard: Callable[[], AbstractContextManager[None]], on_stall: Callable[[], None]
 ) -> Iterator[None]:
-    """Let :func:`run` use threads in this block, which gets a connection that it can give away.
+    """Let :func:`run` use helper threads during this block.
 
     :param guard: deals with the error of a step for which the dispatcher no longer waits
     :param on_stall: is called when a step has stopped making progress
@@ -148,7 +151,7 @@ def enabled(
 
 
 def run(servers: str, step: Callable[[], T]) -> T | None:
-    """Run a step that needs other servers than PostgreSQL. Call it outside any transaction.
+    """Run a step that needs servers other than PostgreSQL. Call this outside any transaction.
 
     :param servers: names them for the log, such as "the cache". Steps that name the same servers
         run one at a time
@@ -168,9 +171,9 @@ def with_progress(items: Iterable[T]) -> Iterator[T]:
 
 
 def close_failed_connections() -> None:
-    """Close this thread's connections to other databases after an error, which may have cut them.
+    """Close this thread's connections to non-default databases on which an error occurred.
 
-    Django does that only at the end of a request, so the next step would fail again for ever.
+    Django closes a broken connection only at the end of a request, so every later step would fail.
     """
     for db in connections.all(initialized_only=True):
         if db.alias != DEFAULT_DB_ALIAS and db.errors_occurred:
@@ -187,7 +190,10 @@ def _copy_of(db: Any) -> Any:
 
 
 def _replace(db: Any) -> bool:
-    """Give this thread a new connection. Without one, it can only wait for the one that it has."""
+    """Give this thread a new default connection, or return False if connecting fails.
+
+    After False, the dispatcher must keep waiting for the step that uses ``db``.
+    """
     new = _copy_of(db)
     try:
         new.ensure_connection()

@@ -1,4 +1,4 @@
-"""A process that starts before ``migrate`` says so once, and waits for it."""
+"""Makes a process that starts before ``migrate`` log one warning and wait for the migrations."""
 
 import time
 from collections.abc import Callable
@@ -15,7 +15,7 @@ from sekali.routing import home_of
 
 log = logs.get_logger(__name__)
 
-#: Seconds between two looks.
+#: Seconds between two checks for missing migrations.
 INTERVAL = 1.0
 
 
@@ -28,10 +28,10 @@ def _sleep(seconds: float) -> bool:
 def wait_for_migrations(
     stopping: Callable[[float], bool] = _sleep, *, needs_database: bool = False
 ) -> bool:
-    """Return False if the process was asked to stop first.
+    """Wait until Sekali's migrations are applied. Return False if asked to stop first.
 
-    :param stopping: waits for so many seconds, and returns whether to stop
-    :param needs_database: also wait for a database that does not respond, and may be empty
+    :param stopping: waits for the given seconds, and returns whether to stop
+    :param needs_database: also wait while the database does not respond, since it may be unmigrated
     """
     logged = None
     while True:
@@ -53,7 +53,7 @@ def wait_for_migrations(
 
 
 def _missing() -> list[str]:
-    """Of Sekali's own migrations."""
+    """Return Sekali's unapplied migrations, such as ``["locks.0002_invalidation"]``."""
     missing = []
     for app in ("operations", "locks"):
         if (module := MigrationLoader.migrations_module(app)[0]) is None:
@@ -65,12 +65,12 @@ def _missing() -> list[str]:
                 applied = {name for (name,) in cursor.fetchall()}
         except ProgrammingError as error:
             if not isinstance(error.__cause__, UndefinedTable):
-                continue  # this role may not read the table
+                continue  # assume that all are applied: the role may lack access to this table
             applied = set()
         finally:
             database.close()
-        # Not Django's loader, which would import the migrations of the whole project.
-        # A squashed migration is recorded under the names of those that it replaces.
+        # List the files, because Django's loader would import the whole project's migrations. Leave
+        # out squashed migrations, which are recorded under the names that they replace.
         files = iter_modules(import_module(module).__path__)
         names = {each.name for each in files if "_squashed_" not in each.name}
         missing += [f"{app}.{name}" for name in sorted(names - applied)]

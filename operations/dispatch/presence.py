@@ -1,14 +1,17 @@
-"""A process's row in the record of nodes. The one statement that renews it answers two questions.
+"""Keeps this process's row in the table of nodes: the running workers, dispatchers and beats.
 
-**Who dispatches?** The nodes are ordered by how long they have been in good health. A node
-dispatches unless a live one ahead of it can do all that it can. A node that falls silent, hangs or
-cannot reach its broker goes to the back.
+The one statement that renews the row answers two questions.
+
+**Who dispatches?** The nodes are ordered by how long they have been healthy. A node dispatches
+unless a live node ahead of it has all of its *abilities*, the strings that say what a dispatcher
+can do. A node that stops renewing, hangs or cannot reach its broker goes to the back of that order.
 No lock is held, so this works behind a pooler. For a moment two nodes may dispatch, which is safe.
 
-**May it rescue?** A claim that has expired during an outage of the database says nothing about its
-worker. So a node rescues only when the database has been steady for a claim's length.
+**May this node rescue calls whose claims have expired?** A claim that expired during a database
+outage doesn't show that its worker is gone. So a node rescues only when the database is *steady*,
+that is, has had no outage for ``SEKALI_CLAIM_TTL``.
 
-A thread with its own connection renews the row, so nothing else that the process does holds it up.
+A thread with its own connection renews the row, so that the process's other work can't delay it.
 """
 
 import json
@@ -42,28 +45,31 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: So many nodes at the front renew their rows often, to be ready to take over. The others
-#: leave fewer old row versions behind, which all must read while a long transaction is open.
+#: How many nodes at the head of the order renew their rows often, to be ready to take over. The
+#: others renew seldom, because each renewal leaves a dead row version that every node must read
+#: while a long transaction is open.
 FRONT = 3
-#: Seconds between two renewals at the front, and further back.
+#: Seconds between two renewals: for the first ``FRONT`` nodes, and for the others.
 OFTEN, SELDOM = 1.25, 5.0
-#: Seconds without a renewal after which the next node takes over, and that count as an outage.
+#: After ``SILENCE`` seconds without a renewal, the next node takes over dispatching. ``GAP``
+#: seconds without a renewal count as an outage.
 SILENCE, GAP = 4.0, 9.0
-#: Seconds after which a dispatcher that has not finished its round lets the next node try.
+#: Seconds that one pass of the dispatcher may take before this node lets the next one dispatch.
 LONGEST_ROUND = 3.75
 #: Seconds between two checks whether a thread is to stop.
 _TICK = 0.1
 
 _AGO = "statement_timestamp() - interval '1 second' *"
-#: Renews the row, and counts the nodes ahead of this one. A newer node that can do more also counts
-#: as ahead, so that the two don't both dispatch. It does not just after it has gone to the back,
-#: since its own dispatcher may be failing.
+#: Renews the row, and counts the nodes ahead of this one. A newer node with more abilities also
+#: counts as ahead, so that the two don't both dispatch. The exception is a node that has just gone
+#: to the back, since its dispatcher may be failing.
 #:
-#: A new node learns from the live ones since when the database is steady. If there are only workers
-#: that have fallen silent, they may be about to reconnect.
+#: A new node copies ``steady_since`` from the live nodes. If there are only workers that have
+#: stopped renewing, ``steady_since`` is now, because those workers may be about to reconnect.
 #:
-#: A migration that locks the tables of the claims holds up their renewals. ``unlocked`` makes this
-#: statement wait for the same locks, so that a node without claims also notices that outage.
+#: A migration that locks the tables with the claims keeps workers from renewing them. ``unlocked``
+#: makes this statement wait for the same locks, so that a node without claims also notices that
+#: outage.
 _RENEW = f"""
 WITH unlocked AS (
     SELECT FROM operations_operation, operations_heartbeat
@@ -119,7 +125,7 @@ _FORGET = f"DELETE FROM operations_node WHERE seen_at < {_AGO} 600"  # noqa: S60
 
 
 class Offer(NamedTuple):
-    """What a worker takes, and how many tasks at once."""
+    """A worker's queues, its type of pool, and how many calls it can run at once."""
 
     queues: Sequence[str] = ()
     pool: str = ""
@@ -127,9 +133,9 @@ class Offer(NamedTuple):
 
 
 class Presence:
-    """Keeps one row. No failure of the database is raised.
+    """Keeps one node's row up to date. A failed renewal is logged, and never raised.
 
-    :param offer: is asked at each renewal, since remote control and autoscaling change it
+    :param offer: is called at each renewal, since remote control and autoscaling change the result
     :param renew_claims: runs first in each renewal, on the same connection. So the row never says
         that a worker is alive while its claims expire
     :param tasks: returns the Celery tasks of a worker or of beat, for ``controls.worker_tasks``
@@ -147,20 +153,20 @@ class Presence:
         self._offer, self._renew_claims = offer, renew_claims
         self._tasks = tasks
         self.dispatches = self.is_listed = False
-        #: How long ``is_steady`` holds without another renewal, by the clock of the database.
+        #: Until when ``is_steady`` is valid without another renewal, by the database's clock.
         self.steady_until: datetime | None = None
         self._abilities: Callable[[], Sequence[str]] = tuple
         self._is_steady = self._steps_back = False
-        #: How many outages this process has noticed, and how many of them the row knows.
+        #: How many outages this process has noticed, and how many of them a renewal has recorded.
         self._outages = self._recorded_outages = 0
         self._renew_at, self._last_failure = -math.inf, ""
         self._dispatcher_seen_at = math.inf
-        # With short claims, everything here must be quicker too.
+        # With a SEKALI_CLAIM_TTL below 15 seconds, shorten the intervals in proportion.
         self._scale = min(1, conf.SEKALI_CLAIM_TTL / 15)
 
     @property
     def is_steady(self) -> bool:
-        """Whether a claim that has expired says that its worker is gone."""
+        """Whether no outage was recent, so that an expired claim shows that its worker is gone."""
         return self._is_steady and self._outages == self._recorded_outages
 
     @property
@@ -170,7 +176,10 @@ class Presence:
 
     @contextmanager
     def able_to_dispatch(self, abilities: Callable[[], Sequence[str]]) -> Iterator[None]:
-        """In this block the node waits for its turn. Call :meth:`note_dispatcher` often."""
+        """Make this node a candidate for dispatching during the block.
+
+        Call :meth:`note_dispatcher` often, or the node counts as hanging.
+        """
         self._abilities, self._renew_at = abilities, -math.inf
         self.note_dispatcher()
         try:
@@ -187,11 +196,12 @@ class Presence:
             self.renew()
 
     def renew(self, abilities: Sequence[str] | None = None) -> None:
-        """Write the row, and learn whether to dispatch. A node without abilities never does."""
+        """Write the row and update :attr:`dispatches`, which is false without abilities."""
         interval, outages, source = OFTEN, self._outages, self._abilities
         try:
             abilities = source() if abilities is None else abilities
-            # A connection that has silently died must be replaced well before the claims expire.
+            # Set a deadline, so that a silently dead connection is replaced well before the claims
+            # expire.
             with deadline.unless_busy(max(conf.SEKALI_CLAIM_TTL / 6, 2)):
                 self._renew_claims()
                 (row,) = fetch_all(_RENEW, self._parameters(abilities))
@@ -201,17 +211,18 @@ class Presence:
             if row["dispatches"] != self.dispatches:
                 event = "dispatching_started" if row["dispatches"] else "dispatching_handed_over"
                 log.info(event, extra={"node": self.name})
-            # The dispatcher reads these in the reverse order, from another thread.
+            # Keep the order of these assignments. The dispatcher's thread reads them in reverse,
+            # and so never sees a new steady_until with an old is_steady.
             self._is_steady, self._recorded_outages = row["is_steady"], outages
             self.steady_until, self._last_failure = row["steady_until"], ""
             self.dispatches, self._steps_back = row["dispatches"], False
             if row["ahead"] >= FRONT or not abilities:
                 interval = SELDOM
-        if source is self._abilities:  # otherwise the new ones are due at once
+        if source is self._abilities:  # if the abilities changed meanwhile, renew again at once
             self._renew_at = time.monotonic() + interval * self._scale
 
     def step_back(self) -> None:
-        """Let the next node try, from the next renewal on."""
+        """Send this node to the back at its next renewal, so that another node may dispatch."""
         self._steps_back = True
 
     def note_outage(self) -> None:
@@ -223,12 +234,12 @@ class Presence:
             execute(_SIGN_OFF, {"id": self.id})
 
     def record_tasks(self) -> None:
-        """Write the node's tasks into its row. The list is too long for each renewal."""
+        """Write the node's Celery tasks into its row. Renewals leave that long list out."""
         if tasks := self._tasks():
             execute(_RECORD_TASKS, {"id": self.id, "tasks": json.dumps(tasks)})
 
     def forget_others(self) -> None:
-        """Delete the rows of nodes that are long gone, and not just cut off."""
+        """Delete the rows of nodes unseen for ten minutes, unless an outage may be the cause."""
         if self.is_steady and self.is_recorded:
             execute(_FORGET, {})
 
@@ -255,27 +266,29 @@ class Presence:
         if str(error) != self._last_failure:
             self._last_failure = str(error)
             log.warning("node_not_recorded", extra={"node": self.name, "reason": str(error)})
-        # A connection that still works is kept, since a new one may be refused.
+        # Close the connection only if it is broken or read-only, since the server may reject a new
+        # one.
         if is_read_only(error) or connection.connection is None or connection.connection.closed:
             connection.close()
         if is_outage(error):
             self.note_outage()
         else:
-            # The role may lack a grant on this table. It is better that all dispatch than none.
+            # After any other error, such as a missing grant on this table, dispatch anyway. It is
+            # better that all nodes dispatch than none.
             self.dispatches, self._is_steady, self.steady_until = True, True, None
             self._recorded_outages = self._outages
 
 
 def name_for(program: str) -> str:
-    """Return a name for a node that Celery has not named."""
+    """Return a name of the form ``program-pid@host``, for a node that Celery has not named."""
     return f"{program}-{os.getpid()}@{socket.gethostname()}"
 
 
 @contextmanager
 def in_background(name: str, run: Callable[[Callable[[float], bool]], None]) -> Iterator[None]:
-    """Run a loop during the block, in a thread that connects by itself when it needs to.
+    """Run the loop ``run`` during the block, in a thread with its own database connection.
 
-    :param run: gets a function that waits for so many seconds, and returns whether to stop
+    :param run: gets a function that waits for the given seconds, and returns whether to stop
     """
     stopping = threading.Event()
 
@@ -300,10 +313,10 @@ def start_thread(target: Callable[[], None]) -> None:
 def listed(
     presence: Presence, start: Callable[[Callable[[], None]], None] = start_thread
 ) -> Iterator[None]:
-    """Keep the node's row during the block, unless an outer block does.
+    """Renew the node's row in a thread during the block, unless an outer block already does.
 
-    :param start: runs a function in a new thread. That may be a real thread among greenlets, so
-        the two sides share only flags
+    :param start: runs a function in a new thread. That may be a real thread while the caller is a
+        greenlet, so the two communicate only through plain flags
     """
     if presence.is_listed:
         yield

@@ -1,7 +1,7 @@
 """Logs the Celery calls that wait for a deployment which is not running.
 
-That happens when a project sets or changes ``SEKALI_DEPLOYMENT``. Only a person can tell a new name
-from a copy of the database, so nothing is adopted here.
+Such calls remain when a project sets or changes ``SEKALI_DEPLOYMENT``. This process doesn't take
+them over, because only a person can tell a renamed deployment from a copied database.
 """
 
 import math
@@ -18,13 +18,16 @@ INTERVAL, REPEAT = 30, 600
 
 
 class StrandedCalls:
-    """Remembers when it has last warned of each deployment."""
+    """Warns of waiting calls, at most once in ``REPEAT`` seconds for each deployment."""
 
     def __init__(self) -> None:
         self._warned_at: dict[str, float] = {}
 
     def report(self) -> None:
-        """Warn of each such deployment, unless this process has no Celery calls to send."""
+        """Log ``calls_of_another_deployment`` for each absent deployment that has waiting calls.
+
+        A process that sends no Celery calls itself logs nothing.
+        """
         others = deployments.foreign(deployments.COUNTED) if deployments.applications else []
         running = workers.running_deployments() if others else set()
         now = time.monotonic()

@@ -1,6 +1,7 @@
-"""Runs a node's dispatcher during its turn.
+"""Runs a node's dispatcher while it is that node's turn.
 
-Every node can dispatch, but only one does at a time. ``presence`` decides which.
+A node is a running worker, dispatcher or beat. Every node can dispatch, but of those that can do
+the same work, only one does at a time. ``presence`` decides which.
 """
 
 import hashlib
@@ -26,7 +27,8 @@ from sekali.conf import conf
 
 #: Seconds between two checks whether a turn has begun or ended.
 _TICK = 0.25
-#: What a dispatcher acts on. Two releases that differ in one of these each need their own.
+#: The options of a task or operation that affect dispatching. If two releases of a project differ
+#: in one of these, each needs its own dispatcher.
 _DEFINITION = attrgetter(
     "name", "queue", "payload_revision", "cron", "every", "timezone", "rate", "rate_key"
 )
@@ -41,7 +43,7 @@ def take_turns(
     """
 
     def turn_changes(seconds: float) -> bool:
-        """Wait. Return True as soon as a turn begins or ends, or the process is to stop."""
+        """Wait up to ``seconds``. Return True early if a turn begins or ends, or on a stop."""
         until = time.monotonic() + seconds
         while True:
             presence.note_dispatcher()
@@ -56,7 +58,9 @@ def take_turns(
             return
         dispatcher = Dispatcher(broker, presence)
         with (
-            dispatcher.with_helper_threads(),  # its end may wait, so the turn ends before it
+            # Enter this first, so that it exits last. Its exit may wait for a stalled step, and
+            # another node should take over before that.
+            dispatcher.with_helper_threads(),
             presence.able_to_dispatch(lambda: [*_abilities(presence, broker)]),
             listed(presence),
         ):
@@ -73,19 +77,25 @@ def _abilities(presence: Presence, broker: Broker | None) -> Iterator[str]:
 
     Another node can dispatch for this one only if it has all of these.
     """
-    yield "rules of 0.7"  # earlier ones end calls for waiting, and know no runs over calls
+    # Nodes older than 0.7 must not dispatch for this one. They end calls for waiting too long, and
+    # know no bulk actions on calls.
+    yield "rules of 0.7"
     yield "kinds " + _digest_of_kinds(tuple(map(_DEFINITION, registry.kinds())))
     yield "duties " + _digest(sorted(duties.names()))
     yield from (f"deployment {name}" for name in deployments.served())
     if broker:
         yield "broker " + _digest([conf.BROKER_URL.rpartition("@")[2], broker.prefix])
     if presence.role == Node.Role.CELERY_WORKER:
-        yield "unpickling"  # which the ending of a call may need
+        yield "unpickling"  # ending a call may require unpickling, which only Celery workers do
 
 
 @lru_cache(1)
 def _digest_of_kinds(definitions: tuple[object, ...]) -> str:
-    """Each renewal of the node's row asks for it, and a project may have hundreds of tasks."""
+    """Return a digest of the definitions of all tasks and operations.
+
+    The result is cached, since each renewal of the node's row needs it, and a project may have
+    hundreds of tasks.
+    """
     return _digest(sorted(map(str, definitions)))
 
 

@@ -1,8 +1,9 @@
-"""Sends a message for due work that no worker is about to take.
+"""Sends wake-ups for due calls of operations that no worker is about to take.
 
-Callers wake workers for what they enqueue, and workers wake each other. That leaves work which
-became due by itself, such as a retry, work that a limit or a dependency has held, and work whose
-wake-up was lost.
+A wake-up is a message that makes ``sekali_worker`` look for work in the table. Callers send
+wake-ups for what they enqueue, and workers wake each other. That leaves three cases to the
+dispatcher: calls that became due later, such as retries, calls that a limit or a dependency has
+held back, and calls whose wake-up was lost.
 """
 
 import math
@@ -26,30 +27,31 @@ from operations.states.outbox import Due
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
-#: The shortest pause before a limited kind is checked again, in seconds.
+#: The shortest pause, in seconds, before an operation with a rate or other limit is checked again.
 SHORTEST_PAUSE = 0.03
 
 
 @dataclass
 class _Backlog:
-    """What this dispatcher has seen of a kind that has due work. Times are monotonic."""
+    """What this dispatcher has seen of one operation's due calls. Floats are monotonic times."""
 
     front: tuple[int, str, int]
-    #: When it was first seen, or its last known attempt began, by the clock of the database.
+    #: When the backlog was first seen, or the last known attempt began, by the database's clock.
     started_at: datetime
-    #: When workers last took something, or a rate lets them.
+    #: When workers last took a call, or when the rate limit will next let them.
     moved_at: float = field(default_factory=time.monotonic)
-    #: The last wake-up since then, and the seconds after which it may be lost.
+    #: When the last wake-up since ``moved_at`` was sent. It may count as lost after ``delay``
+    #: seconds.
     sent_at: float = -math.inf
     delay: float = 0
-    #: When a limit or a dependency last held the kind, by the clock of the database.
+    #: When a limit or a dependency last held the operation back, by the database's clock.
     held_at: datetime | None = None
 
 
 class Waker:
-    """Sends the dispatcher's wake-ups, and tracks the backlog of each kind between rounds.
+    """Sends the dispatcher's wake-ups, and tracks each operation's backlog over time.
 
-    :param guard: surrounds the work for one kind, so that a failure does not stop the others
+    :param guard: surrounds the work for one operation, so that a failure does not stop the others
     """
 
     def __init__(self, broker: Broker, guard: Callable[[], AbstractContextManager[None]]) -> None:
@@ -58,11 +60,11 @@ class Waker:
         self._fronts = Fronts()
         self._backlogs: dict[str, _Backlog] = {}
         self._moved_at: dict[str, float] = {}
-        #: When a limited kind may have room again, on the monotonic clock.
+        #: When a limit may next allow a waiting call, on the monotonic clock.
         self.again_at = math.inf
 
     def expect(self, operations: Iterable[Row]) -> None:
-        """Let the next search find these operations, however long ago their ``due_at`` is."""
+        """Make the next search find these calls, however long ago their ``due_at`` is."""
         for row in operations:
             self._fronts.cutoffs[row["kind"]].include(row["due_at"])
 
@@ -74,7 +76,8 @@ class Waker:
         kinds = [kind for kind in pulled if kind.name in due]
         if not kinds:
             return 0
-        # Only kinds that compete for a queue can lose their places in it while they have work.
+        # Read when attempts last started only if operations share a queue. Only then can the
+        # wake-ups of one operation be crowded out while it has due calls.
         starts = last_starts() if len({kind.queue for kind in kinds}) < len(kinds) else {}
         held, controls = rates.held(kinds), kind_controls.held_kinds()
         limited = {kind.name for kind in kinds if kind.rate or kind.name in controls}
@@ -88,13 +91,16 @@ class Waker:
                 backlog = self._backlogs[name]
                 if name in held or allowed is not None:
                     backlog.held_at = due[name].seen_at
-                if name in held:  # workers drop its wake-ups now, so none is worth waiting for
+                # Forget the last wake-up, since workers drop wake-ups while a limit holds the
+                # operation back.
+                if name in held:
                     backlog.sent_at, backlog.delay = -math.inf, 0
                 if name in limited:
                     self._plan(backlog, held.get(name))
                 if name in held or left <= 0:
                     continue
-                # A worker wakes the next ones, except while its dependency recovers.
+                # A few wake-ups suffice, since a worker wakes further workers. It doesn't while a
+                # dependency recovers, so then send the whole allowance.
                 count = left if allowed is not None else 1 if name in limited else wake_ups.most()
                 with self._guard():
                     count = self._wake(registry.get(name), min(count, left), name in moving)
@@ -102,9 +108,10 @@ class Waker:
         return sent
 
     def _has_moved(self, kind: Kind, due: Due, started_at: datetime | None) -> bool:
-        """Return whether workers have taken an operation of the kind since the last call.
+        """Return whether workers have taken a call of this operation since the last check.
 
-        Its first operation alone does not always tell, because tenants take turns.
+        That shows as a new first due call, or as a newer attempt. The first due call alone is not
+        enough, because workers alternate between tenants.
         """
         backlog = self._backlogs.setdefault(kind.name, _Backlog(due.front, due.seen_at))
         has_moved, backlog.front = due.front > backlog.front, due.front
@@ -116,18 +123,22 @@ class Waker:
         return has_moved
 
     def _plan(self, backlog: _Backlog, wait: float | None) -> None:
-        """Come back when a rate has room. Without such a time, the pauses grow."""
+        """Schedule the next check in ``wait`` seconds, when the rate limit allows another call.
+
+        If that time is unknown, wait half as long as the backlog has stood still.
+        """
         now = time.monotonic()
         if wait is None or wait == math.inf:
             wait = (now - backlog.moved_at) / 2
         else:
-            backlog.moved_at = now + wait  # workers will use that room at once
+            backlog.moved_at = now + wait  # assume that workers take a call as soon as they may
         self.again_at = min(self.again_at, now + max(SHORTEST_PAUSE, wait))
 
     def _wake(self, kind: Kind, count: int, is_moving: bool) -> int:
         backlog, now = self._backlogs[kind.name], time.monotonic()
-        # Workers that pull keep their queue filled, so an empty one means that nobody does. Any
-        # other may hold only the messages of other kinds.
+        # Busy workers keep wake-ups in their queue, so an empty queue always needs new ones. A
+        # queue with messages may hold only those of other operations. Send one wake-up there if the
+        # backlog stands still, unless the last one may still be on its way.
         if self._broker.count_ready(kind.queue):
             is_lost = lost_messages.is_lost(
                 is_overdue=now >= backlog.sent_at + backlog.delay,
