@@ -1,7 +1,7 @@
-"""Calling the classes of ``SEKALI_MIDDLEWARE``.
+"""Runs the classes of ``SEKALI_MIDDLEWARE``, which carry a caller's context to the worker.
 
-Captured values are stored by the name of their class, so that it can move to another module or to
-another place in the list while operations wait.
+Captured values are stored under the name of their class. So a class can move to another module, or
+to another place in the list, while calls wait.
 """
 
 import json
@@ -22,16 +22,16 @@ from operations.kinds.on_failure import FAILURE
 from operations.kinds.timetable import TICK
 from sekali.conf import conf
 
-#: The most that one middleware may capture, in bytes of JSON. Each claim reads it.
+#: The most that one middleware may capture, in bytes of JSON. Every attempt must load that data.
 CAPTURE_LIMIT = 4096
 
 _inherited: ContextVar[tuple[dict[str, Any], str] | None] = ContextVar("inherited", default=None)
 
 
 def installed() -> dict[str, Any]:
-    """Return the instances by name, outermost first.
+    """Return the middleware instances by name, outermost first.
 
-    :raises ImproperlyConfigured: one cannot be imported, or two have the same name
+    :raises ImproperlyConfigured: a class cannot be imported, or two have the same name
     """
     return _instances(tuple(conf.SEKALI_MIDDLEWARE))
 
@@ -60,7 +60,10 @@ def _instances(paths: tuple[str, ...]) -> dict[str, Any]:
 
 
 def default_scope() -> Any:
-    """Return the scope of a caller that names none. Several are joined like the parts of a path."""
+    """Return the scope that middleware gives to a call whose caller names none.
+
+    The results of several ``scope()`` methods are joined with slashes, as in ``acme/eu``.
+    """
     scoping = [each for each in installed().values() if hasattr(each, "scope")]
     if scoping and (inherited := _inherited.get()):
         return inherited[1]
@@ -93,9 +96,10 @@ def capture() -> str | None:
 
 @contextmanager
 def inheriting(captured: dict[str, Any] | None, scope: str) -> Iterator[None]:
-    """Calls in this block get the context of a stored operation, without entering middleware.
+    """Give new calls in this block the captured values and the scope of a stored call.
 
-    This is for a process that reports an ending. Middleware may change its database session.
+    This is for a process that reports the end of a call. No middleware is entered, since
+    ``around()`` could change the state of that process's database connection.
     """
     own = {name: each for name, each in (captured or {}).items() if name not in (FAILURE, TICK)}
     token = _inherited.set((own, scope))
@@ -111,10 +115,10 @@ def surrounds_attempts() -> bool:
 
 @contextmanager
 def around(claim: Any) -> Iterator[None]:
-    """Enter each ``around()`` for one attempt.
+    """Enter each middleware's ``around()`` for one attempt.
 
-    :raises NotReady: the caller had middleware that this worker lacks. Without it, the handler
-        could work for the wrong tenant
+    :raises NotReady: the caller had middleware that this worker lacks. Without that middleware, the
+        handler could work for the wrong tenant
     """
     captured, middleware = claim.row.captured or {}, installed()
     if unknown := captured.keys() - middleware.keys() - {FAILURE, TICK}:
@@ -129,7 +133,7 @@ def around(claim: Any) -> Iterator[None]:
 
 
 def around_stored(operation: Any) -> AbstractContextManager[None]:
-    """Enter each ``around()`` outside an attempt, to validate new input for a stored operation."""
+    """Enter each ``around()`` outside an attempt, to validate new input for a stored call."""
     shared = {name: getattr(operation, name) for name in ("id", "owner_id", "scope", "resource")}
     no_attempt = dict.fromkeys(("raise_interruption", "middleware_entered"), lambda: None)
     return around(SimpleNamespace(**shared, **no_attempt, row=operation))
@@ -137,7 +141,10 @@ def around_stored(operation: Any) -> AbstractContextManager[None]:
 
 @contextmanager
 def _not_suppressing(claim: Any, manager: AbstractContextManager[Any]) -> Iterator[None]:
-    """The handler's transaction is rolled back by now, so its error must not end as ``done``."""
+    """Enter a middleware's context manager, but don't let it suppress the handler's exception.
+
+    The handler's transaction is already rolled back, so the call must not end as ``done``.
+    """
     raised = None
     try:
         with manager:
@@ -147,6 +154,7 @@ def _not_suppressing(claim: Any, manager: AbstractContextManager[Any]) -> Iterat
                 raised = error
                 raise
     finally:
-        claim.raise_interruption()  # nor can another error replace a wait or a cancellation
+        # A middleware's own error must not replace a pending wait or cancellation either.
+        claim.raise_interruption()
     if raised is not None:
         raise raised

@@ -1,4 +1,4 @@
-"""The caller's language and time zone."""
+"""Middleware that carries the caller's language and time zone to the worker."""
 
 import datetime as dt
 from collections.abc import Iterator
@@ -14,13 +14,14 @@ class Locale:
     def capture(self) -> dict[str, Any]:
         """Return the language, and the name of the zone or else its offset in seconds."""
         zone = timezone.get_current_timezone()
-        name = getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo, pytz
+        # zoneinfo has the zone's name in ``key``, and pytz in ``zone``.
+        name = getattr(zone, "key", None) or getattr(zone, "zone", None)
         offset = dt.datetime.now(zone).utcoffset() or dt.timedelta()
         return {"language": translation.get_language(), "timezone": name or offset.total_seconds()}
 
     @contextmanager
     def around(self, claim: Any, captured: dict[str, Any] | None) -> Iterator[None]:  # noqa: ARG002
-        """Activate both. Without them, the project's defaults apply."""
+        """Activate the captured language and time zone. Without them, the defaults apply."""
         if captured is None:
             yield
             return
