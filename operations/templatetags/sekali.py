@@ -1,4 +1,7 @@
-"""The tags of ``{% load sekali %}``. Django imports this in every project, so it loads no view."""
+"""The tags of ``{% load sekali %}``.
+
+Django imports this module in every project, so the code for views is imported lazily.
+"""
 
 from django import template
 from django.utils.html import format_html
@@ -13,7 +16,7 @@ _new_key = lazy.function("operations.idempotency.form_tokens:new_key")
 def idempotency_key(context: template.Context) -> str:
     """Render a hidden field with a new key, for ``@idempotent(field="idempotency_key")``.
 
-    Reading the CSRF token gives a guest the cookie that tells her from other guests.
+    The tag reads the CSRF token, so that Django sets the cookie that tells anonymous users apart.
     """
     key = _new_key(str(context.get("csrf_token")))
     return format_html('<input type="hidden" name="idempotency_key" value="{}">', key)

@@ -1,4 +1,7 @@
-"""Filters for Sekali's pages. Django imports this in every project, so it imports no page."""
+"""Template filters for Sekali's admin pages.
+
+Django imports this module in every project, so it must not import the pages themselves.
+"""
 
 import time
 from collections.abc import Sized
@@ -17,7 +20,7 @@ register.filter("duration", duration)
 
 @register.filter
 def relative(moment: datetime | None) -> str:
-    """``5 min ago`` or ``in 3 h``, with the exact time on hover."""
+    """Render a time as ``5 min ago`` or ``in 3 h``, with the exact time on hover."""
     if moment is None:
         return "-"
     seconds = round(moment.timestamp() - time.time())
@@ -27,7 +30,11 @@ def relative(moment: datetime | None) -> str:
 
 @register.filter
 def state_label(state: str) -> str:
-    """A call's state for people, to whom a dead call has failed too, and a queued one waits."""
+    """Show the state ``failed`` as "refused", and ``waiting`` as "sleeping".
+
+    Readers would otherwise take "failed" to include dead calls, and "waiting" to include queued
+    ones.
+    """
     return {"failed": "refused", "waiting": "sleeping"}.get(state, state)
 
 
