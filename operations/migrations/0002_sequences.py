@@ -1,4 +1,4 @@
-"""What Django's models cannot say: two sequences, and how eagerly to vacuum."""
+"""Creates two sequences and sets vacuum options, which Django's models cannot express."""
 
 from typing import ClassVar
 
@@ -15,8 +15,8 @@ DROP SEQUENCE operations_epoch;
 DROP SEQUENCE operations_broker_mark;
 """
 
-# Every operation is updated a few times in its life, and its dead versions stand in the
-# way of the claims; the default of a fifth of the table is too late for that.
+# Vacuum when 2% of the rows are dead, instead of the default 20%. Each call's row is updated a few
+# times, and the dead versions slow down workers' claims.
 VACUUM = """
 ALTER TABLE operations_operation SET (
     autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 1000,

@@ -1,4 +1,4 @@
-"""Messages no worker can handle, and attempts ended by remote control."""
+"""Supports messages that no worker can handle, and attempts ended by remote control."""
 
 from django.conf import settings
 from django.db import migrations, models

@@ -1,4 +1,4 @@
-"""Controls of kinds, and a log of decisions that only grows."""
+"""Adds operators' controls for each task or operation, and an append-only audit log."""
 
 from django.conf import settings
 from django.db import migrations, models
@@ -6,7 +6,8 @@ from django.db.models.functions import Now
 
 from sekali.migration import PostgresMigration
 
-# The owner of the table may still empty it as a whole, which leaves no gap in a story.
+# The trigger rejects UPDATE and DELETE. The table's owner may still TRUNCATE it, which can't remove
+# single entries unnoticed.
 ONLY_GROWS = """
 CREATE FUNCTION operations_audit_only_grows() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN

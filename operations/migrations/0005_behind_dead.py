@@ -1,4 +1,4 @@
-"""The index of open rows also finds the dead ones of a resource, for those that wait behind."""
+"""Adds dead calls to the index of open calls, since calls of the same resource wait for them."""
 
 from django.db import migrations, models
 

@@ -1,4 +1,4 @@
-"""Groups of dead letters, replay runs, and payloads that an operator has replaced."""
+"""Adds groups of dead letters, bulk actions on them, and payloads that an operator replaced."""
 
 import django.contrib.postgres.fields
 import django.db.models.deletion

@@ -4,7 +4,7 @@ from django.db import migrations
 
 from sekali.migration import PostgresMigration
 
-# Statements of an older version, which still runs during a deploy, are counted too.
+# A trigger also counts the changes made by an older release that still runs during a deploy.
 COUNT = """
 CREATE FUNCTION operations_count_letters() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN

@@ -1,4 +1,4 @@
-"""The groups "viewer" and "operator", with the permissions that their names promise.
+"""Creates the groups "viewer", which may read, and "operator", which may also act.
 
 No later migration grants anything: by then a group of that name may be the project's own.
 """
@@ -43,7 +43,8 @@ OPERATE = {
 def create_groups(apps: Any, schema_editor: Any) -> None:
     if not conf.SEKALI_CREATE_GROUPS:
         return
-    # A router could send reads to a replica, which can't see this transaction.
+    # Use the migration's own database. A router could send reads to a replica, which can't see this
+    # transaction.
     alias = schema_editor.connection.alias
     viewing = _permissions(apps, alias, VIEW)
     operating = _permissions(apps, alias, OPERATE)
@@ -56,7 +57,10 @@ def create_groups(apps: Any, schema_editor: Any) -> None:
 
 
 def _group(apps: Any, alias: str, name: str) -> Any:
-    """If the project has a group of this name, its members must not gain our permissions."""
+    """Create the group, under a name such as "sekali viewer" if ``name`` is taken.
+
+    The members of a project's existing group must not gain Sekali's permissions.
+    """
     groups = apps.get_model("auth", "Group").objects.using(alias)
     if groups.filter(name=name).exists():
         name = f"sekali {name}"
@@ -64,7 +68,7 @@ def _group(apps: Any, alias: str, name: str) -> Any:
 
 
 def _permissions(apps: Any, alias: str, wanted: dict[str, list[tuple[str, str]]]) -> list[Any]:
-    """Django creates permissions only after the last migration. It leaves alone what exists."""
+    """Get or create these permissions, which Django would create only after all migrations."""
     content_type = apps.get_model("contenttypes", "ContentType").objects.using(alias)
     permission = apps.get_model("auth", "Permission").objects.using(alias)
     found = []
@@ -82,11 +86,12 @@ def _permissions(apps: Any, alias: str, wanted: dict[str, list[tuple[str, str]]]
 class Migration(PostgresMigration):
     dependencies = [("operations", "0008_dead_letter_counts")]
 
-    # A project may have its own users and permissions instead, even in an app that it calls "auth".
+    # Create groups only with Django's auth app. A project may have its own users and permissions
+    # instead, even in an app with the label "auth".
     if installed.is_installed("django.contrib.auth"):
         dependencies += [
             ("auth", "0012_alter_user_first_name_max_length"),
             ("contenttypes", "0002_remove_content_type_name"),
         ]
-        # The groups may have members, so nothing removes them.
+        # A rollback leaves the groups in place, since they may have members.
         operations = [migrations.RunPython(create_groups, migrations.RunPython.noop)]

@@ -1,4 +1,4 @@
-"""The audit log lets go of entries that are older than a year, and cannot be emptied."""
+"""Allows deleting audit entries older than a year, and forbids truncating the audit log."""
 
 from django.db import migrations
 

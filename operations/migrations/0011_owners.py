@@ -1,4 +1,4 @@
-"""Quotas of users, and load shedding that refuses those first who have the most waiting."""
+"""Supports quotas, and load shedding that first rejects the users with most waiting calls."""
 
 from django.conf import settings
 from django.contrib.postgres.fields import ArrayField

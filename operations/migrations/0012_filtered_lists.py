@@ -1,4 +1,4 @@
-"""An index for lists of one kind or state. It is built while the platform runs."""
+"""Adds an index for listing calls by ``kind`` or state, without blocking writes."""
 
 from django.db import models
 from django.db.models import F

@@ -4,8 +4,10 @@ from sekali.migration import PostgresMigration
 
 
 def add(table: str, column: str, type: str, model: str, field: models.Field) -> migrations.RunSQL:
-    """Add a column, unless an earlier try has added it before it failed. An older version works
-    with it, so it is never dropped."""
+    """Add a column, unless an earlier, failed run of this migration has added it.
+
+    A rollback doesn't drop the column, since older releases work with it in place.
+    """
     return migrations.RunSQL(
         f"ALTER TABLE {table} ADD COLUMN IF NOT EXISTS {column} {type}",
         migrations.RunSQL.noop,
@@ -14,8 +16,8 @@ def add(table: str, column: str, type: str, model: str, field: models.Field) -> 
 
 
 class Migration(PostgresMigration):
-    # Each statement is a transaction. One that held a table while it waits for the next one would
-    # be in a deadlock with the requests that use both.
+    # Commit each statement separately. A transaction that locked one table while waiting for the
+    # next could deadlock with requests that use both.
     atomic = False
 
     dependencies = [

@@ -1,4 +1,4 @@
-"""Replaces the index of due operations by one that the planner uses only for ``due_at``."""
+"""Replaces the index of due calls by one that the planner uses only for ``due_at``."""
 
 from django.db import models
 from django.db.models import F, Q

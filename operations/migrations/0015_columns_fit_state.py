@@ -1,4 +1,4 @@
-"""One constraint in place of five, because each took time whenever an operation was written."""
+"""Replaces five check constraints by one, because each slowed down every write of a call."""
 
 from django.contrib.postgres.operations import AddConstraintNotValid
 from django.db import migrations, models

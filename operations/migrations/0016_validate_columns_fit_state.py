@@ -1,4 +1,4 @@
-"""Checks the rows that are older than the constraint, while the platform goes on writing."""
+"""Validates the new constraint for existing rows, without blocking writes."""
 
 from django.contrib.postgres.operations import ValidateConstraint
 

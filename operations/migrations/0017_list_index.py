@@ -1,8 +1,8 @@
-"""Leaves operations without an owner out of the index of filtered lists.
+"""Leaves calls without an owner out of the index for filtered lists.
 
-No client lists them. And only a statement that names an owner can use such an index. PostgreSQL 18
-also searches an index by a column in its middle, here the state. While it expected an empty table,
-it read all that wait from this index, for the claim of one.
+No client lists such calls, and now only a query that names an owner can use the index. That matters
+because PostgreSQL 18 can also search an index by a middle column, here the state. While it expected
+an empty table, it read all waiting calls from this index to claim one.
 """
 
 from django.db import models

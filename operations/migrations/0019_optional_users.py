@@ -1,12 +1,12 @@
-"""Keys need no owner, users can be deleted, and a test can flush the database."""
+"""Makes an idempotency key's owner optional, and allows deleting users and ``flush``."""
 
 from django.conf import settings
 from django.db import migrations, models
 
 from sekali.migration import PostgresMigration
 
-# An entry may lose the link to its author, whose name stays. The log may be emptied only together
-# with the operations, as ``manage.py flush`` does.
+# The trigger now lets an audit entry lose the link to its author, whose name stays. The audit log
+# may be truncated only together with the table of calls, as ``manage.py flush`` does.
 AUDIT_TRIGGER = """
 CREATE OR REPLACE FUNCTION operations_audit_only_grows() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -45,7 +45,8 @@ class Migration(PostgresMigration):
         migrations.AddField(
             "idempotencyrecord", "scope", models.TextField(blank=True, db_default="")
         ),
-        # Django would also drop the foreign key, and check every row under a lock to add it again.
+        # Use SQL, because AlterField would also drop the foreign key, and check every row under a
+        # lock to add it again.
         migrations.RunSQL(
             "ALTER TABLE operations_idempotencyrecord ALTER COLUMN owner_id DROP NOT NULL",
             migrations.RunSQL.noop,

@@ -63,7 +63,8 @@ ONE_PER_KEY = models.UniqueConstraint(
     name="operations_one_operation_per_scoped_key",
 )
 
-# The index with slots takes the name of the old one, by which workers recognise a busy resource.
+# The new unique index takes the old one's name, because workers recognize a busy resource by that
+# name in the error.
 OLD, NEW = "operations_one_running_per_resource", "operations_one_running_per_slot"
 SWAP = f"DROP INDEX {OLD}; ALTER INDEX {NEW} RENAME TO {OLD}"
 SWAP_BACK = f"""

@@ -1,4 +1,4 @@
-"""Steps and signals. The database deletes them with their operation, also for older processes."""
+"""Adds steps and signals. PostgreSQL deletes them with their call, even for older releases."""
 
 from django.db import migrations, models
 

@@ -1,4 +1,7 @@
-"""A backlog waits in the database, so the time of the message does not show how long."""
+"""Adds ``Attempt.ready_at``, the time from which an attempt could have started.
+
+A backlog waits in the database, so the time of a call's message doesn't show the whole wait.
+"""
 
 from django.db import migrations, models
 

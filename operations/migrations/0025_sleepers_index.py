@@ -1,4 +1,4 @@
-"""Lets the admin filter sleeping operations without reading each of their rows."""
+"""Adds an index with which the admin filters sleeping calls without reading their rows."""
 
 from django.db import models
 

@@ -1,4 +1,4 @@
-"""A column for the result with its types."""
+"""Adds a column that stores a call's result together with its Python types."""
 
 from django.db import migrations, models
 

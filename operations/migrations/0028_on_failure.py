@@ -1,6 +1,6 @@
-"""A trigger that creates the operation of ``on_failure=``, whichever statement ends the first one.
+"""Adds a trigger that creates the ``on_failure=`` call when a call is refused or dead.
 
-Both changes commit together, also when a process of an older version makes them.
+With a trigger, both changes commit together, even if a process of an older release ends the call.
 """
 
 from django.db import migrations

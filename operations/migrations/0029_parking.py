@@ -1,4 +1,4 @@
-"""A column for operations that wait for their resource."""
+"""Adds the column ``parked``, which marks calls that wait for their resource."""
 
 from django.db import migrations, models
 

@@ -1,4 +1,7 @@
-"""Indexes for parked operations. Earlier releases can use the new ones in place of the old."""
+"""Adds indexes for parked calls, which wait for their resource.
+
+Earlier releases can use the new indexes in place of the removed ones.
+"""
 
 from django.db import models
 from django.db.models import F, Func, Q

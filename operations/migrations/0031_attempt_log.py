@@ -28,7 +28,8 @@ class Migration(PostgresMigration):
             ],
             options={"default_permissions": ("view",)},
         ),
-        # In the database, so that earlier releases can still prune operations.
+        # Cascade in the database, so that earlier releases, which don't know this table, can still
+        # prune calls.
         migrations.RunSQL(
             "ALTER TABLE operations_attemptlog ADD FOREIGN KEY (operation_id) "
             "REFERENCES operations_operation ON DELETE CASCADE",

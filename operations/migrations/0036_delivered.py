@@ -1,4 +1,4 @@
-"""A column for signals whose sender does not lock the receiver."""
+"""Adds ``Signal.delivered``, so that a signal's sender needn't lock the receiving call."""
 
 from django.db import migrations, models
 

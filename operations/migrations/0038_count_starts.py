@@ -1,15 +1,16 @@
-"""A function that counts the starts of a rate, so that a claim under a rate is one statement.
+"""Adds a function that counts a rate limit's starts, so that a claim stays one statement.
 
-A statement reads the data as it was when it began, also after it has waited for a lock. Only a
-function can look again.
+A statement sees the data as it was when the statement began, even after waiting for a lock. Only a
+function can read again after it has got the lock.
 """
 
 from django.db import migrations
 
 from sekali.migration import PostgresMigration
 
-# A start that counts for more than a period from now belongs to a slower rate that was replaced.
-# Comparing rows keeps the planner from the index on `until` alone, which holds all keys.
+# Starts whose `until` is more than one period away are ignored: they belong to a slower rate that
+# was replaced. Comparing `(key, until)` as a row keeps the planner from using the index on `until`
+# alone, which has the starts of all keys.
 CREATE = """
 CREATE FUNCTION operations_starts(
     of_kind text, of_key text, seconds float8, locking boolean,

@@ -1,4 +1,4 @@
-"""The tables of bookmarks."""
+"""Adds the tables of bookmarks: positions from which index scans start, to skip dead rows."""
 
 from django.db import migrations, models
 

@@ -1,6 +1,6 @@
-"""Indexes in which a scan can skip claimed messages, and operations that wait in a long line.
+"""Adds indexes in which a scan can skip claimed calls, and calls that wait for a resource.
 
-Earlier releases can use the new ones in place of the old.
+Earlier releases can use the new indexes in place of the removed ones.
 """
 
 from django.db import models

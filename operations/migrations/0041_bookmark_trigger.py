@@ -1,8 +1,9 @@
-"""The trigger that keeps the bookmarks; ``operations.states.bookmarks`` says what they mean.
+"""Adds the trigger that moves bookmarks, from which index scans start so as to skip dead rows.
 
-A claim holds the lock of its resource's bookmark shared, from before it reads ``first_slot`` until
-it commits. Whoever changes ``first_slot`` holds that lock alone, and then finds that nothing runs.
-So all that runs on a resource has the same ``first_slot``, and the unique index keeps it apart.
+``operations.states.bookmarks`` has the details. A claim holds a shared lock on its resource's
+bookmark, from before it reads ``first_slot`` until it commits. ``first_slot`` changes only under
+the exclusive lock, and only if no call of that resource is running. So all running calls of a
+resource number their slots from the same ``first_slot``, and the unique index keeps them apart.
 """
 
 # ruff: noqa: S608
@@ -13,21 +14,22 @@ from sekali.migration import PostgresMigration
 
 # Resources share 256 locks, so that no transaction can fill PostgreSQL's table of locks.
 LOCK = "hashtext('sekali.bookmark'), hashtext({}) & 255"
-# Only here does each statement of a function see what was committed before it.
+# Only under READ COMMITTED does each statement of a function see what was committed before it.
 READ_COMMITTED = "current_setting('transaction_isolation') = 'read committed'"
-# Plans are kept, also those that were made while the table was empty.
+# Force index scans, because a function keeps its plans, even those made for an empty table.
 IN_INDEX_ORDER = """
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
 """
 
-# The entries that this session has read from an index. Those that no transaction can see any more
-# do not count, so the number grows only by what vacuum could not remove either.
+# SQL for how many entries this connection has read from an index. Entries that no transaction can
+# see any more don't count, so the number grows only by what vacuum could not remove either.
 READ_FROM = "pg_stat_get_xact_tuples_returned(to_regclass('{}'))"
 SLOTS_READ = READ_FROM.format("operations_one_running_per_resource")
 MESSAGES_READ = READ_FROM.format("operations_in_broker")
 
-# A transaction that has drawn a `seq` holds a lock on the sequence until it ends. While there are
-# such `writers`, the bookmark goes only as far as was drawn before the earlier ones were noted.
+# The bookmark must not pass a call that is not yet committed. A transaction that has taken a `seq`
+# holds a lock on the sequence until it ends, and is noted in `writers`. While there are writers,
+# `first_seq` advances at most to `next_seq`, which was stored when the previous writers were noted.
 MOVE_RESOURCE = f"""
 CREATE FUNCTION operations_move_resource_bookmark(name text, starting bigint) RETURNS void
 LANGUAGE plpgsql {IN_INDEX_ORDER} AS $$
@@ -125,8 +127,9 @@ BEGIN
 END $$
 """
 
-# With a stricter isolation level the bookmark may have changed since the snapshot. Then the row
-# lock or the insertion fails, as the claim would if another had taken the resource.
+# Under a stricter isolation level than READ COMMITTED, the bookmark may have changed since the
+# snapshot. The trigger's row lock or trial insert then fails, as the claim would if another call
+# had taken the resource.
 TRIGGER = f"""
 CREATE FUNCTION operations_follow_bookmarks() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
@@ -164,7 +167,7 @@ CREATE TRIGGER operations_follow_bookmarks BEFORE UPDATE OF state ON operations_
     EXECUTE FUNCTION operations_follow_bookmarks()
 """
 
-# Without the trigger, the next claim takes slot 0.
+# A rollback renumbers the running calls' slots from 0, where claims start without the trigger.
 DROP = """
 DROP FUNCTION operations_follow_bookmarks, operations_move_resource_bookmark,
     operations_move_kind_bookmark, operations_drop_bookmark CASCADE;

@@ -1,4 +1,4 @@
-"""The run times for the page of a kind, and the permissions to signal and to run again."""
+"""Adds run times for a task's admin page, and the permissions to signal and to rerun calls."""
 
 from django.db import migrations, models
 

@@ -1,4 +1,4 @@
-"""The retention of each kind."""
+"""Stores the ``retention`` option of each task and operation."""
 
 from django.db import migrations, models
 

@@ -1,4 +1,4 @@
-"""What is left to do for a Celery task that has ended."""
+"""Stores whether Celery has been told that a call has ended, and when to erase its result."""
 
 from django.db import migrations, models
 

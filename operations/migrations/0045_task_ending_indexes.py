@@ -1,4 +1,4 @@
-"""Lets the dispatcher find the endings to announce, and the results to erase."""
+"""Adds indexes for the ended calls that Celery must be told of, and the results to erase."""
 
 from django.db import models
 

@@ -1,6 +1,6 @@
-"""Numbers for the starts of a rate, so that counting them reads only the first and the last.
+"""Numbers the starts under a rate limit, so that counting reads only the first and the last.
 
-A trigger gives the numbers, since workers of the previous release store starts too.
+A trigger assigns the numbers, since workers of the previous release store starts too.
 """
 
 from importlib import import_module
@@ -9,8 +9,9 @@ from django.db import migrations, models
 
 from sekali.migration import PostgresMigration
 
-# Plans are kept, also those that were made while the table was empty. Comparing rows keeps the
-# planner from the index on `until` alone, which holds all keys.
+# Force index scans, because a function keeps its plans, even those made for an empty table. Below,
+# comparing `(key, until)` as a row keeps the planner from using the index on `until` alone, which
+# has the starts of all keys.
 IN_INDEX_ORDER = "SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off"
 
 NUMBER_ALL = """
@@ -20,8 +21,8 @@ UPDATE operations_ratestart AS start SET number = numbered.number FROM (
 ) AS numbered WHERE start.id = numbered.id
 """
 
-# The claim holds the lock of the key. It may have begun before the one that had the lock earlier,
-# so `until` is moved to keep both in the same order.
+# The trigger runs while the claim holds the rate key's lock. That claim may have begun before the
+# lock's previous holder, so the trigger moves `until` to keep it in the same order as `number`.
 NUMBER_NEXT = f"""
 CREATE FUNCTION operations_number_start() RETURNS trigger
 LANGUAGE plpgsql {IN_INDEX_ORDER} AS $$
@@ -41,7 +42,8 @@ CREATE TRIGGER operations_number_start BEFORE INSERT ON operations_ratestart
     FOR EACH ROW WHEN (NEW.number IS NULL) EXECUTE FUNCTION operations_number_start()
 """  # noqa: S608
 
-# A start that counts for more than a period from now belongs to a slower rate that was replaced.
+# Starts whose `until` is more than one period away aren't counted, and a claim deletes them. They
+# belong to a slower rate that was replaced.
 COUNT = f"""
 CREATE OR REPLACE FUNCTION operations_starts(
     of_kind text, of_key text, seconds float8, locking boolean,

@@ -1,12 +1,13 @@
-"""Vacuums that do not get rarer as the tables grow. These settings block no reader or writer."""
+"""Vacuums after 50,000 dead rows, whatever a table's size. This blocks no reader or writer."""
 
 from django.db import migrations
 
 from sekali.migration import PostgresMigration
 
-# Dead rows gather in the small indexes of what is open, however many ended rows there are. By
-# default, a vacuum would also skip the indexes while under 2% of the table's pages have dead rows.
-# Each vacuum reads the large indexes too, so a lower threshold would cost more than it saves.
+# Use a fixed threshold, because dead rows gather in the small indexes of open calls, however many
+# ended calls there are. Always clean the indexes, which vacuum skips by default while under 2% of
+# the table's pages have dead rows. Each vacuum reads the large indexes too, so a lower threshold
+# would cost more than it saves.
 EAGER = """
 ALTER TABLE operations_{} SET (
     autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 50000,
@@ -18,7 +19,7 @@ ALTER TABLE operations_{} RESET (
     autovacuum_vacuum_scale_factor, autovacuum_vacuum_threshold, vacuum_index_cleanup
 )
 """
-# The threshold for inserted rows has a small table vacuumed as early as before.
+# A low threshold for inserted rows makes autovacuum visit a small table as early as before.
 WHILE_SMALL = """
 ALTER TABLE operations_operation SET (
     autovacuum_vacuum_insert_scale_factor = 0.01, autovacuum_vacuum_insert_threshold = 500

@@ -1,4 +1,4 @@
-"""A function with which a statement stops the COMMIT that was sent behind it."""
+"""Adds a function that raises an error, to stop a COMMIT that was sent in the same batch."""
 
 from django.db import migrations
 

@@ -1,4 +1,4 @@
-"""The record of workers, and the deployment and queue of a call."""
+"""Adds the table of running processes (nodes), and each call's deployment and queue."""
 
 from django.db import migrations, models
 

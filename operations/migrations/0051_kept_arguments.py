@@ -1,4 +1,4 @@
-"""Lets pruning find the ended tasks whose arguments are still to be erased."""
+"""Adds an index with which pruning finds ended Celery calls that still have their arguments."""
 
 from django.db import models
 

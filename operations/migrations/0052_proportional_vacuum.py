@@ -1,11 +1,14 @@
-"""Vacuums whose cost for each operation is the same at any size. This blocks no reader or writer."""
+"""Vacuums when 2% of a table's rows are dead, so that the cost per call stays constant.
+
+These settings block no reader or writer.
+"""
 
 from django.db import migrations
 
 from sekali.migration import PostgresMigration
 
-# A vacuum reads every index whole, so it must get rarer as the table grows. It still always cleans
-# the indexes, since the small ones of open work are where dead rows gather.
+# A vacuum reads every index in full, so vacuums must get rarer as the table grows. Each vacuum
+# still cleans the indexes, since dead rows gather in the small indexes of open calls.
 PROPORTIONAL = """
 ALTER TABLE operations_{} SET (
     autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 1000
@@ -16,8 +19,9 @@ ALTER TABLE operations_{} SET (
     autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 50000
 )
 """
-# Every operation is updated, so the rule above covers it. PostgreSQL 18 scales the rule for inserted
-# rows by the part of the table that is not frozen, which does not grow with the table.
+# Turn off vacuums for inserted rows. Every call's row is updated, so the threshold for dead rows
+# covers it. PostgreSQL 18 scales the insert threshold by the unfrozen part of the table, which does
+# not grow with the table.
 FOR_INSERTS = "ALTER TABLE operations_operation SET (autovacuum_vacuum_insert_threshold = {})"
 
 

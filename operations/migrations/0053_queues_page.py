@@ -1,4 +1,4 @@
-"""The page of queues, and the permission to terminate."""
+"""Adds the model for the admin's page of queues, and the permission to terminate calls."""
 
 from django.db import migrations
 

@@ -1,4 +1,4 @@
-"""The count of chords, and a call's place in its canvas."""
+"""Adds the tables that count a Celery chord's finished parts, and a call's canvas position."""
 
 from django.db import migrations, models
 

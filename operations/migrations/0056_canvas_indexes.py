@@ -1,4 +1,4 @@
-"""Finds the calls of a canvas and of a group."""
+"""Adds indexes for finding the calls of a Celery canvas or group."""
 
 import django.db.models.fields.json
 from django.conf import settings

@@ -1,4 +1,4 @@
-"""What workers have received, and how often a call's message was taken in vain."""
+"""Stores the latest message received on each queue, and a call's count of unclaimed messages."""
 
 from django.db import migrations, models
 

@@ -1,4 +1,4 @@
-"""Lets the dispatcher search each queue by itself for lost messages."""
+"""Adds an index with which the dispatcher searches one queue at a time for lost messages."""
 
 from django.db import models
 

@@ -1,4 +1,4 @@
-"""Who dispatches, the entries of beat, and what people have been told."""
+"""Stores which node dispatches, the entries of Celery beat, and notifications about problems."""
 
 from django.db import migrations, models
 

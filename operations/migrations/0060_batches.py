@@ -1,4 +1,4 @@
-"""The size of an operation's last batch, and the limit for its next one."""
+"""Stores the size of the batch in which a call last ran, and the limit for its next batch."""
 
 from django.db import migrations, models
 

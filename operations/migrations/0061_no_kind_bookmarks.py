@@ -1,4 +1,4 @@
-"""Claims stop keeping the bookmarks of kinds, which no worker has read since 0.4.0."""
+"""Stops claims from updating ``KindBookmark``, which no worker has read since 0.4.0."""
 
 from importlib import import_module
 
@@ -18,7 +18,8 @@ FOR_KINDS = f"""
 class Migration(PostgresMigration):
     dependencies = [("operations", "0060_batches")]
 
-    # A running claim may still call the function for kinds, so that goes with the table.
+    # Keep ``operations_move_kind_bookmark()`` until its table is dropped, since a running claim may
+    # still call the function.
     operations = [
         migrations.RunSQL(
             [AS_BEFORE.replace(FOR_KINDS, ""), "DELETE FROM operations_kindbookmark"], [AS_BEFORE]

@@ -1,4 +1,7 @@
-"""The same rule without its function, for which each new connection had to load PL/pgSQL."""
+"""Rewrites the constraint ``operations_columns_fit_state`` without a function.
+
+The rule stays the same. The function made each new connection load PL/pgSQL.
+"""
 
 from importlib import import_module
 

@@ -1,4 +1,4 @@
-"""Finds the results in chords that a caller has forgotten, and those that have expired."""
+"""Adds indexes for finding a chord part's result after ``forget()``, or once it has expired."""
 
 from django.db import models
 

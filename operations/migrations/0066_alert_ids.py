@@ -1,4 +1,4 @@
-"""Lets any process close the alert that another one has opened."""
+"""Stores the ids of an alert, so that any process can close an alert that another has opened."""
 
 from django.db import migrations, models
 

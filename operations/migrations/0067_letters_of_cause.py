@@ -1,4 +1,4 @@
-"""Finds the dead letters that one cause has left in one kind, for notifications."""
+"""Adds an index of dead letters by cause and ``kind``, for notifications."""
 
 from django.db import models
 

@@ -1,4 +1,4 @@
-"""Finds the first scheduled operation or unsent call of each deployment and kind."""
+"""Adds an index for the first sleeping or unsent call of each deployment and ``kind``."""
 
 from django.db import models
 

@@ -1,4 +1,4 @@
-"""Replay runs over operations, and the permission to call a task by hand."""
+"""Adds bulk actions on calls, and the permission to call a task by hand."""
 
 from django.db import migrations, models
 from django.db.models import Q
@@ -26,7 +26,8 @@ PERMISSIONS = [
     ("start_operation", "Can call any task or operation by hand"),
 ]
 
-#: The earlier schema cannot hold bulk runs. The audit log keeps what they have done.
+#: A rollback deletes the bulk actions on calls, which the earlier schema cannot hold. The audit log
+#: keeps what they have done.
 DELETE_BULK_RUNS = """
 DELETE FROM operations_replayitem
 WHERE run_id IN (SELECT id FROM operations_replayrun WHERE selection IS NOT NULL);
@@ -38,7 +39,8 @@ SET CONSTRAINTS ALL IMMEDIATE
 class Migration(PostgresMigration):
     dependencies = [("operations", "0069_without_message_index")]
 
-    # The constraint on the state is made anew, to allow for the suffix of bulk runs.
+    # The constraint on ``state`` is recreated, because a bulk action on calls stores its state with
+    # the suffix "+".
     operations = [
         migrations.AlterModelOptions("operation", {"permissions": PERMISSIONS}),
         migrations.RemoveConstraint("replayrun", "operations_run_state_is_known"),

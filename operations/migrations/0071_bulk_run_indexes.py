@@ -1,4 +1,4 @@
-"""The indexes of unfinished runs also cover bulk runs, whose state has a suffix."""
+"""Extends the indexes of unfinished bulk actions to those on calls, whose state ends in "+"."""
 
 from django.db import models
 from django.db.models import Q

@@ -1,4 +1,4 @@
-"""Finds the Celery calls that are sent again and again, without reading the backlog."""
+"""Adds an index of the open Celery calls of which three or more messages led to no claim."""
 
 from django.db import models
 

@@ -1,4 +1,4 @@
-"""Stores how a pause ends."""
+"""Stores when an operator's pause ends, and at which rate the paused calls then resume."""
 
 from django.db import migrations, models
 

@@ -1,4 +1,4 @@
-"""Stores the time that workers have spent on each kind."""
+"""Stores the time that workers have spent on each task and operation."""
 
 from django.db import migrations, models
 

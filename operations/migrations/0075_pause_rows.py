@@ -1,4 +1,4 @@
-"""Gives each pause a row. ``controls.pause_set`` adopts the pauses that the controls hold."""
+"""Adds a table of pauses. ``controls.pause_set`` adopts existing ones from ``KindControl``."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Stores what support needs to know about a request. No row is rewritten."""
+"""Adds details of ``@idempotent`` requests for support staff. No row is rewritten."""
 
 from django.db import migrations, models
 

@@ -1,11 +1,12 @@
-"""Finds the requests whose outcome is unknown, including those that 0.10.0 has stored."""
+"""Adds an index for finding requests with an unknown outcome, including those of 0.10.0."""
 
 from django.db import migrations, models
 
 from sekali.concurrent_index import AddIndexConcurrently
 from sekali.migration import PostgresMigration
 
-# Only a request without a transaction can have committed such a row.
+# Mark existing rows without a status, or with a 5xx status, as non-atomic. Only a request without a
+# transaction can have committed such a row.
 MARK_EARLIER = """
 UPDATE operations_storedresponse SET non_atomic = true
 WHERE NOT non_atomic AND (status IS NULL OR status >= 500)

@@ -1,4 +1,4 @@
-"""The page of requests, and the permission to decide on an unknown outcome."""
+"""Adds the admin's page of requests, and the permission to decide on an unknown outcome."""
 
 from django.db import migrations
 

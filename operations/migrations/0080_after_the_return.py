@@ -1,4 +1,4 @@
-"""Stores the successes that Celery has not heard of, and whether a letter's function finished."""
+"""Stores successes not yet reported to Celery, and whether a dead call's function finished."""
 
 from django.db import migrations, models
 

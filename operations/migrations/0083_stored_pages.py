@@ -1,4 +1,4 @@
-"""Finds the pages of forms whose content may be deleted."""
+"""Adds an index for finding forms' stored HTML responses whose content has expired."""
 
 from django.db import models
 

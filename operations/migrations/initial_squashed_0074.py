@@ -1,13 +1,13 @@
 """Gives a new database the result of the migrations 0001 to 0074 in one step.
 
-After each operation, Django rebuilds all of a project's models that are related to its users. So a
-single operation creates all tables here. It takes their models from the replaced migrations, which
-stay for the databases of earlier releases.
+After each migration operation, Django rebuilds all of a project's models that are related to its
+users, which is slow. So a single migration operation creates all tables here. It takes their models
+from the replaced migrations, which stay for the databases of earlier releases.
 
 To roll back to a replaced migration, Django loads this one beside the others. Two rules follow:
 
-- The next migration depends on 0074, and not on this one. Otherwise it would stay applied.
-- This name sorts after the numbers, so that the replaced migrations describe the models first.
+- Migration 0075 depends on 0074, and not on this one. Otherwise 0075 would stay applied.
+- This file's name sorts after the numbers, so that the replaced migrations define the models first.
 """
 
 from importlib import import_module
@@ -37,12 +37,14 @@ class CreateModels(Operation):
     """Creates each model as the replaced migrations leave it."""
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
-        if (app_label, "operation") in state.models:  # a rollback has loaded the replaced ones
+        # During a rollback, the replaced migrations have already added the models.
+        if (app_label, "operation") in state.models:
             return
         ours = ProjectState()
         for operation in operations_of(*MODULE):
             operation.state_forwards(app_label, ours)
-        vars(state).pop("apps", None)  # Django builds the models once, when they are next needed
+        # Drop the cached registry, so that Django builds the models once, when next needed.
+        vars(state).pop("apps", None)
         for model in ours.models.values():
             state.add_model(model)
 
@@ -67,7 +69,7 @@ class CreateModels(Operation):
         return [model for model in models if self.allow_migrate_model(alias, model)]
 
 
-#: The latest text of the functions whose first migration is not repeated here.
+#: The latest definitions of the SQL functions that ``sql_of()`` below omits or leaves outdated.
 FUNCTIONS = [MODULE[19].AUDIT_TRIGGER, MODULE[47].NUMBER_NEXT, MODULE[47].COUNT]
 NO_FUNCTIONS = "DROP FUNCTION operations_number_start, operations_starts CASCADE"
 
@@ -77,7 +79,7 @@ class Migration(PostgresMigration):
 
     replaces = [("operations", name) for name in NAMES]
 
-    # The users, and the groups and permissions if the project has Django's.
+    # Depend on the user model, and on Django's groups and permissions if they are installed.
     dependencies = [
         dependency
         for dependency in (*MODULE[1].Migration.dependencies, *MODULE[9].Migration.dependencies)
@@ -86,8 +88,8 @@ class Migration(PostgresMigration):
 
     operations = [
         CreateModels(),
-        # What models cannot say: sequences, triggers, cascading deletes and options for vacuum.
+        # SQL for what models can't express: sequences, triggers, cascades and vacuum options.
         *sql_of(2, 4, 8, 10, 21, 28, 31, 41, 46, 48, 49, 52, 61),
         migrations.RunSQL(FUNCTIONS, NO_FUNCTIONS),
-        *operations_of(9),  # the groups
+        *operations_of(9),  # creates the groups "viewer" and "operator"
     ]
