@@ -1,7 +1,8 @@
 """Operations that happen once.
 
-:func:`operation` declares a kind of operation, its ``enqueue()`` starts one, and a :class:`Handle`
-follows it. A handler may take a :class:`Claim`; :class:`Dependency` guards its outside calls.
+:func:`operation` declares an operation, its ``enqueue()`` makes a call, and a :class:`Handle`
+follows that call. A handler may take a :class:`Claim`, and :class:`Dependency` guards the handler's
+requests to other services.
 """
 
 from typing import TYPE_CHECKING
@@ -45,17 +46,17 @@ else:
     __getattr__ = lazy.exports(__name__, *_HOMES, *_API)
 
 __all__ = [
-    # registering a kind
+    # declaring an operation
     "Claim",
     "Dependency",
     "current_claim",
     "operation",
-    # starting an operation from code
+    # calling an operation from code
     "Enqueuer",
     "Handle",
     "Progress",
     "submit",
-    # what a caller may meet
+    # exceptions that a caller may get
     "DatabaseUnavailable",
     "InvalidKey",
     "KeyReused",

@@ -50,7 +50,7 @@ class OperationsApp(AppConfig):
 
 
 def _offer_short_accessor(token: Any) -> None:
-    """``user.api_tokens`` and ``filter(api_tokens__…)``, unless another app has taken the name."""
+    """Add ``user.api_tokens`` and ``filter(api_tokens__…)``, unless the name is already taken."""
     name, relation = "api_tokens", token._meta.get_field("user").remote_field
     user = relation.model._meta.concrete_model
     for model in apps.get_models():
@@ -64,17 +64,24 @@ def _offer_short_accessor(token: Any) -> None:
 
 
 def _declare_celery_tasks() -> None:
-    """A project that has not imported Celery has no tasks, and need not load it."""
+    """Register the project's Celery tasks, if the project has imported Celery.
+
+    Any other project has no tasks, and is spared the import.
+    """
     if "celery.app" in sys.modules:
         is_imported = "operations.celery" in sys.modules
         import_string("operations.celery.tasks.discovery.declare_at_start")(is_imported=is_imported)
 
 
 def _declare_task_queues() -> None:
-    """Django makes a task backend on first use, but a worker needs its kinds at start-up."""
+    """Instantiate Sekali's backends in ``settings.TASKS``, which registers their queues.
+
+    Django creates a task backend on first use, but a worker must know the queues at start-up.
+    """
     configured = getattr(settings, "TASKS", None)
     for alias, params in configured.items() if isinstance(configured, dict) else ():
-        # The setting may be the project's own, and Django's checks report a wrong one.
+        # Skip a malformed entry. ``TASKS`` may be an unrelated setting of the project, and
+        # otherwise Django's checks report the mistake.
         try:
             backend = import_string(params["BACKEND"])
         except (ImportError, KeyError, TypeError):

@@ -7,24 +7,25 @@ from django.db import models
 
 
 class State(models.TextChoices):
-    """The states of an operation. ``operations.states`` shows every way between them."""
+    """The states of a call. ``operations.states`` shows every transition between them."""
 
-    #: Waits for a worker, for its resource, or for a retry.
+    #: The call waits for a worker, for its resource, or for a retry.
     PENDING = "pending"
-    #: A worker has claimed it.
+    #: A worker has claimed the call.
     RUNNING = "running"
-    #: Its effects are committed. Final.
+    #: The call's effects are committed. This state is final.
     DONE = "done"
-    #: It ended with a business answer, such as "out of stock". Final; nobody must act.
+    #: The call was refused for a business reason, such as "out of stock". This state is final, and
+    #: nobody needs to act.
     FAILED = "failed"
-    #: It cannot succeed, or has no attempts left. An operator must replay or discard it.
+    #: The call cannot succeed, or has no attempts left. An operator must replay or discard it.
     DEAD = "dead"
-    #: It never began, or an operator discarded it. Final.
+    #: The call was cancelled, or an operator discarded its dead letter. This state is final.
     CANCELLED = "cancelled"
 
 
-#: The unique index that keeps two operations of one resource from running at once. A claim that
-#: violates it finds the resource busy.
+#: The unique index that keeps two calls with the same resource from running at once. A worker whose
+#: claim violates the index treats the resource as busy.
 ONE_RUNNING_PER_RESOURCE = "operations_one_running_per_resource"
 
 OPEN = (State.PENDING, State.RUNNING)
@@ -34,9 +35,9 @@ ENDED = (State.DONE, State.FAILED, State.DEAD, State.CANCELLED)
 class LetterState(models.TextChoices):
     """The states of a dead letter."""
 
-    #: Waits for an operator.
+    #: The dead letter waits for an operator.
     OPEN = "open"
-    #: An operator discarded it, and a compensation is undoing the effects of its operation.
+    #: An operator discarded the dead letter, and a compensation is undoing the call's effects.
     DISCARDING = "discarding"
     REPLAYED = "replayed"
     DISCARDED = "discarded"
@@ -46,30 +47,30 @@ UNSETTLED = (LetterState.OPEN, LetterState.DISCARDING)
 
 
 class LinksSent(models.TextChoices):
-    """Which of a task's links were sent, when it failed after its function had finished."""
+    """Which ``link`` callbacks were sent, if a Celery call failed after its function returned."""
 
     ALL = "all"
-    #: Sending has failed half-way, so it is not known which.
+    #: Sending failed half-way, so it is not known which callbacks were sent.
     SOME = "some"
     NONE = "none"
 
 
 class RunAction(models.TextChoices):
-    """What a replay run does with its dead letters."""
+    """What a bulk action on dead letters does."""
 
     REPLAY = "replay"
     DISCARD = "discard"
 
 
 class BulkAction(models.TextChoices):
-    """What a bulk run does. That is a replay run over operations, and not over dead letters."""
+    """What a bulk action on calls, rather than on dead letters, does."""
 
     CANCEL = "cancel", "Cancel"
     RUN_AGAIN = "run_again", "Run again"
 
 
 class RunState(models.TextChoices):
-    """The states of a replay run."""
+    """The states of a bulk action."""
 
     RUNNING = "running"
     PAUSED = "paused"
@@ -78,15 +79,15 @@ class RunState(models.TextChoices):
 
 
 class ItemState(models.TextChoices):
-    """The states of one dead letter in a replay run."""
+    """The states of one dead letter or call in a bulk action."""
 
     WAITING = "waiting"
-    #: It is replayed, and its operation has not ended.
+    #: The bulk action has acted on the item, and the call has not ended yet.
     IN_PROGRESS = "in_progress"
     SUCCEEDED = "succeeded"
-    #: Its operation is dead again, and has a new dead letter.
+    #: The replayed call is dead again, and has a new dead letter.
     FAILED = "failed"
-    #: Nothing was done. Its note says why.
+    #: Nothing was done. The item's note says why.
     SKIPPED = "skipped"
 
 
@@ -97,9 +98,10 @@ class Outcome(models.TextChoices):
     REFUSED = "refused"
     RETRY = "retry"
     DEAD = "dead"
-    #: Its worker is gone.
+    #: The attempt's worker is gone.
     LOST = "lost"
-    #: Remote control ended it, or it was interrupted. It is no error, and uses no retry.
+    #: Celery's remote control ended the attempt, or the attempt was interrupted. This outcome is
+    #: not an error, and uses no retry.
     REVOKED = "revoked"
 
 
@@ -108,7 +110,7 @@ INTERRUPTED = "Interrupted"
 
 
 class Category(models.TextChoices):
-    """What caused a failure; it tells who must look at it."""
+    """The cause of a failure, which tells who should look into it."""
 
     DATA = "data", "the payload is wrong"
     BUG = "bug", "our code is wrong"

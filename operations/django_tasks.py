@@ -45,7 +45,8 @@ _STATUS: dict[str, Any] = {
     State.RUNNING: Status.RUNNING,
     State.DONE: Status.SUCCESSFUL,
 }
-#: Stands for the exception where no task raised one: it was cancelled, or its worker was killed.
+#: The exception class to report if the task raised none, as when it was cancelled or its worker was
+#: killed.
 _NO_EXCEPTION = "operations.errors.OperationFailed"
 
 
@@ -54,18 +55,19 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
 
         TASKS = {"default": {"BACKEND": "operations.django_tasks.Backend"}}
 
-    ``OPTIONS`` takes the options of :func:`operations.operation`. Unless they say otherwise, a
-    task has no transaction and no retries.
+    ``OPTIONS`` takes the options of :func:`operations.operation`. Unless they say otherwise, a task
+    has no transaction and no retries.
 
-    Each of ``QUEUES`` is one kind, ``tasks.<alias>.<queue>``. A worker must know its kinds when it
-    starts, and a task may be defined in any module.
+    All tasks in one of the ``QUEUES`` share one operation, ``tasks.<alias>.<queue>``. That is
+    because a worker must know its operations when it starts, while a task may be defined in any
+    module.
     """
 
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
     supports_priority = True
-    #: Has the app make an instance at start-up, also of a subclass.
+    #: Tells ``operations.apps`` to instantiate this backend, or a subclass, at start-up.
     declares_kinds = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
@@ -75,7 +77,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         options |= {name.lower(): value for name, value in self.options.items()}
         if options["max_retries"]:
             options.setdefault("autoretry_for", [Exception])
-        # Django makes an instance for each thread, and new ones when a test changes TASKS.
+        # Register with ``again=True``, since Django creates an instance for each thread, and new
+        # ones when a test changes TASKS.
         self._kinds: dict[str, Kind] = {
             queue: registry.register(
                 self._prefix + queue,
@@ -89,7 +92,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         }
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Store the task in the caller's transaction, and return its ``TaskResult``."""
+        """Store the call in the caller's transaction, and return its ``TaskResult``."""
         self.validate_task(task)
         run_after = task.run_after
         if run_after is not None and timezone.is_naive(run_after):  # USE_TZ is off
@@ -111,7 +114,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         return result
 
     def get_result(self, result_id: str) -> Any:
-        """Return the ``TaskResult``. Failed, dead and cancelled operations are ``FAILED``."""
+        """Return the ``TaskResult``. Refused, dead and cancelled calls are ``FAILED``."""
         rows = Operation.objects.using("default").filter(kind__startswith=self._prefix)
         try:
             row = rows.get(pk=uuid.UUID(str(result_id)))
@@ -119,7 +122,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
             raise exceptions.TaskResultDoesNotExist(result_id) from None
         call = invocation.load(next(iter(self._kinds.values())), row)
         found = import_string(call["task"])
-        # With ``other_name = task(function)``, the path leads to the bare function.
+        # Copy the imported task, or build a new one. After ``other_name = task(function)``, the
+        # stored path leads to the bare function.
         make: Any = partial(replace, found) if type(found) is self.task_class else self.task_class
         task = make(
             func=getattr(found, "func", found),
@@ -170,10 +174,11 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
     ) -> Any:
         try:
             result = self.get_result(str(claim.id))
-        except ImportError as error:  # a deploy may be under way
+        except ImportError as error:  # try again later, since a deploy may be under way
             why = f"This worker of queue {queue_name} cannot import {task}: {error}"
             raise NotReady(conf.SEKALI_PARK_DELAY, why) from error
-        # Operators can edit a dead letter's payload. That must not let them call any function.
+        # Run only a declared task, or a path that enqueue() has signed. Operators can edit a dead
+        # letter's payload, which must not let them call an arbitrary function.
         if not _is_declared(result.task.func):
             try:
                 Signer(salt=__name__).unsign(f"{task}:{signature}")
@@ -196,7 +201,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
             }
             if isinstance(ending_of(error, claim), Dead | Refusal):
                 result.errors.append(base.TaskError(**stored))
-                self._finished(result, Status.FAILED)  # here, so that Django logs the traceback
+                # Send the signal inside ``except``, so that Django logs the traceback.
+                self._finished(result, Status.FAILED)
             raise
         self._succeed(claim, result, value)
         return value
@@ -212,7 +218,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         if claim.kind.atomic:
             transaction.on_commit(announce)
         else:
-            # The task has succeeded, even if its idle connection was dropped meanwhile.
+            # Keep trying to store the result. The task has succeeded, even if its idle database
+            # connection was dropped meanwhile.
             with soft_time_limit.postponed():
                 persistently(finish, patience=conf.SEKALI_CLAIM_TTL)
 
@@ -224,7 +231,10 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
 def _shown(
     personal: frozenset[str], call: dict[str, Any], *, with_personal: bool = False
 ) -> dict[str, Any]:
-    """The payload without its hidden arguments, whose names only the function knows."""
+    """Return the payload for display, with sensitive arguments hidden.
+
+    The task's function is imported to learn the arguments' names. If that fails, all are hidden.
+    """
     seen = {"args": HIDDEN, "kwargs": HIDDEN}
     with suppress(Exception):  # the module may be gone or broken, and the payload edited
         found = import_string(call["task"])
@@ -241,9 +251,9 @@ def _parameters(function: Any) -> Parameters:
 
 
 def _is_declared(function: Any) -> bool:
-    """Whether the function's own module makes it a task, under any name."""
+    """Return whether the function's own module has a task for it, under any name."""
     values = list(vars(import_module(function.__module__)).values())
-    # isinstance() would evaluate the module's lazy objects.
+    # Use type(), because isinstance() would evaluate the module's lazy objects.
     return any(issubclass(type(one), base.Task) and one.func is function for one in values)
 
 
@@ -253,6 +263,6 @@ def _error_of(attempt: Attempt) -> Any:
 
 
 def _with_value(result: Any, value: Any) -> Any:
-    # TaskResult has no public way to set it; Django's own backends do the same.
+    # TaskResult has no public way to set the return value; Django's own backends do the same.
     object.__setattr__(result, "_return_value", value)
     return result

@@ -1,7 +1,7 @@
-"""What a handler may raise and how that ends the attempt; then what a caller may meet.
+"""The exceptions that a handler may raise to end an attempt, and those that a caller may get.
 
-A handler that returns has succeeded. Any exception that is neither listed here nor in the kind's
-``autoretry_for`` counts as a bug.
+A handler that returns has succeeded. Any exception that is neither listed here nor in the
+operation's ``autoretry_for`` counts as a bug.
 """
 
 import uuid
@@ -14,7 +14,11 @@ from sekali.names import name_of
 
 
 def _seconds(delay: float | timedelta) -> float:
-    """Raise in the handler. An error while its ending is stored would look like a lost worker."""
+    """Return the delay in seconds, or raise ``ValueError`` if it is NaN or far too large.
+
+    Checking here raises the error in the handler. Later, while the attempt's outcome is stored, an
+    error would look like a lost worker.
+    """
     seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
     if not abs(seconds) < 1e10:
         raise ValueError(f"{delay!r} is not a usable delay.")
@@ -22,7 +26,7 @@ def _seconds(delay: float | timedelta) -> float:
 
 
 class Refused(Exception):
-    """A final business decision, such as "out of stock". The operation ends ``failed``.
+    """A final business decision, such as "out of stock". The call ends ``failed``.
 
     :param code: short and stable, for programs, e.g. ``out_of_stock``
     :param detail: a sentence for people
@@ -35,16 +39,17 @@ class Refused(Exception):
 
 
 class NotReady(Exception):
-    """The operation cannot run now. It is tried again later, and no attempt is counted.
+    """The call cannot run now. It is tried again later, and no attempt is counted.
 
     :param delay: seconds to wait, or a timedelta
     :param why: a sentence for operators
-    :param dependency: the name of the dependency that it waits for, if any
+    :param dependency: the name of the awaited dependency, if any
     """
 
-    #: A ``Dependency`` has raised it, and not the job's own code.
+    #: Whether a ``Dependency`` raised this exception, rather than your code.
     is_imposed = False
-    # That dependency's bulkhead is full, which says nothing against the service.
+    # Whether the dependency's limit on concurrent use (its bulkhead) was reached. That is no sign
+    # of an unhealthy service.
     waits_for_share = False
 
     def __init__(self, delay: float | timedelta, why: str = "", *, dependency: str = "") -> None:
@@ -75,20 +80,20 @@ class DependencyError(Exception):
 
 
 class BadPayload(Exception):
-    """The stored payload can never be processed. The operation is ``dead`` at once."""
+    """The stored payload can never be processed. The call is ``dead`` at once."""
 
 
 class BadResult(BadPayload):
-    """The handler's result is too large or has no JSON form. The operation is ``dead`` at once."""
+    """The handler's result is too large or has no JSON form. The call is ``dead`` at once."""
 
 
 class UnusableAnswer(Exception):
-    """A dependency responded with data that nobody can use. The operation is ``dead`` at once.
+    """A dependency responded with unusable data. The call is ``dead`` at once.
 
-    It says nothing about the health of the dependency, so that one user's broken data does not
-    open the circuit breaker for everybody.
+    This error doesn't count against the dependency's health, so that one user's broken data does
+    not open the circuit breaker for everybody.
 
-    :param dependency: its name, e.g. ``supplier``
+    :param dependency: the dependency's name, e.g. ``supplier``
     :param detail: a sentence for operators that names what is broken
     """
 
@@ -102,18 +107,18 @@ class UnusableAnswer(Exception):
 
 
 class ClaimLost(Exception):
-    """This worker does not hold the operation any more, and must not change anything.
+    """This worker no longer holds the call's claim, and must not change anything.
 
-    It rolls the fenced transaction back. A handler must not catch it.
+    The exception rolls the fenced transaction back. A handler must not catch it.
     """
 
 
 class Cancelled(BaseException):
-    """Raised in a handler whose operation was asked to cancel. A handler must not swallow it."""
+    """Raised in a handler whose call is being cancelled. A handler must not swallow it."""
 
 
 class UnknownKind(LookupError):
-    """This process knows no kind of this name. A newer version may know it."""
+    """This process knows no task or operation of this name. A newer version may."""
 
 
 class InvalidKey(ValueError):
@@ -121,9 +126,9 @@ class InvalidKey(ValueError):
 
 
 class KeyReused(Exception):
-    """The key belongs to an earlier request with other input.
+    """The idempotency key belongs to an earlier request with other input.
 
-    :param operation: the operation of that request, as a client may see it
+    :param operation: that request's call, as a client may see it
     """
 
     def __init__(self, operation: dict[str, Any]) -> None:
@@ -135,9 +140,9 @@ class KeyReused(Exception):
 
 
 class NotAccepting(Exception):
-    """The kind accepts no new operations now.
+    """The operation accepts no new calls now.
 
-    :param overloaded: whether too much is waiting; otherwise an operator has stopped the kind
+    :param overloaded: whether too many calls wait; otherwise an operator has stopped the operation
     :param wait: seconds after which to try again
     """
 
@@ -153,7 +158,7 @@ class NotAccepting(Exception):
 
 
 class QuotaUsedUp(Exception):
-    """The owner has too many operations of the kind.
+    """The owner has too many calls of this operation.
 
     :param wait: seconds after which to try again
     """
@@ -168,11 +173,11 @@ class QuotaUsedUp(Exception):
 
 
 class OperationNotFound(LookupError, ObjectDoesNotExist):
-    """No such operation exists: the id is wrong, or it was rolled back or pruned."""
+    """No such call exists: the id is wrong, or the call was rolled back or pruned."""
 
 
 class OperationFailed(Exception):
-    """The operation has ended without a result.
+    """The call has ended without a result.
 
     :param state: ``failed``, ``dead`` or ``cancelled``
     :param error: the problem object that REST clients see

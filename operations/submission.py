@@ -1,4 +1,4 @@
-"""Accepting a request: each idempotency key gets one operation, however often it is sent."""
+"""Validates and stores new calls. An idempotency key gets one call, however often it is sent."""
 
 import json
 import re
@@ -43,14 +43,15 @@ from sekali.crashpoints import crash_point
 
 _publish_on_commit = lazy.function("operations.broker.after_commit:publish_on_commit")
 
-#: How often to start again when the record of a key was pruned between two statements.
+#: How many times to try storing a call. A try fails if the idempotency key's record is pruned
+#: between the insert that conflicts with it and the lookup.
 TRIES = 5
-#: For this long after a refusal, in seconds, this process does not try to store operations of the
-#: kind. A request then costs two statements, and not three.
+#: For this many seconds after ``NotAccepting``, this process skips the insert for the same owner
+#: and operation. A rejected request then costs two statements instead of three.
 REFUSAL_TTL = 1.0
 MAX_KEY_LENGTH = 255
 
-#: Until when, by the monotonic clock, an owner's operations of a kind count as refused.
+#: Until when, by the monotonic clock, the insert is skipped for each owner and operation.
 _refused_until: dict[tuple[Any, str], float] = {}
 _REFUSED_LIMIT = 10_000
 
@@ -64,14 +65,12 @@ def _note_call(id: uuid.UUID) -> None:
 
 
 def key_text(key: str | int | uuid.UUID | None) -> str | None:
-    """A primary key stands for its text."""
+    """Return an integer or UUID idempotency key as a string, and any other as it is."""
     return str(key) if isinstance(key, int | uuid.UUID) else key
 
 
 def check_key(key: object) -> None:
-    """
-    :raises InvalidKey: it is neither None nor 1 to 255 visible ASCII characters
-    """
+    """Raise :class:`InvalidKey` unless the key is None or 1 to 255 visible ASCII characters."""
     if key is None:
         return
     if not isinstance(key, str):
@@ -85,15 +84,13 @@ def check_key(key: object) -> None:
 
 
 def check_scope(scope: object) -> None:
-    """
-    :raises ValueError: it cannot be stored
-    """
+    """Raise ``ValueError`` unless the scope is a string of at most 255 printable characters."""
     if not (isinstance(scope, str) and len(scope) <= 255 and scope.isprintable()):
         raise ValueError("scope must be a string of at most 255 printable characters.")
 
 
 def owner_id(owner: Any) -> Any:
-    """The primary key of a user, given the user or the key; None stays None."""
+    """Return the owner's primary key, given a user or a primary key. None stays None."""
     if owner is None:
         return None
     users = auth.get_user_model()
@@ -106,7 +103,7 @@ def owner_id(owner: Any) -> Any:
 
 @dataclass
 class Submission:
-    """One request on its way to an operation. :func:`submit` describes the options."""
+    """A new call that is yet to be validated and stored. :func:`submit` describes the options."""
 
     kind: Kind
     _: KW_ONLY
@@ -121,30 +118,31 @@ class Submission:
     traceparent: str = ""
     id: uuid.UUID = field(default_factory=uuid7)
     has_quota: bool = True
-    #: False for the rest of work that is already accepted, which nobody would send again.
+    #: Whether the call may be rejected with ``NotAccepting``. False for a continuation of accepted
+    #: work, which nobody would submit again.
     can_be_refused: bool = True
-    #: The caller publishes the message for ``queue`` now, unless the operation has to wait.
+    #: Whether the caller itself publishes the message to ``queue``, unless the call has to wait.
     send: bool = False
-    #: The caller's context, as JSON text.
+    #: What ``SEKALI_MIDDLEWARE`` has captured from the caller, as JSON text.
     captured: str | None = field(default_factory=chain.capture)
-    #: The input as JSON data, before validation; and after it.
+    #: ``sent`` is the input as JSON data before validation, and ``input`` is the validated input.
     sent: Payload | None = None
     input: payload.Input | None = None
     is_partial: bool = False
-    #: Only requests with the same variant count as the same under ``unique``.
+    #: Under ``unique``, only calls with the same variant are merged.
     variant: str = ""
-    #: For a call that has a message of its own: who sends it, and to which queue.
+    #: For a Celery call: the deployment that sends its message, and that message's queue.
     deployment: str | None = None
     queue: str | None = None
-    #: Its place among the calls that are linked to it.
+    #: The call's position in a Celery canvas, such as a chain or a group.
     canvas: dict[str, Any] | None = None
-    #: For a call that an endpoint makes: the fingerprint of the client's request.
+    #: For a call from a task's REST endpoint: the hash of the client's request.
     fingerprint: str = ""
     #: The kinds that the same endpoint used to start. Their keys count too.
     former_kinds: Sequence[str] = ()
     #: What :meth:`accept` has returned.
     accepted: Accepted | None = None
-    #: The URL parameters that are no fields.
+    #: The URL parameters that aren't fields of the serializer.
     _url: Mapping[str, Any] | None = None
 
     def __post_init__(self) -> None:
@@ -157,11 +155,11 @@ class Submission:
 
     @property
     def shape(self) -> "drf.serializers.Serializer[Any]":
-        """The serializer of the input, for reading its fields."""
+        """An instance of the input's serializer, only for inspecting its fields."""
         return shape_of(self.kind.serializer)
 
     def validate(self, data: Mapping[str, Any]) -> payload.Input:
-        """Validate the input with the kind's serializer.
+        """Validate the input with the operation's serializer.
 
         :raises ValidationError: errors by field
         """
@@ -176,11 +174,11 @@ class Submission:
         url: Mapping[str, Any] | None = None,
         make: Callable[..., Any] | None = None,
     ) -> Any:
-        """Note what was sent, which :meth:`earlier` needs, and return a serializer for it.
+        """Keep the raw input in :attr:`sent` for :meth:`earlier`, and return its serializer.
 
         :param url: URL parameters. A parameter named like a field is the input of that field
         :param make: returns the serializer for ``data=``
-        :raises ValidationError: the input is no JSON object, or contradicts the URL
+        :raises ValidationError: the input is not a JSON object, or contradicts the URL
         """
         url = url or {}
         if not isinstance(data, Mapping):
@@ -206,7 +204,7 @@ class Submission:
         return serializer
 
     def take_validated(self, serializer: Any) -> payload.Input:
-        """Take the input from the serializer of :meth:`receive`, once that is valid."""
+        """Set :attr:`input` from the serializer of :meth:`receive`, after its validation."""
         self.input = self._input_of(serializer, self.sent or {}, self._url or {})
         return self.input
 
@@ -235,17 +233,20 @@ class Submission:
             raise ValueError(f"Invalid arguments for {kind.name}: {detail}") from error
 
     def accept(self, read: Callable[[], object]) -> Accepted:
-        """Store the operation and publish its message, or find the operation of the key.
+        """Store the call and wake a worker, or return the call that the key already has.
 
-        One statement for a new key, two for a known one. A transaction of the caller must be at
-        READ COMMITTED: a stricter one does not see what other processes have stored meanwhile.
+        A new idempotency key takes one statement, and a known key two. The caller's transaction
+        must be at READ COMMITTED: a stricter one does not see what other processes have stored
+        meanwhile.
 
-        :param read: sets :attr:`input`, and may return what :meth:`earlier` has found. Whatever it
-            raises, a repeated request gets its operation: its unique value is taken by then
+        :param read: sets :attr:`input`, and may return what :meth:`earlier` has found. If
+            validation fails there, a duplicate request still gets its call, because the first
+            request may have taken a value that must be unique
         """
         with forks.avoiding_inherited():
             self.accepted = self._accept(read)
-        _note_call(self.accepted.operation["id"])  # a key or ``unique`` may have led to another
+        # Note the resulting id too, since the key or ``unique`` may have led to an existing call.
+        _note_call(self.accepted.operation["id"])
         return self.accepted
 
     def _accept(self, read: Callable[[], object]) -> Accepted:
@@ -266,7 +267,7 @@ class Submission:
         return self._store()
 
     def earlier(self, *, expects_new_key: bool = False) -> Accepted | None:
-        """Find the operation that this request already has, and count a replay.
+        """Return the call of an earlier request with this key and input, and count the duplicate.
 
         :param expects_new_key: makes a new key cheaper, and costs a known key one more statement
         :raises KeyReused: the input is valid, and the key belongs to other input
@@ -313,11 +314,12 @@ class Submission:
 
     def _agrees_with_payload(self, found: Accepted, kind: Kind) -> bool:
         if found.fingerprint_version > FINGERPRINT_VERSION:
-            return self.input is not None  # a later release stored it, so it cannot be compared
+            # A later release's fingerprint can't be compared, so any valid input counts as equal.
+            return self.input is not None
         if self.fingerprint:
-            return False  # the endpoint compares its requests itself
+            return False  # a task's REST endpoint compares its requests itself
         if self.is_partial:
-            return False  # a field that is left out does not stand for its default
+            return False  # in a partial update, an omitted field doesn't mean its default
         stored = persistently(lambda: acceptance.first_payload(found.operation["id"]))
         is_of_task = celery_kinds.is_task(found.operation["kind"])  # a former kind may not be
         if kind.task and is_of_task and stored and found.fingerprint_version == FINGERPRINT_VERSION:
@@ -344,7 +346,8 @@ class Submission:
                 except (QuotaUsedUp, RowLocked) as error:
                     if quota is None:
                         raise
-                    problem = error  # A repeated request gets its operation all the same.
+                    # Raise it later, since a duplicate request still gets its call.
+                    problem = error
             if row is not None:
                 return self._publish(row)
             if found := self.earlier():
@@ -356,9 +359,7 @@ class Submission:
         raise DatabaseUnavailable("The record of the key was pruned at every try.")
 
     def raise_if_refused(self) -> None:
-        """
-        :raises NotAccepting: the kind accepts no new operations now
-        """
+        """Raise :class:`NotAccepting` if the operation accepts no new calls of this owner now."""
         found = persistently(lambda: acceptance.refusal(self.kind.name, self.owner))
         owner_and_kind = self.owner, self.kind.name
         if found is None:
@@ -371,7 +372,7 @@ class Submission:
         raise NotAccepting(self.kind.name, overloaded, max(wait, acceptance.SHORTEST_WAIT))
 
     def columns(self) -> dict[str, Any]:
-        """The values of a new row that do not depend on the input."""
+        """Return the values of the new row that do not depend on the input."""
         return {
             **{name: getattr(self, name) for name in new_rows.COPIED},
             "kind": self.kind.name,
@@ -387,7 +388,10 @@ class Submission:
 
     @property
     def is_plain(self) -> bool:
-        """Whether it is a task's call that :mod:`~operations.states.plain_calls` can store."""
+        """Whether this is a Celery call without a key, an owner or an option such as ``unique``.
+
+        :mod:`~operations.states.plain_calls` can store such a call.
+        """
         kind = self.kind
         has_rule = kind.resource or kind.unique or kind.rate or kind.rate_key or kind.expires
         return (
@@ -395,7 +399,7 @@ class Submission:
         )
 
     def plain_row(self, run_after: timedelta | None, expires: timedelta | None) -> dict[str, Any]:
-        """Its columns for that module. Both times count from now."""
+        """Return the row for ``plain_calls``. ``run_after`` and ``expires`` count from now."""
         return {
             "id": str(self.id),
             "kind": self.kind.name,
@@ -405,7 +409,7 @@ class Submission:
         }
 
     def unique_key(self) -> str | None:
-        """The value of the kind's ``unique`` template, if it has one."""
+        """Return the key by which ``unique`` merges calls, or None without that option."""
         assert self.input is not None
         if not self.kind.unique:
             return None
@@ -414,7 +418,7 @@ class Submission:
         return digest({"key": key, "variant": self.variant}) if self.variant else key
 
     def input_columns(self) -> dict[str, Any]:
-        """The id of the new row, and the values that depend on the input."""
+        """Return the id of the new row, and its values that depend on the input."""
         assert self.input is not None
         return {
             "id": self.id,
@@ -426,7 +430,8 @@ class Submission:
 
     def _insert_once(self, quota: quotas.Quota | None) -> dict[str, Any] | None:
         insert = self._insert if quota is None else partial(self._insert_within, quota)
-        # The first try may have committed, with only its response lost.
+        # Look for the row before retrying, since the first try may have committed and only lost its
+        # response.
         return persistently(insert, again=lambda: acceptance.find_new(self.id) or insert())
 
     def _insert(self) -> dict[str, Any] | None:
@@ -446,12 +451,13 @@ class Submission:
             queue=self.queue,
             canvas=json.dumps(self.canvas) if self.canvas else None,
             has_rate=bool(kind.rate),
-            expects_new_key=bool(self.fingerprint),  # only a task's endpoint sets it
+            # Only a task's REST endpoint sets ``fingerprint``.
+            expects_new_key=bool(self.fingerprint),
             can_be_refused=self.can_be_refused,
         )
 
     def _insert_within(self, quota: quotas.Quota) -> dict[str, Any] | None:
-        """Insert the operation and count it, or neither."""
+        """Insert the call and count it against the owner's quota, or do neither."""
         with transaction.atomic():
             if wait := quotas.take(self.owner, self.kind.name, quota):
                 raise QuotaUsedUp(self.kind.name, wait)
@@ -462,7 +468,8 @@ class Submission:
 
     def _publish(self, operation: dict[str, Any]) -> Accepted:
         crash_point("accept.stored")
-        is_new = operation["id"] == self.id  # otherwise it is the waiting one of ``unique``
+        # A different id means that ``unique`` has merged this call into a waiting one.
+        is_new = operation["id"] == self.id
         if self.queue is None:
             del operation["sent"]
             if is_new and operation["wait"] <= 0:
@@ -485,7 +492,7 @@ def submit(
     id: uuid.UUID | None = None,
     has_quota: bool = True,
 ) -> Accepted:
-    """Accept an operation by the name of its kind, with input as a REST client sends it.
+    """Submit a call by its operation's name, with input as a REST client sends it.
 
     In a transaction the message is published after the commit. The serializer's
     ``context["request"]`` is an empty POST by the owner.
@@ -494,15 +501,15 @@ def submit(
     :param key: the idempotency key, 1 to 255 visible ASCII characters
     :param scope: a tenant or partner with separate keys
     :param precondition: stored for ``claim.precondition``
-    :param id: of an operation that the database has lost, and that is accepted again
-    :param has_quota: with False, no quota counts or refuses it
-    :raises UnknownKind: this process does not know the kind
+    :param id: the former id, when resubmitting a call that the database has lost
+    :param has_quota: with False, no quota counts or rejects the call
+    :raises UnknownKind: this process does not know the operation
     :raises InvalidKey: the key is not valid
     :raises rest_framework.exceptions.ValidationError: the input is not valid, or exceeds
         ``SEKALI_PAYLOAD_LIMIT``
     :raises KeyReused: the key belongs to a request with other input
-    :raises QuotaUsedUp: the owner has too many operations of the kind
-    :raises NotAccepting: the kind accepts no new operations now
+    :raises QuotaUsedUp: the owner has too many calls of the operation
+    :raises NotAccepting: the operation accepts no new calls now
     :raises DatabaseUnavailable: try again later, with the same key
     """
     text = key_text(key)
@@ -522,7 +529,7 @@ def submit(
 
     def read() -> payload.Input:
         try:
-            sent: object = data  # validation refuses what is no mapping
+            sent: object = data  # ``data`` may not be a mapping, which validate() then rejects
             payload.check_size(submission.kind, sent if isinstance(sent, Mapping) else {})
         except (TypeError, ValueError) as error:
             raise drf.ValidationError(str(error)) from error

@@ -15,5 +15,5 @@ from operations.housekeeping.prune import prune
     max_retries=3,
 )
 def prune_task() -> dict[str, int]:
-    """Delete what has been kept for its time. For schedules and messages of earlier releases."""
+    """Delete rows whose retention has passed. For schedules and messages of earlier releases."""
     return prune()

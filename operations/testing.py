@@ -41,9 +41,9 @@ T = TypeVar("T")
 
 
 def enqueued(operation: Any) -> list[dict[str, Any]]:
-    """Return the arguments of the pending operations of a kind, oldest first.
+    """Return the arguments of a task's or operation's pending calls, oldest first.
 
-    :param operation: the decorated function, or the name of its kind. For a Celery task, or one of
+    :param operation: the decorated function, or its name. For a Celery task, or one of
         ``django.tasks``, each item has ``args`` and ``kwargs``
     """
     if path := getattr(operation, "module_path", None):
@@ -68,23 +68,23 @@ def _store_calls_on_commit() -> None:
 def resend_requests(*, review: bool = False) -> Iterator[list[str]]:
     """In this block, requests to ``@idempotent`` views get a key, and each success is sent twice.
 
-    Your tests send no keys, so they would never run a view as a client's key makes it run. The test
-    gets the first response. A repeat that is refused or lacks a cookie gives a ``RuntimeWarning``.
-    A form for one of Django's own views is sent as a browser would send it.
+    Tests that send no keys would otherwise never exercise idempotency. The test gets the first
+    response. If the duplicate request is rejected, or its response lacks a cookie, you get a
+    ``RuntimeWarning``. A form for one of Django's own views is sent as a browser would send it.
 
     :param review: also warn, once for each view and process, of a lock in a Django cache, a call
-        that is not durable or not transactional, and a call from the view's ``on_commit`` hook
+        that is not durable or not transactional, and a call from the view's ``on_commit`` callback
     :returns: a list that receives the method and path of each request that was sent twice
-    :raises AssertionError: a repeat counted as another request
+    :raises AssertionError: a duplicate counted as a new request
     """
     with lazy.function("operations.idempotency.resending:resending")(review=review) as resent:
         yield resent
 
 
 def scheduled(operation: Any) -> dict[str, dict[str, Any]]:
-    """Return the arguments of the stored schedules of a kind, by the name of the schedule.
+    """Return the arguments of an operation's stored schedules, by the name of the schedule.
 
-    :param operation: the decorated function, or the name of its kind
+    :param operation: the decorated function, or its name
     """
     kinds, read = _kinds_and_reader(operation)
     rows = StoredSchedule.objects.filter(kind__in=kinds)
@@ -92,7 +92,7 @@ def scheduled(operation: Any) -> dict[str, dict[str, Any]]:
 
 
 def _kinds_and_reader(operation: Any) -> tuple[list[str], Callable[[Any], dict[str, Any]]]:
-    """The names under which its rows are stored, and a function that reads a row's arguments."""
+    """Return the stored names of a task or operation, and a function that reads arguments."""
     if isinstance(operation, str):
         may_be_task = registry.find(operation) is None and "operations.celery" in sys.modules
     else:
@@ -104,7 +104,10 @@ def _kinds_and_reader(operation: Any) -> tuple[list[str], Callable[[Any], dict[s
 
 
 def _of_task(task: Any) -> tuple[list[str], Callable[[Any], dict[str, Any]]] | None:
-    """The same for a Celery task or its name. A project without tasks never imports this code."""
+    """Do :func:`_kinds_and_reader` for a Celery task or its name; None if the name is unknown.
+
+    The imports are local, so that a project without tasks never loads them.
+    """
     from operations.celery.calls.message import Message  # noqa: PLC0415
     from operations.celery.tasks import declaration  # noqa: PLC0415
 
@@ -119,7 +122,7 @@ def _of_task(task: Any) -> tuple[list[str], Callable[[Any], dict[str, Any]]] | N
 
 
 def tick(name: str) -> Handle[Any] | None:
-    """Fire the next tick of a stored or declared schedule now. :func:`drain` runs its operation.
+    """Fire the next tick of a stored or declared schedule now. :func:`drain` runs the call.
 
     :returns: None if the schedule is paused, or ``overlap="skip"`` skips the tick
     :raises UnknownKind: there is no such schedule
@@ -136,27 +139,26 @@ def drain(
     once: bool = False,
     max_rounds: int = 1_000,
 ) -> None:
-    """Run every operation that is due, and those they enqueue, through the worker's own code.
+    """Run every due call, and the calls that those enqueue, through the worker's own code.
 
-    An exception in a handler is not raised here. It leads to a retry or a dead letter, as it does
-    in a worker. Rates and ``batch_wait`` do not apply; ``expires`` does, and skipped time counts
-    for it.
+    An exception in a handler is not raised here. It leads to a retry or a dead letter, as in a
+    worker. Rates and ``batch_wait`` do not apply; ``expires`` does, and includes skipped time.
 
-    :param skip_waits: when nothing is due, skip backoff, deferrals, ``run_after``, ``debounce``
-        and ``sleep``. A ``wait_for`` polls once more, and goes on waiting for its signal
-    :param time_out: when nothing else is left, let each ``wait_for`` reach its time-out
+    :param skip_waits: when nothing is due, skip backoff, deferrals, ``run_after``, ``debounce`` and
+        ``sleep``. A ``wait_for`` polls once more, and goes on waiting for its signal
+    :param time_out: when nothing else is left, let each ``wait_for`` reach its timeout
     :param crash: lose each attempt once just before each commit, as a killed worker would. These
         crashes count against no limit and need no wait
-    :param once: run one round only, and leave what it enqueues
-    :param max_rounds: each round runs all that is due at its start
-    :raises AssertionError: with ``crash``, a handler takes another path on a later run
+    :param once: run one round only, and leave new calls pending
+    :param max_rounds: the most rounds; each runs all calls due at its start
+    :raises AssertionError: with ``crash``, a handler takes another path in a later attempt
     :raises RuntimeError: there is still work after ``max_rounds``
     """
     _store_calls_on_commit()
     crashed = _Crashes() if crash else None
     with (
         mock.patch.multiple(Broker, publish=mock.DEFAULT, wake=mock.DEFAULT),
-        # A circuit breaker follows the real clock, and would stay open for later tests.
+        # Disable circuit breakers. They follow the real clock, and would stay open for later tests.
         mock.patch.multiple(
             Dependency,
             refusal=lambda *_: None,
@@ -172,7 +174,8 @@ def drain(
                     return
             elif skip_waits and simulation.skip_ahead():
                 continue
-            elif skip_waits and _run_due(crashed):  # a wait has ended by itself meanwhile
+            # Look once more, since a wait may have ended by itself just before skip_ahead().
+            elif skip_waits and _run_due(crashed):
                 if once:
                     return
             elif not (time_out and steps.skip_waits(_waiting_for("signal"))):
@@ -184,7 +187,7 @@ def drain(
 
 
 class _Crashes:
-    """What one ``drain(crash=True)`` remembers."""
+    """The commits at which one ``drain(crash=True)`` has crashed, and the handlers' paths."""
 
     def __init__(self) -> None:
         self.commits: set[object] = set()
@@ -205,7 +208,7 @@ def _run_due(crashed: _Crashes | None) -> bool:
     outcomes = {
         _attempt(row["id"], row["kind"], crashed)
         for row in simulation.send_due(names, batch_kinds)
-        # An item that has changed has had its turn in the batch of an earlier one.
+        # Skip a call whose row has changed, since it has already run in an earlier call's batch.
         if row["kind"] not in batch_kinds or Operation.objects.filter(**row).exists()
     }
     return bool(outcomes - {DeliveryOutcome.BUSY})
@@ -228,7 +231,7 @@ class _Crash(BaseException):
 
 
 class _TestSession(Session):
-    """Treats the test's own transaction as if there were none."""
+    """Manages an attempt's transactions as if the test's surrounding transaction didn't exist."""
 
     def __init__(self, crashed: _Crashes | None) -> None:
         super().__init__()
@@ -245,15 +248,20 @@ class _TestSession(Session):
 
     @property
     def may_commit_early(self) -> bool:
-        return False  # crashes are simulated, and constraints checked, after the last statement
+        # Never commit together with the last statement. Crashes are simulated, and constraints
+        # checked, between that statement and the commit.
+        return False
 
     def run(self, handler: Callable[[], T]) -> T:
-        self.remember_settings()  # the test may have changed them
+        self.remember_settings()  # the test may have changed the connection's settings
         with self.db.execute_wrapper(self._autocommit) if self._depth else nullcontext():
             return super().run(self._running_hooks()(handler))
 
     def _autocommit(self, run: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
-        """An error outside the handler's transactions must not break the test's transaction."""
+        """Imitate autocommit by giving each query outside a handler's transaction a savepoint.
+
+        An error in that query would otherwise break the test's transaction.
+        """
         if self.in_transaction or "SAVEPOINT " in str(sql):
             return run(sql, *arguments)
         with transaction.atomic():
@@ -266,8 +274,11 @@ class _TestSession(Session):
             with super().transaction(step):
                 yield
                 if not transaction.get_rollback():
-                    self.db.check_constraints()  # as a real commit would
-            if self._set_aside:  # a real commit would bring it back
+                    # check deferred constraints, as a real commit would
+                    self.db.check_constraints()
+            # Restore the handler's role and search path, which were set aside for storing the
+            # outcome. A real commit would restore them too.
+            if self._set_aside:
                 self.execute(self._set_aside)
 
     def sql_before_fence(self, *, is_last: bool) -> str:
@@ -282,12 +293,14 @@ class _TestSession(Session):
             with TestCase.captureOnCommitCallbacks(execute=True):
                 yield
         finally:
-            del commit_hooks(self.db)[before:]  # or an outer capture would run them again
+            # Remove the callbacks, or an outer captureOnCommitCallbacks() would run them again.
+            del commit_hooks(self.db)[before:]
 
     def before_commit(self, step: str) -> None:
         if self.crashed is None:
             return
-        # A fenced block has no name. It is known by the line of code and the turn of its loop.
+        # Identify a commit by its step's name. A ``claim.fenced()`` block has no name, so use the
+        # call stack, together with a count in case the block is in a loop.
         place = step or tuple((f.f_code, line) for f, line in traceback.walk_stack(None))
         self._commits[place] += 1
         commit = self.attempt, place, self._commits[place]
@@ -326,11 +339,11 @@ class _TestExecutor(Executor):
         return ending
 
     def lease(self, claim: Claim) -> None:
-        """Nothing else runs, so nothing needs to be kept out."""
+        """Take no lease, since no other call runs at the same time in a test."""
 
     def heartbeat(self, _claim: Claim) -> AbstractContextManager[None]:
         return nullcontext()
 
     def is_fatal(self, error: BaseException) -> bool:
-        """Also Ctrl-C, and what a test runner raises to fail or skip a test."""
+        """Let simulated crashes, Ctrl-C and a test runner's fail or skip escape the attempt."""
         return not isinstance(error, Exception | SystemExit | Cancelled | asyncio.CancelledError)
