@@ -1,38 +1,41 @@
-"""One attempt at an operation. Start with ``executor``: claim, lease, run, settle, release.
+"""Makes one attempt at a call. Start with ``executor``: claim, lease, run, settle, release.
+
+A *claim* is one worker's right to run a call. The *handler* is the function that an attempt runs.
+To *settle* is to store the attempt's outcome.
 
 1. The attempt holds its claim:
 
-   - ``fence`` has the right to work on the operation, and commits only under that right.
+   - ``fence`` has the transactions that commit only while the worker holds the claim.
    - ``heartbeat`` keeps the claim and the lease alive.
-   - ``batch`` takes several items through the executor as one attempt.
+   - ``batch`` takes several calls through the executor as one attempt.
 
 2. The handler runs:
 
-   - ``claim`` is what it works with: steps, waits and children. ``progress`` publishes its
-     progress, and ``stored_log`` keeps what it logs.
-   - ``caught_errors`` makes a later run meet the same errors of steps, and ``paths`` lets a test
-     notice a later run that takes another path.
-   - ``event_loop`` runs an ``async def`` handler, and ``awaiting`` lets that use its claim.
+   - ``claim`` gives the handler its steps, waits and children. ``progress`` publishes the handler's
+     progress, and ``stored_log`` keeps its log records.
+   - ``caught_errors`` raises a step's caught error again in later attempts, and ``paths`` lets a
+     test notice a later attempt that enters different steps.
+   - ``event_loop`` runs an ``async def`` handler, and ``awaiting`` lets it await steps.
    - ``running_job`` shows the attempt to the project's own leases, and ``argument_rows`` finds the
-     model instances among its arguments.
+     model instances among the call's arguments.
 
-3. It may be interrupted:
+3. The handler may be interrupted:
 
-   - ``soft_time_limit`` interrupts only the handler, and ``safe_points`` says where it may.
+   - ``soft_time_limit`` interrupts only the handler, and ``safe_points`` says where that is safe.
    - ``cancelled_reads`` keeps the transaction usable after a cancelled SELECT.
 
-4. It ends:
+4. The attempt ends:
 
    - ``endings`` turns an exception into a retry, a refusal, a deferral or a dead letter.
    - ``unseen_commits`` applies ``invalidates=`` after a handler that is not atomic.
-   - ``release`` releases the lease, and publishes the next operation.
+   - ``release`` releases the lease, and wakes a worker for the next call on the resource.
 
-5. The next attempt gets a clean database session:
+5. The next attempt gets a clean database connection:
 
-   - ``session`` resets it, and ``tenants`` resets the schema of django-tenants.
-   - ``session_changes`` tells whether the project's SQL may have changed it, and
-     ``hidden_changes`` whether a trigger, a policy or a function may have.
-   - ``closing`` serves a handler that closes its connection.
+   - ``session`` resets the connection, and ``tenants`` resets the schema of django-tenants.
+   - ``session_changes`` tells whether the project's SQL may have changed the connection's state,
+     and ``hidden_changes`` whether a trigger, a policy or a function may have.
+   - ``closing`` deals with a handler that closes its connection.
 """
 
 from typing import TYPE_CHECKING

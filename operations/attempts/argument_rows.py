@@ -1,4 +1,8 @@
-"""The model instances among a job's arguments, and the fields that its decorators set on them."""
+"""Finds the model instances among a call's arguments, and the fields that decorators set on them.
+
+``@leased`` reloads these instances once it has the lease. A value that a decorator above
+``@leased`` has assigned must be copied to the reloaded instance.
+"""
 
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
@@ -29,13 +33,13 @@ def contains_row(value: Any) -> bool:
 
 
 class Snapshot:
-    """The rows of a payload, with the values that were read from the database."""
+    """The model instances in a call's arguments, with the values that they were loaded with."""
 
     def __init__(self, payload: Any) -> None:
         self._rows = [(row, row.pk, _values_of(row)) for row in rows_in(payload)]
 
     def apply_changes_to(self, fresh: Any) -> None:
-        """Set each field that has changed since on the same row in another payload."""
+        """Copy the fields that changed since the snapshot to the same rows in ``fresh``."""
         successors: defaultdict[tuple[type, Any], deque[Model]] = defaultdict(deque)
         for row in rows_in(fresh):
             successors[type(row), row.pk].append(row)
@@ -55,10 +59,11 @@ def _values_of(row: Model) -> dict[Any, Any]:
 
 
 def _copy_changes(row: Model, before: dict[Any, Any], successor: Model) -> None:
-    """Copy the changed fields, except those that have also changed in the database.
+    """Copy changed fields to ``successor``, except those that also changed in the database.
 
-    The decorator may have saved its value, and the lease's last holder may have replaced it since.
-    A "running" must not hide that holder's "paid", and an ``F()`` must not count twice.
+    A decorator may have saved its value, and the lease's last holder may have replaced that value
+    since. For example, the decorator's "running" must not hide the holder's "paid", and a saved
+    ``F()`` expression must not be applied twice.
     """
     for field, old in before.items():
         own = getattr(row, field.attname)
@@ -73,4 +78,5 @@ def _copy_changes(row: Model, before: dict[Any, Any], successor: Model) -> None:
 
 
 def _is_same(one: Any, other: Any) -> bool:
-    return one is other or (one == other) is True  # arrays compare by element
+    # For arrays such as NumPy's, ``==`` returns an array instead of a boolean.
+    return one is other or (one == other) is True

@@ -1,4 +1,8 @@
-"""How a coroutine uses its claim. The claim's rules and queries stay on the attempt's thread."""
+"""Lets an ``async def`` handler await steps and waits.
+
+The coroutine runs on a shared event loop. The checks and queries of each step still run on the
+attempt's own thread, which has the database connection. "Task" means an asyncio task here.
+"""
 
 import asyncio
 import concurrent.futures
@@ -24,7 +28,7 @@ current: ContextVar["Awaiting | None"] = ContextVar("awaiting", default=None)
 
 class OpenStep(NamedTuple):
     task: asyncio.Task[Any]
-    #: Done when the task leaves the step.
+    #: A future that is resolved when ``task`` leaves the step.
     left: asyncio.Future[None]
     function: "Completed | None"
 
@@ -36,7 +40,7 @@ class Awaiting:
         self._db, self.row = db, row
         self._executor: Any = None
         self.open: dict[str, OpenStep] = {}
-        #: The names of the open waits.
+        #: The names of the ``asleep()``, ``await_for()`` and ``amap()`` steps in progress.
         self.waits: set[str] = set()
         #: The steps whose tasks asyncio has cancelled.
         self.cancelled: frozenset[str] = frozenset()
@@ -44,7 +48,11 @@ class Awaiting:
         self._has_ended = False
 
     async def handler(self, awaitable: Awaitable[T]) -> T:
-        """Await a handler. Calls that it leaves in flight finish, so that they are not repeated."""
+        """Await the handler's coroutine, and then any steps that it has left running.
+
+        Those steps may finish so that they are stored, and a later attempt doesn't repeat them.
+        They are cancelled instead if the handler was cancelled or interrupted.
+        """
         current.set(self)
         self._executor = getattr(AsyncToSync.executors, "current", None)
         try:
@@ -62,7 +70,7 @@ class Awaiting:
 
     @property
     def is_thread_taken(self) -> bool:
-        """Whether the attempt's thread waits for the loop, in a step of another task."""
+        """Whether the attempt's thread is blocked in a step of another asyncio task."""
         is_waiting = any(step.function and step.function.is_waiting for step in self.open.values())
         return is_waiting and AsyncToSync.executors.current is self._executor
 
@@ -90,7 +98,10 @@ class Awaiting:
             self.open.pop(name).left.set_result(None)
 
     async def on_thread(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-        """Like ``sync_to_async``, whose future would replace a ``TimeoutError`` by a copy."""
+        """Call ``function`` on the attempt's thread, and return its result or raise its error.
+
+        Plain ``sync_to_async`` won't do, because its future replaces a ``TimeoutError`` by a copy.
+        """
 
         def call() -> tuple[Any, BaseException | None]:
             try:
@@ -105,8 +116,9 @@ class Awaiting:
         try:
             result, error = await sync_to_async(call)()
         except asyncio.CancelledError:
-            # asgiref has given this task the context of the unfinished call. Its next queries
-            # would run inside the transaction of the step, which is about to be rolled back.
+            # Restore this task's executor, because asgiref has given the task the context of the
+            # unfinished function. Otherwise the task's next queries would run inside the step's
+            # transaction, which is about to be rolled back.
             AsyncToSync.executors.current = executor
             raise
         if error is not None:
@@ -114,7 +126,10 @@ class Awaiting:
         return result
 
     async def result_of(self, function: Callable[..., Any], *args: Any) -> Any:
-        """A function that is not ``async def`` may block, so the attempt's thread calls it."""
+        """Call a plain or async function, and return its awaited result.
+
+        A function that is not ``async def`` may block, so it runs on the attempt's thread.
+        """
         if inspect.iscoroutinefunction(function):
             return await function(*args)
         result = await self.on_thread(function, *args)
@@ -122,7 +137,10 @@ class Awaiting:
 
 
 class Completed(partial[Any]):
-    """Makes a plain function of one that may return an awaitable. It keeps its annotations."""
+    """Wraps a function so that calling it blocks until an awaitable result has completed.
+
+    This is a ``partial``, so that the function's annotations can still be found.
+    """
 
     def __init__(self, _function: Callable[..., Any], /) -> None:
         self.run, self.is_waiting = event_loop.Run(), False
@@ -135,19 +153,21 @@ class Completed(partial[Any]):
                 result = self.run.wait(result)
             finally:
                 self.is_waiting = False
-        if self.run.is_cancelled:  # nobody would learn that its step has committed
+        # After a cancellation, roll the step back: nobody would learn that it had committed.
+        if self.run.is_cancelled:
             raise asyncio.CancelledError
         return result
 
 
 class Errand:
-    """A method that coroutines call without ``await``, and that needs the attempt's thread.
+    """Runs a function on the attempt's thread, for a coroutine that calls it without ``await``.
 
-    That thread may be busy, or wait for a connection which only another coroutine can free. So the
-    loop waits for a moment at most, and a later call raises the error of one that took longer.
+    That thread may be busy, or waiting for a connection that only another coroutine can free. So
+    ``send()`` blocks the event loop for at most ``patience`` seconds. If the function fails after
+    that, the next ``send()`` raises the error.
     """
 
-    #: After a wait in vain, no errand is waited for until then.
+    #: After a wait has timed out, no ``send()`` in this process waits until this monotonic time.
     _hurry_until = 0.0
 
     def __init__(self, function: Callable[..., None], *, patience: float = 0) -> None:
@@ -162,7 +182,9 @@ class Errand:
             self._is_queued = True
             try:
                 future = event_loop.submit(self._run)
-            except RuntimeError:  # the caller is a task that an earlier attempt has left behind
+            except RuntimeError:
+                # asgiref raises this error in an asyncio task that an earlier attempt has left
+                # behind.
                 self._is_queued = False
                 raise
             may_wait = self._patience and time.monotonic() > Errand._hurry_until

@@ -1,4 +1,7 @@
-"""An attempt at a batch. It goes through the executor as any other, under its first item's id."""
+"""Runs a batch, which is several calls (its *items*) that one run of the handler processes.
+
+The executor treats the batch as one attempt, under the id of the first item.
+"""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -23,13 +26,13 @@ def claim_for(row: ClaimedRow, kind: Kind, session: Session) -> Claim:
 class BatchClaim(Claim):
     def __init__(self, row: ClaimedRow, kind: Kind, session: Session) -> None:
         super().__init__(row, kind, session)
-        #: For each item, what ``invalidates=`` may name.
+        #: For each item, the values that the templates of ``invalidates=`` can refer to.
         self.items: list[SimpleNamespace] = []
         if row.others:
             self.details["batch"] = {"size": len(row.items), "first": str(row.id)}
 
     def load_payload(self) -> dict[str, list[Any]]:
-        """Return the handler's argument."""
+        """Return the handler's only argument as ``{name: [the value of each item]}``."""
         (name,) = self.kind.field_names
         self.items = []
         for row in self.row.items:
@@ -37,7 +40,8 @@ class BatchClaim(Claim):
                 payload = invocation.load(self.kind, row)
                 invocation.check_arguments(self.kind, payload)
             except NotReady as error:
-                if self.row.others:  # only this item must wait for a newer worker
+                # Have the batch split, so that only this item waits for a newer worker.
+                if self.row.others:
                     raise BadPayload(error.why) from error
                 raise
             item = SimpleNamespace(id=row.id, owner_id=row.owner_id, row=row, payload=payload)
@@ -62,16 +66,16 @@ class BatchClaim(Claim):
 
 
 def split_or(ending: AnyEnding, claim: Claim, error: BaseException) -> AnyEnding:
-    """Split a batch instead of ending it so, if the error may be the fault of a single item.
+    """Return ``Split`` if one item of a batch may have caused the error, or else ``ending``.
 
-    A batch is retried whole while a dependency fails, so that an outage causes no extra calls. But
-    one item may make a service fail too, and so an item becomes dead only after failing alone.
+    A batch is retried whole while a dependency fails, so that an outage causes no extra requests.
+    But one item may make a service fail too, so an item becomes dead only after failing alone.
     """
     is_outage = isinstance(error, DependencyError)
     if not claim.row.others or isinstance(ending, (Defer, Retry) if is_outage else Defer):
         return ending
     why = f"A batch of {len(claim.row.items)} has raised {type(error).__name__}, and is split."
-    # Its items may all succeed alone, and then nothing else shows this error.
+    # Log the traceback now. If all items later succeed alone, nothing else shows this error.
     unexpected = error if isinstance(ending, Retry | Dead) else None
     log.warning("batch_split", exc_info=unexpected, extra={"task": claim.kind.name, "reason": why})
     return Split(error.retry_after if isinstance(error, DependencyError) else 0, why, began=True)

@@ -1,11 +1,11 @@
 """Keeps a transaction usable when the soft time limit cancels a SELECT in it.
 
-PostgreSQL can go on only from a savepoint, which must be set before anybody knows that the query is
-slow. So each read of a handler gets one, which travels in the query's round trip. The
-handler and Django's query log see only the handler's own statement and its result.
+After a cancelled query, PostgreSQL can continue only from a savepoint, which must be set before
+anybody knows that the query is slow. So each read of a handler gets a savepoint, sent in the same
+round trip. The handler and Django's query log see only the handler's own statement and its result.
 
-A write gets none. Each would take a transaction id of its own, and more than 64 of those in one
-transaction slow down the whole server. Django would refuse to go on after a failed write anyway.
+Writes get no savepoint. Each would take a transaction id of its own, and more than 64 such ids in
+one transaction slow down the whole server. Django doesn't continue after a failed write anyway.
 """
 
 import re
@@ -30,21 +30,24 @@ _SELECT = re.compile(r"[\s(]*(?:select|with)\b", re.IGNORECASE)
 _MORE_THAN_A_READ = re.compile(
     r";\s*\S|\b(?:insert|update|delete|merge|into|share|pg_export_snapshot)\b", re.IGNORECASE
 )
-#: A function that a SELECT calls may write. So many of these get a savepoint in one transaction.
+#: In one transaction, at most this many SELECTs that call a function with possible side effects get
+#: a savepoint. Such a function may write, and its savepoint then takes a transaction id.
 MOST_CALLS = 50
 _calls: WeakKeyDictionary[psycopg.Connection[Any], int] = WeakKeyDictionary()
 
 
 def protect(is_in_handler: Callable[[], bool]) -> None:
-    """Apply this to the cursors of Django's connections. Sekali's own statements use other ones.
+    """Make Django's cursors put a savepoint around each read in a handler's transaction.
 
-    :param is_in_handler: whether the limit may interrupt the calling thread now
+    Sekali's own statements use other cursors, and are not affected.
+
+    :param is_in_handler: returns whether the soft time limit may interrupt the calling thread now
     """
 
     def install(connection: Any, **_: Any) -> None:
         raw = connection.connection
         base = raw.cursor_factory if isinstance(raw, psycopg.Connection) else object
-        # With a pool, Django announces the same connection again for each use.
+        # Wrap the factory only once. A pool sends ``connection_created`` for each use.
         if issubclass(base, psycopg.ClientCursor) and not hasattr(base, "protects_reads"):
             raw.cursor_factory = _protecting(base, is_in_handler)
 
@@ -53,7 +56,8 @@ def protect(is_in_handler: Callable[[], bool]) -> None:
         install(each)
 
 
-@lru_cache(16)  # instrumentation may make a class for each connection
+# The cache is bounded, because instrumentation may make a cursor class for each connection.
+@lru_cache(16)
 def _protecting(base: Any, is_in_handler: Callable[[], bool]) -> Any:
     class Cursor(base):  # type: ignore[misc]
         __slots__ = ()
@@ -69,11 +73,13 @@ def _protecting(base: Any, is_in_handler: Callable[[], bool]) -> Any:
                 super().execute(_BEFORE + query + _AFTER, *args, **kwargs)
             except SoftTimeLimitExceeded as error:
                 if isinstance(error.__context__, psycopg.errors.QueryCanceled):
-                    with suppress(psycopg.Error):  # it was cancelled before its savepoint
+                    # The rollback fails if the query was cancelled before the savepoint was set.
+                    with suppress(psycopg.Error):
                         raw.execute(_UNDO, prepare=False)
                 raise
             finally:
-                if sent := self._query:  # Django logs this
+                # Remove the savepoint commands from the text that Django's query log reads.
+                if sent := self._query:
                     own = sent.query.removeprefix(_BEFORE.encode())
                     sent.query = own.removesuffix(_AFTER.encode())
             self.nextset()
@@ -87,7 +93,7 @@ def _only_reads(query: str) -> bool:
     return bool(_SELECT.match(query)) and not _MORE_THAN_A_READ.search(query)
 
 
-#: The ORM repeats its statements, so most were seen before.
+#: Caches the result for each SQL text, since the ORM repeats its statements.
 _remembered_only_reads = lru_cache(1000)(_only_reads)
 
 
@@ -97,7 +103,7 @@ def _gets_savepoint(query: Any, raw: psycopg.Connection[Any]) -> bool:
         return False
     if not (_remembered_only_reads if len(query) < LONGEST_REMEMBERED else _only_reads)(query):
         return False
-    if reach(query) is not Reach.SESSION:  # it calls only functions without side effects
+    if reach(query) is not Reach.SESSION:  # the query calls no function with side effects
         return True
     _calls[raw] = _calls.get(raw, 0) + 1
     return _calls[raw] <= MOST_CALLS

@@ -1,8 +1,11 @@
-"""The errors of steps that a handler caught. Every later run must meet them again.
+"""Tracks the errors of steps that a handler has caught, so that later runs raise them again.
 
-Whether an error was caught shows only when the handler goes on to another step, wait or fenced
-block. It is stored then, before that has any effect, in a row of its own: a loop may try one name
-several times, and an earlier release ignores the row. With ``retry_failed_steps``, none is stored.
+A handler runs again from its first line after each wait or retry, and must take the same branches.
+
+Sekali learns that an error was caught only when the handler goes on to another step, wait or
+``fenced()`` block. The error is stored then, before the new step has any effect. Each error gets a
+row of its own, because a loop may try one step several times, and an earlier release ignores such a
+row. With ``retry_failed_steps``, no error is stored.
 """
 
 import hashlib
@@ -17,7 +20,7 @@ from sekali.error_causes import Errors, causes_of
 
 
 class CaughtErrors:
-    """What one run knows about the errors of its steps. They go by the names of their rows."""
+    """The errors of steps in one run of a handler, by row names such as "(charge, try 1)"."""
 
     def __init__(self) -> None:
         #: Errors that are not stored yet, each with the name of its step.
@@ -32,12 +35,12 @@ class CaughtErrors:
         self._not_the_handlers: list[BaseException] = []
 
     def disown(self, error: BaseException) -> None:
-        """A step, wait or fenced block has raised this, and not the handler's own code."""
+        """Record that a step, wait or ``fenced()`` block raised the error, not the handler."""
         self._not_the_handlers.append(error)
 
     def add(self, step: str, error: Exception) -> None:
         self.disown(error)
-        # An error that has passed through nested calls belongs to the outermost.
+        # If the error has passed through nested steps, record it only for the outermost step.
         self.unstored = {row: own for row, own in self.unstored.items() if own[1] is not error}
         self.unstored[self._next_row(step)] = step, error
         self._failures[step] += 1
@@ -51,36 +54,44 @@ class CaughtErrors:
         error.add_note(f"An earlier run caught this error of the step {step!r}.")
         if is_exact:
             self.stored[checkpoint.name] = error
-        else:  # it may escape only because ``except`` misses it, so that is no reason to retry
+        else:
+            # Only a base class could be restored, which the handler's ``except`` may miss. The
+            # error stays out of ``stored``, so that the step isn't retried if it escapes.
             error.add_note(f"Restore its class, {checkpoint.result['classes'][0]}, and replay.")
         self.disown(error)
         raise error
 
     def behind(self, ending: BaseException) -> list[str]:
-        """Return the stored errors that the handler has raised again, or was handling."""
+        """Return the row names of the stored errors that led to the exception ``ending``.
+
+        The handler has either raised those errors again, or was handling them at the time.
+        """
         causes = {id(cause) for cause in self._causes(ending)}
         return [row for row, error in self.stored.items() if id(error) in causes]
 
     def drop_tracebacks(self, *more: BaseException | None) -> None:
-        """Free the frames of all errors of a run that is over, with the handler's variables.
+        """Clear the tracebacks of a finished run's errors, to free the handler's variables.
 
-        Those frames refer to their errors again, and an idle worker collects no garbage.
+        The errors and their frames form reference cycles, and an idle worker collects no garbage.
         """
         for error in causes_of(*more, *self.raised, *self._not_the_handlers, behind=_all_behind):
-            BaseException.with_traceback(error, None)  # a frozen dataclass refuses assignment
+            # Assigning ``__traceback__`` would fail if the error is a frozen dataclass.
+            BaseException.with_traceback(error, None)
 
     def _causes(self, ending: BaseException) -> Iterator[BaseException]:
-        """Yield its causes, and what the handler was handling when it raised one of them."""
+        """Yield ``ending``, its causes, and the errors that the handler was handling then."""
         foreign = set(map(id, self._not_the_handlers))
 
         def behind(error: BaseException) -> Errors:
             members = _members(error)
             causes = [error.__cause__, *members]
-            # Every error of a fallback has the first error as its context, and must not retry that.
+            # Ignore ``__context__`` unless the handler's own code has raised the error. When a
+            # fallback step fails, its context is the error of the first step, which must not be
+            # retried for that reason.
             if id(error) in foreign or isinstance(error, SoftTimeLimitExceeded):
                 foreign.update(map(id, causes))
                 return causes
-            # A group only passes on the errors of its members.
+            # Ignore an exception group's context too, since a group only passes on its members.
             return causes if members else [*causes, error.__context__]
 
         return causes_of(ending, behind=behind)

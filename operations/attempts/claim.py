@@ -1,4 +1,8 @@
-"""What a handler works with: steps, waits, children, progress and cancellation."""
+"""Defines ``Claim``, which gives a handler steps, waits, children, progress and cancellation.
+
+A *run* is one execution of the handler from its first line. An *interruption* is an exception that
+ends the attempt even if the handler catches it.
+"""
 
 import asyncio
 import hashlib
@@ -41,7 +45,7 @@ CHECK_PATIENCE = 0.05
 
 
 class Claim(FencedClaim):
-    """The operation that a handler runs, with its ``id``, ``owner_id``, ``scope``, ``resource``.
+    """The call that a handler runs, with its ``id``, ``owner_id``, ``scope`` and ``resource``.
 
     With ``atomic=False`` a handler can split its work into named steps::
 
@@ -49,8 +53,8 @@ class Claim(FencedClaim):
         label = claim.call("label", lambda key: courier.create(order_id, idempotency_key=key))
         claim.sleep("cool-off", timedelta(hours=1))
 
-    After a wait, a retry or a crash, the handler runs again from its first line. A finished step
-    then returns its stored result, and one whose error the handler caught raises it again. Code
+    After a wait, retry or crash, the handler runs again from its first line. A finished step then
+    returns its stored result. A step whose error the handler caught raises that error again. Code
     between steps is repeated, so keep effects inside steps.
 
     An ``async def`` handler awaits ``astep``, ``acall``, ``asleep``, ``await_for`` and ``amap``.
@@ -58,12 +62,12 @@ class Claim(FencedClaim):
 
     @property
     def scheduled_for(self) -> datetime | None:
-        """The time of the tick that created this operation, in UTC; None if no tick did."""
+        """The UTC time of the schedule's tick that created this call, or None."""
         tick = (self.row.captured or {}).get(TICK)
         return None if tick is None else datetime.fromisoformat(tick)
 
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run database work exactly once: it commits together with its stored result."""
+        """Run database work exactly once, committing its writes and stored result together."""
         if not self._enter(name, "step"):
 
             def checkpoint(*, with_commit: bool) -> None:
@@ -83,8 +87,8 @@ class Claim(FencedClaim):
     def call(self, name: str, function: Callable[[str], T], /) -> T:
         """Call another service, outside any transaction, and store the result.
 
-        A crash can repeat the call. ``function`` receives an idempotency key for the service: the
-        same on every try, and different for each operation and step.
+        A crash can repeat the request. ``function`` receives an idempotency key for the service:
+        the same on every attempt, and different for each ``claim.id`` and step.
         """
         if (key := self._begin_call(name)) is None:
             return cast("T", self._leave(name, function))
@@ -93,7 +97,7 @@ class Claim(FencedClaim):
         return cast("T", self._end_call(name, function, result))
 
     def sleep(self, name: str, duration: timedelta | float | datetime) -> None:
-        """Continue after a duration or at an aware datetime. It frees the worker and resource."""
+        """Continue after a duration or at an aware datetime, freeing the worker and resource."""
         if not self._enter(name, "sleep"):
             step = self._begin_wait(name, "sleep", _seconds(duration))
             if not step.is_due:
@@ -110,14 +114,17 @@ class Claim(FencedClaim):
         poll: Callable[[], Any] | None = None,
         poll_every: timedelta | float = 60,
     ) -> Any:
-        """Return the value of ``handle.signal(name, value)``, which may have come earlier.
+        """Wait for ``handle.signal(name, value)``, which may have come earlier.
+
+        Return ``value``.
 
         Meanwhile the worker and the resource are free.
 
         :param detail: JSON for the status resource, such as what the owner must do next
-        :param poll: a fallback for a lost signal. It is called at once, after each ``poll_every``
-            and at the time-out. A result other than None ends the wait with that value
-        :raises TimeoutError: nothing came in time; a later run raises it again
+        :param poll: a fallback function for a lost signal, called at once, after each
+            ``poll_every`` and at the timeout. A result other than None ends the wait with that
+            value
+        :raises TimeoutError: no signal came in time; later attempts raise this again
         """
         if not self._enter(name, "signal"):
             step = self._begin_wait(name, "signal", None if timeout is None else _seconds(timeout))
@@ -129,7 +136,8 @@ class Claim(FencedClaim):
                 shown = {"detail": invocation.encode_result(detail)}
                 self._interrupt(Suspended(step, shown, _seconds(poll_every) if poll else None))
             self._store(name, "signal", result=result, timed_out=result is None)
-        # Signals are accepted until the time-out is stored, so one may have come since the read.
+        # Look for the signal once more. Signals are accepted until the timeout is stored, so a
+        # signal may have come since the read above.
         if self._steps[name].timed_out:
             is_undecided = steps.is_being_signalled(self.id)
             if result := steps.read_signal(self.id, name):
@@ -141,10 +149,10 @@ class Claim(FencedClaim):
     def map(
         self, name: str, operation: Any, arguments: Iterable[Mapping[str, Any]]
     ) -> list[Handle[Any]]:
-        """Enqueue a child for each mapping of arguments, and return their ended handles in order.
+        """Enqueue a child per mapping of arguments, wait, and return their handles in order.
 
-        Children inherit the owner, scope and priority. A failed or cancelled child has ended;
-        a dead one keeps this operation waiting until an operator replays or discards it.
+        Children inherit the owner, scope and priority. A refused or cancelled child has ended. A
+        dead child keeps this call waiting until an operator replays or discards it.
         """
         is_finished = self._enter(name, "children")
         if name not in self._steps:
@@ -155,7 +163,7 @@ class Claim(FencedClaim):
             if steps.has_unfinished_children(step):
                 self._interrupt(Suspended(step, {"total": step.result, "dead": 0}))
             self._store(name, "children", result=_stored(step.result))
-            self._stop_if_cancelled()  # that may be why the children have ended
+            self._stop_if_cancelled()  # cancelling this call may have ended its children
         self._leave(name)
         return [Handle(row["id"], row) for row in steps.children(step)]
 
@@ -182,8 +190,8 @@ class Claim(FencedClaim):
     async def acall(self, name: str, function: Callable[[str], Any], /) -> Any:
         """:meth:`call` for async code. The function may return an awaitable.
 
-        Several calls can run at once, with ``asyncio.gather()``. Put a time-out inside the
-        function: after asyncio has cancelled a step, any other step raises ``RuntimeError``.
+        Several calls can run at once, with ``asyncio.gather()``. Put a timeout inside the function:
+        after asyncio has cancelled a step, any other step raises ``RuntimeError``.
         """
         on_thread = self._awaiting.on_thread
         async with self._awaited(name):
@@ -226,7 +234,7 @@ class Claim(FencedClaim):
             return await self._awaiting.on_thread(self.map, name, operation, arguments)
 
     def progress(self, done: float, total: float | None = None, message: str = "") -> None:
-        """Show progress in the status resource. It is cheap enough for a tight loop."""
+        """Show progress in the status resource. This is cheap enough for a tight loop."""
         for number in (done, 0 if total is None else total):
             if not isinstance(number, int | float) or not math.isfinite(number):  # type: ignore[redundant-expr]
                 raise ValueError(f"Progress needs finite numbers, not {number!r}.")
@@ -237,9 +245,9 @@ class Claim(FencedClaim):
             self.reporter.report((done, total, str(message)), is_fenced=self.is_fenced)
 
     def check_cancelled(self) -> None:
-        """Stop if the operation was asked to cancel. This costs one query. Steps check it too.
+        """Stop if the call was asked to cancel. This costs one query. Steps also check.
 
-        :raises Cancelled: let it pass; it rolls back the open transaction
+        :raises Cancelled: don't catch this exception, which rolls back the open transaction
         """
         if event_loop.is_current():
             self._awaiting.check_not_ended()
@@ -255,7 +263,7 @@ class Claim(FencedClaim):
             self._interrupt(Cancelled())
 
     def result_of(self, returned: Any) -> Any:
-        # What the handler has returned may be a coroutine.
+        # Return the handler's result. If that is awaitable, first run it on the shared loop.
         if not inspect.isawaitable(returned):
             return returned
         run = event_loop.Run()
@@ -263,16 +271,17 @@ class Claim(FencedClaim):
             with soft_time_limit.cancelling(run.cancel):
                 return run.wait(self._awaiting.handler(returned))
         finally:
-            event_loop.discard(returned)  # if it was cancelled before it began
+            event_loop.discard(returned)  # closes a coroutine that was cancelled before it began
 
     @property
     def may_refuse(self) -> bool:
-        # ``Refused`` is a bug where it would hide effects that somebody has to undo.
+        # Whether raising ``Refused`` may end the call as refused. The exception counts as a bug
+        # instead where a refusal would hide effects that somebody has to undo.
         if self.kind.compensates:
             return False
         if not self.effects_began:
             return True
-        # A resumed handler may refuse before it reaches its first step.
+        # Load the steps if needed: a resumed handler may refuse before it reaches the first.
         stored = vars(self).get("_steps")
         if stored is None and not (stored := persistently(lambda: steps.load(self.id))):
             return False
@@ -280,7 +289,10 @@ class Claim(FencedClaim):
         return not (self.kind.compensate and finished & steps.WITH_EFFECTS)
 
     def retry_step_of(self, error: BaseException) -> None:
-        """The attempt ends with this error. If a step raised it, the next attempt tries again."""
+        """Delete the stored step errors behind ``error``, which is ending the attempt.
+
+        The next attempt then runs those steps again, instead of raising their stored errors.
+        """
         if self._interruption is not None:
             self._errors.disown(self._interruption)
         if rows := self._errors.behind(error):
@@ -288,18 +300,19 @@ class Claim(FencedClaim):
             self._errors.is_retried = True
 
     def forget_interruption(self) -> None:
-        # Celery has reported how its task has ended, so an error of a step cannot change that.
+        # Drop a step's pending interruption. Celery has already reported how the task ended, so the
+        # interruption must not change the outcome.
         if self._interruption is not None:
             self._errors.disown(self._interruption)
             self._interruption = None
 
     def note_raised(self, error: BaseException) -> None:
-        """Keep an error for :meth:`drop_tracebacks`. A project's Celery worker frees its own."""
+        """Keep an error for :meth:`drop_tracebacks`. A ``celery worker`` frees errors itself."""
         if not self.kind.runs_on_celery_worker:
             self._errors.raised.append(error)
 
     def drop_tracebacks(self) -> None:
-        """Free what the handler's errors hold. Call it once they have been reported."""
+        """Clear the tracebacks of the handler's errors. Call this after reporting them."""
         if not self.kind.runs_on_celery_worker and (
             self._interruption is not None or "_errors" in vars(self)
         ):
@@ -355,7 +368,8 @@ class Claim(FencedClaim):
         was_cancelled = name in self._awaiting.cancelled
         try:
             async with self._awaiting.step(name, function):
-                if was_cancelled:  # it may have finished all the same
+                # Let a cancelled step's name be used again, even if the step did finish.
+                if was_cancelled:
                     await self._awaiting.on_thread(self._used_names.discard, name)
                 yield
         except asyncio.CancelledError:
@@ -372,7 +386,8 @@ class Claim(FencedClaim):
                     f"The waits {min(waits)!r} and {name!r} overlap, but an operation waits for "
                     "one thing at a time. Await them in turn, or give await_for() a timeout."
                 )
-                # On the thread, so that it replaces the suspension of the first wait.
+                # Raise on the attempt's thread, so that the error replaces the ``Suspended`` that
+                # the first wait raises there.
                 await self._awaiting.on_thread(self._interrupt, RuntimeError(why))
             waits.add(name)
             try:
@@ -381,25 +396,28 @@ class Claim(FencedClaim):
                 waits.remove(name)
 
     def _begin_call(self, name: str) -> str | None:
-        """Return the idempotency key, or None if the call has already finished."""
+        """Begin a :meth:`call` step, and return its idempotency key, or None if it has finished."""
         if self._enter(name, "call"):
             return None
         with self._noting_errors(name):
             self.go_on_unless(persistently(partial(steps.is_cancelled, self.row)))
-            if not self.effects_began:  # even a call that fails may need compensation
+            # Record ``effects_began`` first, since even a failed request may need compensation.
+            if not self.effects_began:
                 persistently(lambda: fence(self.row))
                 self.effects_began = True
         return f"{self.id}:{hashlib.sha256(name.encode()).hexdigest()[:24]}"
 
     def _end_call(self, name: str, function: Any, result: Any) -> Any:
-        with self._ending_on_error():  # the call has succeeded, so no fallback may follow
+        # The request has succeeded, so an error in storing its result ends the attempt. The handler
+        # must not catch that error and run a fallback.
+        with self._ending_on_error():
             crash_point("step.ran")
             self._store(name, "call", result=_stored(result))
         crash_point("step.committed")
         return self._leave(name, function)
 
     def _enter(self, name: str, type: str) -> bool:
-        """Return whether the step has already finished."""
+        """Check that the handler may enter this step, and return whether it finished earlier."""
         self._check_can_continue()
         steps.check_name(name)
         step = self._steps.get(name)
@@ -435,7 +453,7 @@ class Claim(FencedClaim):
     def _store_caught_errors(self) -> None:
         for row, (name, error) in list(self._errors.unstored.items()):
             if persistently(partial(steps.has_taken_effect, self.id, name)):
-                raise error  # it came after the commit, so no fallback may follow
+                raise error  # the step had committed before this error, so no fallback may run
             if self.kind.retry_failed_steps:
                 self._errors.is_retried = True
             else:
@@ -456,7 +474,7 @@ class Claim(FencedClaim):
     def _has_committed(self, step: str) -> bool:
         if not super()._has_committed(step):
             return False
-        if step:  # the lost response had its row
+        if step:  # Read the step's row again, because it was part of the lost response.
             with self.session.reconnecting():
                 self._remember(persistently(lambda: steps.load(self.id))[step])
         return True
@@ -486,13 +504,18 @@ class Claim(FencedClaim):
             raise
 
     def _leave(self, name: str, function: Any = None) -> Any:
-        """Return the stored result, so that the first run gets what every later run gets."""
+        """Finish with a step, and return its result as decoded from the stored form.
+
+        The first run thus gets the same value as every later run.
+        """
         self._used_names.add(name)
         if self._steps[name].timed_out:
             error = TimeoutError(f"The signal {name!r} did not arrive in time.")
             self._errors.disown(error)
             raise error
-        with self._ending_on_error():  # the step has succeeded, so no fallback may follow
+        # The step has succeeded, so an error in decoding its result ends the attempt. The handler
+        # must not catch that error and run a fallback.
+        with self._ending_on_error():
             return invocation.load_step(self._steps[name].result, function)
 
     def _store(self, name: str, type: str, **columns: Any) -> Checkpoint:

@@ -1,4 +1,4 @@
-"""Handlers that close their connection, as code written for Celery often does."""
+"""Guards against handlers that close their database connection, as Celery tasks often do."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -8,7 +8,10 @@ from django.db.transaction import TransactionManagementError
 
 
 def sparing_transactions(db: Any) -> AbstractContextManager[None]:
-    """``close_old_connections()`` would take a connection in a transaction for a broken one."""
+    """Return a context in which ``close_old_connections()`` spares ``db`` inside ``atomic()``.
+
+    Django would otherwise take the connection for a broken one, and close it.
+    """
     close_if_old = db.close_if_unusable_or_obsolete
 
     def close_unless_in_use() -> None:
@@ -19,7 +22,10 @@ def sparing_transactions(db: Any) -> AbstractContextManager[None]:
 
 
 def refused(db: Any) -> AbstractContextManager[None]:
-    """``close()`` would undo the handler's work, and look like an outage of the database."""
+    """Return a context in which closing a live connection inside ``atomic()`` raises an error.
+
+    Closing would roll back the handler's work, and look like an outage of the database.
+    """
 
     def is_dead() -> bool:
         if db.in_atomic_block and db.connection is not None and not db.connection.closed:
@@ -38,7 +44,10 @@ def only_if(db: Any, may_close: Callable[[], bool]) -> AbstractContextManager[No
 
 
 class replaced:  # noqa: N801
-    """Replaces a method inside a block. A generator would cost each attempt much more."""
+    """A context manager that replaces a method of ``db`` inside its block.
+
+    This is a class because ``@contextmanager`` would cost each attempt much more.
+    """
 
     def __init__(self, db: Any, name: str, method: Callable[[], None]) -> None:
         self._attributes, self._name, self._method = vars(db), name, method

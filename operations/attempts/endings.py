@@ -1,4 +1,8 @@
-"""How an attempt ends: from an exception to a retry, refusal, deferral or dead letter."""
+"""Turns a handler's exception into a retry, a refusal, a deferral or a dead letter.
+
+An *ending* is the object that describes such an outcome, for example ``Retry`` or ``Dead``. A
+*deferral* tries the call again later without counting an attempt.
+"""
 
 import enum
 import logging
@@ -47,14 +51,14 @@ AnyEnding = Ending | Suspended | Cancelled
 
 
 class Decided(Exception):
-    """A Celery task has raised ``error``, and its own rules have decided what follows.
+    """A Celery task has raised ``error``, and the task's own rules have decided what follows.
 
     :param retry_in: seconds until the next attempt; None if there is none
     :param waits: ``error`` is a ``NotReady``, for which the call waits without using a retry
-    :param gave_up: it has asked for a retry, but had none left
-    :param is_handed_over: its retry runs as another call
-    :param is_expected: it is no bug, and so needs no dead letter
-    :param payload: if it needs no dead letter, JSON text that replaces the stored input
+    :param gave_up: the task has asked for a retry, but had none left
+    :param is_handed_over: the retry runs as another call
+    :param is_expected: the error is not a bug, so the call is refused and gets no dead letter
+    :param payload: JSON text that replaces the stored arguments, if the call needs no dead letter
     :param origin: the exception that gives the category, if ``error`` only stands for it
     """
 
@@ -94,7 +98,7 @@ class Decided(Exception):
 
 def handed_over(why: Failure, payload: str | None) -> Done | Refusal:
     """Return the ending of a Celery call whose retry runs as another call."""
-    if why.error_type == PLANNED_RETRY:  # it has had no error, as when a task polls
+    if why.error_type == PLANNED_RETRY:  # ``retry()`` without an error, as when a task polls
         return Done(None, payload=payload)
     return Refusal("retried", "It has failed, and its retry runs as another call.", payload, why)
 
@@ -110,26 +114,31 @@ class DeliveryOutcome(enum.Enum):
     #: The handler sleeps, or waits for a signal or for its children.
     WAITING = "waiting"
     CANCELLED = "cancelled"
-    #: The claim was lost during the attempt. The process that has it now settles.
+    #: The claim was lost during the attempt. The claim's new holder stores the outcome.
     LOST = "lost"
-    #: No attempt: the operation has ended, is running, or is not due yet.
+    #: No attempt was made, because the call has ended, is running, or is not due yet.
     DUPLICATE = "duplicate"
-    #: No attempt: the resource is busy, or no worker knows the kind yet.
+    #: No attempt was made, because the resource is busy, or the worker doesn't know the ``kind``.
     BUSY = "busy"
-    #: No attempt: there is no such operation of this kind.
+    #: No attempt was made, because no call has the message's id and ``kind``.
     UNKNOWN = "unknown"
 
 
 def stops_process(error: BaseException) -> bool:
-    """Whether the worker is stopping this process. Its main process then returns the claim."""
+    """Return whether ``error`` is the ``SystemExit`` with which a worker stops this process.
+
+    The worker's main process then gives the claim back.
+    """
     # Celery's pool turns a signal into sys.exit(number - 256).
     return isinstance(error, SystemExit) and error.code in range(-255, signal.NSIG - 256)
 
 
 def ending_of(error: BaseException, claim: Claim) -> Ending:
-    """Classify an exception that a handler raised, even if the exception cannot be read."""
+    """Return the ending for a handler's exception, even if the exception cannot be read."""
     ending = _ending_of(error, claim)
-    # An atomic job has either rolled back, or has committed the mark that it must not run again.
+    # Note in the dead letter that a replay would repeat a finished function. That can't happen with
+    # ``atomic``: the function has either rolled back, or committed the mark that it must not run
+    # again.
     if isinstance(ending, Dead) and claim.has_finished and not claim.kind.atomic:
         return Dead(replace(ending.failure, function_finished=True, links_sent=claim.links_sent))
     return ending
@@ -182,9 +191,9 @@ def _classify(error: BaseException, claim: Claim) -> Ending:
 
 
 def _cause_of(error: BaseException, kind: Kind, *, is_retried: bool) -> tuple[Category, str]:
-    """Return the category and the dependency of a failure, for operations and Celery tasks alike.
+    """Return the category and the dependency of a failure, for operations and tasks alike.
 
-    :param is_retried: the job's own rules retry this error, so it is no bug
+    :param is_retried: the task or operation retries this error by its own rules, so it is not a bug
     """
     match error:
         case BadPayload() | UnusableAnswer():
@@ -195,28 +204,35 @@ def _cause_of(error: BaseException, kind: Kind, *, is_retried: bool) -> tuple[Ca
             return Category.DEPENDENCY, _dependency_of(error)
         case NotReady() | Overloaded() | LeaseHeld() | LeaseLost() | LeaseUnavailable():
             return Category.LOCK, ""
-        case NotAccepting() | QuotaUsedUp():  # from enqueueing a follow-up
+        case NotAccepting() | QuotaUsedUp():  # the handler could not enqueue another call
             return Category.DEPENDENCY, ""
         case SoftTimeLimitExceeded():
             return Category.TIMEOUT, _dependency_of(error)
         case _ if is_retried:
-            # Celery's bare ``Retry`` says nothing against the dependency.
+            # Blame the only declared dependency, unless the task called ``retry()`` without an
+            # error.
             is_known = len(kind.dependencies) == 1 and type(error).__qualname__ != PLANNED_RETRY
             return Category.DEPENDENCY, kind.dependencies[0] if is_known else ""
         case _ if isinstance(error, _DATABASES) or is_read_only(error) or was_idle_too_long(error):
-            # A lost connection, a deadlock or a lock time-out is not a bug in the handler.
+            # A lost connection, a deadlock or a lock timeout is not a bug in the handler.
             return Category.DEPENDENCY, "database"
         case _:
             return Category.BUG, ""
 
 
 def _dependency_of(error: BaseException) -> str:
-    """Ask only errors of known classes, since a project's own ``__getattr__`` may raise."""
+    """Return the name of the dependency that the error blames, or an empty string.
+
+    Pass only errors of known classes, since a project's own ``__getattr__`` may raise.
+    """
     return getattr(error, "dependency", "")
 
 
 def _after_bug(claim: Claim, why: Failure) -> Retry | Dead:
-    """Retry an error that the job does not expect, which may also be the error of a lease."""
+    """Return ``Retry`` for an unexpected error, or ``Dead`` if no such retries are left.
+
+    An uncaught error of a lease also counts as unexpected.
+    """
     may_retry = claim.kind.retries_bugs or claim.row.bugs < conf.SEKALI_MAX_BUG_RETRIES
     ending = _retry(claim, why) if may_retry else Dead(why)
     return replace(ending, is_unexpected=True) if isinstance(ending, Retry) else ending
@@ -231,21 +247,25 @@ def _retry(claim: Claim, why: Failure, at_least: float = 0) -> Retry | Dead:
 
 
 def tries_of(claim: Claim) -> int:
-    """Attempts since the last finished step, including this one."""
+    """Return the number of attempts since the last finished step, including this attempt."""
     return max(claim.attempt - claim.row.retry_base, 1)
 
 
 def seconds_deferred(claim: Claim) -> float:
-    """How long the operation has been deferred since its last counted attempt."""
+    """Return how long the call has been deferred since its last counted attempt."""
     since = claim.row.deferred_since
-    # In the session's time zone, a subtraction would count a change of the clocks.
+    # Subtract timestamps. Subtracting datetimes in the connection's time zone would be wrong across
+    # a change of daylight saving time.
     return 0 if since is None else max(claim.row.started_at.timestamp() - since.timestamp(), 0)
 
 
 def seconds_waited(claim: Claim) -> float:
-    """The time with which the delay grows when a dependency refuses a call.
+    """Return how long the call has waited.
 
-    With endless retries that wait is not deferred time, so the call's age stands for it.
+    A dependency that rejects it scales the delay by this.
+
+    That is normally the deferred time. For a task with endless retries, such waits don't count as
+    deferred time, so the call's age is returned instead.
     """
     row = claim.row
     if row.deferred_since is None:
@@ -260,10 +280,10 @@ def _retries_for_ever(kind: Kind) -> bool:
 
 
 def deferral(claim: Claim, cause: NotReady, *, began: bool) -> Defer | Dead:
-    """Try again later without counting an attempt, for up to ``SEKALI_DEFER_LIMIT``.
+    """Return ``Defer``, or ``Dead`` once the call has been deferred for ``SEKALI_DEFER_LIMIT``.
 
-    The limit leaves out the wait for a share, which is only a backlog. It also leaves out any wait
-    that a dependency imposes on a task which would have retried for ever.
+    Waiting for room in a dependency's bulkhead doesn't count towards the limit, because that is
+    only a backlog. Nor does any wait that a dependency imposes on a task with endless retries.
 
     :param began: whether the handler has started
     """

@@ -30,7 +30,8 @@ T = TypeVar("T")
 
 #: Seconds for which a task may keep the loop to itself before it is named in the log.
 BLOCKED_AFTER = 2.0
-#: Threads for ``asyncio.to_thread()`` and name look-ups. Python's default suits a single job.
+#: The number of threads for ``asyncio.to_thread()`` and DNS lookups. Python's default suits a
+#: single attempt, but all attempts share this loop.
 HELPER_THREADS = 64
 
 
@@ -41,11 +42,11 @@ class Run:
         self.is_cancelled = False
         self._task: asyncio.Task[Any] | None = None
         self._executor: Any = None
-        #: It is running from the first line of the task to its last.
+        #: This future is in the state "running" for as long as the asyncio task executes.
         self._progress: Future[None] = Future()
 
     def wait(self, awaitable: Awaitable[T]) -> T:
-        """Run it to its end, in a copy of this thread's context."""
+        """Run the awaitable in a copy of this thread's context, and return its result."""
         try:
             with _as_main_loop(_shared_loop()):
                 return async_to_sync(self._main)(awaitable)
@@ -53,12 +54,13 @@ class Run:
             if self._progress.cancel():
                 discard(awaitable)
             elif not self._progress.done():
-                # A signal has interrupted this thread. The coroutine needs it to clean up.
+                # A signal has interrupted this thread. Cancel the coroutine, and keep serving its
+                # ``sync_to_async`` calls until it has cleaned up.
                 self.cancel()
                 self._executor.run_until_future(self._progress)
 
     def cancel(self) -> None:
-        """Any thread may call this, also before :meth:`wait`."""
+        """Cancel the awaitable. Any thread may call this, even before :meth:`wait`."""
         self.is_cancelled = True
         if task := self._task:
             task.get_loop().call_soon_threadsafe(task.cancel)
@@ -84,7 +86,7 @@ def is_current() -> bool:
 
 
 def submit(function: Callable[[], T]) -> Future[T]:
-    """From a coroutine: have the thread of its attempt call a function, without an ``await``."""
+    """Queue a function on the thread of the calling coroutine's attempt, without ``await``."""
     future: Future[T] = AsyncToSync.executors.current.submit(
         contextvars.copy_context().run, function
     )
@@ -92,14 +94,18 @@ def submit(function: Callable[[], T]) -> Future[T]:
 
 
 def discard(result: object) -> None:
-    """Spare the warning about a coroutine that was never awaited."""
+    """Close a coroutine that never started, to avoid Python's "never awaited" warning."""
     if inspect.iscoroutine(result) and inspect.getcoroutinestate(result) == inspect.CORO_CREATED:
         result.close()
 
 
 @contextmanager
 def _as_main_loop(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """``async_to_sync`` uses the loop that ``sync_to_async`` has last noted for this thread."""
+    """Make ``async_to_sync`` run its coroutines on ``loop`` inside this block.
+
+    asgiref uses the loop that ``sync_to_async`` last noted for the thread, so that note is
+    replaced.
+    """
     noted = vars(SyncToAsync.threadlocal)
     before = noted.copy()
     noted.update(main_event_loop=loop, main_event_loop_pid=os.getpid(), task_context=None)
@@ -111,7 +117,10 @@ def _as_main_loop(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
 
 class _Helpers(ThreadPoolExecutor):
-    """These threads serve all attempts, so they keep no database connection."""
+    """A thread pool that closes a thread's database connections after each function.
+
+    The threads serve all attempts, so no connection may pass from one function to the next.
+    """
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         def call() -> T:
@@ -126,7 +135,10 @@ class _Helpers(ThreadPoolExecutor):
 
 
 def _keep_executors_apart(loop: Any) -> None:
-    """A handler's default executor serves only its own attempt, as under ``asyncio.run()``."""
+    """Patch the loop so that ``set_default_executor()`` affects only the calling attempt.
+
+    A handler can then set or shut down its executor as it would under ``asyncio.run()``.
+    """
     run_in_executor = loop.run_in_executor
 
     def run(executor: Executor | None, func: Any, *args: Any) -> Any:
@@ -152,7 +164,8 @@ class _Loop:
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
         while True:
-            # asyncio raises these here as well as in whatever awaits the task.
+            # Keep the loop running when a task raises one of these. asyncio raises them here as
+            # well as in whatever awaits the task.
             with suppress(SystemExit, KeyboardInterrupt):
                 self.loop.run_forever()
 
@@ -164,7 +177,8 @@ class _Loop:
             suspect = None
             while not answered.wait(BLOCKED_AFTER / 2):
                 task = asyncio.current_task(self.loop)
-                if task is not None and task is suspect:  # and not a loop with much to do
+                # Report only a task that is seen twice in a row. Otherwise the loop is merely busy.
+                if task is not None and task is suspect:
                     self._report(task)
                     answered.wait()
                 suspect = task
@@ -177,7 +191,7 @@ class _Loop:
 
 
 def _start(function: Callable[[], None], name: str) -> threading.Thread:
-    # A thread may inherit the context of the attempt that happens to start it.
+    # Use an empty context, or the thread might inherit that of the attempt which starts it.
     run = contextvars.Context().run
     thread = threading.Thread(target=run, args=[function], name=name, daemon=True)
     thread.start()
@@ -190,7 +204,8 @@ _starting = threading.Lock()
 _contexts: dict[asyncio.Task[Any] | None, contextvars.Context] = {}
 #: The default executors that the tasks of one attempt have set.
 _executors: contextvars.ContextVar[list[Executor]] = contextvars.ContextVar("executors")
-#: The loops of parent processes. Finalizing one would unregister sockets in its parent too.
+#: Keeps the loops of parent processes alive after a fork. Finalizing such a loop would unregister
+#: the parent's sockets too.
 _inherited: list[_Loop | None] = []
 
 

@@ -1,4 +1,8 @@
-"""One attempt, from top to bottom: claim → lease → run → settle → release."""
+"""Makes one attempt at a call: claim → lease → run → settle → release.
+
+The *claim* is this worker's right to run the call, and the *lease* locks the call's resource.
+Running the handler gives an *ending*, such as ``Done`` or ``Retry``. To *settle* is to store it.
+"""
 
 import logging
 import os
@@ -55,18 +59,19 @@ from sekali.crashpoints import crash_point
 log = logs.get_logger(__name__)
 T = TypeVar("T")
 
-#: Seconds to wait for a lease. The attempt before has committed, and releases it next.
+#: Seconds to wait for a resource's lease. The previous attempt on the resource releases the lease
+#: only just after its commit.
 HANDOVER = 0.1
 
 
 def execute(
     operation_id: uuid.UUID, kind_name: str, *, process: str, sent_at: datetime | None = None
 ) -> DeliveryOutcome:
-    """Make one attempt at an operation, if it can be claimed.
+    """Make one attempt at a call, if the call can be claimed.
 
     :param process: names this worker process in the claim, so that its death ends the claim
     :param sent_at: when the message was sent, by the clock of the database
-    :raises UnknownKind: this process does not know the kind
+    :raises UnknownKind: this process knows no task or operation of that name
     """
     return Executor(process, Session()).execute(operation_id, registry.get(kind_name), sent_at)
 
@@ -74,18 +79,18 @@ def execute(
 class Executor:
     """The stages of one attempt. ``operations.testing`` overrides those that need Redis."""
 
-    #: Whether the rate and concurrency limits of kinds count.
+    #: Whether claims obey rate and concurrency limits.
     limited = True
 
     def __init__(self, process: str, session: Session, claimed_by: str = "") -> None:
         self.claimed_by = claimed_by or f"{process}#{secrets.token_hex(4)}"
         self.session = session
-        #: Where the claim came from, if this process has chosen the operation.
+        #: The candidates from which the call was claimed, or None if it was claimed by its id.
         self.candidates: Candidates | None = None
         self._early: Early | None = None
 
     def execute(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> DeliveryOutcome:
-        """Make an attempt at this operation, if it can be claimed."""
+        """Make an attempt at the call with this id, if it can be claimed."""
         claim = self.claim(id, kind, sent_at)
         return self.park(id, kind) if claim is None else self.attempt(claim)
 
@@ -121,7 +126,8 @@ class Executor:
                     ending = self.settle(claim, self.admit(claim) or self.run(claim))
             except ClaimLost:
                 ending = None
-                # The handler may have committed since the rescue. A fork of it ends no attempt.
+                # Apply ``invalidates=`` again, since the handler may have committed after the call
+                # was rescued. A process that the handler has forked leaves this to its parent.
                 if os.getpid() == claim.pid:
                     with suppress(DatabaseUnavailable):
                         claim.invalidate_unseen_commits()
@@ -137,14 +143,15 @@ class Executor:
                 fields["items"] = len(row.items)
             log.log(level, "attempt_finished", extra=fields)
         claim.drop_tracebacks()
-        if ending is None or isinstance(ending, Defer):  # these leave no row to count
+        # Count lost and deferred attempts here, because they leave no row for the metrics.
+        if ending is None or isinstance(ending, Defer):
             process_counts.add({(UNCLAIMED.name, kind.name, outcome.value): 1})
         return outcome
 
     def claim(
         self, which: uuid.UUID | Candidates, kind: Kind, sent_at: datetime | None
     ) -> Claim | None:
-        """Claim one operation, or the next of the candidates. Return None if none can start."""
+        """Claim the call with this id, or the next candidate. Return None if none can start."""
         soft_time_limit.reset()
         request = self._request(kind, sent_at)
         id, self.candidates = (None, which) if isinstance(which, Candidates) else (which, None)
@@ -158,7 +165,7 @@ class Executor:
             return request.first_of([which], on_resources=bool(kind.resource))[1]
 
         def again() -> ClaimedRow | None:
-            """A claim may have succeeded although the connection died before its response."""
+            """Return the claim that a try with a lost response has made, or else claim anew."""
             only = None if kind.batch else id
             return claims.claim_made(only, kind.name, claimed_by=self.claimed_by) or claim()
 
@@ -170,7 +177,10 @@ class Executor:
         return None if row is None else claim_for(row, kind, self.session)
 
     def claim_early(self, candidates: Candidates) -> Pipelined | None:
-        """Return a claim to send behind another attempt's commit. :meth:`claim` must follow."""
+        """Return a claiming statement to send in the round trip of another attempt's commit.
+
+        The caller must then call :meth:`claim`, which reads the result.
+        """
         self._early = candidates.claim_early(self._request(candidates.kind, candidates.held_at))
         return self._early.pipelined if self._early else None
 
@@ -179,18 +189,23 @@ class Executor:
         return self._early is not None and self._early.pipelined.may_have_run
 
     def _request(self, kind: Kind, sent_at: datetime | None) -> ClaimRequest:
-        # A handler that is not atomic may call another service before its first commit.
+        # Flush the claim to disk unless the handler is atomic. Any other handler may call another
+        # service before its first commit.
         durable = not kind.handler_in_transaction
         return ClaimRequest(kind.name, self.claimed_by, kind.fifo, durable, sent_at, self.limited)
 
     def park(self, id: uuid.UUID, kind: Kind) -> DeliveryOutcome:
-        """Have an operation sent again when it can start. Drop any other message."""
+        """Handle a message whose call could not be claimed.
+
+        A pending call that is due waits in the table, and is sent again when it can start. Any
+        other message is dropped.
+        """
         try:
             if kind.unique:
                 patiently(lambda: claims.note_locked([id]))
             woken = patiently(lambda: deferral.set_aside(id, kind.name))
         except RowLocked:
-            woken = []  # it still counts as sent, so the dispatcher finds its message lost
+            woken = []  # the call stays marked as sent, so the dispatcher recovers it later
         if woken is not None:
             publish_woken(woken)
             outcome = DeliveryOutcome.BUSY
@@ -201,7 +216,7 @@ class Executor:
         return without_attempt(id, kind.name, outcome)
 
     def admit(self, claim: Claim) -> AnyEnding | None:
-        """Return the ending of an attempt whose handler must not start."""
+        """Take the lease and return None if the handler may start, or else return an ending."""
         if ending := self._obstacle(claim):
             claim.is_turned_away = True
             patiently(lambda: rates.refund(claim.row))
@@ -212,12 +227,13 @@ class Executor:
     def _obstacle(self, claim: Claim) -> AnyEnding | None:
         if claim.row.cancel_requested:
             return Cancelled()
-        # Its rescuer may not have known the option.
+        # Enforce ``rerun_lost=False`` here too. The process that rescued the call may not have
+        # known the option.
         if claim.row.losses and claim.kind.task and not claim.kind.task.reruns_lost:
             return Dead(rescue.WORKER_LOST)
         revision, known = claim.row.payload_revision, claim.kind.payload_revision
         try:
-            if revision > known:  # a deploy may be under way
+            if revision > known:  # newer code has stored the call, as during a deploy
                 raise _later(f"The payload has revision {revision}; this worker knows {known}.")
             self.lease(claim)
             for dependency in dependencies.registered(claim.kind.dependencies):
@@ -231,7 +247,10 @@ class Executor:
         return None
 
     def lease(self, claim: Claim) -> None:
-        """Keep out other code that locks the resource. The row already keeps operations apart."""
+        """Acquire the lease on the call's resource, to keep out other code that locks it.
+
+        Other calls on the resource are already kept out by the claim.
+        """
         if not claim.resource or claim.kind.concurrency > 1:
             return
         process_counts.send_lease_counts()
@@ -261,12 +280,13 @@ class Executor:
             return interruption
         except BaseException as error:
             claim.note_raised(error)
-            if isinstance(error, Cancelled) and not claim.kind.compensates:  # which must finish
+            # A compensation must finish, so ``Cancelled`` is an ordinary error there.
+            if isinstance(error, Cancelled) and not claim.kind.compensates:
                 return split_or(error, claim, error)
             if self.is_fatal(error):
                 raise
             ending = claim.ended or split_or(endings.ending_of(error, claim), claim, error)
-            if not isinstance(error, endings.Decided):  # Celery has reported that one
+            if not isinstance(error, endings.Decided):  # Celery has already logged a task's error
                 _log_failure(ending, error)
             if isinstance(ending, Retry | Dead | Defer):
                 claim.retry_step_of(error)
@@ -284,7 +304,8 @@ class Executor:
             chain.around(claim),
         ):
             claim.calls = caller.calls
-            caller.began = claim.row.received_at  # the timeline places calls from the claim on
+            # The timeline measures the times of requests to dependencies from the claim.
+            caller.began = claim.row.received_at
             claim.payload = claim.load_payload()
             if kind.task is None:
                 job.note_rows()
@@ -294,7 +315,9 @@ class Executor:
                     if claim.requested_end is None:
                         claim.finish(result)
             else:
-                if claim.precondition is not None:  # the first effect may be in no transaction
+                # Check the precondition now, since the handler's first effect may be outside any
+                # step.
+                if claim.precondition is not None:
                     with transaction.atomic():
                         claim.check_precondition()
                 result = _invoke(claim)
@@ -302,12 +325,14 @@ class Executor:
                 raise RuntimeError("The handler returned with a transaction still open.")
             claim.has_finished = True
             is_left_to_delete = kind.invalidates and claim.ended is None
-            # A failure deletes them before it is stored, and a task's tracer has done so.
+            # Delete the cache entries of ``invalidates=`` now that the function has returned. After
+            # a failure, ``write()`` deletes them. For a task, the tracer has done so.
             if is_left_to_delete and not (kind.task or marks.ends_with_lease(claim.function)):
                 job.invalidate_early()
             if isinstance(claim, BatchClaim):
                 return claim.ended or claim.done_with(result)
-            if isinstance(result, Done):  # a Celery task's, which has no limit of size
+            # A Celery task supplies its own ``Done``, whose result has no size limit.
+            if isinstance(result, Done):
                 return claim.ended or result
             return claim.ended or Done(*invocation.store_result(result))
 
@@ -317,16 +342,17 @@ class Executor:
     def settle(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
         """Store the ending, unless the handler's last transaction has done so."""
         if os.getpid() != claim.pid:
-            raise ClaimLost(claim.id)  # a fork of the handler
+            raise ClaimLost(claim.id)  # a process that the handler has forked must store nothing
         if claim.ended is not None:
             return claim.ended
         # If the response to the COMMIT is lost, the second try raises ClaimLost although the
-        # attempt has ended. That is harmless: the dispatcher finds what was woken and not sent.
+        # attempt has ended. That is harmless: the dispatcher finds the next calls on the resource,
+        # for which this worker then publishes no message.
         try:
             ending = patiently(partial(self.write, claim, ending))
         except ClaimLost:
-            # An attempt counts even if PostgreSQL crashed and lost the claim. Otherwise an
-            # operation that makes it crash would be tried for ever.
+            # Restore a claim that PostgreSQL has lost in a crash, so that the attempt counts.
+            # Otherwise a call that crashes PostgreSQL would be tried for ever.
             if isinstance(ending, Defer) or not claim.restore():
                 raise
             ending = self.write(claim, ending)
@@ -358,7 +384,7 @@ class Executor:
         return ending
 
     def release(self, claim: Claim) -> None:
-        """Release the lease, and pass the resource on to the operations that wait for it."""
+        """Release the lease, and pass the resource on to the calls that wait for it."""
         if lease := claim.lease:
             with logging_outage("lease_not_released"):
                 lease.release()
@@ -376,20 +402,21 @@ def _invoke(claim: Claim) -> Any:
         ):
             return invocation.call(claim.kind, claim)
     finally:
-        claim.raise_interruption()  # even a bare ``except:`` cannot swallow it
+        # Raise a suspension or cancellation again, in case a bare ``except:`` has swallowed it.
+        claim.raise_interruption()
 
 
 def _log_failure(ending: AnyEnding, error: BaseException) -> None:
-    """Log the traceback of a bug, and of the error that made the operation dead."""
+    """Log the traceback of a bug, of an error that made the call dead, or of one after success."""
     match ending:
         case Dead(failure) | Retry(Failure(category=Category.BUG) as failure):
             log.error("attempt_failed", exc_info=error, extra={"signature": failure.signature})
-        case Done():  # raised after the commit, for example by an on_commit hook
+        case Done():  # the error came after the commit, as from an ``on_commit`` callback
             log.error("attempt_failed", exc_info=error, extra={"signature": ""})
 
 
 def defer_unknown_kind(id: uuid.UUID, kind_name: str) -> DeliveryOutcome:
-    """Defer an operation whose kind this process does not know: a newer version may know it."""
+    """Defer a call whose task or operation is unknown here, since newer code may know it."""
     found = is_kind_name(kind_name) and patiently(lambda: unknown_kinds.defer(id, kind_name))
     if not found:
         return DeliveryOutcome.UNKNOWN
@@ -399,9 +426,9 @@ def defer_unknown_kind(id: uuid.UUID, kind_name: str) -> DeliveryOutcome:
 
 
 def revoke(id: uuid.UUID) -> bool:
-    """Cancel an operation whose task was revoked by Celery's remote control.
+    """Cancel a call that was revoked through Celery's remote control.
 
-    :returns: False if an attempt was made before: it may have had effects, and goes on
+    :returns: False if an attempt was made before. Such a call may have had effects, so it continues
     """
     woken = patiently(lambda: cancellation.revoke(id))
     cancelled = woken is not None
@@ -415,7 +442,8 @@ def without_attempt(
 ) -> DeliveryOutcome:
     """Count and log a message that has led to no attempt.
 
-    :param is_expected: it is a wake-up, for whose work another worker may well have been faster
+    :param is_expected: log at DEBUG level. The message only woke this worker, and another worker
+        may well have taken the call first
     """
     with logs.operation_context(id, kind=kind_name):
         level = logging.DEBUG if is_expected else logging.INFO
@@ -429,5 +457,5 @@ def _later(reason: str) -> NotReady:
 
 
 def patiently(statement: Callable[[], T], again: Callable[[], T] | None = None) -> T:
-    """Wait for a restarting database for as long as a claim lasts."""
+    """Run ``statement``, retrying for up to ``SEKALI_CLAIM_TTL`` while the database is down."""
     return persistently(statement, again=again, patience=conf.SEKALI_CLAIM_TTL)

@@ -1,4 +1,8 @@
-"""The right to work on one operation, and transactions that commit only under that right."""
+"""Transactions that commit only while this worker holds the *claim*, its right to run a call.
+
+The last statement of each transaction checks the claim. That check is the *fence*. An *ending*,
+such as ``Done``, is the outcome of the attempt, and may be stored by the same statement.
+"""
 
 import enum
 import os
@@ -43,7 +47,7 @@ from sekali.crashpoints import crash_point
 
 #: How many invalidated cache keys the history of one attempt keeps.
 MOST_KEYS = 50
-#: Seconds for which a COMMIT is awaited at most, if the kind has no time limit.
+#: The most seconds to wait for a COMMIT, if the time limit is longer or there is none.
 LONGEST_WAIT = 3_600
 
 
@@ -70,7 +74,7 @@ class FencedClaim:
         self.owner_id: Any = row.owner_id
         self.scope: str = row.scope
         self.resource: str = row.resource
-        #: The fencing token: greater than that of every earlier claim of any operation.
+        #: The fencing token: greater than that of every earlier claim of any call.
         self.epoch: int = row.epoch
         #: The number of this attempt; 1 is the first since acceptance or the last replay.
         self.attempt: int = row.attempts
@@ -78,36 +82,40 @@ class FencedClaim:
         self.payload: Payload = row.payload
         #: What the client's request relied on, for example the version it had read.
         self.precondition: dict[str, Any] | None = row.precondition
-        #: Whether this operation may already have had effects, in this attempt or an earlier one.
+        #: Whether this call may already have had effects, in this attempt or an earlier one.
         self.effects_began: bool = row.effects_began
-        #: Set when the claim or its lease is lost. A long handler can check it to stop early;
-        #: it need not, since nothing commits without the claim.
+        #: An event, set when the claim or lease is lost, so long handlers can stop early. Checking
+        #: is optional, since nothing commits without the claim.
         self.lost = threading.Event()
         #: Other code has taken the lease, while this process still has the claim.
         self.lease_lost = False
 
-        # The rest is for the executor and the heartbeat.
+        # The remaining attributes are internal, for the executor and the heartbeat.
         self.pid = os.getpid()
         self.session = session or Session()
         self.reporter = Reporter(row, self.session)
         self.lease: Lease | None = None
-        # The project's function. A handler of Sekali's that calls such a function puts it here.
+        # The project's function. If the handler is a wrapper of Sekali's, it stores the wrapped
+        # function here.
         self.function: object = kind.handler
-        # The leases of ``@leased`` on that function or on a step's, which end with its transaction.
+        # The leases that ``@leased`` has taken for the project's function or a step's function.
+        # They are kept until the surrounding transaction ends.
         self.kept_leases: dict[str, Lease] = {}
-        # The attempt ends before its handler has started.
+        # True if the attempt ends before its handler has started.
         self.is_turned_away = False
-        # The project's function has returned, and no open transaction can undo its writes.
+        # True once the project's function has returned, and no open transaction can undo its
+        # writes.
         self.has_finished = False
-        # A ``LinksSent``, if the job is a task with links.
+        # For a task with links, a ``LinksSent`` value that says which of them were sent.
         self.links_sent = ""
         self.requested_end: Done | Refusal | None = None
         self.ended: Done | Refusal | None = None
         self.woken: list[Envelope] = []
         self.details: dict[str, Any] = {}
         self.calls: list[dict[str, Any]] = []
-        # Returns the claim of the worker's next operation, to send behind the last commit. It is
-        # left out if hooks or middleware follow the commit, since that operation would wait.
+        # A function that returns the statement which claims the worker's next call, to send with
+        # the last commit. It is not used if ``on_commit`` callbacks or middleware follow the
+        # commit, since the claimed call would have to wait for them.
         self.next_claim: Callable[[], Pipelined | None] | None = None
         self._invalidated: list[str] = []
         # The entries of ``invalidates=`` that were logged as skipped, each with the reason.
@@ -162,7 +170,7 @@ class FencedClaim:
         self.requested_end = ending
 
     def load_payload(self) -> Any:
-        # Returns what the handler receives. Each call reads the model instances in it again.
+        # Return the handler's arguments. Model instances among them are read anew each time.
         return invocation.load(self.kind, self.row)
 
     def raise_interruption(self) -> None:
@@ -189,16 +197,19 @@ class FencedClaim:
 
     @contextmanager
     def _transaction(self, step: str = "", checkpoint: StoreStep | None = None) -> Iterator[None]:
-        """The claim is checked last, so that the operation's row is locked only for a moment.
+        """Run the block in a transaction that commits only if the claim is still held.
 
-        :param step: the name of the step, if it is one
+        The claim is checked last, so that the call's row is locked only for a moment.
+
+        :param step: the name of the step, if the block is a step
         :param checkpoint: stores the step after the block
         """
         self._check_can_continue()
         self.reporter.flush()
         self.requested_end = None
         keys: list[str] = []
-        # What is to run after the commit, from the last statement until Django begins with it.
+        # A copy of the ``on_commit`` callbacks, in case the response to the COMMIT is lost. It is
+        # filled before the last statement, and emptied when Django starts to run them.
         hooks: list[Any] = []
         longer_wait = None
 
@@ -207,14 +218,16 @@ class FencedClaim:
             if longer_wait:
                 longer_wait.close()
             self._committed(self.requested_end, keys)
-            # The next holder must read no stale value, and a later hook may send a job that
-            # needs one of these leases.
+            # Release the leases after invalidating the cache, so that the next holder reads no
+            # stale value. Do so before the other callbacks, which may send a call that needs a
+            # lease.
             self.release_kept_leases()
 
         with soft_time_limit.postponed() as interruptible:
             try:
                 with self.session.transaction(step):
-                    # First, so that the handler's hooks and follow-ups read no stale value.
+                    # Register this callback first. It invalidates the cache, so the handler's
+                    # callbacks and the calls that they send read no stale value.
                     transaction.on_commit(committed)
                     self.is_fenced = True
                     try:
@@ -223,7 +236,8 @@ class FencedClaim:
                             yield
                     finally:
                         self.is_fenced = False
-                    # A step cannot be a dry run: ``before_fence`` refuses its rollback.
+                    # After ``set_rollback(True)``, skip the fence and roll back. A step may not do
+                    # that, so it goes on to ``before_fence()``, which raises an error.
                     if not self.session.rollback_requested or checkpoint:
                         keys += {*invocation.invalidated_keys(self.kind, self), *collected.keys()}
                         raw = self.session.db.connection
@@ -234,7 +248,8 @@ class FencedClaim:
                     elif isinstance(self.requested_end, Refusal):
                         raise Refused(self.requested_end.code, self.requested_end.detail)
             except (OperationalError, InterfaceError, DatabaseUnavailable) as error:
-                # Django takes a COMMIT without a response for a rollback, and drops its hooks.
+                # Django takes a COMMIT without a response for a rollback, and drops the
+                # ``on_commit`` callbacks. If the transaction did commit, run them here.
                 is_in_doubt = hooks and raw and raw.closed
                 matters = len(hooks) > 1 or has_expired(error)
                 if not (is_in_doubt and matters and self._has_committed(step)):
@@ -248,9 +263,10 @@ class FencedClaim:
             soft_time_limit.raise_if_expired()
 
     def _check_kept_leases(self) -> None:
-        """Roll back if a lease was lost after the job's function had returned.
+        """Raise ``NotReady`` if a lease was lost between the function's return and the commit.
 
-        A task's ``autoretry_for`` could not see ``LeaseLost`` any more, so the call waits instead.
+        The transaction rolls back, and the call is deferred. ``LeaseLost`` would come too late for
+        a task's ``autoretry_for``.
         """
         for lease in self.kept_leases.values():
             if lease.lost:
@@ -258,7 +274,7 @@ class FencedClaim:
                 raise NotReady(conf.SEKALI_PARK_DELAY, why)
 
     def release_kept_leases(self) -> None:
-        # No lease may stay renewed if a time limit interrupts the release of another.
+        # Stop all renewals first, so that none continues if a time limit interrupts a release.
         for lease in self.kept_leases.values():
             lease.stop_renewing()
         while self.kept_leases:
@@ -267,10 +283,11 @@ class FencedClaim:
                 lease.release()
 
     def _longer_wait(self, step: str) -> ExitStack:
-        """Leave a COMMIT only the time limit, if giving up its connection would lose its hooks.
+        """Extend the COMMIT's deadline to the time limit, if giving up would lose callbacks.
 
-        They may need the state of the session, and a plain ``fenced()`` block stores nothing that
-        would show whether it has committed.
+        ``on_commit`` callbacks can't be run on a new connection if they may need the old one's
+        state. Nor can they after a plain ``fenced()`` block, which stores nothing that shows
+        whether it has committed. Closing the returned stack restores the deadline.
         """
         stack = ExitStack()
         if not (self.session.is_replaceable and (step or self.requested_end)):
@@ -278,7 +295,7 @@ class FencedClaim:
         return stack
 
     def _has_committed(self, step: str) -> bool:
-        """Ask the database about a COMMIT whose response is lost. False if it cannot tell."""
+        """Return whether a COMMIT with a lost response took effect, or False if unknown."""
         if not (step or self.requested_end):
             return False
         ask = partial(reading.has_committed, self.row, "" if self.requested_end else step)
@@ -293,14 +310,15 @@ class FencedClaim:
         self.session.before_fence(is_last=self.kind.handler_in_transaction)
         self.reporter.flush()
         ending = self.requested_end
-        if checkpoint and ending is None and not keys:  # an ordinary step needs nothing else
+        if checkpoint and ending is None and not keys:  # storing the step also checks the claim
             checkpoint(with_commit=self.session.may_commit_early and not self.kept_leases)
             return
         if checkpoint:
             checkpoint(with_commit=False)
         if ending is None:
             claims.fence(self.row, _left_to_record(keys))
-        elif self.kept_leases or not self.session.may_commit_early:  # leases are checked last
+        elif self.kept_leases or not self.session.may_commit_early:
+            # Send the COMMIT separately. Kept leases must still be checked before it.
             self._end(ending, keys, Along.NOTHING)
         elif self._project_runs_after_commit():
             self._end(ending, keys, Along.COMMIT)
@@ -309,12 +327,16 @@ class FencedClaim:
                 self._end(ending, keys, Along.COMMIT_AND_NEXT_CLAIM)
 
     def _project_runs_after_commit(self) -> bool:
-        """The rest of a handler, its hooks and middleware need the session, and may take long."""
+        """Return whether handler code, callbacks or middleware may run after the commit.
+
+        Such code needs the connection as it is, and may take long.
+        """
         is_handlers_end = self.kind.handler_in_transaction and self.session.ends_with_commit
         return not is_handlers_end or chain.surrounds_attempts()
 
     def complete(self, ending: Done) -> None:
-        # The handler has returned outside a transaction, and its session has been reset.
+        # Store the success of a handler that has returned outside a transaction. Its connection has
+        # already been reset.
         keys = invocation.invalidated_keys(self.kind, self)
         with transaction.atomic() if self.kind.compensates else nullcontext():
             is_alone = not self.session.db.in_atomic_block
@@ -322,13 +344,15 @@ class FencedClaim:
         self._committed(ending, keys)
 
     def _end(self, ending: Done | Refusal, keys: list[str], along: Along) -> None:
-        # The compensation of a cancelled operation is its child; that of a dead one is not.
+        # If this call compensates a dead call, finish discarding that call. Such a compensation has
+        # no parent, unlike the compensation of a cancelled call.
         if self.kind.compensates and self.row.parent_step is None:
             dead = uuid.UUID(self.row.payload["operation"])
             dead_letters.finish_discard(dead, retention=self.kind.key_retention)
         crash_point("handler.returned")
         next_claim = None
-        if along is Along.COMMIT_AND_NEXT_CLAIM and not keys:  # the cache may be slow
+        # Don't claim the next call yet if cache keys must be deleted, which may be slow.
+        if along is Along.COMMIT_AND_NEXT_CLAIM and not keys:
             next_claim, self.next_claim = self.next_claim, None
         is_last = along is not Along.NOTHING
         self.woken = self.settle(ending, keys, is_last=is_last, next_claim=next_claim)
@@ -344,7 +368,7 @@ class FencedClaim:
             drop(keys)
 
     def invalidate_unseen_commits(self) -> None:
-        # For an attempt that ends without success.
+        # Apply ``invalidates=`` after an attempt without success, whose handler may have committed.
         if not self.is_turned_away:
             self._invalidated += unseen_commits.invalidate(self.kind, self)
 
@@ -359,7 +383,7 @@ class FencedClaim:
     ) -> list[Envelope]:
         if commit:
             deprecated.warn("Claim.settle(commit=True)", "transaction.atomic(), which commits")
-        # They are filtered now, because the history outlasts the arguments of a task.
+        # Redact the cache keys now, because the attempt's history outlasts the task's arguments.
         keys = [redact_key(key) for key in [*self._invalidated, *invalidated][:MOST_KEYS]]
         details = {**self.details, "calls": self.calls, "invalidated": keys}
         return settlement.settle(
@@ -374,7 +398,8 @@ class FencedClaim:
         )
 
     def restore(self) -> bool:
-        # PostgreSQL may have lost the claim in a crash, and given the resource to another one.
+        # Store the claim again if PostgreSQL has lost it in a crash, and return whether that
+        # worked. ``IntegrityError`` means that another call has taken the resource meanwhile.
         with suppress(IntegrityError):
             if row := claims.restore(self.row):
                 self.row, self.epoch = row, row.epoch
@@ -383,7 +408,10 @@ class FencedClaim:
 
 
 def _left_to_record(keys: Sequence[str]) -> Sequence[str]:
-    """The fence records invalidations, unless the dispatcher reads them from another database."""
+    """Return the cache keys that the fence's statement must record as invalidated.
+
+    If invalidations are kept in another database, record the keys there now, and return none.
+    """
     if keys and database_alias() != DEFAULT_DB_ALIAS:
         invalidation_records.record(keys)
         return ()

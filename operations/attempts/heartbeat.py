@@ -1,8 +1,8 @@
 """Keeps the claim, the lease and the transaction of a running handler alive, and stores its log.
 
-One thread in each process does this, on a connection of its own. It leaves every call to the lease
-server to other threads, so that a silent one ends no transaction. Most attempts end before their
-first renewal and cost nothing.
+One thread in each process does this, on a database connection of its own. Requests to the lease
+server are left to other threads, so that a hanging lease server can't make a transaction time out.
+Most attempts end before their first renewal, and cost nothing.
 """
 
 import contextvars
@@ -28,31 +28,33 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: Seconds between two rounds of the thread, and so between two updates of the progress.
+#: Seconds between two rounds of the heartbeat thread, and so between two updates of progress.
 TICK = 0.25
-#: Seconds after which an attempt's log so far is stored. A shorter attempt needs no such statement.
+#: Seconds after which a running attempt's log is first stored. A shorter attempt stores its log
+#: only at the end.
 LONG_ATTEMPT = 2.0
-#: Each statement writes the whole log, so the next one waits a second for so many characters.
+#: Characters per second. Each write stores the whole log, so a longer log is written less often:
+#: one of 32,000 characters every five seconds.
 LOG_RATE = 6_400
 
 
 class Heartbeat:
-    """Beats for one attempt inside a ``with`` block, at most for the kind's time limit."""
+    """Keeps one attempt alive inside a ``with`` block, until shortly after its time limit."""
 
     _thread: threading.Thread | None = None
 
     def __init__(self, claim: Claim) -> None:
         self.claim = claim
-        # For the log: the ids of the attempt, and the personal values to hide.
+        # The heartbeat logs in the attempt's context, which has its ids and the values to redact.
         self.context = contextvars.copy_context()
         self._timer = soft_time_limit.timer()
-        # On an overloaded worker, much of the claim's time may pass before the handler starts.
+        # Count from the time of the claim. An overloaded worker may start the handler much later.
         self.renewed = claim.row.received_at
         self.tended = self._pinged = time.monotonic()
         #: The lost lease that is being requested again.
         self._replacing: Lease | None = None
         self._log = StoredLog.current() or StoredLog()
-        # Whatever has killed the previous attempt may soon kill this attempt too.
+        # After a lost attempt, store the log at once: the same cause may soon kill this attempt.
         self.log_due_at = self.tended + (0 if claim.row.losses else LONG_ATTEMPT)
 
     @staticmethod
@@ -86,7 +88,8 @@ class Heartbeat:
     def tend(self) -> None:
         """Do what is due for this attempt, except for renewing its claim."""
         now = self.tended = time.monotonic()
-        # The worker gets to act first, since it can report the time limit as such.
+        # Give up only ``SEKALI_CLAIM_TTL`` after the time limit. The worker should act first, since
+        # it can report the time limit as the cause.
         if self._timer.elapsed > self.claim.kind.time_limit + conf.SEKALI_CLAIM_TTL:
             log.error("attempt_exceeded_time_limit")
             self.give_up()
@@ -113,7 +116,11 @@ class Heartbeat:
         self.log_due_at = time.monotonic() + max(1, self._log.size / LOG_RATE)
 
     def request_lease_again(self) -> None:
-        """The lease server was emptied, or the renewal came too late. The claim still stands."""
+        """Try to acquire a lost lease again, and set ``claim.lost`` if somebody else has it.
+
+        A lease is lost when the lease server was emptied or a renewal came too late. The claim on
+        the call is still valid then.
+        """
         claim, lost = self.claim, self._replacing
         if lost is None or self.is_given_up:
             return
@@ -123,12 +130,14 @@ class Heartbeat:
         if acquired:
             lease.keep_renewed()
             claim.lease = lease
-            if self not in _beating:  # the attempt has ended meanwhile, and may not have seen it
+            # The attempt has ended meanwhile and may have missed the new lease, so release it.
+            if self not in _beating:
                 lease.stop_renewing()
                 with logging_outage("lease_not_released"):
                     lease.release()
         else:
-            # The claim is renewed until the handler notices, so that it is not rescued.
+            # Tell the handler to stop. Its claim is still renewed until the handler notices, so
+            # that the call is not rescued meanwhile.
             claim.lease, claim.lease_lost = None, True
             claim.lost.set()
 
@@ -138,9 +147,14 @@ class Heartbeat:
 
 
 def _request_again(heartbeats: list[Heartbeat]) -> list[tuple[Heartbeat, float | None]]:
-    """Return when each is due again. After one time-out the others would only wait as long."""
+    """Request the lost leases again.
+
+    Return each heartbeat with its retry delay, or None if done.
+
+    Stop when the lease server is unavailable, since each further request would time out too.
+    """
     left = heartbeats.copy()
-    with suppress(LeaseUnavailable):  # the renewals have logged it
+    with suppress(LeaseUnavailable):  # the lease renewals have already logged the outage
         while left:
             left[-1].context.copy().run(left[-1].request_lease_again)
             left.pop()
@@ -167,7 +181,8 @@ def _run(connected: Callable[[], AbstractContextManager[None]]) -> None:
 
 
 def _beat() -> None:
-    # A slow database and a thousand attempts must not keep the claims waiting.
+    # Limit the time for ``tend()``, so that the claims are renewed in time even with a slow
+    # database and a thousand attempts.
     until = time.monotonic() + conf.SEKALI_CLAIM_TTL / 10
     for heartbeat in sorted(_beating.copy(), key=attrgetter("tended")):
         if time.monotonic() < until:
@@ -177,7 +192,7 @@ def _beat() -> None:
 
 
 def _store_logs() -> None:
-    """Spend about one tick on logs, so that they delay no renewal however many there are."""
+    """Store the logs that are due, but stop after ``TICK`` seconds so as to delay no renewal."""
     until = time.monotonic() + TICK
     for heartbeat in sorted(_beating.copy(), key=attrgetter("log_due_at")):
         if heartbeat.is_log_due and heartbeat in _beating and time.monotonic() < until:
@@ -190,7 +205,7 @@ def _store_logs() -> None:
 
 
 def _renew_claims() -> None:
-    """When one claim is due, renew in the same statement all that soon would be."""
+    """If any claim is due for renewal, renew all that are at least half due, in one statement."""
     now, interval = time.monotonic(), conf.SEKALI_CLAIM_TTL / 3
     due = [each for each in _beating.copy() if now - each.renewed >= interval / 2]
     if not any(now - each.renewed >= interval for each in due):

@@ -1,7 +1,8 @@
-"""The tables and views that may change a session, through a trigger, a policy or a function.
+"""Finds the tables and views whose triggers, policies or functions may change a database session.
 
-Most triggers only write rows. Counting them all would make every job that touches an audited table
-keep its connection, so their source decides, with that of everything that it names.
+Such a change is, for example, a ``SET`` or an advisory lock. Most triggers only write rows.
+Counting them all would make every attempt that touches an audited table keep its connection. So
+this module searches their source, and the source of everything that they name.
 """
 
 import re
@@ -9,10 +10,13 @@ from typing import Any
 
 import psycopg
 
-#: Whether it is a table or view, its name, and its source or the names of what it uses. A view's
-#: definition could be read only with a lock, and ``pg_depend`` leaves out built-in functions.
-#: A table also uses its partitions, its domains, and the tables to which its changes cascade.
-#: A domain counts as a table, because a cast names it. Compiling this query would take seconds.
+#: Lists the project's tables, views and functions. Each row says whether the object is a table or
+#: view, gives its name, and has its source or the name of something that it uses.
+#:
+#: The query reads parse trees, because a view's definition can be read only with a lock, and
+#: ``pg_depend`` leaves out built-in functions. A table also uses its partitions, its domains, and
+#: the tables to which its changes cascade. A domain counts as a table, because a cast names it. JIT
+#: is off, since compiling this query would take seconds.
 _DEFINITIONS = r"""
 SET LOCAL jit = off;
 WITH own AS (SELECT oid FROM pg_namespace WHERE nspname <> ALL(%(built_in)s)), trees AS (
@@ -58,7 +62,8 @@ _CHANGES_SESSION = re.compile(
 _CHANGES_TRANSACTION = re.compile(
     rf"{_CHANGES_SESSION.pattern}|set_config|\bset\s+local\b(?!\s+\w+\s*(?:=|to\b))"
 )
-#: Every table is also a type, so this finds the tables of which each tenant's schema has one.
+#: Finds the type names that exist in several schemas. Every table is also a type, so that includes
+#: the tables that each tenant's schema repeats.
 _AMBIGUOUS_TYPES = "SELECT typname::text FROM pg_type GROUP BY typname HAVING count(*) > 1"
 _DECLARATIONS = re.compile(r"\bdeclare\b(.*?)\bbegin\b", re.DOTALL)
 
@@ -68,14 +73,14 @@ def words(text: str) -> list[str]:
 
 
 def _word_of(name: str) -> str:
-    """The word by which a name is found in SQL. A quoted one, such as "order-line", has several."""
+    """Return the word to search SQL for: the name's longest, such as "order" in "order-line"."""
     return max(words(name.lower()), key=len, default=name)
 
 
 def relations(raw: psycopg.Connection[Any], *, despite_reset: bool = False) -> set[str]:
-    """Their names in lower case, and without a schema.
+    """Return the tables and views that may change a session, in lower case and without a schema.
 
-    :param despite_reset: also those that leave a trace which ``DISCARD ALL`` does not remove: a
+    :param despite_reset: include those that leave a trace which ``DISCARD ALL`` does not remove: a
         custom setting that was made for one transaction, or the compiled type of a variable
     """
     changes = _CHANGES_TRANSACTION if despite_reset else _CHANGES_SESSION

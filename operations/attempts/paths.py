@@ -1,18 +1,18 @@
-"""For ``drain(crash=True)``: notice a handler that takes another path on a later run."""
+"""Lets ``drain(crash=True)`` notice a handler that enters different steps when it runs again."""
 
 import uuid
 
 from operations.attempts.claim import Claim
 
-#: No step can have this name.
+#: Stands for the handler's return in place of a step's name, which can never be empty.
 _RETURN = ""
 
 
 class Paths:
-    """The steps that the runs of each operation have entered.
+    """Remembers, for each call, the steps that the runs of its handler have entered.
 
-    A run may leave out finished steps, as a loop over the remaining rows does. But it must get to
-    where the last run stopped before it begins anything new.
+    A run may leave out finished steps, as a loop over the remaining rows does. But the run must get
+    to where the previous run stopped before it begins a new step.
     """
 
     def __init__(self) -> None:
@@ -20,8 +20,9 @@ class Paths:
         self._stopped_at: dict[uuid.UUID, str] = {}
 
     def compare(self, claim: Claim, *, returned: bool) -> None:
-        """
-        :raises AssertionError: this run has left the path of the one before
+        """Check this run's steps against those of earlier runs, and remember them.
+
+        :raises AssertionError: the run began a new step before reaching where the last run stopped
         """
         entered = self._entered.setdefault(claim.id, set())
         goal = self._stopped_at.get(claim.id)
@@ -37,7 +38,8 @@ class Paths:
                     "so that every run gets the same answer."
                 )
         entered.update(claim.path)
-        # The step may end differently, and steps that overlap have no fixed order.
+        # Expect nothing of the next run if a step is retried, since the step may end differently.
+        # The same goes for overlapping steps, which have no fixed order.
         if claim.retries_a_step or (claim.has_overlapping_steps and not returned):
             self._stopped_at.pop(claim.id, None)
         elif goal is None and (returned or claim.path):

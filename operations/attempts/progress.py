@@ -13,12 +13,15 @@ from operations.states.claimed_row import ClaimedRow
 MAX_MESSAGE_LENGTH = 500
 
 Report = tuple[float, float | None, str]
-#: With further members of the stored object.
+#: A report, together with extra members for the stored JSON object.
 _Whole = tuple[Report, dict[str, str]]
 
 
 class Reporter:
-    """Keeps the latest report in memory. The heartbeat stores it, outside the transaction."""
+    """Keeps a handler's latest progress in memory, for the heartbeat thread to store.
+
+    The heartbeat writes outside the handler's transaction, so others see the progress at once.
+    """
 
     def __init__(self, row: ClaimedRow, session: Session) -> None:
         self._row, self._session = row, session
@@ -26,18 +29,22 @@ class Reporter:
         self._stored: _Whole | None = None
         self._storing = threading.Lock()
         self._is_strict: bool | None = None
-        #: The job's transaction may be strict, but its connection was too busy to ask.
+        #: True if the handler's transaction may be above READ COMMITTED, but its connection was too
+        #: busy to ask.
         self._is_in_doubt = False
 
     def report(self, latest: Report, *, is_fenced: bool = True, **more: str) -> None:
-        """:param is_fenced: the open transaction may end with a write to the operation's row"""
+        """Remember the latest progress, and find out the open transaction's isolation level.
+
+        :param is_fenced: the open transaction may end with a write to the call's row
+        """
         is_in_doubt = False
         if not self._session.in_transaction:
             self._is_strict = None
         elif self._is_strict is None and self._session.is_busy:
             is_in_doubt = is_fenced
         elif self._is_strict is None:
-            # The job may be reporting the very error that has aborted its transaction.
+            # The query fails in an aborted transaction, whose error the handler may be reporting.
             with suppress(InternalError):
                 level = self._session.execute("SHOW transaction_isolation").fetchone()
                 self._is_strict = level != ("read committed",)
@@ -46,10 +53,12 @@ class Reporter:
 
     def publish(self) -> None:
         """Store the report from the heartbeat's thread."""
-        if self._storing.acquire(blocking=False):  # flush() may be waiting for a connection
+        # Don't wait for the lock: ``flush()`` may hold it while waiting for a connection.
+        if self._storing.acquire(blocking=False):
             try:
                 latest = self._latest
-                # Above READ COMMITTED, a transaction cannot settle a row that has changed since.
+                # Write nothing while the handler's transaction may be above READ COMMITTED. That
+                # transaction could not store the outcome in a row that has changed since it began.
                 if not (self._is_strict or self._is_in_doubt):
                     self._store(latest)
             finally:

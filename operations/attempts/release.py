@@ -1,4 +1,4 @@
-"""What follows the end of a claim: its lease is released, and the next operation is published."""
+"""Cleans up after a claim: releases its lease, and wakes workers for the resource's next calls."""
 
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -18,13 +18,20 @@ log = logs.get_logger(__name__)
 
 
 def lease_owner(id: uuid.UUID, claimed_by: str) -> str:
-    """The owner token names the operation and its claim, so that a rescue can release the lease."""
+    """Return the owner token for a claim's lease.
+
+    The token names the call and its claim, so that whoever rescues the call can release the lease.
+    """
     return f"{id}:{claimed_by}"
 
 
 @contextmanager
 def logging_outage(event: str) -> Iterator[None]:
-    """Carry on without the lease server: the row is the claim, and a lease ends by its TTL."""
+    """Log and suppress ``LeaseUnavailable`` in the block.
+
+    Continuing is safe, because the claim is stored in the call's row, and a lease expires by
+    itself.
+    """
     try:
         yield
     except locks.LeaseUnavailable as error:
@@ -32,7 +39,7 @@ def logging_outage(event: str) -> Iterator[None]:
 
 
 def publish_woken(woken: Sequence[Envelope]) -> None:
-    """Wake workers for operations that waited for a resource."""
+    """Wake workers for calls that have waited for a resource."""
     if woken:
         crash_point("woken.chosen")
         get_broker().wake(woken)
@@ -41,7 +48,7 @@ def publish_woken(woken: Sequence[Envelope]) -> None:
 def complete_rescue(
     rescued: Sequence[Rescued], woken: list[Envelope], publish: Callable[[list[Envelope]], None]
 ) -> None:
-    """Release the leases of a process that died or was stopped, and publish what waited for it."""
+    """Release the leases of a dead or stopped process, and publish the calls that waited."""
     for operation in rescued:
         crash_point("rescue.committed")
         with (
@@ -68,5 +75,5 @@ def operation_is_running(lease: HeldLease) -> str | None:
     try:
         id = uuid.UUID(text)
     except ValueError:
-        return None  # not the lease of an operation
+        return None  # the lease does not belong to a call
     return f"Operation {id} is running under it." if claims.is_running(id, claimed_by) else None

@@ -1,4 +1,7 @@
-"""An attempt as the project's own leases see it; see :class:`locks.leases.jobs.Job`."""
+"""Lets ``Lease`` and ``@leased`` in the project's code cooperate with the running attempt.
+
+:class:`locks.leases.jobs.Job` describes the interface.
+"""
 
 import hashlib
 from typing import Any, Self
@@ -16,17 +19,19 @@ from operations.errors import NotReady
 from operations.observability.redaction import redact, redact_key
 from sekali.conf import conf
 
-#: Seconds that a call waits beyond the end of its old lease, since two clocks measure that wait.
+#: Extra seconds that a call waits for an earlier attempt's lease to expire, since the lease and the
+#: wait are measured by different clocks.
 MARGIN = 0.1
-#: Stands for the resource's lease in ``kept_leases``, where its key names the function's share.
+#: The key of the resource's lease in ``kept_leases``. The lease's own key may be taken there, by a
+#: ``@leased`` function that shares the lease.
 _OF_RESOURCE = ""
 
 
 class RunningJob:
-    """Is the current job inside a ``with`` block."""
+    """Represents an attempt as ``jobs.current`` inside a ``with`` block."""
 
     _snapshot: Snapshot | None = None
-    #: ``@leased`` on the job's own function has shared the lease of the resource.
+    #: True once ``@leased`` on the task or operation itself has shared the resource's lease.
     _has_shared_resource = False
 
     def __init__(self, claim: Claim) -> None:
@@ -69,7 +74,8 @@ class RunningJob:
                 f"This thread's call already holds the lease on {key!r} as its resource. With "
                 "reentrant=True, one thread at a time can share it."
             )
-        # The old lease is not taken away, because its worker may only have lost the database.
+        # If an earlier attempt at this call holds the lease, wait until it expires. That attempt
+        # may still be running, on a worker that has only lost its database connection.
         if holder.startswith(self._call_prefix) and not holder.startswith(self.owner_prefix):
             why = f"An earlier attempt at this call still holds the lease on {key}."
             raise NotReady(remaining + MARGIN, why)
@@ -77,7 +83,9 @@ class RunningJob:
     def skip_or_wait(self, key: str, *, has_begun: bool) -> None:
         claim = self.claim
         has_run = any(item.prior_epoch is not None for item in claim.row.items)
-        if has_begun or has_run or claim.kind.is_follow_up:  # which finishes another call's work
+        # Don't skip work that has begun. That includes a follow-up, such as a compensation, which
+        # finishes another call's work.
+        if has_begun or has_run or claim.kind.is_follow_up:
             why = f"Another owner holds the lease on {key}, and this call has begun its work."
             raise NotReady(conf.SEKALI_PARK_DELAY, why)
         claim.details["skipped"] = redact(redact_key(key))
@@ -89,25 +97,33 @@ class RunningJob:
             self._has_shared_resource = True
 
     def leased_function_returned(self) -> None:
-        # ``LeaseLost`` would roll back the transaction of a decorator above ``@leased``.
+        # The function doesn't count as finished inside a transaction that a decorator above
+        # ``@leased`` has opened, because ``LeaseLost`` would still roll that back.
         if not any(map(is_in_own_block, connections.all(initialized_only=True))):
             self.claim.has_finished = True
 
     def leased_function_ended(self, wrapper: object) -> None:
-        # Celery stores a task's result and sends its links before the attempt ends, and whoever
-        # hears of those may need the lease. An operation's ending is followed by the release.
+        # For a task, release the resource's lease early. Celery stores the result and sends the
+        # links before the attempt ends, and whoever receives those may need the lease. An
+        # operation's lease is released right after its outcome is stored anyway.
         task = self.claim.kind.task
         if task and self._has_shared_resource and wrapper is task.function:
             self._release_resource_lease_after_commit()
 
     def function_ended_earlier(self) -> None:
-        """Do the same if a lost attempt has committed the function, and only its links are left."""
+        """Release the resource's lease early, for a task whose function needn't run again.
+
+        A lost attempt has committed the function, and only the task's links are left to send.
+        """
         task = self.claim.kind.task
         if task and marks.ends_with_lease(task.function):
             self._release_resource_lease_after_commit()
 
     def _release_resource_lease_after_commit(self) -> None:
-        """The call's row still keeps other calls away from the resource."""
+        """Release the resource's lease when the open transaction commits, or now without one.
+
+        The call's running row still keeps other calls away from the resource.
+        """
         claim = self.claim
         if claim.lease is None:
             return
@@ -132,13 +148,14 @@ class RunningJob:
     def with_fresh_rows(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        # ``refresh_from_db()`` would keep cached properties, and some fields refuse an assignment.
+        # Return the arguments with newly loaded model instances. ``refresh_from_db()`` won't do,
+        # because it keeps cached properties, and some fields reject an assignment.
         stale: Any = self.claim.payload
         if self.claim.kind.task or not contains_row(stale):
             return args, kwargs
         fresh = self.claim.load_payload()
         if before := self._snapshot:
-            self._snapshot = Snapshot(fresh)  # for another ``@leased`` below this one
+            self._snapshot = Snapshot(fresh)  # an inner ``@leased`` may reload the rows again
             before.apply_changes_to(fresh)
         # Arguments are found by identity, since a decorator above ``@leased`` may have moved them.
         replacements = {id(stale): fresh}

@@ -5,9 +5,10 @@ from collections.abc import Iterator
 from functools import lru_cache
 from types import CodeType, FrameType
 
-#: An exception at the wrong line of these would leave a lock taken that other threads need.
+#: Never interrupt these packages: an exception could leave a lock held that other threads need.
 _NEVER_IN = frozenset({"logging", "importlib", "_frozen_importlib"})
-#: These share state between threads too, but a handler may also wait in them.
+#: Interrupt these packages only with ``insist``. They share state between threads, but a handler
+#: may also be stuck waiting in them.
 _RATHER_NOT_IN = frozenset({"operations", "locks", "sekali", "redis", "contextlib", "asgiref"})
 #: The functions of ``threading`` that take or release a lock for their caller.
 _LOCKING = frozenset({"acquire", "release", "__enter__", "__exit__"})
@@ -21,7 +22,7 @@ _WRITING = frozenset(
 
 
 def _outwards(frame: FrameType | None) -> Iterator[tuple[str, str]]:
-    """The module and the function of each frame, from the innermost."""
+    """Yield the module and function name of each frame, starting with the innermost."""
     while frame is not None:
         yield str(frame.f_globals.get("__name__")), frame.f_code.co_name
         frame = frame.f_back
@@ -32,11 +33,14 @@ def _packages(frame: FrameType | None) -> list[str]:
 
 
 def manages_connection(frame: FrameType | None) -> bool:
-    """Whether it connects, begins or ends a transaction, or closes a cursor. These must end."""
+    """Return whether the thread is in database code that must not be interrupted.
+
+    That is code which connects, begins or ends a transaction, or closes a cursor.
+    """
     for module, function in _outwards(frame):
         if module == "django.db.backends.base.base":
             if function in ("on_commit", "run_and_clear_commit_hooks"):
-                return False  # the project's code
+                return False  # an ``on_commit`` callback is the project's code
             if function == "connect":
                 return True
         elif module in ("django.db.transaction", "psycopg.transaction"):
@@ -47,7 +51,10 @@ def manages_connection(frame: FrameType | None) -> bool:
 
 
 def orm_write(frame: FrameType | None) -> FrameType | None:
-    """The outermost call such as ``save()``. Any exception in it breaks the transaction."""
+    """Return the frame of the outermost ORM write on the stack, such as ``save()``, or None.
+
+    Any exception inside such a write breaks the transaction.
+    """
     found = None
     while frame is not None:
         is_orm = str(frame.f_globals.get("__name__")).startswith("django.db.models.")
@@ -58,7 +65,11 @@ def orm_write(frame: FrameType | None) -> FrameType | None:
 
 
 def suits_the_database(frame: FrameType | None, *, insist: bool) -> bool:
-    """Inside psycopg, an exception leaves the connection with an answer that nobody reads."""
+    """Return whether an exception at this frame would leave the database connection usable.
+
+    Inside psycopg, an exception leaves a response unread, so that place passes only with
+    ``insist``.
+    """
     return not manages_connection(frame) and (insist or "psycopg" not in _packages(frame))
 
 
@@ -70,7 +81,7 @@ def suits_other_threads(frame: FrameType | None, *, insist: bool) -> bool:
 
 
 def finalizes(frame: FrameType) -> bool:
-    """Python ignores an exception in a finalizer, so the handler would never get it."""
+    """Return whether the thread is in a finalizer, where Python would ignore an exception."""
     return any(
         function in ("__del__", "_on_unraisable") or module in ("weakref", "_weakrefset")
         for module, function in _outwards(frame)
@@ -78,10 +89,11 @@ def finalizes(frame: FrameType) -> bool:
 
 
 def _takes_lock(frame: FrameType) -> bool:
-    """The exception would arrive after ``acquire()``, and before the ``try`` that releases it.
+    """Return whether the frame seems to be taking or releasing a lock.
 
-    A lock is written in C and has no frame, so only the current line shows the call. The result
-    moves the exception by a moment, and never decides whether it comes.
+    An exception could then arrive after ``acquire()``, but before the ``try`` that releases the
+    lock. A lock is written in C and has no frame, so only the current line shows the call. A wrong
+    guess only moves the exception by a moment, and never decides whether it comes.
     """
     if frame.f_globals.get("__name__") == "threading":
         return frame.f_code.co_name in _LOCKING

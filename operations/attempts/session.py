@@ -1,7 +1,11 @@
-"""The database sessions of workers and dispatchers, and the clean state of each attempt.
+"""Sets up the database connections of workers and dispatchers, and resets them between attempts.
 
-A project changes nothing in ``DATABASES``. These processes adjust their own connections, so none
-of this reaches the project's requests.
+A project changes nothing in ``DATABASES``. These processes adjust their own connections, so the
+project's web requests are not affected.
+
+A *session* is PostgreSQL's side of a connection. Its *state* is its settings, advisory locks and
+temporary tables. To *settle* is to store an attempt's outcome, and the *fence* is the statement
+that checks the worker's claim before a commit. A *pooler* is a proxy such as PgBouncer.
 """
 
 import contextvars
@@ -48,17 +52,19 @@ UNION ALL SELECT name, value FROM unnest(%s::text[]) AS name, current_setting(na
 WHERE value <> ''
 """
 
-# DISCARD ALL would also drop the prepared statements, and cannot run in a transaction.
+# These statements reset a session. DISCARD ALL would also drop the prepared statements, and cannot
+# run in a transaction.
 _RESET = ("RESET SESSION AUTHORIZATION", "RESET ALL", "DISCARD TEMP", "UNLISTEN *")
 IN_TRANSACTION = (TransactionStatus.INTRANS, TransactionStatus.INERROR)
-#: PgBouncer keeps these for each client; the last two only if it is told to.
+#: The settings that PgBouncer tracks for each client. It must be configured to track the last two.
 _TRACKED = (
     *("TimeZone", "DateStyle", "client_encoding", "standard_conforming_strings"),
     *("application_name", "IntervalStyle", "search_path"),
 )
-#: A Celery task keeps the project's values of these.
+#: The timeouts for which a Celery task keeps the project's values, instead of the worker's.
 _QUERY_TIMEOUTS = ("lock_timeout", "statement_timeout")
-#: Settling depends on these. The order matters, since a change of user resets the role.
+#: The settings that are restored before an attempt's outcome is stored. The order matters, since a
+#: change of user resets the role.
 _FOR_SETTLING = (
     *("session_authorization", "role", "search_path", "session_replication_role"),
     *("synchronous_commit", "TimeZone", "DateStyle", "IntervalStyle", *_QUERY_TIMEOUTS),
@@ -78,13 +84,14 @@ class SessionLost(DatabaseUnavailable):
 class _Statements:
     #: Restores the state that the session had before any handler ran.
     reset: list[str]
-    #: Restores what settling needs, until the transaction ends.
+    #: Restores the settings in ``_FOR_SETTLING``, until the transaction ends.
     for_settling: str = ""
-    #: Put the worker's time-outs for queries in force, or the project's.
+    #: ``limit`` sets the worker's query timeouts, and ``lift`` restores the project's.
     limit: str = ""
     lift: str = ""
     is_lifted: bool = False
-    #: Behind a pooler: set the time-outs for one transaction, with or without those for queries.
+    #: Behind a pooler, these statements set the timeouts for one transaction. ``begin_lifted``
+    #: leaves out the query timeouts.
     begin: str = ""
     begin_lifted: str = ""
 
@@ -99,7 +106,7 @@ _on_connect: list[str] = []
 
 
 def configure(role: str) -> None:
-    """Give this process and its forks persistent connections with time-outs.
+    """Give this process and its forks persistent connections with timeouts.
 
     :param role: ``worker`` or ``dispatcher``
     """
@@ -109,12 +116,16 @@ def configure(role: str) -> None:
     db.close_pool()
     db.settings_dict.update(persistent_settings(db, role))
     db.queries_log.clear()
-    db.force_debug_cursor = True  # until the first connection, to find ``_on_connect``
+    # Log queries until the first connection is set up, in order to fill ``_on_connect``.
+    db.force_debug_cursor = True
     connection_created.connect(_set_up)
 
 
 def open_connection(db: BaseDatabaseWrapper) -> psycopg.Connection[Any]:
-    """Connect a new object of Django, in any thread of a process that is configured."""
+    """Connect ``db``, and return psycopg's connection.
+
+    This works in any thread of a process that has called :func:`configure`.
+    """
     db.force_debug_cursor = True
     db.connect()
     raw: psycopg.Connection[Any] = db.connection
@@ -126,7 +137,7 @@ def reset_statement(raw: psycopg.Connection[Any]) -> str:
 
 
 def reset(raw: psycopg.Connection[Any]) -> None:
-    """Undo whatever the project's code has changed in the session, if it has had the session."""
+    """Reset the session, if the project's code has used it since the last reset."""
     if session_changes.of(raw).is_used:
         send(raw, reset_statement(raw))
         _note_reset(raw)
@@ -142,7 +153,10 @@ def is_lifted(raw: psycopg.Connection[Any]) -> bool:
 
 
 def set_timeouts(raw: psycopg.Connection[Any], *, lifted: bool) -> None:
-    """Outside a transaction: give queries the project's time-outs, or else the worker's."""
+    """Set the project's query timeouts if ``lifted``, or else the worker's.
+
+    Call this outside a transaction.
+    """
     own = _statements[raw]
     if own.lift and own.is_lifted != lifted:
         send(raw, own.lift if lifted else own.limit)
@@ -183,7 +197,7 @@ def _adjust(connection: BaseDatabaseWrapper) -> None:
         "lock_timeout": conf.DATABASE_LOCK_TIMEOUT,
         "idle_in_transaction_session_timeout": conf.DATABASE_IDLE_IN_TRANSACTION_TIMEOUT,
         "statement_timeout": conf.DATABASE_STATEMENT_TIMEOUT,
-        # Stops the query of a process that was killed, which would keep its locks.
+        # Have PostgreSQL stop the query of a killed process, so that its locks are released.
         "client_connection_check_interval": 0 if on_windows else 1,
     }
     if conf.SEKALI_ROLE == "worker":
@@ -216,7 +230,7 @@ def _remember(db: BaseDatabaseWrapper, statements: _Statements) -> None:
 
 
 def settling(raw: psycopg.Connection[Any]) -> str:
-    """The statement that brings back the present values of what settling depends on."""
+    """Return SQL that restores the current values of ``_FOR_SETTLING`` for one transaction."""
     return restoring(raw, _FOR_SETTLING, is_local=True)
 
 
@@ -231,7 +245,8 @@ def _setting(settings: dict[str, str | None], *, is_local: bool) -> str:
 
 
 def _resetting(raw: psycopg.Connection[Any]) -> list[str]:
-    # PostgreSQL does not list settings with names like ``app.tenant``.
+    # ``pg_settings`` omits custom settings such as ``app.tenant``, so look for their names in the
+    # SQL that the project ran on connecting.
     custom = {name for sql in _on_connect for name in re.findall(r"\w+(?:\.\w+)+", sql)}
     restore = "".join(
         f", set_config({quote(name)}, {quote(value)}, false)"
@@ -241,7 +256,11 @@ def _resetting(raw: psycopg.Connection[Any]) -> list[str]:
 
 
 def _resetting_pooled(db: BaseDatabaseWrapper) -> list[str]:
-    """Restores what this client has asked for. The session's settings may be another client's."""
+    """Return the statements that reset a connection behind a pooler.
+
+    They restore what this client has asked for, since the session's current settings may be another
+    client's.
+    """
     own = {name: db.connection.info.parameter_status(name) for name in _TRACKED}
     own["role"] = db.settings_dict["OPTIONS"].get("assume_role")
     sets = filter(_IS_SET.match, _on_connect)
@@ -249,7 +268,11 @@ def _resetting_pooled(db: BaseDatabaseWrapper) -> list[str]:
 
 
 def _with_deadline(db: BaseDatabaseWrapper, name: str) -> AbstractContextManager[None]:
-    """For one method. The queries of a handler and of its hooks have only its time limits."""
+    """Return a context in which the method ``name`` of ``db`` gives up on a hanging database.
+
+    Only that method gets a deadline. The queries of a handler and its ``on_commit`` callbacks are
+    bounded only by the handler's time limits.
+    """
     method = getattr(db, name)
 
     def bounded() -> None:
@@ -257,7 +280,7 @@ def _with_deadline(db: BaseDatabaseWrapper, name: str) -> AbstractContextManager
         if raw is not None and raw.pgconn.transaction_status in IN_TRANSACTION:
             with deadline.unless_busy():
                 method()
-        else:  # mostly the last statement has taken the COMMIT along
+        else:  # no transaction is open, usually because the last statement included the COMMIT
             method()
 
     return closing.replaced(db, name, bounded)
@@ -272,9 +295,10 @@ class Session:
         self._rollbacks: list[bool] = []
         self._pid = os.getpid()
         self._is_lifted = self._has_middleware_state = self._may_reconnect = False
-        #: The connection has ended while it had state.
+        #: True if the connection has ended while it may have had settings or locks.
         self._is_lost = False
-        #: What the handler got when it tried to go on after that. It ends the attempt.
+        #: The error that the handler got when it tried to continue after losing such a connection.
+        #: The error ends the attempt, even if the handler catches it.
         self.refusal: SessionLost | None = None
 
     @property
@@ -297,7 +321,7 @@ class Session:
 
     @property
     def may_commit_early(self) -> bool:
-        """Whether a statement may take the COMMIT along, which ``atomic()`` would send next."""
+        """Whether the COMMIT may be sent with the last statement, instead of by ``atomic()``."""
         is_plain = getattr(self.db.commit, "__func__", None) is BaseDatabaseWrapper.commit
         hooks = (hook for _, hook, _ in commit_hooks(self.db))
         is_awaited = any(hasattr(hook, "needs_djangos_commit") for hook in hooks)
@@ -305,7 +329,7 @@ class Session:
 
     @property
     def ends_with_commit(self) -> bool:
-        """Whether the commit leaves only the claim's own hook to run, and a plain reset."""
+        """Whether only Sekali's own ``on_commit`` callback and a plain reset follow the commit."""
         is_plain = not (session_changes.of(self._raw()).is_changed or tenants.has_tenant(self.db))
         return is_plain and len(commit_hooks(self.db)) == 1
 
@@ -316,7 +340,7 @@ class Session:
 
     @contextmanager
     def resetting_behind_commit(self) -> Iterator[None]:
-        """If a statement of this block takes the COMMIT along, the reset shares its round trip."""
+        """If a statement in the block sends the COMMIT, reset the session in that round trip."""
         raw = self._raw()
         after_commit = self.db.sekali_after_commit = AfterCommit(_statements[raw].reset_in_pipeline)
         try:
@@ -327,7 +351,7 @@ class Session:
             _note_reset(raw)
 
     def run(self, handler: Callable[[], T]) -> T:
-        """Run a handler so that it leaves nothing behind for the next one."""
+        """Run a handler in isolation, so that it leaves no state behind for the next handler."""
 
         def isolated() -> T:
             translation.deactivate()
@@ -343,7 +367,8 @@ class Session:
             ):
                 return handler()
 
-        caches.all()  # cache clients created in the copied context would not be reused
+        # Create the cache clients now. Those created in the copied context would not be reused.
+        caches.all()
         try:
             return contextvars.copy_context().run(isolated)
         finally:
@@ -352,7 +377,10 @@ class Session:
             self.clean_up()
 
     def handling(self) -> AbstractContextManager[None]:
-        """Surrounds the handler. The state to return to must be known before it runs."""
+        """Record the session's clean state, and return the context to run the handler in.
+
+        Inside the context, a reconnection is checked, and the new session is prepared likewise.
+        """
         self._hand_over()
         connect = self.db.connect
 
@@ -375,7 +403,10 @@ class Session:
         return (raw := self.db.connection) is not None and session_changes.of(raw).has_state
 
     def _may_close(self) -> bool:
-        """A handler may give up its own state by closing the connection, but not middleware's."""
+        """Return whether ``close()`` may go ahead, and note if that loses the session's state.
+
+        A handler may give up its own state by closing the connection, but not middleware's.
+        """
         if self._has_state():
             if self.db.connection.closed:
                 self._is_lost = True
@@ -385,8 +416,9 @@ class Session:
         return True
 
     def check_state(self) -> None:
-        """
-        :raises SessionLost: the attempt must not go on with another connection
+        """Check that the attempt has not lost a connection on whose state it may rely.
+
+        :raises SessionLost: the attempt must not continue on another connection
         """
         if self._is_lost and not self._may_reconnect and os.getpid() == self._pid:
             self.refusal = SessionLost(
@@ -397,7 +429,10 @@ class Session:
 
     @contextmanager
     def reconnecting(self) -> Iterator[None]:
-        """This block needs none of the session's state. It saves a finished call from a repeat."""
+        """Let the block use a new connection, even if the session's state was lost.
+
+        Storing a finished step needs none of that state, and keeps the step from running again.
+        """
         self._may_reconnect = True
         try:
             yield
@@ -408,7 +443,7 @@ class Session:
 
     @contextmanager
     def without_timeouts(self) -> Iterator[None]:
-        """Until the attempt ends, queries have the project's time-outs and not the worker's."""
+        """Give queries the project's timeouts instead of the worker's, until the attempt ends."""
         self._is_lifted = True
         persistently(self._set_timeouts)
         yield
@@ -420,7 +455,7 @@ class Session:
 
     @contextmanager
     def transaction(self, step: str) -> Iterator[None]:
-        """A plain ``transaction.atomic()``, with time-outs also behind a pooler."""
+        """Run the block in ``transaction.atomic()``, with timeouts even behind a pooler."""
         with (
             _with_deadline(self.db, "_commit"),
             _with_deadline(self.db, "_rollback"),
@@ -439,7 +474,7 @@ class Session:
         return own.begin_lifted if self._is_lifted else own.begin
 
     def before_commit(self, step: str) -> None:
-        """The place where ``operations.testing`` simulates a crash."""
+        """Do nothing. ``operations.testing`` overrides this method to simulate a crash."""
 
     def on_commit(self, function: Callable[[], None]) -> None:
         """Like ``transaction.on_commit``, but a test's own transaction does not count."""
@@ -449,21 +484,29 @@ class Session:
             function()
 
     def before_fence(self, *, is_last: bool) -> None:
-        """Keep what the handler has set from the statement that settles, and from other clients."""
+        """Undo the handler's settings, before the last statements of its transaction.
+
+        The settings must affect neither the storing of the outcome nor a pooler's other clients.
+        """
         self.db.validate_no_broken_transaction()
         if sql := self.sql_before_fence(is_last=is_last):
             self._send(sql)
-            if self._begin():  # a rollback would undo the reset, so one still follows
+            # Behind a pooler, the session is now reset. It stays marked as used, so another reset
+            # follows, because a rollback would undo this one.
+            if self._begin():
                 session_changes.of(self._raw()).has_state = False
             if tenants.has_tenant(self.db):
                 tenants.set_search_path(self.db, with_public=is_last)
 
     def sql_before_fence(self, *, is_last: bool) -> str:
-        """Mostly there is none. Deferred triggers run first, so that they see the settings.
+        """Return the SQL that undoes the handler's settings, which is usually empty.
 
-        A changed role or search path must not keep the last transaction from settling. It is set
-        aside only until the commit, because locks and settings must last for ``on_commit`` hooks
-        and middleware. A pooler, though, passes the session on at the commit.
+        The SQL first fires deferred triggers, so that they still see those settings.
+
+        A changed role or search path must not keep the last transaction from storing the outcome.
+        Such settings are overridden only until the commit, because locks and settings must last for
+        ``on_commit`` callbacks and middleware. Behind a pooler, the session is reset fully, since
+        it passes to another client at the commit.
         """
         own, begin, raw = self._statements(), self._begin(), self._raw()
         if not (begin or (is_last and session_changes.of(raw).is_changed)):
@@ -474,10 +517,10 @@ class Session:
         return f"{first}; {reset_statement(raw) + begin if begin else own.for_settling}"
 
     def clean_up(self) -> None:
-        """Reset the default connection, and close all that a handler may have left unusable."""
+        """Reset the default connection, or close it if that fails. Close all other connections."""
         for db in connections.all(initialized_only=True):
             if not db.force_debug_cursor:
-                db.queries_log.clear()  # it grows with DEBUG
+                db.queries_log.clear()  # with DEBUG, the query log grows with every attempt
             if db.connection is not None and not (db is self.db and self._can_be_kept()):
                 close_at_once(db)
 
@@ -498,33 +541,37 @@ class Session:
             tenants.set_search_path(self.db)
 
     def remember_settings(self) -> None:
-        """Take the session's present settings as those to return to."""
+        """Record the session's current settings as those that a reset restores."""
         raw = self._raw()
         with self.db.wrap_database_errors:
             _remember(self.db, _Statements(_resetting(raw), settling(raw)))
 
     def keep_alive(self) -> None:
-        """From the heartbeat's thread: restart the server's timer for an idle transaction.
+        """Restart PostgreSQL's timer for an idle transaction, by sending an empty query.
 
-        So a live handler may wait as long as it likes, while a frozen process loses its locks.
-        An empty query takes no snapshot, and Django and its wrappers never see it.
+        The heartbeat thread calls this. A live handler may thus wait as long as it likes, while a
+        frozen process loses its locks. An empty query takes no snapshot, and Django and its
+        wrappers never see it.
         """
         if (raw := self.db.connection) is None:
             return
-        # Psycopg holds its lock during a query or a commit. Its execute() would wait for that,
-        # and might then begin a new transaction.
+        # Skip a connection that is in a query or a commit, during which psycopg holds this lock.
+        # Psycopg's ``execute()`` would wait for the lock, and might then begin a new transaction.
         if not raw.lock.acquire(blocking=False):
             return
         try:
             is_idle = raw.pgconn.transaction_status in IN_TRANSACTION
-            with suppress(psycopg.Error):  # a pipeline; or dead, which the handler will notice
-                if is_idle and self.db.connection is raw:  # among threads, it may be another's
+            # Sending fails in pipeline mode, or on a dead connection, which the handler will
+            # notice.
+            with suppress(psycopg.Error):
+                # On a threaded worker, the connection may have passed to another attempt.
+                if is_idle and self.db.connection is raw:
                     _send_locked(raw, "")
         finally:
             raw.lock.release()
 
     def execute(self, sql: str, parameters: Any = None) -> psycopg.Cursor[Any]:
-        """Run a statement past Django's wrappers. This also works from an ``async`` handler."""
+        """Run a statement, bypassing Django's wrappers. This also works in an ``async`` handler."""
         with self.db.wrap_database_errors, deadline.unless_busy():
             return psycopg.ClientCursor(self._raw()).execute(sql, parameters)
 

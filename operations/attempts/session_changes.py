@@ -1,11 +1,11 @@
-"""Whether the project's SQL may have changed a database session.
+"""Guesses whether the project's SQL has changed a database session, as ``SET`` or a lock does.
 
 A statement counts as a change unless it is known to be harmless: it reads or writes rows, and calls
-only functions that PostgreSQL declares free of side effects. That covers what the ORM writes. A
-table or view with code of its own is judged in ``hidden_changes``.
+only functions that PostgreSQL declares free of side effects. That covers what the ORM writes.
+``hidden_changes`` judges tables and views that run code of their own, such as triggers.
 
-This is a guess. It tells whether an attempt can go on with another connection, and whether a Celery
-task's session may serve the next task. The reset between two attempts does not depend on it.
+The guess decides whether an attempt can continue on another connection, and whether a Celery task's
+connection may serve the next task. The reset between two attempts does not depend on the guess.
 """
 
 import enum
@@ -22,7 +22,8 @@ from psycopg.sql import Composable
 
 from operations.attempts import closing, hidden_changes
 
-#: The words that may stand before a bracket. A function in SQL or PL/pgSQL can do anything.
+#: Finds the keywords and function names that are harmless before a "(". Volatile functions are left
+#: out, and so are the project's functions in SQL or PL/pgSQL, which can do anything.
 _HARMLESS_WORDS = """
 SELECT word FROM pg_get_keywords() UNION SELECT proname::text FROM pg_proc
 EXCEPT SELECT proname::text FROM pg_proc JOIN pg_language ON pg_language.oid = prolang
@@ -43,7 +44,7 @@ _LOCAL_SETTING = re.compile(
     r"(?:^|(?<=;))\s*set\s+(?:local|constraints|transaction)\b"
     r"|\bset_config\((?:\s*(?:'[^']*'|%s|%\(\w+\)s)\s*,){2}\s*true\s*\)"
 )
-#: A table or an alias, whose columns may follow in brackets.
+#: Matches a table or alias that a column list may follow, which would look like a function call.
 _TABLE = re.compile(r'\b(?:(insert)\s+into|(copy)|as)\s+[\w."]+')
 _CALL = re.compile(r'(?<![\w$."])(?:pg_catalog\.)?([\w$."]++)\s*\(')
 _ON_ROWS = re.compile(
@@ -51,7 +52,7 @@ _ON_ROWS = re.compile(
     r"|begin|commit|rollback|savepoint|release)\b)"
 )
 _LOOKS_LIKE_ROWS = re.compile(r"\b(?:into|pg_settings)\b")
-#: What Django, django-tenants, Sekali and the usual receivers of ``connection_created`` set.
+#: The settings made by Django, django-tenants, Sekali and usual ``connection_created`` receivers.
 _USUAL = (
     "time ?zone|role|search_path|application_name|synchronous_commit|constraints|transaction"
     "|(?:statement|lock|idle_in_transaction_session)_timeout"
@@ -75,7 +76,8 @@ def reach_of(sql: str) -> Reach:
 
 
 def _reach_among(sql: str, harmless: set[str], changing: set[str]) -> Reach:
-    # A comment can hide a call, and what looks like a comment may be in a string. So both count.
+    # Check the SQL both with and without its comments. A comment can hide a function call, and what
+    # looks like a comment may be part of a string.
     if (bare := hidden_changes.COMMENT.sub(" ", sql)) != sql:
         sql = f"{sql};{bare}"
     text, local_settings = _LOCAL_SETTING.subn("select ", sql.lower())
@@ -91,7 +93,7 @@ def _reach_among(sql: str, harmless: set[str], changing: set[str]) -> Reach:
     return Reach.SESSION
 
 
-#: The ORM repeats its statements, so most were seen before.
+#: Caches the result for each SQL text, since the ORM repeats its statements.
 _remembered_reach = lru_cache(1000)(reach_of)
 LONGEST_REMEMBERED = 4000
 
@@ -101,10 +103,10 @@ def reach(sql: str) -> Reach:
 
 
 def undone_by_reset(raw: psycopg.Connection[Any]) -> Callable[[str], bool] | None:
-    """Return a test of whether a statement and a reset leave a session of this database as new.
+    """Return a function that tells whether a reset removes every trace of an SQL statement.
 
-    A setting such as ``app.tenant`` reads as ``''`` instead of NULL ever after, even if it was set
-    for one transaction.
+    For example, a reset can't undo a custom setting such as ``app.tenant``. That reads as ``''``
+    instead of NULL ever after, even if it was set for one transaction.
 
     :returns: None if the database has a login trigger, whose settings a reset would undo
     """
@@ -131,13 +133,14 @@ def _harmless_words(raw: psycopg.Connection[Any]) -> set[str]:
 class Changes:
     """What has happened to one session since its last reset."""
 
-    #: django-tenants sets its search path again on any other session.
+    #: The connection uses django-tenants. Its search path doesn't count as state, because the
+    #: library sets the path again on any other session.
     has_tenant: bool = False
-    #: The project's code has had the session, so it must be reset. This one is no guess.
+    #: The project's code has had the session, so it must be reset. This flag is not a guess.
     is_used: bool = False
-    #: Its settings may differ from those that settling needs.
+    #: The session's settings may differ from those needed to store the attempt's outcome.
     is_changed: bool = False
-    #: The code that runs on it may rely on a setting, a lock or a temporary table.
+    #: The code that uses the session may rely on a setting, a lock or a temporary table.
     has_state: bool = False
 
     def note(self, sql: str) -> None:
@@ -159,9 +162,9 @@ def of(raw: psycopg.Connection[Any]) -> Changes:
 
 
 def watch(raw: psycopg.Connection[Any], *, has_tenant: bool) -> None:
-    """Start to note what runs on this connection, through Django or past it.
+    """Start to examine the SQL that runs on this connection, through Django or through psycopg.
 
-    Sekali's own statements are left out, because it makes their cursors without the factory.
+    Sekali's own statements are left out, because their cursors don't come from ``cursor_factory``.
     """
     if not _harmless:
         _changing.update(hidden_changes.relations(raw))
@@ -173,14 +176,18 @@ def watch(raw: psycopg.Connection[Any], *, has_tenant: bool) -> None:
 
 
 def watching_iterators(db: Any) -> AbstractContextManager[None]:
-    """Django makes the cursor of ``iterator()`` without the connection's factory."""
+    """Return a context in which the SQL of ``QuerySet.iterator()`` is examined too.
+
+    Django makes that cursor without the connection's ``cursor_factory``.
+    """
     chunked_cursor = db.chunked_cursor
 
     def noting_cursor() -> Any:
         cursor = chunked_cursor()
 
         def execute(sql: Any, params: Any = None) -> Any:
-            del cursor.execute  # it runs one statement, and should be freed without a collection
+            # The cursor runs only one statement. Removing the wrapper breaks a reference cycle.
+            del cursor.execute
             of(db.connection).note(text_of(sql, db.connection))
             return cursor.execute(sql, params)
 
@@ -196,7 +203,8 @@ def text_of(query: Any, raw: psycopg.Connection[Any]) -> str:
     return query.decode(errors="replace") if isinstance(query, bytes) else str(query)
 
 
-@lru_cache(16)  # instrumentation may make a class for each connection
+# The cache is bounded, because instrumentation may make a cursor class for each connection.
+@lru_cache(16)
 def _noting(base: Any) -> Any:
     class Cursor(base):  # type: ignore[misc]
         __slots__ = ()

@@ -1,15 +1,16 @@
-"""The soft time limit interrupts a handler, and no other code of the worker.
+"""Makes the soft time limit interrupt a handler, and no other code of the worker.
 
-Celery raises ``SoftTimeLimitExceeded`` wherever the process is when the signal arrives. The signal
-may arrive late. Then the exception would hit the settling of this attempt, an attempt at another
-operation, or a child process that waits for work.
+Celery raises ``SoftTimeLimitExceeded`` wherever the process is when the signal arrives. A late
+signal would hit the code that stores this attempt's outcome, an attempt at another call, or a child
+process that waits for work.
 
-A process with one attempt calls :func:`expire` from a signal's handler. A process with many calls
-:meth:`Timer.interrupt` from another thread. The functions here concern the calling thread.
+A process that runs one attempt at a time calls :func:`expire` from a signal handler. A threaded
+process calls :meth:`Timer.interrupt` from another thread. The module's functions concern the
+calling thread.
 
-Neither raises in the middle of a query, which would leave the connection unusable. The query is
-cancelled instead, and the exception takes the place of its error, or of the next query. A write of
-the ORM gets a moment to finish, so that the handler's transaction stays usable.
+Neither way raises in the middle of a query, which would leave the connection unusable. The query is
+cancelled instead, and the exception replaces the query's error, or the next query. An ORM write
+gets a moment to finish, so that the handler's transaction stays usable.
 """
 
 import _thread
@@ -40,13 +41,15 @@ log = logs.get_logger(__name__)
 
 #: Seconds after the limit for which a query may go on, since cancelling it aborts its transaction.
 QUERY_GRACE = 0.25
-#: Seconds after the limit for which a handler may stay in a call to Sekali, and in psycopg.
+#: Seconds after the limit for which the interruption waits while the handler is inside Sekali's
+#: code (``PATIENCE``) or inside psycopg (``DATABASE_PATIENCE``).
 PATIENCE, DATABASE_PATIENCE = 1.0, 5.0
-#: And in a write of the ORM, such as ``save()``.
+#: Seconds after the limit for which the interruption waits for an ORM write, such as ``save()``.
 WRITE_PATIENCE = 1.0
 
 
-#: A frame and its instruction. Not the frame's id, which the next call of its function may get.
+#: Where a thread is: a frame and its instruction. The frame itself is kept, because the next call
+#: of the same function may reuse its id.
 _Place = tuple[FrameType | None, int]
 
 
@@ -56,24 +59,25 @@ class Timer:
     def __init__(self) -> None:
         self._thread = threading.get_ident()
         self.began = time.monotonic()
-        #: When the clock started, and since when it stands still.
+        #: When the clock started, and when it was paused, or None while it runs.
         self._clock: tuple[float, float | None] = self.began, None
-        #: While another thread holds it, the attempt cannot leave its handler. A finalizer
-        #: may make a query at any moment, and so take it a second time.
+        #: While another thread holds this lock, the attempt cannot leave its handler. The lock is
+        #: reentrant, because a finalizer may make a query at any moment, and so take it again.
         self.lock = threading.RLock()
-        #: The frames that the lock's holder has looked at.
+        #: Keeps alive the frames that the lock's holder has inspected; see :meth:`_holding`.
         self._seen: list[FrameType | None] = []
         self.handler_is_running = False
-        #: The limit has expired, and the handler has not been told.
+        #: True while the limit has expired, but the exception has not been raised in the handler.
         self.is_pending = False
         self.has_fired = self.is_signalled = self.repeats_signal = False
         self._expired_at, self._cancelled_at = math.inf, -math.inf
         #: Where another thread has injected the exception.
         self._injected_at: _Place | None = None
         self.cancel: Callable[[], object] | None = None
-        #: The connection for whose answer the thread waits.
+        #: The connection on which the attempt's thread is waiting for a query, if any.
         self.query: psycopg.Connection[Any] | None = None
-        #: The details of the attempt, and its limit in seconds.
+        #: The attempt's details, in which :meth:`fire` notes an interruption, and the limit in
+        #: seconds.
         self.recording: tuple[dict[str, Any], float] | None = None
 
     @property
@@ -83,7 +87,7 @@ class Timer:
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
-        """This block does not count against the time limits."""
+        """Pause the clock, so that the block does not count against the time limits."""
         started, stopped = self._clock = self._clock[0], time.monotonic()
         try:
             yield
@@ -105,9 +109,10 @@ class Timer:
             self._expired_at, self.is_pending = time.monotonic(), True
 
     def interrupt(self) -> None:
-        """From another thread: tell the handler. Call it again until ``has_fired`` is set.
+        """Try to raise ``SoftTimeLimitExceeded`` in the handler, from another thread.
 
-        Python raises the exception when the thread next runs Python code, so not during a sleep.
+        The moment may be unsafe, so call this again until ``has_fired`` is set. Python raises the
+        exception when the handler's thread next runs Python code, and thus not during a sleep.
         """
         with self._holding():
             if self.has_fired:
@@ -123,7 +128,7 @@ class Timer:
             elif (
                 self.suits_the_database(frame)
                 and safe_points.suits_other_threads(frame, insist=self.overdue > PATIENCE)
-                # The thread may have had a turn meanwhile.
+                # Make sure that the handler's thread has not moved on during these checks.
                 and _place(self._look()) == place
             ):
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(
@@ -135,14 +140,15 @@ class Timer:
                 self._cancel_query()
 
     def repeat_signal(self) -> None:
-        """The signal came at a bad moment. Have another thread send it at a better one."""
+        """Start a thread that sends the signal again once the handler can be interrupted."""
         self.repeats_signal = True
-        # ``threading`` takes locks that the interrupted code may hold.
+        # Use ``_thread``, because ``threading`` takes locks that the interrupted code may hold.
         _thread.start_new_thread(self._keep_signalling, ())
 
     def _keep_signalling(self) -> None:
         while True:
-            # Each signal restarts psycopg's wait, which must end for the signal to be handled.
+            # Signal less often during a query. Each signal restarts psycopg's wait, which must end
+            # for the signal to be handled.
             time.sleep(0.01 if self.query is None else QUERY_GRACE / 2)
             with self._holding():
                 if not (self.is_pending and self.handler_is_running):
@@ -153,7 +159,7 @@ class Timer:
                     self._cancel_query()
 
     def fire_again(self) -> None:
-        """Python has discarded the exception, so the handler still has not been told."""
+        """Have the exception raised again, because Python has discarded it in a finalizer."""
         with self.lock:
             self.is_pending, self.has_fired, self._injected_at = True, False, None
         if self.is_signalled:
@@ -185,7 +191,10 @@ class Timer:
         return safe_points.orm_write(frame) if self.overdue < WRITE_PATIENCE else None
 
     def _cancel_query(self) -> None:
-        """The caller holds the lock, so the request cannot hit a later query."""
+        """Cancel the handler's running query, once its grace period is over.
+
+        The caller must hold the lock, so that the cancellation cannot hit a later query.
+        """
         raw, frame = self.query, self._look()
         is_due = min(self.overdue, time.monotonic() - self._cancelled_at) > QUERY_GRACE
         is_spared = safe_points.manages_connection(frame) or self.spared_write(frame)
@@ -198,7 +207,7 @@ class Timer:
         self.is_pending, self.has_fired = False, True
         if self.recording is not None:
             details, seconds = self.recording
-            # A signal can also interrupt a task that has no limit, and JSON has no infinity.
+            # Store None if a signal has interrupted a task without a limit: JSON has no infinity.
             details["soft_time_limit"] = seconds if math.isfinite(seconds) else None
 
     def allow(self, handler_is_running: bool) -> bool:
@@ -226,20 +235,24 @@ def timer() -> Timer:
 
 
 def reset() -> None:
-    """A new attempt starts: forget a signal that was meant for an earlier one."""
+    """Give this thread a new timer, so that a signal for an earlier attempt is forgotten."""
     _current.timer = Timer()
 
 
 @contextmanager
 def recorded(details: dict[str, Any], seconds: float) -> Iterator[None]:
-    """Note an interruption in the attempt's details and in the log: the handler may swallow it."""
+    """Record in ``details`` and in the log if the soft time limit interrupts the block.
+
+    The handler may swallow the exception, which would otherwise leave no trace.
+    """
     own = timer()
     previous, own.recording = own.recording, (details, seconds)
     try:
         yield
     finally:
         own.recording = previous
-        if "soft_time_limit" in details:  # not before: logging is not safe in a signal's handler
+        # Log only now, because logging is not safe in a signal handler.
+        if "soft_time_limit" in details:
             log.warning("soft_time_limit_exceeded", extra={"seconds": details["soft_time_limit"]})
 
 
@@ -250,7 +263,7 @@ def _interrupt() -> NoReturn:
 
 @cache
 def watch_queries() -> None:
-    """Let the limit interrupt any of this process's queries through psycopg, cleanly."""
+    """Patch psycopg so that the limit can interrupt a query without breaking its connection."""
     wait = psycopg.Connection.wait
 
     @wraps(wait)
@@ -273,7 +286,7 @@ def watch_queries() -> None:
         finally:
             own.query = None
             if own.is_pending:
-                with own.lock:  # a request to cancel may be on its way
+                with own.lock:  # wait for another thread that may be cancelling this query
                     pass
 
     psycopg.Connection.wait = watched_wait  # type: ignore[method-assign,assignment]
@@ -282,7 +295,10 @@ def watch_queries() -> None:
 
 
 def _on_unraisable(report: Callable[[Any], object], unraisable: Any) -> None:
-    """Python discards an exception in a finalizer, such as that of an abandoned generator."""
+    """Retry an interruption that Python has discarded, and report any other unraisable error.
+
+    Python discards an exception in a finalizer, such as that of an abandoned generator.
+    """
     if unraisable.exc_type is SoftTimeLimitExceeded and timer().has_fired:
         timer().fire_again()
     else:
@@ -290,7 +306,10 @@ def _on_unraisable(report: Callable[[Any], object], unraisable: Any) -> None:
 
 
 def _interrupt_after(own: Timer, write: FrameType) -> None:
-    """In a loop of writes, another thread would hardly ever find this one between two of them."""
+    """Raise ``SoftTimeLimitExceeded`` as soon as the ORM write in the frame ``write`` returns.
+
+    In a loop of writes, another thread would hardly ever catch the handler between two writes.
+    """
 
     def on_event(frame: FrameType, event: str, _: object) -> None:
         if frame is write and event == "return":
@@ -315,7 +334,11 @@ def _interrupt_between_queries(own: Timer, raw: psycopg.Connection[Any]) -> None
 
 @contextmanager
 def blamed() -> Iterator[None]:
-    """A handler that has caught the exception may find that it has aborted its transaction."""
+    """Turn an aborted transaction's error into ``SoftTimeLimitExceeded`` if the limit has fired.
+
+    The interruption may have aborted the transaction. A handler that catches it then fails at its
+    next query, with an error that hides the cause.
+    """
     try:
         yield
     except (TransactionManagementError, InternalError) as error:
@@ -343,10 +366,12 @@ def enforced() -> Iterator[None]:
 
 @contextmanager
 def postponed() -> Iterator[Callable[[], AbstractContextManager[None]]]:
-    """The limit does not interrupt this block, except where it uses what is yielded.
+    """Keep the limit from interrupting the block. Call :func:`raise_if_expired` afterwards.
 
     An interruption while a transaction begins or ends leaves the connection in a state that Django
-    does not know, and a COMMIT whose answer nobody reads. Call :func:`raise_if_expired` afterwards.
+    does not know, or the response to a COMMIT unread.
+
+    The yielded function returns a context that allows interruptions again, for a part of the block.
     """
     own = timer()
     was_running = own.allow(False)
@@ -358,9 +383,11 @@ def postponed() -> Iterator[Callable[[], AbstractContextManager[None]]]:
 
 @contextmanager
 def cancelling(cancel: Callable[[], object]) -> Iterator[None]:
-    """The thread waits for work elsewhere, which :meth:`Timer.interrupt` stops with ``cancel``.
+    """Make :meth:`Timer.interrupt` call ``cancel`` in this block, instead of raising.
 
-    :raises SoftTimeLimitExceeded: it did so, and the block ended with an error
+    This is for a thread that waits for work elsewhere, such as a coroutine on the event loop.
+
+    :raises SoftTimeLimitExceeded: ``cancel`` was called, and the block ended with an error
     """
     own, was_cancelled = timer(), False
 
@@ -382,18 +409,16 @@ def cancelling(cancel: Callable[[], object]) -> Iterator[None]:
 
 
 def raise_if_expired() -> None:
-    """
-    :raises SoftTimeLimitExceeded: a handler is running, and its limit expired while postponed
-    """
+    """Raise ``SoftTimeLimitExceeded`` if a running handler's limit expired while postponed."""
     own = timer()
     if own.handler_is_running and own.is_pending:
         _interrupt()
 
 
 def expire() -> None:
-    """The soft time limit has expired. The signal's handler calls this.
+    """Note that the soft time limit has expired. The signal handler calls this.
 
-    :raises SoftTimeLimitExceeded: a handler is running
+    :raises SoftTimeLimitExceeded: a handler is running, and can safely be interrupted now
     """
     own = timer()
     if own.has_fired and own.repeats_signal:

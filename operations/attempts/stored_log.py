@@ -1,4 +1,4 @@
-"""Keeps what a handler logs, for the operation's page.
+"""Stores what a handler logs, for the call's page in the admin.
 
 The log is stored after the attempt has ended. The heartbeat also stores a long attempt's log so
 far, because that attempt may hang or be killed.
@@ -24,14 +24,15 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: Characters that are kept of the beginning of a log, and as many of its end.
+#: A long log keeps this many characters from its beginning, and as many from its end.
 HALF = 16_000
 #: Characters that are kept of one record.
 LONGEST_RECORD = 8_000
-#: The timeline already shows what these report. Celery's tracer would add a task's result.
+#: These loggers' records are not stored. The call's timeline already shows what they report, and
+#: Celery's tracer would add the task's result.
 _OWN_LOGGERS = ("operations.", "locks.", "sekali.", "celery.app.trace.")
 
-#: A log is not worth waiting for the disk.
+#: Inserts a log. The commit doesn't wait for the disk, since a log is not worth that delay.
 _STORE = """
 INSERT INTO operations_attemptlog (operation_id, attempt, started_at, text)
 SELECT %(id)s, %(attempt)s, %(started_at)s, %(text)s
@@ -41,8 +42,9 @@ _DELETE_EARLIER = """
 DELETE FROM operations_attemptlog WHERE operation_id = %(id)s AND started_at = %(started_at)s
 """
 _REPLACE = f"WITH earlier AS ({_DELETE_EARLIER}) {_STORE}"
-#: The time-outs keep the heartbeat going. Without the claim nothing is written, so a late
-#: statement neither replaces the whole log nor brings back a log that has been erased.
+#: Replaces the log of a running attempt. Short timeouts keep the heartbeat thread from blocking.
+#: Nothing is written without the claim, so a late statement neither replaces the final log nor
+#: brings back a log that has been erased.
 _STORE_SO_FAR = f"""
 SET LOCAL lock_timeout = '50ms'; SET LOCAL statement_timeout = '1s';
 WITH held AS (
@@ -103,7 +105,7 @@ class StoredLog:
             self._stored = added
 
     def store(self, row: ClaimedRow) -> None:
-        """Never fails the attempt."""
+        """Store the final log. A database error is only logged, and never fails the attempt."""
         if not self._first:
             return
         try:
@@ -132,17 +134,17 @@ class _Collector(logging.Handler):
             text = redact(str(record.msg), TEXT_LIMIT)
         clock = time.strftime("%H:%M:%S", time.gmtime(record.created))
         line = f"{clock}.{int(record.msecs):03d} {record.levelname} {record.name}: {text}"
-        # Indented, so that no text can pass for another record.
+        # Indent continuation lines, so that logged text can't pass for another record.
         line = visible(line[: LONGEST_RECORD + 1]).replace("\n", "\n    ")
         stored.add(line[:LONGEST_RECORD] + ("…\n" if len(line) > LONGEST_RECORD else "\n"))
 
 
-#: There is only one, because a logger ignores a handler that it already has.
+#: A single instance makes :func:`listen` safe to repeat: a logger ignores a handler that it has.
 _collector = _Collector()
 
 
 def listen() -> None:
-    """Receive each record that the project's logging lets through. Only workers call this."""
+    """Start to collect the records that the project's loggers emit. Only workers call this."""
     if not conf.SEKALI_STORE_LOGS:
         return
     root = logging.getLogger()

@@ -1,4 +1,7 @@
-"""The schema that django-tenants keeps on Django's connection object, beyond any ``RESET``."""
+"""Restores the tenant of django-tenants between attempts.
+
+The library keeps the tenant on Django's connection object, where SQL's ``RESET`` can't reach it.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -30,7 +33,7 @@ def restored() -> Iterator[None]:
 
 
 def forget_search_path(db: Any) -> None:
-    """The session is another one now. The library sets the path again at the next cursor."""
+    """Make django-tenants set the search path at the next cursor, after a change of connection."""
     db.set_tenant(db.tenant, db.include_public_schema)
 
 

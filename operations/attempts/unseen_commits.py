@@ -1,7 +1,7 @@
-"""Applies ``invalidates=`` where no transaction of Sekali's does.
+"""Applies ``invalidates=`` for writes that commit outside Sekali's own transactions.
 
-A handler that is not atomic commits where Sekali does not see it, and so does every Celery task or
-its hooks. However such an attempt ends, it may have changed the source of a cached value.
+Sekali doesn't see the commits of a handler that is not atomic, nor all those of a Celery task and
+its callbacks. However such an attempt ends, it may have changed the source of a cached value.
 """
 
 import uuid
@@ -22,7 +22,10 @@ log = logs.get_logger(__name__)
 
 
 def invalidate(kind: Kind, claim: Any) -> list[str]:
-    """Delete the kind's entries, record them for the dispatcher, and return their keys."""
+    """Delete the cache entries of ``invalidates=``, and return their keys.
+
+    The keys are also recorded, so that the dispatcher deletes them again.
+    """
     if not _applies_to(kind):
         return []
     try:
@@ -37,21 +40,22 @@ def invalidate(kind: Kind, claim: Any) -> list[str]:
 
 
 def invalidate_early(kind: Kind, claim: Any) -> None:
-    """Delete the entries when the job's function ends, before anybody hears of that."""
+    """Delete the cache entries as soon as a non-atomic function ends, before that is reported."""
     if not kind.atomic and (keys := invocation.invalidated_keys(kind, claim)):
         drop_early(keys)
 
 
 def invalidate_for_lost(id: uuid.UUID, kind_name: str) -> None:
-    """Do the same for an attempt that stores no ending, because its process is gone."""
+    """Apply ``invalidates=`` for an attempt whose process is gone, and so can't do that itself."""
     kind = registry.find(kind_name)
     if kind is None or not _applies_to(kind):
         return
-    # ``Claim`` imports this module, and projects import that class before Django is set up.
+    # Look the model up here instead of importing it. ``Claim`` imports this module, and projects
+    # import that class before Django is set up.
     rows = apps.get_model("operations", "Operation").objects
     try:
         row = persistently(rows.filter(pk=id).first)
-        if row is not None and row.epoch is not None:  # without an epoch, it has never started
+        if row is not None and row.epoch is not None:  # a call without an epoch has never started
             invalidate(kind, _as_claim(kind, row))
     except DatabaseUnavailable as error:
         _log_skipped(kind, error)
@@ -62,9 +66,10 @@ def _applies_to(kind: Kind) -> bool:
 
 
 def _as_claim(kind: Kind, row: Any) -> SimpleNamespace:
-    """Return what the templates of ``invalidates=`` read from a claim, or from that of a batch."""
+    """Return a stand-in for a claim, with the values that ``invalidates=`` templates read."""
     item = SimpleNamespace(id=row.pk, owner_id=row.owner_id, row=row, payload=row.payload)
-    # The attempt may have deleted a row among its arguments. The JSON still has its primary key.
+    # Keep the stored JSON if the arguments can't be loaded. The attempt may have deleted a model
+    # instance among them, and the JSON still has its primary key.
     with suppress(Exception):
         item.payload = invocation.load(kind, row)
     return SimpleNamespace(**vars(item), items=[item], skipped_entries=set())
