@@ -2,11 +2,11 @@
 
 ===============  ======================================================================
 ``interface``    what each broker can do
-``errors``       what its methods raise
+``errors``       what a broker's methods raise
 ``selection``    chooses the broker by the scheme of ``BROKER_URL``
 ``after_commit`` publishes for callers, who must not notice a failure
 ``messages``     the message of an operation, in Celery's protocol
-``queue_names``  the queues that belong to no kind
+``queue_names``  the queues that Sekali always has
 ``redis``        Redis and Valkey
 ``rabbitmq``     RabbitMQ
 ``transport``    kombu's transports, through which workers receive messages, with guards

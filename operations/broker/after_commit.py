@@ -1,4 +1,7 @@
-"""Publishing for callers, who must not notice a broker's failure: their work is committed."""
+"""Publishes the messages of committed calls, and hides the broker's failures from the caller.
+
+The calls are already stored, so the dispatcher makes up for a message that could not be published.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -16,12 +19,12 @@ _collected: ContextVar[list[Envelope] | None] = ContextVar("collected_wake_ups",
 
 
 def publish_on_commit(envelopes: Sequence[Envelope]) -> None:
-    """Publish what the list holds after the commit. After an error the dispatcher sends it."""
+    """Publish these messages after the commit. The list is read only then, so it may still grow."""
     transaction.on_commit(lambda: publish(*envelopes))
 
 
 def publish(*envelopes: Envelope) -> None:
-    """The same for operations that are committed."""
+    """Publish the messages of calls that have committed. Log an error instead of raising it."""
     try:
         if (collected := _collected.get()) is not None:
             collected += envelopes

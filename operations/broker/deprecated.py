@@ -1,4 +1,4 @@
-"""What brokers offered in earlier releases."""
+"""Deprecated parts of the ``Broker`` interface, kept for programs of earlier releases."""
 
 from typing import Any, NamedTuple
 
@@ -13,7 +13,7 @@ class Marker(NamedTuple):
 
 
 class DeprecatedMethods:
-    """A base class of ``Broker``. No broker has a marker any more."""
+    """The deprecated methods of ``Broker``. Those for markers now only ping the broker."""
 
     marker_interval = 1.0
     ready = renamed("ready", "count_ready")

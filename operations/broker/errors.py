@@ -1,4 +1,4 @@
-"""The error of a broker. Catching it needs none of the code that talks to one."""
+"""Defines ``BrokerUnavailable`` on its own, so that catching it imports no broker client."""
 
 
 class BrokerUnavailable(Exception):

@@ -45,25 +45,25 @@ class DeadMessage:
 
 
 class Broker(DeprecatedMethods, ABC):
-    """Publishes messages, and answers what the dispatcher asks to find lost ones."""
+    """Publishes messages, and inspects queues so that the dispatcher can detect lost messages."""
 
     def __init__(self, url: str) -> None:
         self.url = url
-        #: Comes before the name of each queue on the server. The methods take names without it.
+        #: The prefix of each queue's name on the server. The methods take names without it.
         self.prefix = name_prefix()
         self.wake_ups = WakeUps(self.count_ready)
 
     def arguments(self, queue: str) -> dict[str, Any]:  # noqa: ARG002
-        """The arguments with which every process and every release must declare a queue."""
+        """Return the arguments with which every process and release must declare this queue."""
         return {}
 
     def unsupported(self) -> str:
-        """Why this server can never be the broker; empty if it can, or does not respond."""
+        """Return why this server can't be the broker, or "" if it can or doesn't respond."""
         return ""
 
     @abstractmethod
     def prepare_consuming(self, queues: list[str]) -> set[str]:
-        """Called before a worker consumes. Returns the queues that it must leave out for now."""
+        """Prepare for a worker to consume these queues. Return those that it must skip for now."""
 
     @property
     def paused(self) -> bool:
@@ -78,9 +78,10 @@ class Broker(DeprecatedMethods, ABC):
         return breaker_for(self.url, "publishing", lambda: conf.SEKALI_PUBLISH_PAUSE)
 
     def try_publish(self, envelope: Envelope) -> bool:
-        """Publish one message, unless publishing is paused. A failure pauses it.
+        """Publish one message, unless publishing is paused. A failure pauses publishing.
 
-        :returns: whether the broker has the message. False is not certain: it may have arrived
+        :returns: True if the broker has the message. After False, the message may still have
+            arrived
         """
         return self.try_publish_all([envelope])
 
@@ -96,7 +97,10 @@ class Broker(DeprecatedMethods, ABC):
         return True
 
     def wake(self, envelopes: Sequence[Envelope]) -> None:
-        """Publish those of these wake-ups that are needed. After a failure the dispatcher does."""
+        """Wake workers, by publishing as many of these messages as their queues need.
+
+        A failure pauses publishing, and the dispatcher wakes the workers instead.
+        """
         if envelopes and not self.paused:
             try:
                 self.publish(self.wake_ups.wanted(envelopes))
@@ -110,10 +114,10 @@ class Broker(DeprecatedMethods, ABC):
         log.warning("publishing_paused", extra=details)
 
     def publish(self, envelopes: Sequence[Envelope]) -> None:
-        """Publish a message for each operation, in this order and in one batch.
+        """Publish a message for each call, in this order and in one batch.
 
-        Operations of a kind that this process does not know are left to a dispatcher that knows
-        it, and those of a durable task to the project's Celery.
+        A call whose ``kind`` this process does not know is left to a dispatcher that knows it. A
+        durable task's call is left to the project's Celery application.
 
         :raises BrokerUnavailable: all, some or no messages have arrived
         """
@@ -133,36 +137,37 @@ class Broker(DeprecatedMethods, ABC):
 
     @abstractmethod
     def _send(self, messages: list[Outgoing]) -> None:
-        """
+        """Send the messages to the broker in one batch.
+
         :raises BrokerUnavailable: all, some or no messages have arrived
         """
 
     @abstractmethod
     def count_ready(self, queue: str) -> int:
-        """How many messages wait in a queue, without those that workers hold.
+        """Return how many messages wait in a queue, not counting those that workers hold.
 
-        :raises BrokerUnavailable: the broker does not answer
+        :raises BrokerUnavailable: the broker does not respond
         """
 
     @abstractmethod
     def fault_of(self, queue: str) -> str:
-        """What is wrong with a queue, as a sentence; empty if it can be used. Changes nothing.
+        """Return a sentence on what is wrong with a queue, or "" if it is usable.
 
-        :raises BrokerUnavailable: the broker does not answer
+        Change nothing.
+
+        :raises BrokerUnavailable: the broker does not respond
         """
 
     @abstractmethod
     def dead_messages(self, limit: int) -> AbstractContextManager[Sequence[DeadMessage]]:
-        """The oldest messages of the dead letter queue, at most ``limit``.
+        """Return a context that yields up to ``limit`` of the dead letter queue's oldest messages.
 
-        They are removed from the queue when the context ends without an exception. Otherwise they
-        are read again, by this process or another one.
+        The messages are removed from the queue when the context ends without an exception.
+        Otherwise they are read again, by this process or another one.
 
-        :raises BrokerUnavailable: the broker does not answer, when the context begins or ends
+        :raises BrokerUnavailable: the broker does not respond, when the context begins or ends
         """
 
     @abstractmethod
     def ping(self) -> None:
-        """
-        :raises BrokerUnavailable: the broker does not answer
-        """
+        """Raise ``BrokerUnavailable`` unless the broker responds."""

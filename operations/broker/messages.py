@@ -1,4 +1,4 @@
-"""The message of an operation, in version 2 of Celery's task protocol. It carries only the id."""
+"""Builds an operation's message in Celery's task protocol 2. Its only argument is the call's id."""
 
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
@@ -37,9 +37,9 @@ def sent_at_header(sent_at: datetime | None) -> str:
 
 
 def sent_at_of(header: object) -> datetime | None:
-    """The time in a header :data:`SENT_AT`; None if it has no valid time."""
+    """Parse the value of a :data:`SENT_AT` header. Return None if it is not a valid time."""
     try:
-        # In UTC, since PostgreSQL does not read every time in every time zone.
+        # Convert to UTC, since PostgreSQL does not accept every time in every time zone.
         return datetime.fromisoformat(str(header)).astimezone(UTC)
     except (ValueError, OverflowError):
         return None

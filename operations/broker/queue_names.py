@@ -1,6 +1,6 @@
-"""Names of the queues that belong to no kind of operation."""
+"""The names of the queues that Sekali always has, besides those that operations declare."""
 
 #: Receives every message that no worker can handle, until it is recorded as a dead letter.
 DEAD_LETTER = "dead_letter"
-#: For tasks that are not operations.
+#: The queue for Celery tasks that are not operations.
 HOUSEKEEPING = "housekeeping"

@@ -88,7 +88,7 @@ class RabbitBroker(Broker):
             "x-delivery-limit": conf.SEKALI_DELIVERY_LIMIT,
             "x-dead-letter-exchange": DEAD_LETTER_EXCHANGE,
             "x-dead-letter-routing-key": self.prefix + DEAD_LETTER,
-            # The message leaves its queue only when the dead letter queue has it.
+            # With this strategy, a rejected message stays until the dead letter queue has it.
             "x-dead-letter-strategy": "at-least-once",
             "x-overflow": "reject-publish",
         }
@@ -102,7 +102,7 @@ class RabbitBroker(Broker):
             channel.queue_bind(name, DEAD_LETTER_EXCHANGE, routing_key=name)
 
     def prepare_consuming(self, queues: list[str]) -> set[str]:  # noqa: ARG002
-        # Celery declares only the queues from which it consumes.
+        # Declare the dead letter queue, since Celery declares only the queues that it consumes.
         self._ask(lambda channel: self.declare(channel, DEAD_LETTER))
         return set()
 
@@ -114,7 +114,8 @@ class RabbitBroker(Broker):
                 try:
                     self.declare(connection.default_channel, queue)
                     publisher.declared.add(queue)
-                except amqp.ChannelError as error:  # this must not hold up the other queues
+                except amqp.ChannelError as error:
+                    # Report the error later, so that the other queues still get their messages.
                     publisher.refusal = str(error)
             for message in messages:
                 if message.queue in publisher.declared:
@@ -142,7 +143,8 @@ class RabbitBroker(Broker):
     @contextmanager
     def dead_messages(self, limit: int) -> Iterator[Sequence[DeadMessage]]:
         name = self.prefix + DEAD_LETTER
-        # Each time, since rejected messages cannot get here while the exchange is missing.
+        # Declare the queue and its exchange each time. Rejected messages can't reach the queue
+        # while the exchange is missing.
         self._ask(lambda channel: self.declare(channel, DEAD_LETTER))
         # An exception closes the connection, and RabbitMQ puts the messages back.
         with _errors_translated(), self._connection() as connection:
@@ -154,14 +156,15 @@ class RabbitBroker(Broker):
             yield [_dead_message(message) for message in found]
             if found:
                 channel.basic_ack(found[-1].delivery_tag, multiple=True)
-                # An acknowledgement has no reply. This has one, and is handled after it.
+                # Wait until RabbitMQ has handled the acknowledgement, which has no reply, by
+                # sending a request that has one.
                 channel.queue_declare(name, passive=True)
 
     def ping(self) -> None:
         self._ask(lambda channel: channel.flow(True))
 
     def _ask(self, question: Callable[[amqp.Channel], T]) -> T | None:
-        """Returns None if the queue or exchange in question does not exist."""
+        """Call ``question`` with a channel. Return None if its queue or exchange doesn't exist."""
 
         def ask(connection: _Connection) -> T | None:
             try:
@@ -172,14 +175,17 @@ class RabbitBroker(Broker):
         return self._run(ask)
 
     def _run(self, use: Callable[[_Connection], T]) -> T:
-        """An idle connection may have died, so try each node once more."""
+        """Call ``use`` with a pooled connection, and return its result.
+
+        An idle connection may have died, so an error is followed by one more try for each node.
+        """
         with _errors_translated():
             for _ in self.url.split(";"):
                 try:
                     with self._connection() as connection:
                         return use(connection)
                 except TimeoutError:
-                    raise  # nobody should wait for several time-outs
+                    raise  # don't retry, or the caller would wait for several timeouts
                 except (amqp.AMQPError, OSError, AttributeError):
                     continue
             with self._connection() as connection:
@@ -193,7 +199,8 @@ class RabbitBroker(Broker):
                 yield connection
             except BaseException:
                 connection.publisher = None
-                connection.collect()  # without the handshake, which a dead node would not answer
+                # Drop the connection without the closing handshake, which a dead node won't answer.
+                connection.collect()
                 connection.maybe_switch_next()
                 raise
 
@@ -201,7 +208,8 @@ class RabbitBroker(Broker):
 def _dead_message(message: amqp.Message) -> DeadMessage:
     properties = dict(message.properties)
     headers = dict(properties.pop("application_headers", {}))
-    # The id must not depend on what grows with each delivery. RabbitMQ 4.3 adds the second header.
+    # Remove the delivery counters, so that the message gets the same id whenever it is read.
+    # RabbitMQ 4.3 adds the second header.
     headers.pop("x-delivery-count", None)
     headers.pop("x-acquired-count", None)
     death: dict[str, Any] = next(iter(headers.get("x-death", ())), {})
@@ -225,10 +233,10 @@ def _dead_message(message: amqp.Message) -> DeadMessage:
 
 @contextmanager
 def _deep_recursion_allowed() -> Iterator[None]:
-    """Lets py-amqp read headers of any depth, which it does recursively.
+    """Raise the recursion limit in the block, so that py-amqp can read deeply nested headers.
 
-    Headers may be nested as deep as fits into a frame. A message that cannot be read would keep all
-    later ones from being recorded.
+    Headers may be nested as deep as fits into an AMQP frame. A message that cannot be read would
+    keep all later messages from being recorded.
     """
     usual = sys.getrecursionlimit()
     sys.setrecursionlimit(200_000)

@@ -24,14 +24,15 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: The message has already left its queue, so a full server must take it too.
+#: A Lua script that pushes to a list even if Redis is out of memory. A rejected message has already
+#: left its queue, and would otherwise be lost.
 _PUSH_WHEN_FULL = "#!lua flags=allow-oom\nreturn redis.call('LPUSH', KEYS[1], ARGV[1])"
 _UNREADABLE = (ValueError, TypeError, KeyError, AttributeError, RecursionError)
 _DEAD_LETTER_ID = re.compile(r"[0-9a-f]{32}:\d{1,9}")
 
 
 def connect(url: str) -> Redis:
-    """A client that does not retry, so that a call fails within ``SEKALI_PUBLISH_TIMEOUT``."""
+    """Return a client that never retries, so a command fails within ``SEKALI_PUBLISH_TIMEOUT``."""
     return shared_client(url, conf.SEKALI_PUBLISH_TIMEOUT, connect_timeout=1.0)
 
 
@@ -59,16 +60,17 @@ class RedisBroker(Broker):
     def fault_of(self, queue: str) -> str:
         with _errors_translated():
             found = self._client.type(self.prefix + queue).decode()
-        # An empty list does not exist.
+        # The type "none" is fine, because Redis deletes a list when it becomes empty.
         return "" if found in ("list", "none") else f"Its key holds a {found} of another program."
 
     def prepare_consuming(self, queues: list[str]) -> set[str]:
-        # One key of another type would fail the command that reads all queues.
+        # Skip queues whose key is not a list. One such key fails the command that reads them all.
         return set(filter(self.fault_of, queues))
 
     def unsupported(self) -> str:
         try:
-            # Keys in two hash slots, since a managed server may forbid INFO.
+            # Detect cluster mode by asking for keys in two hash slots, which a cluster rejects. A
+            # managed server may forbid INFO.
             self._client.exists("sekali:mark", "sekali:mark:2")
         except (RedisError, OSError) as error:
             if isinstance(error, ResponseError) and re.search("(?i)slot|cluster", repr(error)):
@@ -98,7 +100,7 @@ class RedisBroker(Broker):
 
 
 def _item_of(message: Outgoing, queue: str) -> str:
-    """The list item of a message, as kombu reads it."""
+    """Return the message as the JSON that kombu expects in a Redis list."""
     return json.dumps(
         {
             "headers": message.headers,
@@ -119,12 +121,12 @@ def push_dead_letter(client: Redis, queue: str, item: bytes, why: str) -> None:
     try:
         client.eval(_PUSH_WHEN_FULL, 1, name_prefix() + DEAD_LETTER, head + b"\n" + item)
     except ResponseError as error:
-        # To put the item back would stall its queue.
+        # Log and drop the message, since putting it back would stall its queue.
         log.error("message_dropped", extra={"item": repr(item[:1000]), "reason": str(error)})
 
 
 def _dead_message(entry: bytes) -> DeadMessage:
-    """Read an entry of the dead letter queue. An entry from another program is all body."""
+    """Parse an entry of the dead letter queue. What can't be parsed becomes the ``body`` whole."""
     head, _, raw = entry.partition(b"\n")
     try:
         about: dict[str, Any] = json.loads(head)

@@ -19,13 +19,13 @@ _BROKERS = {
     "memory": "operations.broker.memory:MemoryBroker",
 }
 
-#: By process id and URL. A forked child keeps its parent's entry as well: if that were deleted, the
-#: child would shut down its parent's connections.
+#: The brokers, by process id and URL. A forked child keeps its parent's entry as well, because
+#: deleting that entry would shut down the parent's connections.
 _brokers: dict[tuple[int, str], "Broker"] = {}
 
 
 def get_broker() -> "Broker":
-    """The broker of this process. A forked child gets its own, since sockets cannot be shared."""
+    """Return this process's broker. A forked child gets its own, as sockets cannot be shared."""
     key = os.getpid(), conf.BROKER_URL
     if key not in _brokers:
         _brokers.setdefault(key, broker_class(conf.BROKER_URL)(conf.BROKER_URL))
@@ -33,7 +33,7 @@ def get_broker() -> "Broker":
 
 
 def broker_class(url: str) -> "type[Broker]":
-    """The class for the scheme of a URL.
+    """Return the broker class for the scheme of a URL.
 
     :raises ImproperlyConfigured: the scheme is unknown
     """
@@ -42,7 +42,9 @@ def broker_class(url: str) -> "type[Broker]":
 
 
 def class_path(url: str) -> str:
-    """Where that class is. A system check asks this, because the class imports its client.
+    """Return the import path of the broker class for a URL, without importing the class.
+
+    A system check uses this, because importing the class would load its client library.
 
     :raises ImproperlyConfigured: the scheme is unknown
     """

@@ -1,6 +1,7 @@
-"""Every hook into kombu: its own transports, with guards that only Sekali's connections get.
+"""Subclasses of kombu's transports, with fixes that apply only to Sekali's own connections.
 
-Each class says what goes wrong without it. ``test_stock_celery.py`` shows that it still does.
+All of Sekali's overrides of kombu are here. Each class says what goes wrong without it, and
+``test_stock_celery.py`` shows that plain kombu still has the problem.
 """
 
 from collections.abc import Iterator
@@ -21,13 +22,14 @@ log = logs.get_logger(__name__)
 
 
 class Message(virtual.Message):
-    """Keeps the list item from which it was read, so that a dead letter has the exact bytes."""
+    """A message that keeps its raw Redis list item, so that a dead letter has the exact bytes."""
 
     why_rejected = "rejected"
 
     def __init__(self, payload: Any, channel: Any) -> None:
         self.queue, self.item = channel.popped
-        # Copies of a message share the sender's tag, and would acknowledge each other.
+        # Give each delivery its own tag. Copies of a message share the sender's tag, so
+        # acknowledging one copy would acknowledge the others.
         payload["properties"]["delivery_tag"] = uuid4().hex
         payload["properties"]["delivery_info"] = {
             "exchange": "",
@@ -63,7 +65,7 @@ class QoS(redis.QoS):
             super().ack(delivery_tag)
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        if self.channel.closed:  # closing has put the message back
+        if self.channel.closed:  # closing the channel has already requeued the message
             return
         message = self.get(delivery_tag)
         client = self.channel.commands
@@ -83,7 +85,7 @@ class QoS(redis.QoS):
 
 
 class Channel(redis.Channel):
-    """Survives a list item that is no message, and a server that fails while tasks run."""
+    """A channel that survives an unreadable list item, and a Redis failure while tasks run."""
 
     Message: Any = Message
     QoS = QoS
@@ -96,7 +98,11 @@ class Channel(redis.Channel):
         self.client.set_response_callback("BRPOP", self._screen)
 
     def _screen(self, response: Any, **_: object) -> Any:
-        """Pass on only what kombu can read. It takes None for an empty queue."""
+        """Return a BRPOP response if kombu can read its message.
+
+        Otherwise move the item to the dead letter queue and return None, which kombu takes for an
+        empty queue.
+        """
         if not response:
             return None
         queue, item = self.popped = response[0].decode(), response[1]
@@ -110,11 +116,13 @@ class Channel(redis.Channel):
 
     @contextmanager
     def conn_or_acquire(self, client: Any = None) -> Iterator[Any]:
-        # kombu makes a new client each time, which raises AttributeError after a disconnect.
+        # Reuse one client. kombu makes a new one each time, which raises AttributeError after a
+        # disconnect.
         yield client or self.commands
 
     def close(self) -> None:
-        # kombu stops halfway if the server is gone, and keeps polling the channel.
+        # Finish closing even if the server is gone. kombu would stop halfway, and keep polling the
+        # channel.
         with suppress(RedisError, OSError):
             super().close()
         if self.connection:

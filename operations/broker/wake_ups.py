@@ -1,9 +1,9 @@
-"""How many wake-ups a queue gets.
+"""Limits how many wake-ups a queue gets.
 
-A wake-up is a message that names an operation without reserving it. The worker that receives it
-pulls whatever is next of that kind. While wake-ups wait in a queue no worker is idle, so further
-ones would wake nobody. A queue therefore holds only a few, however long the backlog is. They may
-all be of one kind, so each further kind that has due work adds one place.
+A *wake-up* is a message that names a call without reserving it. The worker that receives it pulls
+whichever call of that operation is next. While wake-ups wait in a queue, no worker is idle, so more
+of them would wake nobody. A queue therefore holds only a few, however long the backlog is. Those
+may all be for one operation, so each further operation with due calls adds room for one more.
 """
 
 import math
@@ -18,19 +18,19 @@ from operations.states.fronts import Fronts
 from operations.states.messages import Envelope
 from sekali.conf import conf
 
-#: Seconds between two wake-ups of a kind whose queue is full of other kinds' wake-ups.
+#: The least seconds between two wake-ups for one operation, while its queue is full.
 SHARED_INTERVAL = 1.0
 
 
 class WakeUps:
-    """What one process may still send.
+    """Decides which wake-ups one process may still send.
 
     :param count_ready: returns the length of a queue
     """
 
     def __init__(self, count_ready: Callable[[str], int]) -> None:
         self._count_ready = count_ready
-        #: By queue: the places that were free at the last count, and are not used yet.
+        #: For each queue, how many more wake-ups may be sent before its length is read again.
         self._room = Counter[str]()
         self._sent_at: dict[str, float] = {}
         self._fronts = Fronts()
@@ -46,7 +46,7 @@ class WakeUps:
         return wanted
 
     def room(self, queue: str) -> int:
-        """How many more messages the queue takes now. It is negative if it has too many."""
+        """Return how many more messages fit in the queue, which is negative if it is overfull."""
         return most() - self._count_ready(queue)
 
     def _fitting(self, queue: str, envelopes: list[Envelope]) -> list[Envelope]:
@@ -59,22 +59,24 @@ class WakeUps:
         first, now = envelopes[0], time.monotonic()
         if now < self._sent_at.get(first.kind, -math.inf) + SHARED_INTERVAL:
             return []
-        self._sent_at[first.kind] = now  # so that a refusal is not asked for again at once
+        # Note the time even if nothing is sent, so that the query below isn't repeated at once.
+        self._sent_at[first.kind] = now
         return [first] if self._others_explain(1 - room, first.kind, queue) else []
 
     def _others_explain(self, places: int, name: str, queue: str) -> bool:
-        """Whether so many other kinds of the queue have due work, and thus a place of their own.
+        """Return whether at least ``places`` other operations of the queue have due calls.
 
-        Idle kinds don't count, or a busy one would fill their places and make them wait behind it.
+        Each such operation adds room for one wake-up. Idle operations add none, or a busy operation
+        would fill their room and make them wait behind it.
         """
         sharing = (kind for kind in registry.pulled_kinds() if kind.queue == queue)
         others = [kind.name for kind in sharing if kind.name != name and not kind.is_follow_up]
         try:
             return len(others) >= places and len(self._fronts.due(others)) >= places
         except Error:
-            return False  # the dispatcher wakes a worker
+            return False  # send nothing; the dispatcher will wake a worker
 
 
 def most() -> int:
-    """How many wake-ups may wait in a queue."""
+    """Return how many wake-ups may wait in a queue."""
     return int(conf.SEKALI_OWNER_BURST) + 1
