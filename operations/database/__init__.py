@@ -30,7 +30,9 @@ from psycopg.rows import dict_row
 
 from locks.transactions import close_as_lost, close_at_once
 from operations.database import agenda, deadline, poolers
-from operations.database import connecting as connecting  # it gives new connections a deadline
+
+# Importing this module gives new connections a deadline.
+from operations.database import connecting as connecting
 from operations.database.prepared import COMMIT, LOADERS, Array, Plans, Result, Statement
 from operations.database.prepared import Row as Row
 from sekali.conf import conf
@@ -59,10 +61,10 @@ class Aborted(Exception):
 
 @dataclass
 class Pipelined:
-    """A statement that is sent behind a commit, and runs in a transaction of its own."""
+    """A statement that follows a COMMIT in the same round trip, in a transaction of its own."""
 
     statement: Statement
-    #: It has run, or may have although its response is lost.
+    #: True if the statement has run, or may have run although its response was lost.
     may_have_run: bool = False
     rows: list[Row] | None = None
     #: When the rows came, on the monotonic clock.
@@ -71,9 +73,9 @@ class Pipelined:
 
 @dataclass
 class AfterCommit:
-    """Statements to send right behind the commit of :func:`fetch_last`, before any other.
+    """Statements to send right after the COMMIT of :func:`fetch_last`, before any other.
 
-    Whoever wants that sets it as the attribute ``sekali_after_commit`` of Django's connection.
+    To use this, set an instance as the attribute ``sekali_after_commit`` of Django's connection.
     """
 
     statements: list[Statement]
@@ -85,10 +87,11 @@ def fetch_all(
 ) -> list[Row]:
     """Run a statement and return its rows. JSON is decoded, and times are aware.
 
-    :param prepared: plan it once per session where that is safe; for statements that run for every
-        operation
-    :param indexed: avoid sequential scans; for statements that read all of a partial index, whose
-        size PostgreSQL overestimates. Ignored in a transaction, where it would affect other queries
+    :param prepared: plan the statement once per connection, where that is safe. Use this for
+        statements that run for every call
+    :param indexed: avoid sequential scans. Use this for statements that read all of a partial
+        index, whose size PostgreSQL overestimates. The option is ignored in a transaction, where it
+        would affect other queries
     """
     return _run(sql, parameters, prepared, indexed).rows
 
@@ -107,8 +110,9 @@ def execute(sql: str, parameters: Row, *, prepared: bool = False, indexed: bool 
 def fetch_first(sql: str, parameters: Row) -> tuple[Any, ...] | None:
     """Run a statement that usually opens a transaction of the project, and return its first row.
 
-    If it does, it is prepared, and shares its round trip with the BEGIN. Unlike a later statement,
-    it can be repeated if the project has reset the session, since the rollback loses nothing.
+    If the statement is indeed the first, it is prepared, and shares its round trip with the BEGIN.
+    Unlike a later statement, it can be repeated if the project has dropped the connection's
+    prepared statements, since the rollback loses nothing.
     """
     database = connections["default"]
     require_postgres(database)
@@ -131,9 +135,9 @@ def fetch_first(sql: str, parameters: Row) -> tuple[Any, ...] | None:
 def fetch_last(sql: str, parameters: Row, pipelined: Pipelined | None = None) -> list[Row]:
     """Run the last statement of a transaction, and send the COMMIT in the same round trip.
 
-    The statement must call ``operations_abort()`` where the transaction must not commit. The
-    enclosing ``atomic()`` then has only its hooks left to run. It also makes the commit where
-    statements cannot be prepared, and ``pipelined`` is then not sent.
+    The statement must call ``operations_abort()`` if the transaction must not commit. The enclosing
+    ``atomic()`` has only its ``on_commit`` callbacks left to run. On a connection that can't
+    prepare statements, ``atomic()`` commits as usual, and ``pipelined`` is not sent.
 
     :raises Aborted: the statement has stopped the transaction
     """
@@ -163,15 +167,16 @@ def polling() -> Iterator[None]:
 
 
 def search(sql: str, parameters: Row) -> list[Row]:
-    """Run the read-only query with which a duty of the dispatcher looks for work, ``indexed``.
+    """Run a read-only query with which the dispatcher looks for work, avoiding sequential scans.
 
-    In a round with nothing to do this sends no statement; see ``agenda``.
+    No statement is sent if ``agenda`` has found, at the start of the dispatcher's round, that the
+    query has no rows.
     """
     return _search(sql, parameters).rows
 
 
 def finds(sql: str, parameters: Row) -> bool:
-    """Whether :func:`search` finds anything. A duty asks this before a statement that writes."""
+    """Return whether :func:`search` finds a row. The dispatcher asks this before it writes."""
     return bool(_search(sql, parameters).row_count)
 
 
@@ -185,9 +190,10 @@ def _search(sql: str, parameters: Row) -> Result:
 
 
 def fetch_impatiently(sql: str) -> list[Row]:
-    """Run a query that reads many tables, ``indexed`` and outside any transaction.
+    """Run a query that reads many tables, with a lock timeout of 200 ms and no sequential scans.
 
-    It gives way to a migration, which a deadlock with it could otherwise abort.
+    Call this outside a transaction. The timeout lets the query give way to a migration, which a
+    deadlock between the two could otherwise abort.
 
     :raises OperationalError: also if a table is locked
     """
@@ -208,7 +214,10 @@ def _sql_of(query: Callable[[], QuerySet[Any]]) -> str:
 
 
 def array(values: Iterable[object]) -> str:
-    """A parameter that stands for a list, which psycopg takes several times as long to convert."""
+    """Return the values as a PostgreSQL array literal, such as ``{"a","b"}``, for a parameter.
+
+    Psycopg takes several times as long to convert a list.
+    """
     items = (
         value.hex if isinstance(value, UUID) else '"' + _SPECIAL.sub(r"\\\g<0>", str(value)) + '"'
         for value in values
@@ -217,13 +226,15 @@ def array(values: Iterable[object]) -> str:
 
 
 _SPECIAL = re.compile(r'["\\]')
-#: Statements that are sent together share a transaction, and these settings end with it.
+#: A prefix that turns off sequential scans and JIT. Statements that are sent together share a
+#: transaction, and the settings end with it.
 INDEXES_ONLY = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off; "
-#: The same as one statement, which can be prepared.
+#: ``INDEXES_ONLY`` as a single statement, which can be prepared.
 _BY_INDEX = "SELECT set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true)"
-#: PostgreSQL looks for a deadlock only after a second.
+#: Adds a lock timeout that expires before PostgreSQL looks for a deadlock, which takes a second.
 _IMPATIENTLY = f"{_BY_INDEX}, set_config('lock_timeout', '200ms', true)"
-#: A migration has changed the type of a column, or something has reset the session.
+#: The errors of a prepared statement that is no longer valid, because a migration has changed a
+#: column's type or something has reset the connection.
 _OUTDATED = (pg.FeatureNotSupported, pg.InvalidSqlStatementName)
 
 
@@ -239,7 +250,8 @@ def _run(
 ) -> Result:
     database = connections["default"]
     require_postgres(database)
-    # Among threads, ``worker.threads.borrower`` borrows the connection.
+    # On a threaded worker, ``briefly()`` borrows a connection for this statement; see
+    # ``worker.threads.borrower``.
     with (
         getattr(database, "briefly", nullcontext)(),
         database.wrap_database_errors,
@@ -258,7 +270,8 @@ def _run(
                     return result
             except _OUTDATED:
                 plans.forget()
-        # Also with ``server_side_binding``, which allows only one statement at a time.
+        # Bind parameters in the client even if the project has ``server_side_binding``, which
+        # allows only one statement at a time.
         with database.cursor() as cursor:
             raw = cursor.cursor = psycopg.ClientCursor(database.connection, row_factory=dict_row)
             for oid, loader in LOADERS.items():
@@ -296,7 +309,8 @@ def _run_prepared(
         pipelined.received_at = time.monotonic()
     if isinstance(error, _OUTDATED):
         plans.forget()
-    if error is None or len(results) >= len(statements):  # its sender will try again
+    # Ignore an error of a statement after the COMMIT. Whoever added that statement will retry it.
+    if error is None or len(results) >= len(statements):
         return results[0]
     if database.autocommit and COMMIT in statements and not session.closed:
         session.rollback()
@@ -313,21 +327,24 @@ def _run_prepared(
 def _plans_of(database: BaseDatabaseWrapper, *, is_first: bool = False) -> Plans | None:
     """Return the connection's prepared statements, or None if it cannot use any now."""
     is_own = conf.SEKALI_ROLE in ("worker", "dispatcher") or hasattr(database, "is_sekalis")
-    # The project may reset its session at any time. That is harmless only where the statement can
-    # be repeated. With an age of 0, a session serves one request.
+    # The project may drop the prepared statements of its own connection at any time, so use them
+    # there only if the statement can be repeated. With ``CONN_MAX_AGE = 0`` they gain nothing,
+    # since a connection serves one request.
     can_repeat = database.autocommit or is_first
     if not is_own and (database.settings_dict["CONN_MAX_AGE"] == 0 or not can_repeat):
         return None
     if database.connection is None or not is_own:
-        # Here Django connects, checks the health, and stops a test that may not use the database.
+        # Do what ``cursor()`` does: connect, check the connection's health, and stop a test that
+        # may not use the database.
         if type(database) is DatabaseWrapper and "cursor" not in vars(database):
-            database.close_if_health_check_failed()  # the same without a cursor, which is slow
+            # Call the checks directly, because creating a cursor is slow.
+            database.close_if_health_check_failed()
             database.ensure_connection()
             database.validate_thread_sharing()
         else:
             database.cursor().close()
-    # Wrappers may rewrite the statement, and connecting may add one. The query log should show the
-    # statement's values.
+    # Prepare nothing if execute wrappers may rewrite the statement, or if the query log should show
+    # its values. This check comes after connecting, which may add a wrapper.
     if poolers.is_declared() or database.execute_wrappers or database.queries_logged:
         return None
     session = database.connection
@@ -390,14 +407,17 @@ def persistently(
             elif time.monotonic() < until:
                 _pause(UNAVAILABLE_PAUSE)
             else:
-                # PostgreSQL repeats itself on further lines.
+                # Keep only the error's first line, since PostgreSQL repeats itself on the others.
                 reason = str(error).partition("\n")[0] or type(error).__name__
                 raise DatabaseUnavailable(reason) from error
 
 
 @contextmanager
 def read_committed() -> Iterator[None]:
-    """A transaction whose statements see what was committed before the locks that it has taken."""
+    """Run the block in ``atomic()``, at READ COMMITTED unless a transaction is already open.
+
+    A statement that follows a lock then sees everything that was committed before the lock.
+    """
     is_outermost = not connection.in_atomic_block
     with transaction.atomic():
         if is_outermost:
@@ -418,9 +438,10 @@ def close_if_in_transaction(connection: BaseDatabaseWrapper) -> None:
 
 
 def is_alive(raw: psycopg.Connection[Any]) -> bool:
-    """Whether the session is still open, as far as that is known without a round trip.
+    """Return whether the connection is open, as far as that is known without a round trip.
 
-    A server that ends a session sends a message, and then closes it.
+    This reads twice, because a server that ends a connection first sends a message, and then closes
+    the socket.
     """
     try:
         raw.pgconn.consume_input()
@@ -431,10 +452,10 @@ def is_alive(raw: psycopg.Connection[Any]) -> bool:
 
 
 def was_idle_too_long(error: BaseException) -> bool:
-    """Whether the server has ended the session, because its transaction had no next statement."""
+    """Return whether ``idle_in_transaction_session_timeout`` has caused this error."""
     return isinstance(error.__cause__, pg.IdleInTransactionSessionTimeout)
 
 
 def _pause(longest: float) -> None:
-    # A random time, so that competing processes do not meet again.
+    # Sleep for a random time, so that competing processes do not collide again.
     time.sleep(random.uniform(0, longest))  # noqa: S311

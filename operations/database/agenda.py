@@ -1,10 +1,13 @@
 """Asks in one statement which of the dispatcher's searches would find anything.
 
-Nearly all of them find nothing in nearly every round. So the agenda remembers the searches that
-duties make through ``database.search()`` or ``finds()``, and at the start of a round it asks those
-that it expects. It runs their own SQL with their own values, and so it can't find less than they
-would. A search is left out only if that very search has just found nothing. Once a duty has found
-work, all later ones of that round search for themselves, since it may have made something due.
+The dispatcher works in *rounds*. In each, its *duties*, such as rescuing calls, look for work with
+read-only queries: the *searches*, made through ``database.search()`` or ``finds()``.
+
+Nearly all searches find nothing in nearly every round. So the agenda remembers them, and at the
+start of a round runs those that it expects, as one statement. That statement has each search's own
+SQL and values, so it can't miss a row. A search is skipped only if that very search has just found
+nothing. Once a duty has found work, no later search of the round is skipped, since the duty may
+have made something due.
 """
 
 from collections.abc import Callable, Iterator
@@ -16,21 +19,25 @@ from django.db import connection
 
 from operations.database.prepared import Row
 
-#: The rounds after which a search that nobody makes any more is forgotten.
+#: A search is forgotten when nobody has made it for this many rounds.
 KEPT_FOR = 100
 
 
 @dataclass(eq=False)
 class _Search:
-    #: With its values written in.
+    #: The search's SQL, with its values written in.
     text: str
-    #: The number of the last round that has made it, and how many rounds earlier the one before.
+    #: ``round`` is the last round that made this search. ``interval`` is the number of rounds
+    #: between the last two times.
     round: int
     interval: int = 1
 
     @property
     def expected_in(self) -> int:
-        """The next round that may make it. A longer interval varies with the length of rounds."""
+        """The next round that may make this search.
+
+        Long intervals vary with the length of rounds, so such a search is expected a round early.
+        """
         return self.round + self.interval - (1 if self.interval > 5 else 0)
 
 
@@ -44,7 +51,7 @@ class Agenda:
 
     @contextmanager
     def round(self) -> Iterator[None]:
-        """Remember the searches in this block, and spare it those that :meth:`ask` rules out."""
+        """Run the block as one round: remember its searches, and skip those known to be empty."""
         self._round += 1
         token = _current.set(self)
         try:
@@ -54,9 +61,12 @@ class Agenda:
             self._empty = set()
 
     def ask(self, fetch: Callable[[str], list[Row]]) -> None:
-        """Ask what is due. If that fails, nothing is ruled out."""
+        """Run the expected searches in one statement, and note which of them find nothing.
+
+        If the statement fails, no search is skipped.
+        """
         if asked := self._expected():
-            # EXISTS would drop a search's ORDER BY, which keeps PostgreSQL on the right index.
+            # Use LIMIT 1, because EXISTS would drop the ORDER BY that keeps a search on its index.
             parts = (
                 f"(SELECT {number} AS number FROM ({search.text}) AS found LIMIT 1)"  # noqa: S608
                 for number, search in enumerate(asked)
@@ -67,10 +77,11 @@ class Agenda:
     def _expected(self) -> list[_Search]:
         """Return the searches whose interval is over, and all that are made more often.
 
-        The latter keep the number of different statements small, and so that of their plans. A
+        Including the latter keeps the number of different statements, and so of plans, small. A
         search that is more than a round late is left out: its duty may have found it too costly.
         """
-        for key, search in list(self._searches.items()):  # a helper thread may add one
+        # Iterate over a copy, since a helper thread may add a search.
+        for key, search in list(self._searches.items()):
             if self._round - search.round > KEPT_FOR:
                 del self._searches[key]
         known = list(self._searches.values())
@@ -92,17 +103,17 @@ _current: ContextVar[Agenda | None] = ContextVar("agenda", default=None)
 
 
 def rules_out(sql: str, parameters: Row) -> bool:
-    """Whether this read-only query has just found nothing. Outside a round, that is never known.
+    """Return whether this read-only query found nothing at the start of the current round.
 
-    A duty that uses this instead of ``database.finds()`` must call :func:`note_work` itself if it
-    makes something due for later ones.
+    Outside a round, return False. A duty that uses this instead of ``database.finds()`` must call
+    :func:`note_work` itself if it makes something due for later duties.
     """
     agenda = _current.get()
     return agenda is not None and agenda._rules_out(sql, parameters)
 
 
 def note_work() -> None:
-    """Have all later duties of this round search for themselves."""
+    """Stop skipping searches for the rest of this round, because more work may be due now."""
     if agenda := _current.get():
         agenda._empty = set()
 

@@ -1,7 +1,7 @@
-"""Everything that Sekali puts around Django's ``get_new_connection()``, from the outside in.
+"""Wraps Django's ``get_new_connection()`` in three layers, listed from the outside in.
 
-1. :class:`BackgroundConnector` opens the connections of a worker's claims in a thread.
-2. The function given to :func:`intercept` may supply a session that was kept from the last task.
+1. :class:`BackgroundConnector` opens, in a thread, the connections on which a worker claims calls.
+2. The function given to :func:`intercept` may supply a connection that was kept from the last task.
 3. The current ``deadline`` limits the time to connect.
 
 Django has no hook for the last two, so importing this module patches its PostgreSQL backend.
@@ -20,7 +20,7 @@ from operations.database import deadline
 
 #: Takes Django's connection object and psycopg's parameters, and returns psycopg's connection.
 Connect = Callable[[Any, dict[str, Any]], Any]
-#: The same, but its first argument is the function that really connects.
+#: Like ``Connect``, with an extra first argument: the function that really connects.
 Interceptor = Callable[[Connect, Any, dict[str, Any]], Any]
 
 _interceptor: Interceptor | None = None
@@ -28,11 +28,11 @@ _connect_as_django: Connect = DatabaseWrapper.get_new_connection
 
 
 class BackgroundConnector:
-    """Opens a connection in a thread, which goes on after a deadline and serves the next use.
+    """Opens a connection in a thread, which keeps trying after the caller's deadline.
 
-    Otherwise a database that is slow to connect to would never be reached. It replaces the method
-    on one object, so that the thread also runs what a project's backend adds, such as fetching a
-    password.
+    The next caller gets that connection. Otherwise a database that is slow to connect to would
+    never be reached. An instance replaces ``get_new_connection()`` on one connection object, so
+    that the thread also runs what a project's backend adds, such as fetching a password.
     """
 
     def __init__(self, connect: Callable[[Any], Any]) -> None:

@@ -1,14 +1,14 @@
 """Deadlines in the client, for a database that hangs or a proxy that stalls its connections.
 
-The server's own time-outs are of no use then, and TCP notices nothing. There are two sorts:
+The server's own timeouts are of no use then, and TCP notices nothing. There are two deadlines:
 
 - :func:`within` is strict, for code that has something better to do than to wait.
-- :func:`unless_busy` applies to all of Sekali's statements. One may rightly wait for a lock or run
-  long, so a second connection first asks the server whether it is working on the statement.
+- :func:`unless_busy` applies to all of Sekali's statements. A statement may rightly wait for a lock
+  or run long, so a second connection first asks the server whether it is working on the statement.
 
-Both count the silence in each round trip, and the time to connect. When one expires, the
-connection is closed and ``OperationalError`` is raised. The statement may still have committed.
-Other queries of the project have no deadline.
+Both limit the time without a response in each round trip, and the time to connect. When a deadline
+expires, the connection is closed and ``OperationalError`` is raised. The statement may still have
+committed. Other queries of the project have no deadline.
 """
 
 import math
@@ -27,17 +27,20 @@ from psycopg.pq import TransactionStatus
 from operations.database import poolers
 from sekali.error_causes import causes_of
 
-#: Seconds of silence after which the server is asked, and for which it may then take to respond.
+#: After ``USUAL`` seconds without a response, a second connection asks whether the server is busy.
+#: The server has ``TO_RESPOND`` seconds to answer that question.
 USUAL, TO_RESPOND = 10.0, 3.0
 #: Seconds to connect to a server that is slow, but works. Logging in takes longer than a statement.
 TO_CONNECT = 6.0
-#: Psycopg wakes up ten times a second. A longer gap means that this process itself was held up.
+#: The most seconds that one wait counts towards a deadline. Psycopg wakes up ten times a second, so
+#: a longer wait means that this process itself was held up.
 _LONGEST_GAP = 0.5
-#: A shorter wait was ended by the socket, and not by such a wake-up.
+#: A wait of fewer seconds than this was ended by the socket, and not by psycopg's periodic wake-up.
 _SOON = 0.05
 
-#: Behind a pooler the session is not known, so any statement that is old enough may be ours.
-#: Only the login's own role sees what its sessions do, and ``ALTER ROLE`` may have set another.
+#: Finds a row if the server is working on the unanswered statement. Behind a pooler the server
+#: process is unknown, so any statement of this user that is old enough counts. The role is reset
+#: because only the login's own role sees its activity, and ``ALTER ROLE`` may have set another.
 _IS_BUSY = """
 SET LOCAL ROLE NONE;
 SELECT FROM pg_stat_activity
@@ -56,7 +59,7 @@ class _Limits(NamedTuple):
     unless_busy: float = math.inf
     #: The strict limit for a new connection.
     to_connect: float = math.inf
-    #: On the monotonic clock: no wait goes beyond this.
+    #: The monotonic time by which every wait must end.
     until: float = math.inf
 
     def longest_wait(self) -> float:
@@ -70,7 +73,9 @@ _limits: ContextVar[_Limits] = ContextVar("database_deadlines", default=_NONE)
 def within(
     seconds: float, *, to_connect: float | None = None, in_all: float = math.inf
 ) -> AbstractContextManager[None]:
-    """In this block, wait no longer for any response. Of nested blocks the shortest counts.
+    """Return a context that waits at most ``seconds`` for each response of the database.
+
+    If such contexts are nested, the shortest limit applies.
 
     :param to_connect: another limit for opening a connection, such as ``TO_CONNECT``
     :param in_all: the seconds from now by which all responses must have come
@@ -98,7 +103,7 @@ def is_strict() -> bool:
 
 
 def time_to_connect() -> float:
-    """The seconds that a new connection may take here. Outside :func:`within` they are infinite."""
+    """Return the seconds that connecting may take, or infinity outside :func:`within`."""
     return _limits.get().to_connect
 
 
@@ -108,7 +113,10 @@ def has_expired(error: BaseException | None) -> bool:
 
 
 class _Limited:
-    """Puts limits in force inside a block. A generator would cost each statement much more."""
+    """A context manager that puts limits in force inside its block.
+
+    This is a class because ``@contextmanager`` would cost each statement much more.
+    """
 
     __slots__ = ("_new", "_token")
 
@@ -123,7 +131,10 @@ class _Limited:
 
 
 def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits) -> PQGen[Any]:
-    """Pass on psycopg's steps, and add up the waits after which the socket was not ready."""
+    """Wrap psycopg's generator for a round trip, and raise ``NoResponse`` at the deadline.
+
+    Only consecutive waits after which the socket was not ready count towards the deadline.
+    """
     silence, give_up_at, ask_at = 0.0, limits.longest_wait(), limits.unless_busy
     try:
         step = next(exchange)
@@ -144,7 +155,8 @@ def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits
             if silence > ask_at:
                 ask_at += limits.unless_busy
                 if not _is_busy(raw):
-                    give_up_at = silence  # after one more wait: it may have finished just now
+                    # Give up after one more wait, since the statement may have finished just now.
+                    give_up_at = silence
             step = exchange.send(ready)
     except StopIteration as end:
         return end.value
@@ -161,7 +173,10 @@ def _is_ready(raw: psycopg.Connection[Any], events: int) -> bool:
 
 
 def _is_busy(raw: psycopg.Connection[Any]) -> bool:
-    """Whether the server may be working on the statement. It may be if it will not tell."""
+    """Ask on a second connection whether the server may be working on the statement of ``raw``.
+
+    A server that responds with an error counts as busy.
+    """
     info = raw.info
     server: dict[str, Any] = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
     server |= {"password": info.password, "connect_timeout": math.ceil(TO_CONNECT)}
@@ -175,12 +190,14 @@ def _is_busy(raw: psycopg.Connection[Any]) -> bool:
             cursor.nextset()
             return cursor.rowcount > 0
     except psycopg.Error as error:
-        # The server is alive, and has no room for us or hides its sessions, for example.
+        # An error from the server shows that it is alive. For example, it may have no free
+        # connection, or hide ``pg_stat_activity``.
         return error.sqlstate is not None or "FATAL" in str(error)
 
 
 def _abandon(raw: psycopg.Connection[Any], silence: float) -> NoResponse:
-    # A session that waits for a lock would stay, and run its statement much later.
+    # Cancel the statement before closing. If it is waiting for a lock, it would otherwise stay on
+    # the server and run much later.
     if psycopg.capabilities.has_cancel_safe():
         with suppress(psycopg.Error):
             raw.cancel_safe(timeout=0.2)
@@ -206,7 +223,10 @@ def limit_pool(db: Any) -> None:
 
 
 def _take_within(pool: Any, timeout: float | None = None) -> Any:
-    """Replaces ``getconn()`` of Django's pool, to which Django passes no time-out."""
+    """Take a connection from Django's pool, waiting no longer than the strict deadline.
+
+    This replaces the pool's ``getconn()``, to which Django passes no timeout.
+    """
     timeout = min(pool.timeout if timeout is None else timeout, _limits.get().strict)
     return type(pool).getconn(pool, timeout)
 

@@ -10,7 +10,7 @@ from django.db.utils import load_backend
 
 from operations.database.swapping import as_default
 
-# Without these, a connection to a host that has vanished blocks for many minutes.
+# Default libpq options. Without them, a connection to a vanished host blocks for many minutes.
 _KEEP_ALIVE = {
     "connect_timeout": 10,
     "keepalives_idle": 10,
@@ -21,10 +21,10 @@ _KEEP_ALIVE = {
 
 
 def persistent_settings(db: BaseDatabaseWrapper, role: str) -> dict[str, Any]:
-    """The project's settings of this database, for a connection that Sekali keeps open."""
+    """Return the project's settings of ``db``, adjusted for a connection that Sekali keeps open."""
     options = {**_KEEP_ALIVE, **db.settings_dict["OPTIONS"]}
     options["fallback_application_name"] = f"sekali-{role}"
-    options.pop("pool", None)  # its threads do not survive a fork
+    options.pop("pool", None)  # a pool's threads do not survive a fork
     # No health check: ``persistently`` repeats the first statement if the connection is dead.
     kept = {"CONN_MAX_AGE": None, "CONN_HEALTH_CHECKS": False, "AUTOCOMMIT": True}
     return {**db.settings_dict, **kept, "OPTIONS": options}

@@ -17,8 +17,8 @@ from operations.database import deadline
 from operations.database.dedicated import new_connection
 from operations.database.swapping import as_default
 
-#: What was open at the fork, by ``id()``: connections, pools, and a transaction's list of hooks.
-#: The fork must neither use nor close them.
+#: What was open at the fork, by ``id()``: connections, pools, and an open transaction's list of
+#: ``on_commit`` callbacks. The child process must neither use nor close them.
 _inherited: dict[int, object] = {}
 
 
@@ -29,7 +29,10 @@ def avoiding_inherited() -> AbstractContextManager[None]:
 
 
 def avoiding_full_pool(seconds: float) -> AbstractContextManager[None]:
-    """Like :func:`avoiding_inherited`, and wait no longer for a connection of Django's pool."""
+    """Like :func:`avoiding_inherited`, but also avoid waiting long for Django's pool.
+
+    If the pool gives no connection within ``seconds``, the context uses a separate connection.
+    """
     db = connections[DEFAULT_DB_ALIAS]
     if is_inherited(db):
         return separate_connection()
@@ -51,12 +54,12 @@ def separate_connection() -> Iterator[None]:
 
 
 def leave_to_parent(*things: object) -> None:
-    """In a fork, keep these connections or their holders for ever, so that none is finalized."""
+    """Keep references to inherited connections or their holders, so a fork never closes them."""
     _inherited.update({id(thing): thing for thing in things if thing is not None})
 
 
 def detach(db: Any) -> None:
-    """In a fork, make ``db`` forget its session. The fork must not commit its transaction."""
+    """Make ``db`` forget its connection, so that a fork can't commit its parent's transaction."""
     leave_to_parent(db.connection)
     forget_session(db)
 

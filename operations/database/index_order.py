@@ -14,5 +14,6 @@ def fetch_in_index_order(sql: str, parameters: Row) -> list[Row]:
     with transaction.atomic():
         execute(f"{INDEXES_ONLY} SET LOCAL enable_sort = off", {})
         rows = fetch_all(sql, parameters)
-        transaction.set_rollback(True)  # ends the settings, also inside the caller's transaction
+        # Roll back to undo ``SET LOCAL``, which would otherwise last for the caller's transaction.
+        transaction.set_rollback(True)
     return rows

@@ -1,8 +1,8 @@
-"""Tells which rows the session's open transaction has written, and nobody else can see yet."""
+"""Tells which rows this connection's open transaction has written, and nobody else can see yet."""
 
-#: The condition for a row with the alias ``o``. A visible row whose transaction is still in
-#: progress was written by this one, or by one of its savepoints, which have slightly higher ids.
-#: ``xmin`` is the low 32 bits of that id.
+#: An SQL condition: the current transaction has written the row ``o``. A visible row whose writer
+#: is still in progress must come from this transaction, or from one of its savepoints, which have
+#: slightly higher ids. ``xmin`` is the low 32 bits of the writer's id.
 IS_UNCOMMITTED = """(
     SELECT CASE WHEN ahead < 1000000
         THEN pg_xact_status((own + ahead)::text::xid8) = 'in progress' END

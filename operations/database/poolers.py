@@ -12,7 +12,7 @@ from sekali.conf import conf
 
 
 def is_declared() -> bool:
-    """Whether the settings say that there is a pooler, which makes it needless to ask."""
+    """Return whether the settings declare a pooler, so that the server need not be asked."""
     return bool(conf.DATABASE_POOLED)
 
 

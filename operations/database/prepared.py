@@ -1,7 +1,7 @@
-"""Statements that a session plans once, and of which several can share a round trip.
+"""Prepared statements, which a connection plans once, and which can share a round trip.
 
-This uses psycopg's wrapper of libpq. Its cursors would send each statement of a pipeline by itself
-and wait at each BEGIN, which takes as long as separate round trips.
+This module uses psycopg's low-level wrapper of libpq. Psycopg's cursors would send each statement
+of a pipeline by itself and wait at each BEGIN, which takes as long as separate round trips.
 """
 
 import re
@@ -29,19 +29,20 @@ LOADERS: dict[int, Any] = {
     oid: psycopg.adapters.get_loader(oid, Format.TEXT)
     for oid in map(psycopg.adapters.types.get_oid, ("jsonb", "timestamptz"))
 }
-#: The most plans that one session keeps.
+#: The most prepared statements that one connection keeps.
 MOST = 200
-#: A repeated statement is planned again after so many seconds, and after a run that took longer
-#: than ``SLOW``. Its plan may have been made before its table grew.
+#: A repeated statement is planned again after ``PLAN_AGE`` seconds, or after taking longer than
+#: ``SLOW`` seconds. Its plan may have been made before its table grew.
 PLAN_AGE, SLOW = 60.0, 0.02
-#: A statement with more characters gets more time in proportion, since its plan costs more too.
+#: For a statement with more characters than this, ``SLOW`` grows in proportion, since planning it
+#: again costs more too.
 _USUAL_LENGTH = 2_000
 
 _numbers = count()
 
 
 class Array(str):
-    """An array as PostgreSQL writes it. The statement gives it a type."""
+    """A PostgreSQL array literal, such as ``{1,2}``. The statement must cast it to a type."""
 
     __slots__ = ()
 
@@ -64,10 +65,10 @@ class Result(NamedTuple):
 class _Plan:
     text: str
     types: tuple[int, ...]
-    #: Converts the rows, once it has seen the ``columns``.
+    #: Converts result rows to Python values. The first result sets it up, and fills ``columns``.
     loader: abc.Transformer
     columns: list[str] | None = None
-    #: Empty until the server has the plan.
+    #: The prepared statement's name, which is empty until the server has prepared it.
     name: bytes = b""
 
     def read(self, answer: PGresult) -> Result:
@@ -89,7 +90,7 @@ class _Repeated:
 
     parameters: Row
     plan: _Plan | None = None
-    #: On the monotonic clock.
+    #: The monotonic time after which the statement is planned again.
     plan_again_at: float = 0
 
 
@@ -103,19 +104,21 @@ class Plans:
         adapters = self._cursor.adapters
         for oid, loader in LOADERS.items():
             adapters.register_loader(oid, loader)
-        # An untyped string could not stand for both text and varchar in one statement.
+        # Send strings as ``text``. An untyped parameter could not stand for both text and varchar
+        # in one statement.
         adapters.register_dumper(str, StrDumper)
         adapters.register_dumper(Array, StrDumperUnknown)
         self._dumper = Transformer(self._cursor)
 
     def run(self, statements: Sequence[Statement]) -> tuple[list[Result], psycopg.Error | None]:
-        """Run statements in one round trip. An error skips those behind it.
+        """Run statements in one round trip. After an error, the remaining ones are skipped.
 
-        :returns: the results of those that have succeeded, and the error
-        :raises OperationalError: the connection is lost, so any of them may have run
+        :returns: the results of the statements that have succeeded, and the error or None
+        :raises OperationalError: the connection is lost, so any of the statements may have run
         """
         raw = self._raw
-        # Where psycopg prepares the project's queries, it drops all plans after each rollback.
+        # Check which plans still exist if psycopg prepares the project's queries, because it then
+        # drops all prepared statements after each rollback.
         if raw.prepare_threshold is not None or len(self._plans) > MOST:
             self._tidy()
         begin = self._begin(statements)
@@ -150,12 +153,16 @@ class Plans:
         if error:
             raise error
         slow = SLOW * max(1, len(last.plan.text) / _USUAL_LENGTH)
-        if is_planned and time.monotonic() - began > slow:  # planning alone may take that long
+        # Plan again after a slow run, unless that run included the planning, which may be slow.
+        if is_planned and time.monotonic() - began > slow:
             last.plan_again_at = 0
         return results[-1]
 
     def _prepare(self, plan: _Plan, settings: str) -> None:
-        """Preparing locks the statement's tables, so a ``lock_timeout`` must apply to it too."""
+        """Prepare a statement with ``settings`` in force.
+
+        Preparing locks the statement's tables, so a ``lock_timeout`` must already apply.
+        """
         name = _new_name()
         for answer in self._wait(self._prepare_after(settings, name, plan.text)):
             if answer.status == ExecStatus.FATAL_ERROR:
@@ -179,25 +186,30 @@ class Plans:
             try:
                 return raw.wait(exchange)
             finally:
-                if not raw.closed and raw.pgconn.pipeline_status:  # answers are still on their way
+                # Close a connection that was interrupted while responses were still on their way.
+                if not raw.closed and raw.pgconn.pipeline_status:
                     raw.pgconn.finish()
 
     def _send(self, commands: list[_Command]) -> tuple[list[Result], psycopg.Error | None]:
         results: list[Result] = []
         for answer in self._wait(self._exchange(commands)):
             if answer.status == ExecStatus.FATAL_ERROR:
-                # An error behind the last result comes from this statement's own commit.
+                # An error after the last result comes from the last statement's implicit commit, so
+                # that statement doesn't count as a success.
                 return results[: len(commands) - 1], self._error(answer)
             results.append(commands[len(results)][0].read(answer))
         return results, None
 
     def forget(self) -> None:
-        """A migration has changed the type of a column, or something has reset the session."""
+        """Forget all plans, after a migration or a connection reset has made them invalid."""
         self._plans.clear()
         self._repeated.clear()
 
     def _begin(self, statements: Sequence[Statement]) -> list[Statement]:
-        """Psycopg begins a transaction only when one of its own cursors runs a query."""
+        """Return the BEGIN that must precede these statements, or an empty list.
+
+        Psycopg itself begins a transaction only when one of its own cursors runs a query.
+        """
         raw = self._raw
         if raw.pgconn.transaction_status != TransactionStatus.IDLE:
             return []
@@ -209,7 +221,7 @@ class Plans:
 
     def _command(self, sql: str, parameters: Row) -> _Command:
         if not parameters and (bare := self._plans.get((sql, ()))):
-            return bare, []  # the C build of psycopg 3.2 refuses a tuple
+            return bare, []  # the values must be a list: psycopg 3.2's C build rejects a tuple
         text, values = _specialized(sql, parameters)
         dumped = self._dumper.dump_sequence(values, [PyFormat.TEXT] * len(values))
         key = text, self._dumper.types or ()
@@ -246,7 +258,7 @@ class Plans:
             raise psycopg.OperationalError("the connection is lost")
         except psycopg.OperationalError:
             if any(answer.status == ExecStatus.FATAL_ERROR for answer in answers):
-                return answers  # the server has said why
+                return answers  # the server's own error says why the connection ended
             raise
 
     def _error(self, answer: PGresult) -> psycopg.Error:
@@ -269,19 +281,22 @@ def _new_name() -> bytes:
 
 
 def was_cancelled(answers: object) -> bool:
-    """For what ``Connection.wait()`` returns. Here an error is an answer, and is raised later."""
+    """Return whether a result of ``Connection.wait()`` reports a cancelled statement.
+
+    This module's statements get their errors back as results, and raise them only later.
+    """
     return isinstance(answers, list) and any(
-        # A cursor on the server returns rows instead.
+        # For a server-side cursor, the list holds rows, which have no ``error_field``.
         hasattr(each, "error_field") and each.error_field(DiagnosticField.SQLSTATE) == b"57014"
         for each in answers
     )
 
 
 def _specialized(sql: str, parameters: Row) -> tuple[str, list[Any]]:
-    """Write NULL, booleans and empty strings into the statement, and return it with the rest.
+    """Write NULLs, booleans and empty strings into the SQL. Return it with the other values.
 
-    PostgreSQL sets up every part of a plan whenever it runs. Given these constants, it leaves out
-    the parts that they switch off, so an option costs nothing where it is not used.
+    PostgreSQL sets up every part of a plan at each execution. Given these constants, the planner
+    leaves out the parts that they switch off, so an option costs nothing where it is not used.
     """
     constants = [
         (name, value)
@@ -294,7 +309,10 @@ def _specialized(sql: str, parameters: Row) -> tuple[str, list[Any]]:
 
 @cache
 def _numbered(sql: str, constants: tuple[tuple[str, Any], ...]) -> tuple[str, list[str]]:
-    """Replace ``%(name)s`` by ``$1``."""
+    """Replace each ``%(name)s`` by its constant, or else by ``$1``, ``$2`` and so on.
+
+    Return the SQL, and the names of the numbered parameters in order.
+    """
     written = {name: quote(value) for name, value in constants}
     names = sorted(set(re.findall(r"%\((\w+)\)s", sql)) - written.keys())
     return sql % (written | {name: f"${n}" for n, name in enumerate(names, 1)}), names

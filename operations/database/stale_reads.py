@@ -1,8 +1,8 @@
 """Keeps a read from trusting a server that is no longer the primary.
 
-After a switchover, new connections lead to the new primary. Open ones may stay on the old one,
-which is read-only and lacks the new rows. A write fails there, and ``persistently`` then connects
-again. A read would succeed, so it needs one of these.
+After a switchover, new connections lead to the new primary. Open connections may stay on the old
+server, which is read-only and lacks the new rows. A write fails there, and ``persistently`` then
+connects again. A read would succeed, so it needs one of this module's guards.
 """
 
 from collections.abc import Callable
@@ -15,8 +15,8 @@ from operations.database import forks, persistently
 
 T = TypeVar("T")
 
-#: An SQL condition that is always true, but that a read-only server refuses like a write. It reads
-#: and locks no row. It is for workers, which cannot go on without a writable server anyway.
+#: An SQL condition that is always true, but that a read-only server rejects like a write. The
+#: condition reads and locks no row. Use it in workers, which need a writable server anyway.
 ON_WRITABLE_SERVER = "NOT EXISTS (SELECT FROM operations_operation WHERE false FOR KEY SHARE)"
 
 
@@ -27,9 +27,10 @@ def reports_read_only(raw: psycopg.Connection[Any]) -> bool:
 
 
 def confirming_absence(read: Callable[[], T]) -> T:
-    """Return what ``read`` finds. If a read-only session finds nothing, ask a new connection.
+    """Return what ``read`` finds. If a read-only connection finds nothing, try a new connection.
 
-    This is for callers, whose reads must go on working while the only server is read-only.
+    This is for code outside workers, whose reads must keep working while the only server is
+    read-only.
 
     :raises DatabaseUnavailable: no try succeeded
     """

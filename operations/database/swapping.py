@@ -1,6 +1,6 @@
 """Replaces the connection that Django calls ``default``, for the calling thread only.
 
-The ORM, ``atomic()`` and Sekali's statements all use that alias, so none needs to be told.
+The ORM, ``atomic()`` and Sekali's statements all use that alias, so they all follow the change.
 """
 
 from collections.abc import Iterator
