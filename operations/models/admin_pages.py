@@ -1,4 +1,7 @@
-"""The admin's index lists only models, so pages without a table get a proxy of a small one."""
+"""Proxy models for the admin pages that have no table, since the admin's index lists only models.
+
+They are proxies of ``BrokerMark`` only because that table is small.
+"""
 
 from operations.models.broker_mark import BrokerMark
 from sekali.pinned_model import PinnedModel

@@ -10,7 +10,7 @@ from sekali.pinned_model import PinnedModel
 
 
 def digest(token: str) -> str:
-    """SHA-256 of a token. Tokens are long and random, so no salt or stretching is needed."""
+    """Return a token's SHA-256. Tokens are long and random, so they need no salt or stretching."""
     return hashlib.sha256(token.encode()).hexdigest()
 
 

@@ -1,4 +1,4 @@
-"""Arrays, in a project that does not install ``django.contrib.postgres``."""
+"""An array field that works without ``django.contrib.postgres`` in ``INSTALLED_APPS``."""
 
 from typing import Any
 
@@ -7,7 +7,10 @@ from django.core.checks import CheckMessage
 
 
 class ArrayField(fields.ArrayField):  # type: ignore[type-arg]
-    """Django 6 demands that app for every array, although plain text arrays work without it."""
+    """Django's ``ArrayField``, without the check that ``django.contrib.postgres`` is installed.
+
+    Django 6 demands that app for every array, although plain text arrays work without it.
+    """
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         return [error for error in super().check(**kwargs) if error.id != "postgres.E005"]

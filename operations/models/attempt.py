@@ -1,4 +1,4 @@
-"""The history of operations."""
+"""The history of each call's attempts."""
 
 from typing import ClassVar
 
@@ -54,12 +54,15 @@ class Attempt(PinnedModel):
 
     @property
     def is_interruption(self) -> bool:
-        """Whether it was stopped through no fault of its own, so that it counts as no error."""
+        """Whether the attempt was stopped from outside, and so doesn't count as an error."""
         return self.outcome == Outcome.REVOKED and self.error_type == INTERRUPTED
 
     @property
     def shown_outcome(self) -> str:
-        """Its outcome for people, to whom "revoked" says that somebody has cancelled the call."""
+        """The outcome to display, which is "interrupted" for an interruption.
+
+        The stored value, "revoked", would suggest that somebody has cancelled the call.
+        """
         return "interrupted" if self.is_interruption else self.outcome
 
     @property

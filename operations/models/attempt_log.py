@@ -1,4 +1,4 @@
-"""What handlers have logged. The database deletes it with its operation, as it does steps."""
+"""The logs of attempts. The database deletes a call's logs with the call, as it does its steps."""
 
 from django.db import models
 
@@ -7,7 +7,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class AttemptLog(PinnedModel):
-    """The records of one run of a handler. ``operations.attempts.stored_log`` writes these rows."""
+    """The log records of one attempt. ``operations.attempts.stored_log`` writes these rows."""
 
     id = models.BigAutoField(primary_key=True)
     operation = models.ForeignKey(

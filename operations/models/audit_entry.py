@@ -12,7 +12,7 @@ from sekali.pinned_model import PinnedModel
 class AuditEntry(PinnedModel):
     """A decision of an operator.
 
-    A trigger in the database refuses to change it, and to delete it within a year.
+    A database trigger rejects changes to an entry, and its deletion within a year.
     """
 
     at = models.DateTimeField(db_default=Now())

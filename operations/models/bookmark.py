@@ -1,4 +1,7 @@
-"""Where scans may begin. A trigger writes them, see ``operations.states.bookmarks``."""
+"""Bookmarks, which let index scans skip calls that have ended while vacuum is held back.
+
+A trigger writes them; see ``operations.states.bookmarks``.
+"""
 
 from django.db import models
 
@@ -7,7 +10,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class ResourceBookmark(PinnedModel):
-    """Leads past the attempts on a resource that have ended."""
+    """Where scans for one resource's calls begin, in order to skip those that have ended."""
 
     resource = models.CharField(max_length=255, primary_key=True)
     first_slot = models.IntegerField(help_text="No running operation has a lower slot.")

@@ -8,7 +8,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class BrokerMark(PinnedModel):
-    """When a dispatcher last reached the broker. The only row has it in ``confirmed_at``.
+    """A single row, whose ``confirmed_at`` says when a dispatcher last reached the broker.
 
     Dispatchers of earlier releases use the other columns, to notice that the broker lost its data.
     """

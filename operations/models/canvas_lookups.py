@@ -7,7 +7,10 @@ from django.db.models.lookups import Exact
 
 
 def in_canvas(id: str) -> Q:
-    """A canvas has the id of its root task, or of the group with which it begins."""
+    """Return the condition for the calls of a canvas.
+
+    A canvas has the id of its root task, or of the group with which it begins.
+    """
     return _has("id", id)
 
 

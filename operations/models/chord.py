@@ -1,4 +1,7 @@
-"""The count of Celery's chords. Only ``operations.states.chords`` writes these rows."""
+"""The progress of Celery's chords. Only ``operations.states.chords`` writes these rows.
+
+A *part* is one call in a chord's header. The *body* is called once all parts have succeeded.
+"""
 
 from typing import ClassVar
 
@@ -8,7 +11,10 @@ from sekali.pinned_model import PinnedModel
 
 
 class Chord(PinnedModel):
-    """The count of one chord, from the end of its first part until no part can run again."""
+    """Counts how many calls in a chord's header have ended.
+
+    The row exists from the end of the first such call until none of them can run again.
+    """
 
     id = models.UUIDField(primary_key=True)
     canvas = models.TextField()
@@ -36,7 +42,7 @@ class Chord(PinnedModel):
 
 
 class ChordPart(PinnedModel):
-    """How a part has ended. It is deleted when the body is sent."""
+    """The outcome of one call in a chord's header. The row is deleted when the body is sent."""
 
     id = models.BigAutoField(primary_key=True)
     chord = models.UUIDField()

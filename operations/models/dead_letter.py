@@ -1,4 +1,4 @@
-"""What an operator must decide about."""
+"""Dead letters: the failures that an operator must replay or discard."""
 
 from typing import ClassVar
 
@@ -12,7 +12,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class DeadLetter(PinnedModel):
-    """What an operator must decide about: a dead operation, or a message without an operation."""
+    """What an operator must decide about: a dead call, or a message that belongs to no call."""
 
     operation = models.ForeignKey(
         Operation, on_delete=models.PROTECT, null=True, related_name="letters"
@@ -87,7 +87,7 @@ class DeadLetter(PinnedModel):
         indexes: ClassVar = [
             models.Index(fields=["state", "-id"], name="operations_letters_of_state"),
             models.Index(fields=["signature", "-id"], name="operations_letters_of_group"),
-            # For the check of causes, which tells the kinds of a group apart.
+            # Serves the check of causes, which looks at each ``kind`` of a signature separately.
             models.Index(fields=["signature", "kind", "state"], name="operations_letters_of_cause"),
         ]
 

@@ -1,4 +1,4 @@
-"""The primary key of operations."""
+"""The field for the primary key of ``Operation``."""
 
 from typing import Any
 
@@ -8,13 +8,13 @@ from sekali import task_ids
 
 
 class OperationIdField(models.UUIDField):  # type: ignore[type-arg]
-    """In a query, the id of a Celery task stands for the id of its operation."""
+    """A UUID field whose lookups also accept a Celery task id in place of its call's id."""
 
     def get_prep_value(self, value: Any) -> Any:
         id = super().get_prep_value(value)
         return id and task_ids.resolved(id)
 
     def deconstruct(self) -> Any:
-        """The column is an ordinary one."""
+        """Appear as a plain ``UUIDField`` in migrations, since the column is the same."""
         name, _, args, kwargs = super().deconstruct()
         return name, "django.db.models.UUIDField", args, kwargs

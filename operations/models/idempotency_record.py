@@ -9,15 +9,15 @@ from django.db.models import Q
 from operations.models.operation import Operation
 from sekali.pinned_model import PinnedModel
 
-#: Only this constraint decides whether the key of a user is new.
+#: The name of the unique constraint that alone decides whether a user's idempotency key is new.
 ONE_OPERATION_PER_KEY = "operations_one_operation_per_key"
 
 
 class IdempotencyRecord(PinnedModel):
-    """A key and its operation.
+    """An idempotency key, and the call that it has created.
 
-    The response to a replay is made from the operation; it is not stored here. A key is known as
-    long as its row exists: ``expires_at`` only tells when the row may be pruned.
+    The response to a duplicate request is made from the call, and is not stored here. A key is
+    known as long as its row exists: ``expires_at`` only tells when the row may be pruned.
     """
 
     owner = models.ForeignKey(

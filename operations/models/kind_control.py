@@ -1,4 +1,4 @@
-"""Controls of a kind."""
+"""The pauses and limits that apply to a task, an operation or a queue."""
 
 from typing import ClassVar
 
@@ -12,9 +12,10 @@ from sekali.pinned_model import PinnedModel
 
 
 class KindControl(PinnedModel):
-    """What operators and load shedding have set for a kind. No row: nothing is set.
+    """What operators and load shedding have set for a task, an operation or a queue.
 
-    ``operations.controls`` writes these rows. The fields from ``tokens`` on are the dispatcher's.
+    Without a row, nothing is set. ``operations.controls`` writes these rows. The fields from
+    ``tokens`` on are the dispatcher's.
     """
 
     kind = models.CharField(max_length=100, unique=True)
@@ -43,7 +44,7 @@ class KindControl(PinnedModel):
     )
     tokens = models.FloatField(db_default=0, help_text="How many operations the rate allows now.")
     refilled_at = models.DateTimeField(db_default=Now())
-    # Only workers of earlier releases use this.
+    # Only workers of earlier releases use ``starts``.
     starts = ArrayField(
         models.DateTimeField(),
         null=True,
@@ -89,5 +90,5 @@ class KindControl(PinnedModel):
 
     @property
     def queue(self) -> str:
-        """The queue that it controls; empty if it controls a kind."""
+        """The queue that this row controls, or "" if it controls a task or operation."""
         return self.kind.removeprefix(QUEUE_CONTROL) if self.kind.startswith(QUEUE_CONTROL) else ""

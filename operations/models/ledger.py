@@ -1,6 +1,7 @@
-"""Totals of the rows of attempts and dead letters, which outlive the pruning of those rows.
+"""Running totals of attempts and dead letters, which remain after those rows are pruned.
 
-``operations.housekeeping.ledger_totals`` writes these tables.
+A *ledger* is a table whose rows are added up. ``operations.housekeeping.ledger_totals`` writes the
+totals.
 """
 
 from typing import ClassVar
@@ -12,7 +13,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class LedgerTotal(PinnedModel):
-    """A total over all rows that were ever added to a ledger, for some values of its columns."""
+    """A total over all attempts or dead letters ever stored, for one combination of labels."""
 
     name = models.CharField(max_length=40)
     labels = ArrayField(models.TextField())
@@ -28,7 +29,7 @@ class LedgerTotal(PinnedModel):
 
 
 class LedgerPosition(PinnedModel):
-    """How far the rows of a ledger are in its totals."""
+    """Up to which id the rows of attempts or of dead letters have been added to the totals."""
 
     ledger = models.CharField(max_length=40, primary_key=True)
     counted = models.BigIntegerField(help_text="The totals contain the rows up to this id.")
@@ -42,7 +43,7 @@ class LedgerPosition(PinnedModel):
 
 
 class AttemptTotal(PinnedModel):
-    """The attempts of one kind that ended in one minute or hour, for the admin's charts."""
+    """Totals of a task's or operation's attempts in one minute or hour, for the admin's charts."""
 
     span = models.PositiveIntegerField(help_text="60 or 3600 seconds.")
     at = models.DateTimeField()

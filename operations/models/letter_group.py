@@ -70,10 +70,10 @@ class LetterGroupHour(PinnedModel):
 
 
 class LetterGroupChange(PinnedModel):
-    """A change of a group's counters that is not added to them yet.
+    """A change to a dead letter group's counters that has not been applied yet.
 
-    A trigger on the table of dead letters inserts these rows. No statement that opens or closes a
-    dead letter locks the row of its group, which thousands of them may have in common.
+    A trigger on the table of dead letters inserts these rows. Opening or closing a dead letter thus
+    never locks the group's row, which thousands of dead letters may share.
     """
 
     signature = models.CharField(max_length=64)

@@ -1,4 +1,7 @@
-"""What ``manage.py loaddata`` must do besides saving rows. Django resets only primary keys."""
+"""Signal receivers that correct Sekali's sequences and counters during ``manage.py loaddata``.
+
+Django itself resets only the sequences of primary keys.
+"""
 
 from typing import Any
 
@@ -30,7 +33,10 @@ def connect() -> None:
 
 
 def _advance_sequences(instance: Any, raw: bool, using: str, **_: Any) -> None:
-    """New operations come after the loaded ones, and new claims fence out the loaded ones."""
+    """Move the sequences of ``seq`` and ``epoch`` past the values of a loaded row.
+
+    New calls then come after the loaded calls, and new claims get higher fencing tokens.
+    """
     if raw:
         with connections[using].cursor() as cursor:
             if isinstance(instance, Operation):
@@ -40,13 +46,16 @@ def _advance_sequences(instance: Any, raw: bool, using: str, **_: Any) -> None:
 
 
 def _count_only_once(raw: bool, created: bool, using: str, **_: Any) -> None:
-    """A trigger has just counted the letter, but the groups in the same dump include it."""
+    """Undo the trigger's count of a loaded dead letter, which the dump's groups already include."""
     if raw and created:
         with connections[using].cursor() as cursor:
             cursor.execute(_UNDO_COUNT)
 
 
 def _forget_transaction(instance: LedgerPosition, raw: bool, **_: Any) -> None:
-    """The totals would wait until this server had reached the other one's transaction id."""
+    """Clear the transaction id in a loaded ``LedgerPosition``, since it is another server's.
+
+    Otherwise the totals would stand still until this server had reached that id.
+    """
     if raw:
         instance.seen_by = 0

@@ -1,4 +1,4 @@
-"""What the running processes record about themselves, and what people have been told."""
+"""What the running processes record about themselves, and which notifications they have sent."""
 
 from typing import ClassVar
 
@@ -8,7 +8,10 @@ from sekali.pinned_model import PinnedModel
 
 
 class Node(PinnedModel):
-    """A running worker of either sort, a dispatcher or beat. Each one writes its own row."""
+    """A running ``celery worker``, ``sekali_worker``, dispatcher or beat.
+
+    Each writes its own row.
+    """
 
     class Role(models.TextChoices):
         CELERY_WORKER = "celery_worker", "celery worker"
@@ -64,7 +67,7 @@ class BeatEntry(PinnedModel):
 
 
 class Notice(PinnedModel):
-    """A problem, and whether one receiver has heard of it. See ``diagnostics.notifications``."""
+    """A problem, and whether one receiver was notified of it. See ``diagnostics.notifications``."""
 
     deployment = models.TextField(blank=True)
     receiver = models.CharField(max_length=64, help_text="A digest, since URLs hold secrets.")
@@ -77,7 +80,7 @@ class Notice(PinnedModel):
     ended_at = models.DateTimeField(null=True)
     told = models.BooleanField(help_text="The receiver has heard that it began.")
     taken_until = models.DateTimeField(null=True, help_text="No other process sends it until then.")
-    # Only release 0.7 uses this column, so 0.9 can drop it.
+    # Only release 0.7 uses this column.
     alert_ids = models.JSONField(null=True, help_text="What the receiver needs to close its alert.")
 
     class Meta(PinnedModel.Meta):

@@ -1,4 +1,4 @@
-"""The table of operations."""
+"""The table of calls. Despite its name, ``Operation`` holds the calls of Celery tasks too."""
 
 from typing import ClassVar
 
@@ -15,14 +15,15 @@ from sekali.pinned_model import PinnedModel
 from sekali.stored_call import StoredCall
 from sekali.task_ids import task_id_of
 
-# Statements spell these two the same way, in ``states.shared_sql`` and ``states.next_up``.
+# Expressions for the indexes below. The SQL in ``states.shared_sql`` and ``states.next_up`` must
+# spell ``IS_READY`` and ``TENANT`` the same way, or PostgreSQL won't use those indexes.
 IS_READY = Q(finished_at__isnull=True, asleep=False) & ~Q(state="running")
 HAS_ENDED = Q(finished_at__isnull=False)
 NOT_DONE = HAS_ENDED & Q(state__in=("failed", "dead", "cancelled"))
 TENANT = Func(
     template="COALESCE(owner_id::text, '') || ':' || scope", output_field=models.TextField()
 )
-# Which columns each state has.
+# The check constraint's conditions: which columns must be set or NULL in each state.
 _FITS_OPEN = Q(
     due_at__isnull=False, finished_at__isnull=True, result__isnull=True, error__isnull=True
 ) & (Q(state="pending") | (Q(state="running", epoch__isnull=False) & ~Q(claimed_by="")))
@@ -34,7 +35,7 @@ _FITS_ENDED = Q(due_at__isnull=True, finished_at__isnull=False) & (
 
 
 class Operation(PinnedModel):
-    """One accepted request. Only ``operations.states`` writes these rows."""
+    """One call of a task or operation. Only ``operations.states`` writes these rows."""
 
     id = OperationIdField(primary_key=True, help_text="UUIDv7. A Celery task has its own id.")
     seq = IdentityField(help_text="Order of acceptance.")
@@ -54,10 +55,10 @@ class Operation(PinnedModel):
     epoch = models.BigIntegerField(null=True, help_text="The fencing token of the last claim.")
     claimed_by = models.CharField(max_length=255, blank=True, default="")
     not_before = models.DateTimeField(help_text="No claim before this time.")
-    # When the row's present wait ends, and others may take it up. It waits for its delay, for its
-    # own message, for room in its rate, or, while it runs, for the worker that has the claim. A
-    # time in the past says since when it has been due, and NULL that it has ended. Only
-    # `not_before` holds back a claim.
+    # `due_at` is when the call's current wait ends, so that other processes may take it up. A
+    # pending call waits for its delay, for its own message, or for room in its rate. For a running
+    # call, this is when the claim expires without a heartbeat. A past time says since when the call
+    # has been due, and NULL means that it has ended. Only `not_before` holds back a claim.
     due_at = models.DateTimeField(null=True, help_text="When the dispatcher looks at it next.")
     sent_at = models.DateTimeField(
         null=True, help_text="When the message was sent last; empty: it must be sent."
@@ -119,8 +120,8 @@ class Operation(PinnedModel):
             ("start_operation", "Can call any task or operation by hand"),
         ]
         constraints: ClassVar = [
-            # One constraint, since PostgreSQL reads each anew in every statement that writes a row.
-            # With a function, each new connection would have to load PL/pgSQL.
+            # All states share one constraint, since PostgreSQL parses each constraint anew in every
+            # statement that writes a row. A function would make each new connection load PL/pgSQL.
             models.CheckConstraint(
                 condition=_FITS_OPEN | _FITS_ENDED,
                 name="operations_columns_fit_state",
@@ -138,7 +139,7 @@ class Operation(PinnedModel):
             ),
         ]
         indexes: ClassVar = [
-            # What workers pull, by priority and tenant; see ``states.next_up``.
+            # Finds the calls that workers pull, by priority and tenant; see ``states.next_up``.
             models.Index(
                 F("kind"),
                 F("parked"),
@@ -149,19 +150,19 @@ class Operation(PinnedModel):
                 condition=IS_READY & Q(sent_at__isnull=True),
                 name="operations_unsent",
             ),
-            # The resources that operations wait for, and the first of each kind there.
+            # Finds the resources that calls wait for, and the first such call of each ``kind``.
             models.Index(
                 fields=["resource", "kind", "-cancel_requested", "seq"],
                 condition=Q(parked=True, finished_at__isnull=True),
                 name="operations_parked_kinds",
             ),
-            # What is in the broker.
+            # Finds the pending calls whose message has been sent to the broker.
             models.Index(
                 fields=["kind", "sent_at"],
                 condition=IS_READY & Q(sent_at__isnull=False),
                 name="operations_in_broker",
             ),
-            # The same for Celery tasks, by queue; see ``states.delivery``.
+            # Finds the sent calls of Celery tasks by queue; see ``states.delivery``.
             models.Index(
                 Func(template="COALESCE(deployment, '')", output_field=models.TextField()),
                 Func(template="COALESCE(queue, '')", output_field=models.TextField()),
@@ -170,13 +171,14 @@ class Operation(PinnedModel):
                 condition=IS_READY & Q(kind__startswith="celery:", sent_at__isnull=False),
                 name="operations_in_queue",
             ),
-            # Celery calls that are sent again and again; see ``states.delivery``.
+            # Finds the Celery calls for which three or more messages have led to no claim; see
+            # ``states.delivery``.
             models.Index(
                 fields=["kind"],
                 condition=Q(finished_at__isnull=True, unclaimed__gte=3),
                 name="operations_unclaimed",
             ),
-            # The next operation on a resource.
+            # Finds the next call to start on a resource.
             models.Index(
                 F("resource"),
                 F("priority") * -1,
@@ -184,14 +186,14 @@ class Operation(PinnedModel):
                 condition=IS_READY & ~Q(resource=""),
                 name="operations_in_line",
             ),
-            # What is scheduled or suspended. The admin filters these by kind and id.
+            # Finds scheduled and suspended calls. The admin filters these by ``kind`` and id.
             models.Index(
                 fields=["due_at", "kind", "id"],
                 condition=Q(asleep=True, finished_at__isnull=True),
                 name="operations_sleepers",
             ),
-            # The same by deployment and kind, and the Celery calls that are not published.
-            # Only a statement with ``shared_sql.HAS_NO_MESSAGE`` can use this index.
+            # Finds scheduled calls, suspended calls and unpublished Celery calls, by deployment and
+            # ``kind``. Only a statement with ``shared_sql.HAS_NO_MESSAGE`` can use this index.
             models.Index(
                 Func(template="COALESCE(deployment, '')", output_field=models.TextField()),
                 Func(
@@ -210,7 +212,7 @@ class Operation(PinnedModel):
                 ),
                 name="operations_without_message",
             ),
-            # What waits for the rate of its key, in the order in which it gets room.
+            # Finds the calls whose ``rate_key`` has used up its rate, in the order of starting.
             models.Index(
                 F("kind"),
                 F("rate_key"),
@@ -219,27 +221,28 @@ class Operation(PinnedModel):
                 condition=Q(throttled=True, finished_at__isnull=True),
                 name="operations_throttled",
             ),
-            # What can still expire.
+            # Finds the calls that have a deadline and have never started, and so can still expire.
             models.Index(
                 fields=["expires_at"],
                 condition=Q(expires_at__isnull=False, epoch__isnull=True, finished_at__isnull=True),
                 name="operations_expiring",
             ),
-            # The children of a step.
+            # Finds the child calls that a step has created.
             models.Index(
                 fields=["parent_step", "state"],
                 condition=Q(parent_step__isnull=False),
                 name="operations_children",
             ),
-            # What runs. Only a statement with ``shared_sql.RUNNING`` can use this index. Otherwise
-            # the planner would read all of it for one resource while it expects an empty table.
+            # Finds all running calls. The condition on ``due_at`` lets only a statement with
+            # ``shared_sql.RUNNING`` use this index. Otherwise a planner that expects an empty table
+            # would read the whole index to check one resource.
             models.Index(
                 fields=["due_at"],
                 condition=Q(due_at__isnull=False, state="running"),
                 name="operations_running",
             ),
-            # What runs on a resource, and the first dead one there. The state stands
-            # before `seq`, so that each is found without reading the others.
+            # Finds a resource's running calls, and its first dead call. The state comes before
+            # `seq`, so that each is found without reading calls in other states.
             models.Index(
                 F("resource"),
                 F("state"),
@@ -247,11 +250,11 @@ class Operation(PinnedModel):
                 condition=Q(state__in=OPEN) | (Q(state=State.DEAD) & ~Q(resource="")),
                 name="operations_open",
             ),
-            # A client's list, newest first.
+            # Lists one owner's calls, newest first.
             models.Index(F("owner"), F("seq").desc(), name="operations_of_owner"),
-            # The same list, of one kind or state; see ``operations.api.operation_filter``. Only a
-            # statement that names an owner can use it. Otherwise the planner would read from it all
-            # operations in one state, to claim a single one, while it expects an empty table.
+            # Lists one owner's calls by ``kind`` or state; see ``operations.api.operation_filter``.
+            # The condition lets only a statement that names an owner use this index. Otherwise a
+            # planner that expects an empty table would read all calls in one state to claim one.
             models.Index(
                 F("owner"),
                 F("kind"),
@@ -260,8 +263,8 @@ class Operation(PinnedModel):
                 condition=Q(owner__isnull=False),
                 name="operations_list",
             ),
-            # For the admin. Each change of state writes to every index that covers the row, so
-            # these cover only ended operations where they can.
+            # The next five indexes serve the admin. Each change of state writes to every index that
+            # covers the row, so they cover only ended calls where they can.
             models.Index(
                 fields=["kind", "id"], condition=HAS_ENDED & Q(state="done"), name="operations_done"
             ),
@@ -281,7 +284,8 @@ class Operation(PinnedModel):
                 condition=Q(asleep=True, waiting__isnull=False),
                 name="operations_suspended",
             ),
-            # What is left to do after the end of a Celery task; see ``states.announcements``.
+            # Finds the dead and cancelled calls that Celery has not been told about; see
+            # ``states.announcements``.
             models.Index(
                 fields=["finished_at"],
                 condition=Q(
@@ -296,7 +300,8 @@ class Operation(PinnedModel):
                 condition=Q(result_until__isnull=False, returned__isnull=False),
                 name="operations_kept_results",
             ),
-            # Ended tasks that still have their arguments; see ``states.task_payloads``.
+            # Finds the done and refused Celery calls that still have their arguments; see
+            # ``states.task_payloads``.
             models.Index(
                 fields=["kind", "finished_at"],
                 condition=Q(
@@ -306,13 +311,14 @@ class Operation(PinnedModel):
                 ),
                 name="operations_kept_arguments",
             ),
-            # The same in any ended state, newest first; see ``celery.operators.finding``.
+            # Finds the Celery calls in any ended state that still have their arguments, newest
+            # first; see ``celery.operators.finding``.
             models.Index(
                 fields=["id"],
                 condition=Q(finished_at__isnull=False, payload__celery__has_key="delivery_info"),
                 name="operations_searchable",
             ),
-            # The calls of a canvas and of a group; see ``celery.calls.places``.
+            # These two find the calls of a canvas and of a group; see ``celery.calls.places``.
             models.Index(
                 KeyTextTransform("id", "canvas"),
                 F("seq"),
@@ -342,9 +348,10 @@ class Operation(PinnedModel):
 
 
 class Heartbeat(PinnedModel):
-    """Extends a claim beyond the ``due_at`` of its operation.
+    """Extends a worker's claim on a running call beyond the call's ``due_at``.
 
-    It has its own row because a handler at REPEATABLE READ cannot settle a row that has changed.
+    Renewals have their own table because a handler at REPEATABLE READ could not store its outcome
+    in a call's row that had changed meanwhile.
     """
 
     operation = models.UUIDField(primary_key=True)

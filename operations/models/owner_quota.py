@@ -1,4 +1,4 @@
-"""Quotas of single users, and the count of the current day of all users with a quota."""
+"""Quotas for single users, and each user's count of calls against the daily quota."""
 
 from typing import ClassVar
 
@@ -10,7 +10,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class OwnerQuota(PinnedModel):
-    """How many operations of a kind a user may have, where the settings do not fit.
+    """One user's limits on the calls of a task or operation, which override the settings.
 
     ``operations.controls.quotas`` reads the limits and writes the counts.
     """

@@ -1,4 +1,4 @@
-"""Pauses of kinds and queues."""
+"""Pauses of tasks, operations and queues."""
 
 from django.db import models
 
@@ -7,9 +7,12 @@ from sekali.pinned_model import PinnedModel
 
 
 class Pause(PinnedModel):
-    """One pause, until it has ended and its rate is no longer needed.
+    """One pause.
 
-    ``operations.controls.pause_set`` sums these rows up in the controls, which claims read.
+    The row stays until the pause has ended and its resume rate is no longer needed.
+
+    ``operations.controls.pause_set`` combines these rows into the ``KindControl`` rows, which
+    workers check when they claim a call.
     """
 
     key = models.TextField(unique=True, help_text="The same whenever the same thing is paused.")

@@ -1,4 +1,4 @@
-"""What rates remember. ``operations.states.rates`` writes these tables."""
+"""The state of rate limits. ``operations.states.rates`` writes these tables."""
 
 from typing import ClassVar
 
@@ -8,7 +8,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class RateStart(PinnedModel):
-    """A start that counts against a rate."""
+    """The start of one attempt, which counts against a rate limit up to the time ``until``."""
 
     id = models.BigAutoField(primary_key=True)
     kind = models.CharField(max_length=100)
@@ -28,7 +28,7 @@ class RateStart(PinnedModel):
 
 
 class ThrottledKey(PinnedModel):
-    """A key whose operations sleep until its rate has room."""
+    """A ``rate_key`` value that has used up its rate, and whose calls wait for room."""
 
     id = models.BigAutoField(primary_key=True)
     kind = models.CharField(max_length=100)

@@ -10,7 +10,8 @@ from sekali.pinned_model import PinnedModel
 class Receipt(PinnedModel):
     """The latest message of one deployment, queue and priority that workers have received.
 
-    It tells a dispatcher how far that queue has come, and which names stand for one deployment.
+    A receipt tells the dispatcher which messages have left that queue. If ``receiver`` and
+    ``deployment`` differ, it also shows that both names stand for one deployment.
     """
 
     receiver = models.TextField(help_text="The deployment of the workers.")

@@ -1,4 +1,7 @@
-"""Replay runs: one decision about many dead letters or operations, for the dispatcher."""
+"""Bulk actions: one decision about many dead letters or calls, which the dispatcher carries out.
+
+Names in code call a bulk action a *run*. A *bulk run* acts on calls instead of dead letters.
+"""
 
 from typing import ClassVar
 
@@ -13,7 +16,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class ReplayRun(PinnedModel):
-    """A run. ``operations.selection`` writes these rows."""
+    """A bulk action on dead letters or calls. ``operations.selection`` writes these rows."""
 
     action = models.CharField(max_length=10, choices=[*RunAction.choices, *BulkAction.choices])
     filter = models.JSONField(help_text="Which dead letters, as in the URL of their list.")
@@ -50,7 +53,8 @@ class ReplayRun(PinnedModel):
     succeeded = models.PositiveIntegerField(db_default=0)
     failed = models.PositiveIntegerField(db_default=0)
     skipped = models.PositiveIntegerField(db_default=0)
-    #: The counters at the last resume. The canary and the failure limit look at what came later.
+    #: ``succeeded`` and ``failed`` as they were when the bulk action was last resumed. The canary
+    #: and the failure limit count only later outcomes.
     succeeded_before = models.PositiveIntegerField(db_default=0)
     failed_before = models.PositiveIntegerField(db_default=0)
     tokens = models.FloatField(db_default=0, help_text="How many the rate allows now.")
@@ -88,17 +92,17 @@ class ReplayRun(PinnedModel):
 
     @property
     def is_bulk(self) -> bool:
-        """Whether it acts on operations, and not on dead letters."""
+        """Whether this bulk action is about calls, and not about dead letters."""
         return self.action in BulkAction.values
 
     @property
     def total(self) -> int:
-        """How many items the run has."""
+        """How many dead letters or calls the bulk action has collected."""
         return self.waiting + self.in_progress + self.succeeded + self.failed + self.skipped
 
 
 class ReplayRunKey(PinnedModel):
-    """An idempotency key with which somebody has started a run, or found an equal one."""
+    """An idempotency key with which a user has started a bulk action, or found an equal one."""
 
     author = models.ForeignKey(
         settings.AUTH_USER_MODEL, on_delete=models.CASCADE, db_index=False, related_name="+"
@@ -116,12 +120,12 @@ class ReplayRunKey(PinnedModel):
 
 
 class ReplayItem(PinnedModel):
-    """One dead letter of a run, or one operation of a bulk run.
+    """One dead letter or call in a bulk action.
 
-    In a bulk run, ``letter`` is the negative ``seq`` of the operation, which is unique and names no
-    dead letter. Once the operation has been run again, ``operation`` is the new one.
+    For a call, ``letter`` is the negative of the call's ``seq``, which is unique and names no dead
+    letter. Once the call has been run again, ``operation`` is the id of the new call.
 
-    There are no foreign keys to letter and operation, which may be pruned before the run.
+    Neither column is a foreign key, because their rows may be pruned before the bulk action is.
     """
 
     run = models.ForeignKey(

@@ -13,26 +13,26 @@ from django.utils import timezone
 from operations.models.stored_response import StoredResponse
 from sekali.pinned_model import PinnedManager, PinnedModel
 
-#: A request that has had no status for so long has an unknown outcome.
+#: A request that still has no response status after this time has an unknown outcome.
 LONGEST_REQUEST = timedelta(minutes=15)
 #: The unknown outcomes that nobody has checked. ``non_atomic`` lets a partial index find them.
 IS_UNKNOWN = Q(non_atomic=True, checked_at__isnull=True) & (
     Q(status__gte=500) | Q(status__isnull=True, created_at__lte=Now() - LONGEST_REQUEST)
 )
-#: The key of a form that has sent none, which is derived from its CSRF token.
+#: Matches the idempotency key that Sekali derives from the CSRF token if a form sends no key.
 _DERIVED_KEY = re.compile("form-[0-9a-f]{32}")
 
 
 class RequestState(StrEnum):
     SUCCEEDED = "succeeded"
-    #: Its view has ended, which doesn't show whether it has done the work or refused it.
+    #: The view has redirected, which doesn't show whether it did the work or rejected the request.
     REDIRECT = "redirect"
-    #: A form has ended with a page, which may be a success or a list of errors.
+    #: A form has got an HTML response, which may show a success or a list of errors.
     PAGE = "page"
-    #: It is running, or it was killed, which leaves no trace.
+    #: The view is still running, or its process was killed, which leaves no trace.
     NO_STATUS = "no_status"
     UNKNOWN = "unknown"
-    #: Its outcome was unknown, and an operator has decided that it must not run again.
+    #: The outcome was unknown, and an operator has decided that the request must not run again.
     CHECKED = "checked"
 
 
@@ -44,7 +44,10 @@ class _WithoutContent(PinnedManager["Requests"]):
 
 
 class Requests(StoredResponse):
-    """A request without its response. The plural gives the admin's page its address."""
+    """A stored request, loaded without the content of its response.
+
+    The name is plural because the admin derives the page's URL from it.
+    """
 
     objects: ClassVar[PinnedManager[Self]] = _WithoutContent()  # type: ignore[assignment]
 
@@ -68,22 +71,22 @@ class Requests(StoredResponse):
 
     @property
     def has_response(self) -> bool:
-        """Whether its view has ended without a server error, so that nothing is left to decide."""
+        """Whether the view has ended without a server error, so no operator needs to decide."""
         return self.state in (RequestState.SUCCEEDED, RequestState.REDIRECT, RequestState.PAGE)
 
     @property
     def sent_key(self) -> str:
-        """The key that its client knows. Empty for a form without one in its ``field``."""
+        """The idempotency key that the client sent, or "" if Sekali derived the key for a form."""
         return "" if self.is_form and _DERIVED_KEY.fullmatch(self.key) else self.key
 
     @property
     def line(self) -> str:
-        """The method and the path. Release 0.10.0 has stored neither."""
+        """The method and path, such as "POST /orders/". Release 0.10.0 stored neither."""
         return f"{self.method} {self.path}" if self.method else "(path not recorded)"
 
     @property
     def subject(self) -> str:
-        """Its name in the audit log."""
+        """The name of this request in the audit log, as in "request:<public id>"."""
         return subject_of(self.public_id)
 
 

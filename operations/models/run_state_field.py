@@ -1,7 +1,8 @@
-"""The state of a replay run, stored so that release 0.6 leaves bulk runs alone.
+"""Stores the state of a bulk action so that release 0.6 ignores bulk actions on calls.
 
-Its dispatchers take every run whose state is ``running`` for one over dead letters. So the state
-of a bulk run is stored with a suffix, which reading and the lookups ``exact`` and ``in`` remove.
+A dispatcher of 0.6 assumes that every ``ReplayRun`` in the state ``running`` is about dead letters.
+So a bulk action on calls stores its state with a suffix, as in ``running+``. Reading the field
+removes the suffix, and so do the lookups ``exact`` and ``in``.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -20,7 +21,10 @@ SUFFIX = "+"
 
 
 def stored_state(action: str, state: str) -> str:
-    """The value of the column. ``save()`` uses it by itself, but ``update()`` does not."""
+    """Return the state as it is stored, with the suffix if the action is about calls.
+
+    ``save()`` applies this function automatically, but ``update()`` does not.
+    """
     return str(state) + SUFFIX * (action in BulkAction.values)
 
 
@@ -32,7 +36,7 @@ class RunStateField(_Text):
         return stored_state(model_instance.action, model_instance.state)
 
     def value_to_string(self, obj: Any) -> str:
-        """``loaddata`` stores a value as it was dumped."""
+        """Include the suffix in dumps, because ``loaddata`` stores a value as it was dumped."""
         return self.pre_save(obj, add=False)
 
 

@@ -1,6 +1,6 @@
-"""The steps of an operation, and the signals that were sent to it.
+"""The steps of a call, and the signals that were sent to the call.
 
-The database deletes both with their operation. The migration declares those foreign keys.
+The database deletes both with their call. The migration declares those foreign keys.
 """
 
 from typing import ClassVar
@@ -22,7 +22,7 @@ class Step(PinnedModel):
     type = models.CharField(
         max_length=12, help_text="step, call, sleep, signal, children or compensation."
     )
-    # Not jsonb, which would change the order of a dictionary's keys.
+    # The result is text, because jsonb would change the order of a dictionary's keys.
     result = models.TextField(help_text="JSON. For children: how many there are.")
     timed_out = models.BooleanField(default=False)
     until = models.DateTimeField(null=True, help_text="The end of a sleep, or a time-out.")

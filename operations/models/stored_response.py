@@ -16,7 +16,8 @@ PUBLIC_ID = """encode(
     substr(uuid_send(id), 1, 8) || int8send((extract(epoch FROM created_at) * 1000000)::bigint),
     'hex'
 )::uuid"""
-#: The ``body`` of a form's row. A process of 0.11.0 can't decrypt the result, and sends this.
+#: The placeholder in ``body`` for a form, whose real response is encrypted. A process of 0.11.0
+#: can't decrypt that response, and sends this page instead.
 RECEIVED_PAGE = b"<!DOCTYPE html><title>Received</title><h1>Your form has been received</h1>"
 
 
@@ -28,7 +29,8 @@ class StoredResponse(PinnedModel):
 
     id = models.UUIDField(primary_key=True, help_text="A hash of the user, the scope and the key.")
     key = models.TextField()
-    #: No foreign key, because a request may delete its own user, and not every user has a row.
+    #: ``owner`` is not a foreign key: a request may delete its own user, and not every user has a
+    #: row.
     owner = models.TextField(blank=True, help_text="The primary key of the user.")
     fingerprint = models.TextField(help_text="SHA-256 of the method, the URL and the content.")
     status = models.SmallIntegerField(null=True, help_text="Empty until the view has ended.")
@@ -66,7 +68,8 @@ class StoredResponse(PinnedModel):
         indexes: ClassVar = [
             models.Index(fields=["expires_at"], name="operations_response_expiry"),
             models.Index(fields=["key"], name="operations_response_key"),
-            # An index that names ``status`` would make each request's update write to all three.
+            # Finds requests whose outcome may be unknown. The index leaves out ``status``, or
+            # storing each request's status would have to write to the table's other indexes too.
             models.Index(
                 fields=["created_at"],
                 condition=models.Q(non_atomic=True),
@@ -90,8 +93,9 @@ class StoredResponse(PinnedModel):
 def public_id_of(id: UUID, created_at: datetime) -> UUID:
     """Return the id by which operators name one request.
 
-    A later request with the same key has the same primary key. So this joins the first half of
-    that, which the index can find, with the request's time.
+    The primary key won't do, because a later request with the same idempotency key reuses it. The
+    public id combines the primary key's first half, which the index can find, with the request's
+    time.
     """
     microseconds = (created_at.astimezone(UTC) - _EPOCH) // _MICROSECOND
     return UUID(bytes=id.bytes[:8] + microseconds.to_bytes(8))
@@ -109,7 +113,7 @@ def has_public_id(public_id: UUID) -> models.Q:
 
 
 def operations_of_key(key: str) -> list[UUID]:
-    """Return the ids of the operations that have this key, or whose request had it."""
+    """Return the ids of the calls that have this idempotency key, or whose request had it."""
     ids = list(IdempotencyRecord.objects.filter(key=key).values_list("operation", flat=True))
     for calls in StoredResponse.objects.filter(key=key).values_list("calls", flat=True):
         ids += calls or ()

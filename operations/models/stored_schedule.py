@@ -9,10 +9,12 @@ from sekali.pinned_model import PinnedModel
 
 
 class StoredSchedule(PinnedModel):
-    """A timetable, and the input of its operations. ``operations.schedules`` writes these.
+    """A schedule made at run time, with its arguments.
 
-    They are not rows of ``Schedule``, because every dispatcher reads all of those, and deletes the
-    ones that no code declares.
+    ``operations.schedules`` writes these rows.
+
+    They are kept apart from ``Schedule``, because every dispatcher reads that whole table, and
+    deletes the rows that no code declares.
     """
 
     name = models.CharField(max_length=150, unique=True)
@@ -37,7 +39,8 @@ class StoredSchedule(PinnedModel):
     problem = models.TextField(blank=True, help_text="Why the last tick created no operation.")
 
     class Meta(PinnedModel.Meta):
-        # The kind comes first, so that a dispatcher never reads rows of kinds that are gone.
+        # ``kind`` comes first, so that a dispatcher never reads the schedules of removed
+        # operations.
         indexes: ClassVar = [models.Index(fields=["kind", "due_at"], name="operations_ticks")]
 
     def __str__(self) -> str:

@@ -1,4 +1,4 @@
-"""The successes that Celery has yet to hear of. Only ``operations.states`` writes these rows."""
+"""Successes not yet reported to Celery. Only ``operations.states`` writes these rows."""
 
 from typing import ClassVar
 
@@ -8,9 +8,9 @@ from sekali.pinned_model import PinnedModel
 
 
 class UnreportedSuccess(PinnedModel):
-    """A call that is done, while its result backend or its broker could not be reached.
+    """A successful call whose result or links could not reach the result backend or the broker.
 
-    It has all that the dispatcher needs, because the call may be pruned first.
+    The row has all that the dispatcher needs to try again, because the call may be pruned first.
     """
 
     operation_id = models.UUIDField(primary_key=True)
