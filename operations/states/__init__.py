@@ -1,4 +1,4 @@
-"""Every change of an operation's state.
+"""The SQL for every change of a call's state.
 
 ::
 
@@ -8,7 +8,7 @@
 
     pending ──cancel, revoke──▶ cancelled       only if nothing has ever claimed it
     pending ──expire──▶ cancelled               not claimed by its deadline
-    pending ──give_up──▶ dead                   if no process knows its kind
+    pending ──give_up──▶ dead                   if no process knows its operation
     running ──rescue──▶ dead                    after too many lost workers
     dead ──replay──▶ pending
     dead ──discard──▶ cancelled                 after a compensation, if effects must be undone
@@ -17,68 +17,68 @@ Nearly every function runs one SQL statement, which stands above it. The stateme
 that it leaves and, for a worker, the epoch of the claim. If it changes no row, another process was
 faster, and the caller must stop.
 
-The modules follow the life of a call or an operation.
+The modules follow the life of a call.
 
-1. It is accepted:
+1. The call is accepted:
 
-   - ``acceptance`` stores a key and its operation, or joins a waiting one.
+   - ``acceptance`` stores a call with its idempotency key, or merges it into a waiting call.
    - ``plain_calls`` stores Celery calls that have neither a key nor a rule.
    - ``new_rows`` has the columns from which every INSERT is built.
    - ``deployments`` says which deployment a Celery call belongs to.
 
-2. It waits, and is sent to a worker:
+2. The call waits, and is sent to a worker:
 
-   - ``outbox`` gets due operations to workers, for the dispatcher.
-   - ``fronts`` finds the first due operation of each kind.
+   - ``outbox`` gets due calls to workers, for the dispatcher.
+   - ``fronts`` finds the first due call of each operation.
    - ``messages`` says which messages the caller of a statement must publish.
    - ``delivery`` follows the next message of a Celery call.
    - ``receipts`` records what Celery workers have received.
-   - ``unknown_kinds`` lets it wait for a deploy, if no process knows its kind.
-   - ``undeliverable`` gives up when it cannot be brought to a worker.
-   - ``expiry`` cancels it when it has not started by its deadline.
+   - ``unknown_kinds`` lets a call wait for a deploy, if no process knows its task or operation.
+   - ``undeliverable`` makes a dead letter of a call that cannot be delivered to a worker.
+   - ``expiry`` cancels a call that has not started by its deadline.
    - ``handing_back`` leaves a delayed call to plain Celery.
 
-3. It is claimed:
+3. The call is claimed:
 
    - ``next_up`` has the rule for what starts next.
    - ``admission`` is the part of that rule for resources.
    - ``rates`` is the part for rates and for an operator's controls.
    - ``loops`` applies a task's controls to its ``map()`` and ``chunks()``.
    - ``candidates`` lists what a worker process tries to claim next.
-   - ``batch_candidates`` does that for a kind that takes batches.
-   - ``claims`` claims it, and checks that the claim still holds.
+   - ``batch_candidates`` does that for an operation that takes batches.
+   - ``claims`` claims a call, and checks that the claim still holds.
    - ``batches`` claims the items of a batch together.
    - ``claim_parts`` has the parts of the statement that claims.
    - ``claimed_row`` is what a claim returns.
 
-4. It runs:
+4. The call runs:
 
    - ``heartbeats`` keeps the claims of a living worker.
-   - ``steps`` stores checkpoints, signals and progress, and suspends it.
-   - ``stored_errors`` stores a step's exception for a later run.
+   - ``steps`` stores checkpoints, signals and progress, and suspends a call.
+   - ``stored_errors`` stores a step's exception for a later attempt.
    - ``task_payloads`` keeps a Celery call's arguments across retries, and erases them.
 
-5. Its attempt ends:
+5. The attempt ends:
 
    - ``ending_types`` has the possible endings, as data.
    - ``dependency_names`` says which texts may be stored as the name of a dependency.
    - ``settlement`` stores the outcome, or schedules a retry.
-   - ``deferral`` lets it wait without counting an attempt.
-   - ``rescue`` takes it back from a worker that is gone.
-   - ``cancellation`` cancels it at once, or asks its handler to stop.
-   - ``operation_errors`` makes the ``error`` that its client sees.
+   - ``deferral`` lets a call wait without counting an attempt.
+   - ``rescue`` takes a call back from a worker that is gone.
+   - ``cancellation`` cancels a call at once, or asks its handler to stop.
+   - ``operation_errors`` makes the ``error`` that a call's client sees.
    - ``chords`` counts the parts of a chord, and stops a canvas.
-   - ``announcements`` tells Celery of an ending that no worker has seen.
+   - ``announcements`` tells Celery of a dead or cancelled call that no worker has reported.
    - ``unreported`` keeps a success until Celery's result backend or broker is back.
 
-6. It has ended:
+6. The call has ended:
 
-   - ``reading`` reads its state, at this time or any other.
+   - ``reading`` reads a call's state, at this stage or any other.
    - ``task_results`` finds calls by their task id, and erases their results.
    - ``replacements`` follows a task that has called ``replace()``.
-   - ``dead_letters`` replays or discards it.
-   - ``aged_letters`` discards it when nobody has decided in time.
-   - ``removal`` deletes it, or what it contains.
+   - ``dead_letters`` replays or discards a dead call.
+   - ``aged_letters`` discards a dead call when nobody has decided in time.
+   - ``removal`` deletes a call, or erases its contents.
 
 At any stage:
 

@@ -1,22 +1,24 @@
-"""The part of ``next_up`` for resources: which operations may start now on the resource of ``o``.
+"""SQL that decides which calls may start now on the resource of the row ``o``.
 
-Operations wait for their resource in order. Those that want to start now are its contenders.
-The first of them are admitted, as many as fit beside what is running. Kinds with ``concurrency``
-run beside each other; any other kind runs alone.
+This is the part of the rule in ``next_up`` that concerns resources. Calls wait for their resource
+in order. Those that could start now are its *contenders*. The first contenders are *admitted*, as
+many as fit beside the running calls. Calls with ``concurrency`` share the resource, and any other
+call runs alone.
 
-``next_up.rule_parameters`` returns the parameters, which list the kinds that have each option.
+``next_up.rule_parameters`` returns the parameters, which list the tasks and operations that have
+each option.
 
-Two things here serve only the planner. Each ``ORDER BY`` keeps it on an index, also in a plan made
-while the table is empty. ``COALESCE`` hides conditions from it: if it expected no row to pass, it
-would sort all that wait.
+Two things here serve only the planner. Each ``ORDER BY`` keeps the planner on an index, even in a
+plan made while the table is empty. ``COALESCE`` hides conditions, because a planner that expected
+no row to pass would sort all waiting calls.
 """
 
 from operations.states.bookmarks import FIRST_SEQ, FIRST_SLOT
 from operations.states.rates import HELD
 from operations.states.shared_sql import IS_READY, START_ORDER
 
-#: All that wait, except those that a dead operation blocks. One that is to be cancelled does no
-#: more work, so nothing blocks it, and no order holds it.
+#: Selects the calls that wait for the resource, except those that an earlier dead call blocks. A
+#: call that was asked to cancel does no more work, so neither a dead call nor ``fifo`` holds it.
 _WAITING = f"""
 SELECT * FROM operations_operation
 WHERE resource = o.resource AND resource <> '' AND {IS_READY} AND seq >= {FIRST_SEQ}
@@ -27,14 +29,15 @@ WHERE resource = o.resource AND resource <> '' AND {IS_READY} AND seq >= {FIRST_
   ) >= seq, true)
 """
 
-#: The caller is ``asking`` about it, or it is parked, or it became due within the seconds for which
-#: a place is ``kept``. A limit may hold it for long, so it keeps no place meanwhile.
+#: Whether a call keeps its place in the resource's order. It does if its id is in ``asking``, if it
+#: is parked, or if it became due in the last ``kept`` seconds. The last two don't apply while a
+#: pause or limit holds the call back, which may last long.
 _IS_PRESENT = """(id = ANY(%(asking)s::uuid[]) OR (
     (parked OR COALESCE(sent_at, due_at) > statement_timestamp() - %(kept)s * interval '1 s')
     AND throttled IS NULL AND kind <> ALL(ARRAY(SELECT kind FROM held_kinds))
 ))"""
 
-#: An operation of a fifo kind must be the first of all that wait.
+#: A call with ``fifo`` may start only if it is the first of all that wait for the resource.
 _KEEPS_ORDER = f"""(kind <> ALL(%(fifo_kinds)s::text[]) OR cancel_requested
     OR id = (SELECT id FROM waiting ORDER BY {START_ORDER} LIMIT 1))"""
 
@@ -46,13 +49,14 @@ FROM waiting
 WHERE COALESCE(not_before <= statement_timestamp() AND {_IS_PRESENT} AND {_KEEPS_ORDER}, false)
 """
 
-#: As many contenders as the first one would run with. Unless some kind ``can_share``, that is one.
+#: Selects the first contenders, as many as the first one's ``concurrency``. That is one unless
+#: ``can_share`` says that some task or operation has the option.
 _HEAD = f"""
 SELECT * FROM contender ORDER BY {START_ORDER} LIMIT CASE WHEN %(can_share)s
     THEN (SELECT concurrency FROM contender ORDER BY {START_ORDER} LIMIT 1) ELSE 1 END
 """
 
-#: How many places are ``taken``, and whether each holder ``shares``.
+#: Counts the calls that run on the resource as ``taken``. ``shares`` says whether all can share it.
 _RUNNING = f"""
 SELECT count(*) AS taken, bool_and(kind = ANY(%(sharing_kinds)s::text[])) AS shares FROM (
     SELECT kind FROM operations_operation AS other
@@ -62,8 +66,9 @@ SELECT count(*) AS taken, bool_and(kind = ANY(%(sharing_kinds)s::text[])) AS sha
 ) AS holder
 """
 
-#: A contender is admitted if it would be alone, or if it fits and all before it share.
-#: ``held_kinds`` stands apart, or its volatile function would make PostgreSQL read all contenders.
+#: Selects the ids of the calls that may start. A contender is admitted if it would run alone, or if
+#: it fits within its ``concurrency`` and all calls before it share the resource. ``held_kinds`` is
+#: materialized, or its volatile function would make PostgreSQL read all contenders.
 ADMITTED = f"""
 WITH held_kinds AS MATERIALIZED (SELECT kind FROM {HELD}),
     waiting AS NOT MATERIALIZED ({_WAITING}),

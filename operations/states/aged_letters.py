@@ -1,4 +1,4 @@
-"""Dead letters that nobody has decided about in time: dead → cancelled."""
+"""Discards dead letters that no operator has decided about in time: dead → cancelled."""
 
 from collections.abc import Iterator, Mapping
 from datetime import timedelta
@@ -7,10 +7,11 @@ from operations.database import fetch_all
 from operations.states.next_up import wake_on_commit
 from operations.states.shared_sql import KEEP_KEYS
 
-#: Dead letters discarded by one statement.
+#: The most dead letters that one statement discards.
 BATCH = 1_000
 
-#: An operator who has put a letter in a replay run has decided about it.
+#: Discards a batch of old dead letters, and cancels their calls. A dead letter that waits in a bulk
+#: action is skipped, because an operator has decided about it.
 _DISCARD = f"""
 WITH letter AS (
     UPDATE operations_deadletter
@@ -43,9 +44,11 @@ SELECT letter, kind, resource FROM freed ORDER BY letter
 def discard(
     ages: Mapping[str, timedelta], *, key_retention: timedelta, reason: str
 ) -> Iterator[list[str]]:
-    """Discard the open letters that have reached their age. Yield the kinds of each batch.
+    """Discard the open dead letters that are too old.
 
-    :param ages: by kind. None of the kinds may have a compensation
+    Yield each batch's list of ``kind`` values.
+
+    :param ages: the age limit for each task or operation, none of which may have a compensation
     """
     parameters = {"kinds": list(ages), "ages": list(ages.values()), "after": 0, "batch": BATCH}
     parameters |= {"retention": key_retention, "reason": reason}

@@ -1,4 +1,4 @@
-"""What earlier releases exported from the package, which imports this module on first use."""
+"""The names that earlier releases exported from ``operations.states``, loaded on first use."""
 
 # ruff: noqa: F401
 from operations.states.acceptance import Accepted, accept, find_by_key, refusal

@@ -1,4 +1,6 @@
-"""Announcements: Celery learns once that a call is dead or cancelled, if no worker has seen that.
+"""Tracks *announcements*, which tell Celery once that a call is dead or cancelled.
+
+A call needs an announcement if it has ended without a worker reporting that to Celery.
 
 ::
 
@@ -7,8 +9,8 @@
          │  └──────release───────┘                      │
          └──────────────────revoke──────────────────────┘
 
-An announcement runs the project's code, so no transaction can hold the row meanwhile. The
-reservation is a ``sent_at`` in the future instead, which dispatchers of release 0.6 respect too.
+An announcement runs the project's code, so no transaction can lock the row meanwhile. The row is
+reserved by a ``sent_at`` in the future instead, which dispatchers of release 0.6 respect too.
 """
 
 import json
@@ -24,7 +26,8 @@ from operations.states.task_payloads import NOTE
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 
-#: Spelled as in the index.
+#: The call needs an announcement, and is not reserved. The first line must match the condition of
+#: the index ``operations_unannounced``.
 _IS_UNANNOUNCED = f"""
 announced IS NULL AND kind LIKE '{CELERY_PREFIX}%%' AND state IN ('dead', 'cancelled')
 AND (sent_at > statement_timestamp()) IS NOT TRUE
@@ -38,13 +41,14 @@ ORDER BY finished_at LIMIT 200
 
 
 def find_unannounced(kinds: Sequence[str], *, may_unpickle: bool) -> list[Row]:
-    """Return ``id`` and ``kind`` of the endings that this process may announce now."""
+    """Return ``id`` and ``kind`` of the ended calls that this process may announce now."""
     parameters = {"kinds": kinds, "may_unpickle": may_unpickle, **deployments.parameters()}
     return search(_UNANNOUNCED, parameters)
 
 
-#: The second try is the last, because an error callback may be what has ended the first. Nobody
-#: waits for what an earlier release has ended long ago.
+#: Reserves a call for its announcement. A second reservation marks it as announced at once, so
+#: there is no third try: an error callback may have killed the first process. ``is_forgotten``
+#: marks a call of an earlier release that ended over an hour ago, for which nobody waits any more.
 _RESERVE = f"""
 UPDATE operations_operation AS o
 SET sent_at = statement_timestamp() + make_interval(secs => %(length)s),
@@ -64,11 +68,14 @@ RETURNING id, kind, state, error, payload, attempts, epoch, captured, scope, sen
 
 
 def reserve(id: uuid.UUID) -> Row | None:
-    """Unannounced → announcing, for the length of a claim. None: another process was faster."""
+    """Reserve a call for ``SEKALI_CLAIM_TTL`` seconds, and return its row for the announcement.
+
+    Return None if another process was faster.
+    """
     return fetch_one(_RESERVE, {"id": id, "length": conf.SEKALI_CLAIM_TTL})
 
 
-#: A replay may have taken the row meanwhile.
+#: Ends a reservation, unless ``sent_at`` has changed, as it does when the call is replayed.
 _END_RESERVATION = """
 UPDATE operations_operation SET announced = %(announced)s, sent_at = %(last_sent)s
 WHERE id = %(id)s AND sent_at = %(sent_at)s
@@ -76,12 +83,12 @@ WHERE id = %(id)s AND sent_at = %(sent_at)s
 
 
 def finish(reserved: Row) -> None:
-    """Announcing → announced."""
+    """Mark a reserved call as announced."""
     _end_reservation(reserved, announced=True)
 
 
 def release(reserved: Row) -> None:
-    """Announcing → unannounced, because the result backend is down."""
+    """Give up a reservation because the result backend is down, so that it is tried again."""
     _end_reservation(reserved, announced=None)
 
 
@@ -97,11 +104,12 @@ WHERE id = %(id)s AND (state = %(state)s AND {_IS_UNANNOUNCED}) IS TRUE
 
 
 def take(id: uuid.UUID, state: str) -> bool:
-    """Unannounced → announced, if the call is in this state. Return whether it was unannounced."""
+    """Mark an unannounced call in this state as announced. Return whether the row changed."""
     return bool(execute(_TAKE, {"id": id, "state": state}))
 
 
-#: Each attempt gets a message of its own, so an older one says nothing about a later attempt.
+#: The call still waits for this message, or runs because of it. Each attempt gets a message of its
+#: own, so revoking an older message must not cancel a later attempt.
 _IS_OF_MESSAGE = """o.id = %(id)s AND (
     o.state = 'pending' AND COALESCE(o.epoch, 0) = %(epoch)s OR o.claimed_by = %(claimed_by)s
 ) IS TRUE"""
@@ -122,7 +130,7 @@ _TERMINATED = {
 class Revoked(NamedTuple):
     #: The resource of the call, if it was cancelled just now.
     resources: list[str]
-    #: It is for this worker to announce it.
+    #: True if this worker must announce the cancellation, because no other process has.
     is_news: bool
 
 

@@ -1,4 +1,7 @@
-"""The candidates of a kind that takes batches. Each is an item at which a batch may begin."""
+"""Chooses what a worker claims next, for an operation that runs in batches.
+
+An *item* is one call in a batch, and a *candidate* is an item at which a batch may begin.
+"""
 
 import time
 import uuid
@@ -14,9 +17,9 @@ from operations.states.claims import ClaimRequest
 
 
 class BatchCandidates(Candidates):
-    """The candidates of one kind, which are found and claimed as whole batches.
+    """The candidates of one operation, which are found and claimed as whole batches.
 
-    :param wake_at: asks for a wake-up that names an item, at a time of the monotonic clock
+    :param wake_at: asks for the worker to be woken for an item, at a time of the monotonic clock
     """
 
     def __init__(
@@ -24,7 +27,7 @@ class BatchCandidates(Candidates):
     ) -> None:
         super().__init__(kind)
         self._wake_at = wake_at
-        #: An item that waits, if the last search has found nothing else.
+        #: An item whose batch is still filling, if the last search found no batch that may start.
         self._only_waiting: uuid.UUID | None = None
 
     def has_more(self) -> bool:
@@ -41,12 +44,12 @@ class BatchCandidates(Candidates):
         """Claim the next batch that can start, if there is one."""
         with (
             self._searching
-        ):  # or threads would take each other's items, and leave two half batches
+        ):  # without the lock, threads would take each other's items and get two half batches
             if self._last_search.is_too_costly_to_repeat and (
                 claimed := self._claim_known(request)
             ):
                 return claimed
-            # The second search reaches past locked items, and follows a tie with another worker.
+            # Try a second, larger search if the first items were locked or taken by another worker.
             for size in (FEW, MANY):
                 if not self._find_batches(size) or self._is_held(request):
                     break
@@ -59,7 +62,7 @@ class BatchCandidates(Candidates):
 
     def _find_batches(self, size: int) -> bool:
         if self._only_waiting and self._last_search.is_too_costly_to_repeat:
-            # Or thousands of waiting items would be counted again for each new one.
+            # Put off the search, or thousands of waiting items would be counted for each new item.
             self._wake_at(self._only_waiting, self._last_search.fresh_until)
             return False
         search, next_item, next_in = batches.ready(self.kind, size)
@@ -77,11 +80,13 @@ class BatchCandidates(Candidates):
                 next_up.served[self.kind.name] = first["tenant"]
                 taken = {item.id for item in claimed.items}
                 rows = deque(row for row in rows if row["id"] not in taken)
-                if claimed.others:  # more may follow, after the other tenants
+                # This tenant may have more items, so try it again after the other tenants.
+                if claimed.others:
                     rows.append({**first, "id": claimed.others[-1].id})
                 self._rows = rows
                 return claimed
-            if rows and self._is_held(request):  # the claim of each other tenant would fail too
+            # Stop at a pause or limit, which would fail the claims for all other tenants too.
+            if rows and self._is_held(request):
                 break
             free = batches.free([row["id"] for row in rows])
             rows = deque(row for row in rows if row["id"] in free)

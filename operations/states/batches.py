@@ -1,9 +1,10 @@
-"""Batches: which operations run together, when they may, and their common claim.
+"""Decides which calls run together as a batch and when, and claims them together.
 
-Each *item* of a batch is an operation with its own row and epoch. All have the same ``claimed_by``.
+Each *item* of a batch is a call with its own row and epoch. All have the same ``claimed_by``, and
+the same *tenant*, that is, owner and scope. In the SQL, ``o`` is a call's row.
 
 A batch that fails is split in the table: its items become pending with a ``batch_limit`` of half
-its size. So an exception, a time-out and a lost worker are handled alike, any worker can take a
+its size. So an exception, a timeout and a lost worker are handled alike, any worker can take a
 half, and each half has the whole time limit.
 """
 
@@ -27,17 +28,18 @@ from operations.states.shared_sql import (
     batch_parameters,
 )
 
-#: The size of the batch that ``o`` may join. An item that has failed alone stays alone.
+#: The size of the largest batch that may include ``o``. A call runs alone if it was asked to
+#: cancel, or has had a bug or lost a worker by itself.
 _MOST = """CASE WHEN o.cancel_requested OR o.bugs > 0 OR o.losses > 0 THEN 1
     ELSE LEAST(o.batch_limit, %(batch)s::int) END"""
 
 _EARLIER_TRIES = "o.attempts - o.retry_base - (o.state <> 'pending')::int"
 
-#: What the items of a batch have in common besides their tenant. With the same revision and number
-#: of tries, what is decided for the first of them is right for all.
+#: The values that all items of a batch must share, besides their tenant. With the same revision and
+#: number of attempts, a decision about the first item, such as a retry, is right for all.
 _ALIKE = f"o.captured, o.payload_revision, {_EARLIER_TRIES}, {_MOST}"
 
-#: When ``o`` stops waiting for others. It waits only before its first try.
+#: When the call ``o`` stops waiting for its batch to fill. Only a first attempt waits.
 _WAITS_UNTIL = """o.not_before
     + CASE WHEN o.epoch IS NULL THEN %(batch_wait)s::float8 ELSE 0 END * interval '1 second'"""
 
@@ -45,7 +47,8 @@ _DUE = f"operations_operation WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}"
 
 
 def _parameters(kind: Kind) -> dict[str, Any]:
-    # Items with many different contexts must not make each claim read all items of their tenant.
+    # ``window`` caps the rows that are read for a tenant. Otherwise each claim would read them all
+    # if their captured contexts differ, so that no batch fills.
     window = next_up.PAGE + 10 * kind.batch
     return {"kind": kind.name, "batch": kind.batch, "batch_wait": kind.batch_wait, "window": window}
 
@@ -79,7 +82,7 @@ FROM heads, LATERAL (
 GROUP BY tenant, {_ALIKE}
 ORDER BY min(rank), tenant <= %(served)s::text, tenant, min(seq)
 """
-#: To state the cost of that statement as a search does.
+#: Converts the items that ``_FORMING`` has counted into index pages, the unit of a search's cost.
 _ITEMS_PER_PAGE = 50
 
 
@@ -92,13 +95,14 @@ class Ready(NamedTuple):
 
 
 def ready(kind: Kind, size: int) -> Ready:
-    """Find batches that are full, or have waited for long enough. It locks nothing."""
+    """Find the batches that are full, or have waited for ``batch_wait``. No row is locked."""
     search = next_up.search(kind, size)
     if not (kind.batch_wait and search.rows):
         return Ready(search)
     parameters = {**_parameters(kind), "ids": [row["id"] for row in search.rows]}
     waited = {row["id"] for row in fetch_all(_HAVE_WAITED, parameters, indexed=True)}
-    if search.rows[0]["id"] in waited:  # as in any backlog, which thus need not be counted
+    # If the first item has waited long enough, as in any backlog, skip the costly counting.
+    if search.rows[0]["id"] in waited:
         rows = [row for row in search.rows if row["id"] in waited]
         return Ready(SearchResult(rows, search.is_complete and rows == search.rows, search.pages))
     parameters["served"] = next_up.served.get(kind.name, "")
@@ -124,12 +128,13 @@ def free(ids: list[uuid.UUID]) -> set[uuid.UUID]:
 
 # --- The claim ------------------------------------------------------------------------
 
-#: ``first`` need not be pending any more: it only says where to begin, and what the items are like.
-#: ``behind`` has the later items of its tenant, down to any priority. ``items`` locks what fits.
-#: Another worker may have taken some meanwhile, so ``allowed`` asks again whether they must wait.
+#: Claims a batch. The call ``first`` only says where to begin and which values the items must
+#: share, so it need not be pending any more. ``behind`` lists its tenant's calls from there on,
+#: including lower priorities. ``items`` locks those that match. Another worker may have taken some
+#: meanwhile, so ``allowed`` checks again that the batch is full or has waited long enough.
 #:
-#: An item has a resource only if its kind has declared one before it took batches. ``FULL JOIN``
-#: keeps the planner, which expects one row, from comparing all with all.
+#: ``resource`` is cleared. An item has one only if its operation declared a resource before it took
+#: batches. ``FULL JOIN`` keeps the planner, which expects one row, from using a nested loop.
 CLAIM = f"""
 WITH RECURSIVE first AS MATERIALIZED (
     SELECT priority * -1 AS rank, {TENANT} AS tenant, seq, {_MOST} AS most, ROW({_ALIKE}) AS alike
@@ -174,7 +179,7 @@ SELECT claimed.*, allowed.epoch AS prior_epoch, allowed.started_at AS prior_star
 FROM allowed FULL JOIN claimed USING (id) ORDER BY priority DESC, seq
 """
 
-#: How many items may start under the rates and limits of their kind.
+#: How many items may start under the rates and limits of their operation.
 _ROOM = f"""
 SELECT GREATEST(0, LEAST(%(batch)s::int, (
     SELECT {part.FREE_PLACES} FROM operations_kindcontrol AS control WHERE kind = %(kind)s
@@ -187,10 +192,10 @@ SELECT GREATEST(0, LEAST(%(batch)s::int, (
 def claim(
     request: ClaimRequest, kind: Kind, first: uuid.UUID, *, waits: bool = True
 ) -> ClaimedRow | None:
-    """Claim the batch that begins at this item. The claim is always durable.
+    """Claim the batch that begins at the item ``first``. The commit always waits for the disk.
 
-    :param waits: with False, ``batch_wait`` does not count
-    :returns: its first item, with the ``others``
+    :param waits: with False, ``batch_wait`` is ignored
+    :returns: the batch's first item, with the rest in ``others``; or None if nothing was claimed
     """
     parameters = {**request.parameters(), **_parameters(kind), "first": first, "room": kind.batch}
     if not waits:
@@ -223,7 +228,7 @@ WHERE id = (
 
 
 def claim_now(request: ClaimRequest, kind: Kind, id: uuid.UUID) -> ClaimedRow | None:
-    """Claim an item that has a message of its own, with those that are due behind it."""
+    """Claim a batch that begins at the call which a message names, ignoring ``batch_wait``."""
     is_due = execute(_MAKE_READY, {"id": id, "kind": kind.name})
     return claim(request, kind, id, waits=False) if is_due else None
 

@@ -1,22 +1,23 @@
-"""Bookmarks: where a scan begins while a long transaction holds back vacuum.
+"""Bookmarks, which say where a scan begins while a long transaction holds back vacuum.
 
-Until that transaction ends, PostgreSQL keeps the index entries of all that has started since, and
-a scan would read each of them again. So a trigger on the claim looks now and then at how many such
-entries it passes, and stores a bookmark behind them. Normally there is none. The trigger (see the
+Until that transaction ends, PostgreSQL keeps the index entries of all calls that have started
+since, and each scan would read them again. So a trigger on the claim now and then counts such
+entries, and stores a bookmark past them. Normally a resource has no bookmark. The trigger (see the
 migration ``bookmark_trigger``) also serves the workers of earlier releases.
 
-``FIRST_SLOT``  The trigger adds this to the slot of each claim, which gives the unique index new
-                keys. It changes only under a lock, while nothing runs on the resource.
-``FIRST_SEQ``   It stays behind whatever can become ready again: running, sleeping and dead
-                operations, and those of transactions that are still open. It misses only an older
-                operation that moves in from another resource, and :func:`tidy` repairs that.
+Two SQL expressions read the bookmark for the resource of the call ``o``:
 
-Each is an expression about the resource of ``o``.
+- ``FIRST_SLOT`` is the lowest slot that a running call can have. The trigger adds it to the slot of
+  each claim, which gives the unique index new keys. The value changes only under a lock, while
+  nothing runs on the resource.
+- ``FIRST_SEQ`` is the lowest ``seq`` to scan. It never passes a call that can become ready again: a
+  running, sleeping or dead call, or one whose transaction is still open. It misses only an older
+  call that moves in from another resource, and :func:`tidy` repairs that.
 """
 
 from operations.database import execute, finds
 
-#: The slots of one bookmark, as the trigger has it. This is above the highest ``concurrency``.
+#: The number of slots per bookmark, which must match the trigger's. It exceeds any ``concurrency``.
 SLOTS = 1024
 
 FIRST_SLOT = """
@@ -43,7 +44,7 @@ WHERE moved_at < statement_timestamp() - interval '10 minutes' LIMIT 200
 
 
 def tidy() -> None:
-    """Rewind the bookmarks that hide an operation, and drop those that are no longer used."""
+    """Rewind the bookmarks that hide a pending call, and drop those that are no longer used."""
     if finds("SELECT FROM operations_resourcebookmark LIMIT 1", {}):
         execute(_REWIND, {}, indexed=True)
         execute(_DROP_UNUSED, {})

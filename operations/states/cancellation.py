@@ -1,4 +1,4 @@
-"""Cancellation: at once before the first claim, and cooperatively after it."""
+"""Cancels calls. A call that was never claimed ends at once, and any other is asked to stop."""
 
 import json
 import uuid
@@ -26,7 +26,8 @@ from operations.states.shared_sql import (
 )
 from operations.states.steps import Suspended
 
-#: The retention time of the key starts again, as long as it was when the operation was accepted.
+#: Cancels the calls that match ``which``, and ends their waits. The retention of each idempotency
+#: key starts again, with the length that it had when the call was accepted.
 _CANCEL = f"""
 WITH freed AS (
     UPDATE operations_operation AS o
@@ -44,10 +45,11 @@ WITH freed AS (
 )
 SELECT * FROM freed
 """
-#: A compensation must run to its end, so nobody can cancel it.
+#: Matches the calls in ``ids``, except compensations, which must run to their end.
 _CHOSEN = f"o.id = ANY(%(ids)s::uuid[]) AND o.kind NOT LIKE '%%{COMPENSATION_SUFFIX}'"
 _NEVER_CLAIMED = "o.state IS NOT DISTINCT FROM 'pending' AND o.epoch IS NULL"
-#: A child is part of work that has begun, and so is what follows a failure.
+#: An owner may cancel a call only at an expected version. Child calls and ``on_failure`` calls are
+#: excluded, because they are part of work that has begun.
 _AS_THE_OWNER_EXPECTS = f"""o.parent_step IS NULL AND o.captured -> '{FAILURE}' IS NULL
     AND (%(versions)s::int[] IS NULL OR o.version = ANY(%(versions)s::int[]))
 """
@@ -56,7 +58,7 @@ _AS_THE_OWNER_EXPECTS = f"""o.parent_step IS NULL AND o.captured -> '{FAILURE}' 
 def cancel_where(
     *conditions: str, indexed: bool = False, **parameters: Any
 ) -> list[dict[str, Any]]:
-    """End the operations ``o`` that meet all conditions as ``cancelled``, and return them."""
+    """Cancel the calls that meet all these SQL conditions on the row ``o``, and return them."""
     sql = _CANCEL.format(which=" AND ".join(conditions))
     return fetch_all(sql, {"error": None, **parameters}, indexed=indexed)
 
@@ -64,11 +66,11 @@ def cancel_where(
 def cancel(
     id: uuid.UUID, *, owner: int, versions: list[int] | None, scope: str | None = None
 ) -> tuple[dict[str, Any], list[Envelope]] | None:
-    """Cancel an operation for its owner, if nothing has ever claimed it.
+    """Cancel a call for its owner, if no worker has ever claimed it.
 
-    :param versions: cancel only if its version is one of these
-    :param scope: cancel only if it is in this scope, or below it
-    :returns: the operation, and messages to publish; or None if it cannot be cancelled
+    :param versions: cancel only if the call's version is one of these
+    :param scope: cancel only if the call is in this scope, or below it
+    :returns: the call's row, and messages to publish; or None if the call cannot be cancelled
     """
     conditions = _CHOSEN, _NEVER_CLAIMED, IS_OWNED, IS_IN_SCOPE, _AS_THE_OWNER_EXPECTS
     rows = cancel_where(*conditions, ids=[id], owner=owner, scope=scope, versions=versions)
@@ -76,9 +78,9 @@ def cancel(
 
 
 def revoke(id: uuid.UUID) -> list[Envelope] | None:
-    """Cancel an operation because an operator revoked its task by remote control.
+    """Cancel a call that an operator has revoked through Celery's remote control.
 
-    :returns: messages to publish; or None if it cannot be cancelled, since it may have had effects
+    :returns: messages to publish; or None if the call may have had effects, and so isn't cancelled
     """
     rows = cancel_where(
         _CHOSEN, _NEVER_CLAIMED, ids=[id], error=json.dumps(operation_errors.of_revocation())
@@ -86,15 +88,15 @@ def revoke(id: uuid.UUID) -> list[Envelope] | None:
     return wake_on_commit([rows[0]["resource"]]) if rows else None
 
 
-#: It waits for another attempt, and a worker would find nothing to stop or to undo.
+#: The call is pending, with no effects or steps, so a worker would find nothing to stop or undo.
 _IS_BETWEEN_ATTEMPTS = """o.state IS NOT DISTINCT FROM 'pending' AND NOT o.effects_began
     AND NOT EXISTS (SELECT FROM operations_step WHERE operation_id = o.id)"""
 
 
 def cancel_for_operator(ids: Sequence[uuid.UUID]) -> tuple[list[uuid.UUID], list[Envelope]]:
-    """Like :func:`request_cancel`, but what waits for a retry ends at once too.
+    """Like :func:`request_cancel`, but also end a call at once if it only waits for a retry.
 
-    Otherwise it would need a worker, which it does not get while its kind is paused.
+    Otherwise the cancellation would need a worker, which a paused call does not get.
     """
     rows = cancel_where(_CHOSEN, _IS_BETWEEN_ATTEMPTS, ids=array(ids))
     ended, freed = [row["id"] for row in rows], {row["resource"] for row in rows}
@@ -122,9 +124,11 @@ _BATCH = 1_000
 def request_cancel(
     ids: Sequence[uuid.UUID], *, or_dead: bool = False
 ) -> tuple[list[uuid.UUID], list[Envelope]]:
-    """Cancel operations that were never claimed, ask the other open ones to, and so their children.
+    """Cancel the calls that were never claimed, and ask the other open calls to stop.
 
-    :param or_dead: ask dead ones too, so that a replay does not run them
+    The children of those calls are treated in the same way.
+
+    :param or_dead: ask dead calls too, so that a replay does not run them
     :returns: those of ``ids`` that were cancelled or asked, and messages to publish
     """
     freed: set[str] = set()
@@ -132,7 +136,10 @@ def request_cancel(
 
 
 def _request_cancel(ids: Sequence[uuid.UUID], or_dead: bool, freed: set[str]) -> list[uuid.UUID]:
-    """Add the resources to ``freed``, so that each is woken once however many children share it."""
+    """Do the work of :func:`request_cancel`, and add the cancelled calls' resources to ``freed``.
+
+    The caller then wakes each resource once, however many children share it.
+    """
     with transaction.atomic():
         rows = cancel_where(_CHOSEN, _NEVER_CLAIMED, ids=list(ids))
         asked = [row["id"] for row in fetch_all(ASK, {"ids": list(ids), "or_dead": or_dead})]
@@ -159,18 +166,21 @@ _ASK_ITSELF = f"UPDATE operations_operation SET cancel_requested = true WHERE {C
 def wind_down(
     claim: ClaimedRow, kind: Kind, *, effects_began: bool
 ) -> tuple[Suspended | None, list[Envelope]]:
-    """Take a claimed operation towards ``cancelled``: stop its children, then compensate.
+    """Advance the cancellation of a claimed call: stop its children, compensate, and end it.
 
-    The operation sleeps during each of these, and its next claim calls this again.
+    The call sleeps while its children stop and while its compensation runs. The worker that claims
+    it afterwards calls this function again.
 
-    :returns: what it waits for, or None once it is cancelled; and messages to publish
+    :returns: what the call waits for, or None once it is cancelled; and messages to publish
     :raises ClaimLost: the claim is lost
     """
-    # The handler may have raised ``Cancelled`` unasked. It must not run again after the wait.
+    # If the handler has raised ``Cancelled`` by itself, set ``cancel_requested``, so that the
+    # handler doesn't run again after the call has slept.
     if not claim.cancel_requested and not execute(_ASK_ITSELF, claim_parameters(claim)):
         raise ClaimLost(claim.id)
     freed: set[str] = set()
-    _cancel_children([claim.id], freed)  # whoever asked may have died before reaching them
+    # The process that asked for the cancellation may have died before it reached the children.
+    _cancel_children([claim.id], freed)
     woken = wake_on_commit(freed)
     stored = steps.load(claim.id)
     waits = [

@@ -1,8 +1,8 @@
-"""The candidates of a kind: the operations that a worker process will try to claim next.
+"""Keeps the *candidates* of an operation: the calls that a worker process will try to claim next.
 
-Finding them costs more than claiming one. So a process searches once, keeps the result for a
-moment, and gives each claim the next few. Its threads share that list. This reserves nothing:
-another worker may take any of them, and the claim checks every condition again.
+Finding candidates costs more than claiming one. So a process searches once, keeps the result for a
+moment, and gives each claim the next few. The threads of the process share that list. The list
+reserves nothing: another worker may take any candidate, and the claim checks every condition again.
 """
 
 import math
@@ -23,16 +23,17 @@ from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
 from operations.states.cutoff import Cutoff
 
-#: Seconds for which a search is used, and so for which a new operation can be overtaken.
+#: Seconds for which a search's result is reused. A new call can be overtaken for this long.
 FRESH = 0.05
-#: Seconds that it is used for each page that it has read, and at most.
+#: A costly search is reused for ``PER_PAGE`` seconds per index page read, up to ``LONGEST``
+#: seconds.
 PER_PAGE, LONGEST = 0.002, 1.0
-#: The fewest candidates of a claim, and the most.
+#: The fewest and the most candidates that one claiming statement is given.
 FEW, MANY = 8, 512
 
 
 class Early(NamedTuple):
-    """A claim that is sent behind the commit of the attempt before."""
+    """A claim that is sent in the same round trip as the previous attempt's commit."""
 
     candidates: list[Row]
     pipelined: Pipelined
@@ -40,15 +41,15 @@ class Early(NamedTuple):
 
 @dataclass
 class LastSearch:
-    """How long the result of a search is good.
+    """Says how long the result of the last search may be reused.
 
-    A search starts at the head of an index, which keeps the entries of past operations until a
-    vacuum. The more of those it has passed, the longer its result is used.
+    A search starts at the head of an index, which keeps the entries of ended calls until a vacuum.
+    The more such entries a search had to read, the longer its result is reused.
     """
 
     at: float = -math.inf
     pages: int = 0
-    #: It has found all operations that were due.
+    #: True if the search has found all calls that were due.
     is_complete: bool = False
 
     @property
@@ -68,10 +69,10 @@ class LastSearch:
 
 
 class Demand:
-    """How many operations to ask for, judging by the last claims.
+    """Estimates from recent claims how many candidates are needed.
 
-    All processes go down the same list. A claim needs enough candidates to get past those that the
-    others have taken since its process last claimed, or its statement is wasted.
+    All processes go down the same list of calls. A claim needs enough candidates to get past those
+    that other processes have taken since this process last claimed, or its statement is wasted.
     """
 
     def __init__(self) -> None:
@@ -93,19 +94,19 @@ class Demand:
 
 
 class Candidates:
-    """The result of the last search for one kind, and the claims that use it up."""
+    """Keeps the result of the last search for one operation's calls, and claims from it."""
 
     def __init__(self, kind: Kind) -> None:
         self.kind = kind
-        #: The last time at which a limit or a dependency held the kind, as wake-ups have told.
+        #: When a limit or a dependency last held the operation back, according to its messages.
         self.held_at: datetime | None = None
-        #: A search has found operations of which other workers may not know.
+        #: True if a search has found calls that other workers may not know about.
         self.has_news = False
         self._rows: deque[Row] = deque()
         self._last_search, self._demand = LastSearch(), Demand()
         self._cutoff = Cutoff(margin=0.1)
         self._last_claimed: Row | None = None
-        #: The first guards the rows. The second lets only one thread search at a time.
+        #: ``_lock`` guards ``_rows``, and ``_searching`` lets only one thread search at a time.
         self._lock, self._searching = threading.Lock(), threading.Lock()
 
     @property
@@ -117,26 +118,27 @@ class Candidates:
             return [row["id"] for row in islice(self._rows, count)]
 
     def has_more(self) -> bool:
-        """Whether an operation may be able to start."""
+        """Return whether a call may be able to start, searching again if necessary."""
         return bool(self.is_fresh and self._rows) or self._search()
 
     def add(self, row: Row) -> None:
-        """Note a new operation. It is next if the last search has left nothing else."""
+        """Note a new call, and make it the next candidate if no other call is known to be due."""
         self._cutoff.include(row["due_at"])
         with self._lock:
-            # A search does not see throttled operations, which have waited for the same room.
+            # With ``rate_key``, the new call must not overtake throttled calls, which a search
+            # doesn't see.
             if self._last_search.is_complete and not self._rows and not self.kind.rate_key:
                 self._rows.append(row)
 
     def continue_with(self, id: uuid.UUID, resource: str) -> None:
-        """Note an operation whose resource has just become free for it."""
+        """Put a call first among the candidates, because its resource has just become free."""
         with self._lock:
             self._rows.appendleft({"id": id, "resource": resource})
 
     # --- Claiming ---------------------------------------------------------------------
 
     def claim_early(self, request: ClaimRequest) -> Early | None:
-        """Choose what to claim behind a commit. :meth:`claim` reads the result."""
+        """Build a claim to send with the previous commit. :meth:`claim` reads the result."""
         if not (rows := self._remembered()):
             return None
         return Early(
@@ -144,11 +146,11 @@ class Candidates:
         )
 
     def claim(self, request: ClaimRequest, early: Early | None = None) -> ClaimedRow | None:
-        """Claim the next operation that can start, if there is one.
+        """Claim the next call that can start, or return None.
 
-        A try fails because others have taken all its candidates, or because the first free one must
-        wait. Those behind that one may have to wait too, so the next searches are *thorough*: they
-        set all of them aside together.
+        A try fails if other workers have taken all its candidates, or if the first free candidate
+        must wait. Later candidates may then have to wait too. So the next searches are
+        ``thorough``: they set aside all calls that can't start, together.
         """
         passed: set[uuid.UUID] = set()
         thorough = False
@@ -172,7 +174,8 @@ class Candidates:
 
     def _candidates(self, passed: Set[uuid.UUID], thorough: bool) -> list[Row]:
         rows = self._remembered()
-        while not rows and self._search(passed, thorough):  # other threads may use up a search
+        # Search in a loop, since other threads may use up the result before this thread gets any.
+        while not rows and self._search(passed, thorough):
             rows = self._take()
         return rows
 
@@ -180,19 +183,22 @@ class Candidates:
         return self._take() if self._has_enough() else []
 
     def _has_enough(self) -> bool:
-        """Whether to go on with this result. Others have probably taken its last few rows."""
+        """Return whether the last search is fresh, and has enough candidates left.
+
+        After an incomplete search, other workers have probably taken the last few candidates.
+        """
         taken = 0 if self._last_search.is_complete else self._demand.taken_by_others
         return self.is_fresh and len(self._rows) > taken
 
     def _take(self) -> list[Row]:
         with self._lock:
             rows = list(islice(self._rows, self._demand.for_a_claim()))
-            if rows:  # so that another thread does not try the same one at the same time
+            if rows:  # remove the first candidate, so that no other thread tries it too
                 self._rows.popleft()
         return rows
 
     def _forget_up_to(self, tried: uuid.UUID | None, rows: list[Row]) -> list[Row]:
-        """Return the candidates that a claim has skipped, followed by the one that it has tried."""
+        """Remove and return the candidates that a claim has skipped, and the one that it tried."""
         ids = _ids(rows)
         skipped = len(ids) if tried is None else ids.index(tried)
         used = set(ids[: skipped + 1])
@@ -205,19 +211,22 @@ class Candidates:
         return rows[: skipped + 1]
 
     def _note_turn(self, row: Row) -> None:
-        if "tenant" in row:  # which one from ``continue_with`` lacks
+        if "tenant" in row:  # a candidate from ``continue_with()`` has no tenant
             self._last_claimed, next_up.served[self.kind.name] = row, row["tenant"]
 
     # --- Searching --------------------------------------------------------------------
 
     def _search(self, passed: Set[uuid.UUID] = frozenset(), thorough: bool = False) -> bool:
-        """Replace the rows. Return whether there are any besides ``passed``."""
+        """Search for new candidates. Return whether there are any besides those in ``passed``."""
         with self._searching:
             if self._has_enough() and not passed:
                 return True  # another thread has just searched
-            if self.kind.rate_key:  # or new operations would get the room before the dispatcher
+            # Release throttled calls first. Otherwise new calls would use up the rate before the
+            # dispatcher released the older ones.
+            if self.kind.rate_key:
                 rates.unthrottle([self.kind])
-            # After an incomplete search, the workers that it has woken wake the next ones.
+            # Other workers need waking only if the previous search was complete. After an
+            # incomplete search, the workers that were woken then go on to wake the next ones.
             is_news = self._last_search.is_complete
             size = self._demand.for_a_search() + len(passed)
             found = self._find_startable(size) if thorough else self._find_due(size)
@@ -236,7 +245,8 @@ class Candidates:
 
     def _find_startable(self, size: int) -> list[Row]:
         if not (rows := self._note_search(next_up.choose(self.kind, size, cutoff=self._cutoff))):
-            self._last_search.expire()  # a limit may hide a backlog, which must start first
+            # Don't reuse an empty result. A limit may hide a backlog, which must start first.
+            self._last_search.expire()
         return rows
 
     def _note_search(self, search: next_up.SearchResult) -> list[Row]:

@@ -1,4 +1,6 @@
-"""Every change of a Celery chord's count, and of the calls of a canvas as a whole.
+"""Counts the ended parts of Celery's chords, and stops the calls of a whole canvas.
+
+A *part* is one call in a chord's header. The *body* is sent once all parts have succeeded.
 
 ::
 
@@ -8,9 +10,9 @@
         ▼                          │
      failing ──mark_failed──▶ failed
 
-One process at a time reserves a chord for ``sending`` its body or for ``failing`` it. The
-reservation expires, in case that process dies. The calls that it makes have idempotency keys, so
-its successor repeats none of them.
+One process at a time reserves a chord, to send its body (``sending``) or to report its failure
+(``failing``). The reservation expires, in case that process dies. The calls that the process makes
+have idempotency keys, so its successor repeats none of them.
 
 All functions but :func:`add_part` are safe to repeat when their outcome is unknown.
 """
@@ -29,18 +31,18 @@ BATCH = 50
 #: How many calls of a canvas one statement stops.
 STOP_BATCH = 500
 
-#: The calls of a canvas. It is spelled as in the index.
+#: Matches the calls of a canvas, spelled so that the index ``operations_of_canvas`` is used.
 IN_CANVAS = "canvas IS NOT NULL AND canvas ->> 'id' = %(canvas)s"
 
 #: These conditions are about the chord ``c``.
 _IS_COMPLETE = "(c.succeeded = c.size + c.added) IS TRUE"
 _HAS_ENDED = "(c.ended >= c.size + c.added) IS TRUE"
 _IS_CLOSED = "c.state IN ('sent', 'refused')"
-#: All its parts have ended, and nobody has sent its body or reported its failure.
+#: All parts of the chord have ended, but nobody has sent its body or reported its failure.
 _IS_UNFINISHED = f"(NOT {_IS_CLOSED} AND {_HAS_ENDED} AND ({_IS_COMPLETE} OR c.state <> 'failed'))"
-#: All its parts have succeeded, so its body is about to be sent.
+#: All parts of the chord have succeeded, so its body is about to be sent.
 OWES_BODY = f"(NOT {_IS_CLOSED} AND {_IS_COMPLETE})"
-#: Whether its canvas has a call ``o`` that meets a condition.
+#: Whether the chord's canvas has a call ``o`` that meets the condition put in for ``{}``.
 _HAS_CALL = """EXISTS (
     SELECT FROM operations_operation AS o
     WHERE o.canvas IS NOT NULL AND o.canvas ->> 'id' = c.canvas AND ({}) IS TRUE OFFSET 0
@@ -66,11 +68,11 @@ class Chord:
 
 @dataclass
 class Part:
-    """How one part has ended.
+    """The outcome of one call in a chord's header.
 
     :param keep_result: the seconds for which a chord that has failed keeps the result
     :param context: what the body inherits
-    :param body: its signature. Only the last part of the header brings it
+    :param body: the body's serialized signature. Only the last part of the header supplies it
     """
 
     task_id: str
@@ -83,8 +85,9 @@ class Part:
     serializer: str = "json"
 
 
-#: After the last part, Celery has some time to finish the chord, unless it will not hear of that
-#: part.
+#: Stores a part's outcome, and adds it to the chord's counts. After the last part, Celery has
+#: ``grace`` seconds to finish the chord before the dispatcher does. There is no such wait when a
+#: part succeeds after an earlier failure, because Celery will not hear of that.
 _COUNT = f"""
 WITH part AS (
     INSERT INTO operations_chordpart AS p
@@ -122,8 +125,8 @@ RETURNING (SELECT is_first FROM part), {_IS_COMPLETE} AS is_complete
 def count_part(chord: Chord, part: Part) -> Row | None:
     """Count a part once. A success replaces a failure, and a closed chord counts nothing.
 
-    :returns: None if nothing has changed. Otherwise ``is_first`` says that this is the part's
-        first ending, and ``is_complete`` that all parts have now succeeded
+    :returns: None if nothing has changed. Otherwise ``is_first`` says that the part has ended for
+        the first time, and ``is_complete`` that all parts have now succeeded
     """
     parameters = vars(chord) | vars(part) | {"grace": float(conf.SEKALI_LOST_MESSAGE_AGE)}
     parameters["context"] = part.context and json.dumps(part.context)
@@ -142,7 +145,8 @@ def add_part(chord: Chord) -> None:
     execute(_ADD, vars(chord))
 
 
-#: A chord without a row has no durable part, so nobody competes with Celery.
+#: Reserves a chord, and returns a row if the caller may go ahead. The caller also may if the chord
+#: is not stored: such a chord has no durable part, so nobody competes with Celery.
 _RESERVE = """
 WITH reserved AS (
     UPDATE operations_chord AS c
@@ -156,7 +160,8 @@ _HAS_EXPIRED = "state IN ('sending', 'failing') AND due_at <= statement_timestam
 _BEGIN_SENDING = _RESERVE.format(
     state="'sending'", condition=f"state IN ('counting', 'failed') OR {_HAS_EXPIRED}"
 )
-#: The second try is the last, because an error callback may be what has ended the first.
+#: A second reservation marks the chord as ``failed`` at once, so there is no third try. An error
+#: callback may have killed the process that tried first.
 _BEGIN_FAILING = _RESERVE.format(
     state="CASE state WHEN 'counting' THEN 'failing' ELSE 'failed' END",
     condition=f"NOT {_IS_COMPLETE} AND (state = 'counting' OR {_HAS_EXPIRED})",
@@ -164,19 +169,20 @@ _BEGIN_FAILING = _RESERVE.format(
 
 
 def begin_sending(id: str) -> bool:
-    """Return whether the caller is the one that may send the body."""
+    """Try to reserve the chord, and return whether the caller may send its body."""
     return bool(execute(_BEGIN_SENDING, {"id": id, "length": conf.SEKALI_CLAIM_TTL}))
 
 
 def begin_failing(id: str) -> bool:
-    """Return whether the caller is the one that may report the chord's failure.
+    """Try to reserve the chord, and return whether the caller may report its failure.
 
-    Nobody may if all parts have succeeded, whatever Celery's own count says.
+    Return False if all parts have succeeded, whatever Celery's own count says.
     """
     return bool(execute(_BEGIN_FAILING, {"id": id, "length": conf.SEKALI_CLAIM_TTL}))
 
 
-#: It is still ``counting`` if Celery has reported the failure during an outage.
+#: Marks a chord as failed. The chord is still ``counting`` if Celery has reported the failure
+#: during an outage, without a reservation.
 _FAILED = f"""
 UPDATE operations_chord AS c SET state = 'failed',
     due_at = CASE WHEN {_IS_COMPLETE} THEN statement_timestamp() ELSE {_NEXT_REVIEW} END
@@ -185,7 +191,7 @@ WHERE id = %(id)s AND state IN ('counting', 'failing')
 
 
 def mark_failed(id: str) -> None:
-    """Record that the failure was reported. The chord goes on counting, for the sake of replays."""
+    """Record that the failure was reported. Counting continues, since parts may be replayed."""
     execute(_FAILED, {"id": id})
 
 
@@ -197,12 +203,16 @@ WHERE id = %(id)s
 
 
 def close(id: str, state: Literal["sent", "refused"]) -> None:
-    """Delete the results. The row stays, so that a part which runs again is not counted."""
+    """Give a chord its final state, and delete its body and its parts' results.
+
+    The chord's row stays, so that a part which runs again is not counted.
+    """
     execute(_CLOSE, {"id": id, "state": state})
 
 
-#: During an outage, the worker of a part may have finished the chord without recording that. It
-#: does so before it stores the part's ending, so the dispatcher waits until no part is running.
+#: The dispatcher takes over an unfinished chord only when none of its parts is running. During an
+#: outage, a part's worker may have finished the chord without recording that. The worker makes up
+#: for the record before it stores the part's outcome.
 _IS_ABANDONED = f"{_IS_UNFINISHED} AND NOT " + _HAS_CALL.format(
     f"o.state = 'running' AND {_IS_PART}"
 )
@@ -261,7 +271,8 @@ def postpone(id: uuid.UUID | str) -> None:
 _IS_UNDER_WAY = f"c.state = 'sending' OR {_IS_UNFINISHED} OR " + _HAS_CALL.format(
     f"o.state IN ('pending', 'running') AND (c.state <> 'failed' OR {_IS_PART})"
 )
-#: A success without its result is no longer counted, so that no body gets a part of the results.
+#: Erases the expired results of chords that are stuck. A successful part is no longer counted once
+#: its result is erased, so that the body never gets incomplete results.
 _ERASE = f"""
 WITH halted AS (
     SELECT id FROM operations_chord AS c
@@ -286,7 +297,7 @@ WHERE task_id = %(task_id)s AND result IS NOT NULL RETURNING chord
 
 
 def erase_expired_results() -> int:
-    """Erase old results in chords that only a replay could finish. Return how many had some."""
+    """Erase expired results in chords that only a replay could finish. Return how many chords."""
     if not finds(f"SELECT {_EXPIRED_PARTS} LIMIT 1", {}):
         return 0
     return execute(_ERASE_EXPIRED, {}, indexed=True)
@@ -298,8 +309,9 @@ def forget_result(task_id: str) -> None:
         execute(_ERASE_FORGOTTEN, {"ids": [row["chord"] for row in rows]}, indexed=True)
 
 
-#: A dead call may be replayed. Any call of the canvas may lead to a part of an open chord.
-#: So may a success that is not reported yet.
+#: A chord is still needed while one of its parts can run, including a dead part, which may be
+#: replayed. Until the chord is closed, any such call of its canvas counts, because it may lead to a
+#: part. So does a success in the canvas that has not been reported yet.
 _HAS_LIVE_CALL = _HAS_CALL.format(
     f"o.state IN ('pending', 'running', 'dead') AND (NOT {_IS_CLOSED} OR {_IS_PART})"
 )
@@ -308,7 +320,7 @@ _IS_NEEDED = f"""({_HAS_LIVE_CALL} OR c.canvas IN (
 ))"""
 #: The chord ``c`` must not be deleted.
 IS_IN_USE = f"({_IS_UNFINISHED} OR {_IS_NEEDED})"
-#: Its body may still be sent, and get the results of its parts.
+#: The body of the chord ``c`` may still be sent, with the results of its parts.
 IS_OPEN = f"(NOT {_IS_CLOSED} AND {IS_IN_USE})"
 _PRUNE = f"""
 WITH due AS (
@@ -333,7 +345,8 @@ def prune() -> int:
     return execute(_PRUNE, {}, indexed=True) if may_be_due() else 0
 
 
-#: The root may be a plain call, which has called the others.
+#: Marks a batch of a canvas's unfinished calls as stopped. The root is also looked up by its task
+#: id, because it may be a plain call without ``canvas`` that has made the other calls.
 _STOP = f"""
 UPDATE operations_operation
 SET canvas = COALESCE(canvas, jsonb_build_object('id', %(canvas)s::text)) || '{{"stopped": true}}'

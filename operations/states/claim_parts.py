@@ -1,17 +1,17 @@
-"""The parts of the statement that claims, in the order in which they act.
+"""The parts of the SQL statement that claims a call for a worker, in the order in which they act.
 
-``next_up.CLAIM`` puts them together for one operation, and ``batches.CLAIM`` for a batch. Each part
-is about the operation ``o``, and lists the parameters that it adds. A parameter that is NULL or
-false switches its part off, which then costs nothing; see ``database.prepared``.
+``next_up.CLAIM`` puts them together for one call, and ``batches.CLAIM`` for a batch. In each part,
+``o`` is the call's row, and the comment names the parameters that the part adds. A parameter that
+is NULL or false switches its part off, which then costs nothing; see ``database.prepared``.
 """
 
 from operations.states.bookmarks import FIRST_SLOT, SLOTS
 from operations.states.rates import RATES
 from operations.states.shared_sql import CLAIMED_COLUMNS, IS_EXPIRED, RUNNING
 
-# --- Which one? -----------------------------------------------------------------------
+# --- Choosing the call ----------------------------------------------------------------
 
-#: Locks the first operation of ``kind`` among ``asking`` that is pending and not locked. The
+#: Locks the first call of ``kind`` among the ids in ``asking`` that is pending and not locked. The
 #: subquery for the ids and ``IS TRUE`` keep the planner on the primary key.
 FIRST_FREE = """
 SELECT prior.* FROM unnest((SELECT %(asking)s::uuid[])) AS candidate, LATERAL (
@@ -23,18 +23,18 @@ SELECT prior.* FROM unnest((SELECT %(asking)s::uuid[])) AS candidate, LATERAL (
 LIMIT 1
 """
 
-# --- May it start? --------------------------------------------------------------------
+# --- Checking that the call may start -------------------------------------------------
 
 IS_IN_TIME = f"o.not_before <= statement_timestamp() AND {IS_EXPIRED} IS NOT TRUE"
 
-#: How many more operations may run under an operator's ``control``; NULL for any number.
+#: How many more calls may run under the ``max_running`` of the row ``control``; NULL for no limit.
 FREE_PLACES = f"""
 max_running - (SELECT count(*) FROM operations_operation WHERE kind = control.kind AND {RUNNING})
 """
 
-#: A pause stops every claim. An operator's limits stop only one that is ``limited``. They can be
-#: counted only while the row of the control is locked, so a claim that is not ``controlled`` in
-#: this way is refused, and ``ClaimRequest`` tries again with the lock.
+#: No pause or limit of an operator stops the claim. A pause always applies, and limits apply if
+#: ``limited`` is true. Limits can be checked only while their ``KindControl`` row is locked, which
+#: ``controlled`` says. Without the lock the claim fails, and ``ClaimRequest`` tries again with it.
 OPERATOR_ALLOWS = f"""NOT EXISTS (
     SELECT FROM operations_kindcontrol AS control
     WHERE control.kind = %(kind)s AND (paused OR (
@@ -43,21 +43,24 @@ OPERATOR_ALLOWS = f"""NOT EXISTS (
     ))
 )"""
 
-#: The kind declares a rate (see ``rates.rate_parameters``), or an operator may have set one.
+#: The task or operation declares a rate (see ``rates.rate_parameters``), or an operator may have
+#: set one.
 HAS_RATE = "(%(starts)s::int IS NOT NULL OR %(controlled)s)"
 
-#: Each rate with the number that have ``started``. The function locks the rate's key until the
-#: commit, and counts what was committed before. Above READ COMMITTED it cannot, and returns NULL.
+#: Each rate of the call, with the number of calls that have ``started`` in its period.
+#: ``operations_starts()`` locks the rate's key until the commit, and counts what was committed
+#: before. Above READ COMMITTED the function can't count, and returns NULL.
 LOCKED_RATES = f"{RATES}, operations_starts(rate.kind, rate.key, rate.period, true)"
 
 RATES_HAVE_ROOM = f"""(NOT {HAS_RATE} OR NOT EXISTS (
     SELECT FROM {LOCKED_RATES} WHERE (started < starts) IS NOT TRUE
 ))"""
 
-# --- Start it -------------------------------------------------------------------------
+# --- Starting the call ----------------------------------------------------------------
 
-#: The unique index on (resource, slot) of running rows decides between simultaneous claims. A kind
-#: that ``shares`` its resource takes the lowest free slot. A trigger adds ``FIRST_SLOT``.
+#: The call's slot on its resource: 0, or the lowest free slot if the call ``shares`` the resource.
+#: The unique index on (resource, slot) of running rows decides between simultaneous claims. A
+#: trigger adds ``FIRST_SLOT``.
 _SLOT = f"""CASE WHEN %(shares)s THEN (
     SELECT min(free) FROM (
         SELECT count(*), array_agg(mod(slot, {SLOTS})) AS slots FROM operations_operation
@@ -66,20 +69,21 @@ _SLOT = f"""CASE WHEN %(shares)s THEN (
     ) AS taken, generate_series(0, count) AS free WHERE (free = ANY(slots)) IS NOT TRUE
 ) ELSE 0 END"""
 
-#: Since when it has waited only for a worker. The parameter ``sent_at`` comes from the message.
+#: Since when the call has waited only for a worker. The parameter ``sent_at`` is the message's.
 _QUEUED_AT = """CASE WHEN o.sent_at IS NULL
     THEN LEAST(GREATEST(o.due_at, %(sent_at)s::timestamptz), statement_timestamp())
     ELSE LEAST(o.sent_at, %(sent_at)s::timestamptz) END"""
 
-#: The wait for a worker is not deferred time. Its first second does count, so that deferrals
-#: without a delay reach their limit too.
+#: Moves ``deferred_since`` forward, so that waiting for a worker doesn't count as deferred time.
+#: The first second does count, so that deferrals without a delay reach ``SEKALI_DEFER_LIMIT`` too.
 _DEFERRED_SINCE = """o.deferred_since
     + GREATEST(interval '0', statement_timestamp() - o.not_before - interval '1 second')"""
 
-#: The claim belongs to ``claimed_by`` for ``ttl`` seconds. The epoch is its fencing token.
+#: Marks the call as running for ``claimed_by``, for ``ttl`` seconds. The new epoch is the claim's
+#: fencing token.
 #:
-#: A ``debounced`` operation gives up its unique key at once, since the claim reads its arguments.
-#: ``on_failure`` says whether this worker's kind has such a function.
+#: A ``debounced`` call gives up its unique key at once, since the claim reads its arguments.
+#: ``on_failure`` says whether this worker's code declares such a function for the call.
 AS_RUNNING = f"""
     state = 'running',
     epoch = nextval('operations_epoch'),
@@ -97,7 +101,7 @@ AS_RUNNING = f"""
 """
 RETURNED = f"{CLAIMED_COLUMNS}, o.rate_key"
 
-#: Counts each operation in ``claimed`` against its rates.
+#: Counts each call in ``claimed`` against its rates.
 COUNT_STARTS = f"""
 INSERT INTO operations_ratestart (kind, key, until)
 SELECT rate.kind, rate.key, o.started_at + period * interval '1 second'
@@ -105,6 +109,6 @@ FROM claimed AS o, LATERAL {RATES} WHERE {HAS_RATE}
 RETURNING id
 """
 
-#: Only a ``durable`` claim waits for the disk; see ``claims.claim``.
+#: Lets the commit skip waiting for the disk, unless the claim is ``durable``; see ``claims.claim``.
 SET_DURABILITY = """set_config('synchronous_commit',
     CASE WHEN %(durable)s THEN current_setting('synchronous_commit') ELSE 'off' END, true)"""

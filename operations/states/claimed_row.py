@@ -1,4 +1,4 @@
-"""What a claim returns: the operation as it was at that moment."""
+"""The data that a worker gets when it claims a call."""
 
 import time
 import uuid
@@ -10,10 +10,11 @@ from typing import Any
 
 @dataclass(kw_only=True, slots=True)
 class ClaimedRow:
-    """The row of an operation at the moment of its claim: all that an attempt needs.
+    """A call's row at the moment of its claim, with all that an attempt needs.
 
-    ``prior_epoch`` and ``prior_started_at`` are from before the claim. From ``queued_at`` on it
-    waited only for a worker. ``counted`` are the rows that count this start against its rates.
+    ``prior_epoch`` and ``prior_started_at`` are the values from before the claim. From
+    ``queued_at`` on, the call waited only for a worker. ``counted`` has the ids of the
+    ``RateStart`` rows that count this start against the call's rates.
     """
 
     id: uuid.UUID
@@ -47,19 +48,19 @@ class ClaimedRow:
     captured: dict[str, Any] | None = None
     unique_key: str | None = None
     counted: list[int] = field(default_factory=list)
-    #: An operator limits how many of its kind run, or start.
+    #: True if an operator has set a rate or ``max_running`` for the call's task or operation.
     is_limited: bool = False
     received_at: float = field(default_factory=time.monotonic, compare=False)
-    #: If this is the first item of a batch, the rest of it.
+    #: The other calls of the batch, if this call is the first of a batch.
     others: Sequence["ClaimedRow"] = ()
 
     @property
     def items(self) -> list["ClaimedRow"]:
-        """All operations that the claim is about."""
+        """All calls that were claimed together: this call, and any others of its batch."""
         return [self, *self.others]
 
     @property
     def age(self) -> timedelta:
-        """The time since acceptance, without comparing the clocks of two hosts."""
+        """The time since the call was stored, computed without comparing two hosts' clocks."""
         since_claim = timedelta(seconds=time.monotonic() - self.received_at)
         return self.started_at.astimezone(UTC) - self.created_at + since_claim

@@ -1,4 +1,7 @@
-"""Claims: pending → running, and what a worker may do as long as it holds the claim."""
+"""Claims calls (pending → running), and checks that a worker still holds its claim.
+
+A *claim* is one worker's right to run a call. Each claim gets a new, higher number, its *epoch*.
+"""
 
 import uuid
 from collections.abc import Sequence
@@ -26,8 +29,10 @@ from operations.states.shared_sql import (
 )
 from sekali.conf import conf
 
-#: No index can hold a limit, or keep sharing and exclusive kinds apart. Such claims take turns.
-#: Only claims take the lock of a resource, and each holds it for one statement.
+#: Two rules need locks, because no unique index can enforce them: an operator's limits, and keeping
+#: calls that share a resource apart from calls that need it alone. Such claims lock the row that
+#: ``IS_LIMITED`` finds, and run ``LOCK_RESOURCE``. Only claims take the lock of a resource, and
+#: each holds it for one statement.
 IS_LIMITED = """
 SELECT FROM operations_kindcontrol
 WHERE kind = %(kind)s AND NOT paused AND (rate IS NOT NULL OR max_running IS NOT NULL)
@@ -48,24 +53,24 @@ def claim(
     sent_at: datetime | None = None,
     limited: bool = True,
 ) -> ClaimedRow | None:
-    """Start an attempt at a pending operation, under a new epoch, if ``next_up.CLAIM`` allows.
+    """Start an attempt at a pending call, under a new epoch, if ``next_up.CLAIM`` allows.
 
     A claim that is not durable commits without waiting for the disk. The next commit that does wait
-    stores it too, so the claim is stored before any effect in the database. If PostgreSQL crashes
-    in between, the operation is pending again, and another claim may get **the same epoch**.
+    flushes the claim too, so the claim is stored before any effect in the database. If PostgreSQL
+    crashes in between, the call is pending again, and another claim may get **the same epoch**.
     Therefore each later statement also compares ``claimed_by``, which is never the same.
 
-    An effect outside the database would not wait for that commit. So only an attempt that has none
-    may do without ``durable``.
+    An effect outside the database would not wait for that commit. So only an attempt without such
+    effects may do without ``durable``.
 
     :param claimed_by: names the process and this delivery, see :func:`claim_made`
-    :param fifo: the kind keeps the order of its operations
+    :param fifo: the calls on a resource must start in order
     :param durable: wait until the claim is stored on disk. An atomic handler need not, because its
         final commit flushes both
     :param sent_at: when the message was sent, see :class:`Envelope`
-    :param limited: with False, the kind's rate and concurrency limits do not count
-    :returns: None if the operation may not start now, is not pending, or is locked
-    :raises IntegrityError: another operation took the resource at the same moment
+    :param limited: with False, rate and concurrency limits are ignored
+    :returns: None if the call may not start now, is not pending, or is locked
+    :raises IntegrityError: another call took the resource at the same moment
     """
     request = ClaimRequest(kind, claimed_by, fifo, durable, sent_at, limited)
     return request.outcome(fetch_all(*request.statement([id]), prepared=True))[1]
@@ -73,7 +78,7 @@ def claim(
 
 @dataclass(frozen=True, slots=True)
 class ClaimRequest:
-    """What a worker asks for. :func:`claim` describes the fields."""
+    """A worker's request to claim a call. :func:`claim` describes the fields."""
 
     kind: str
     claimed_by: str
@@ -89,11 +94,12 @@ class ClaimRequest:
         on_resources: bool = True,
         pipelined: Pipelined | None = None,
     ) -> tuple[uuid.UUID | None, ClaimedRow | None]:
-        """Try to claim the first of these operations that is pending and not locked.
+        """Try to claim the first of these calls that is pending and not locked.
 
-        :param on_resources: with False they probably have no resource, which shortens the plan
-        :param pipelined: the :meth:`statement` for the same arguments. If it has run, this reads it
-        :returns: its id, and the claim if it may start
+        :param on_resources: pass False if the calls probably have no resource, for a shorter plan
+        :param pipelined: the :meth:`statement` for the same arguments. If that has already run, its
+            rows are used
+        :returns: the id of the call that was tried, and its claim if the call may start
         """
         try:
             if pipelined is None or (rows := pipelined.rows) is None:
@@ -104,9 +110,10 @@ class ClaimRequest:
         except IntegrityError as error:
             if not isinstance(error.__cause__, UniqueViolation):
                 raise
-            return ids[0], None  # another operation took the resource at the same moment
+            return ids[0], None  # another call took the resource at the same moment
         if claimed and pipelined and rows is pipelined.rows and rows[0]["epoch"] is not None:
-            # The previous attempt has ended since then, and its receivers may have taken long.
+            # Date the claim from when its rows arrived. The previous attempt has finished since
+            # then, and its signal receivers may have taken long.
             claimed.received_at = pipelined.received_at
         return tried, claimed
 
@@ -129,16 +136,17 @@ class ClaimRequest:
         }
 
     def statement(self, ids: Sequence[uuid.UUID], *, on_resources: bool = True) -> Statement:
-        """The claim, as a try without locks."""
+        """Return the claiming statement, for a try that locks no limits and no resource."""
         parameters = next_up.rule_parameters(ids) | self.parameters()
-        # Where kinds share resources, only a claim that has locked its own may judge it.
+        # If any task or operation shares resources, a call with a resource is left to the second
+        # try, which locks the resource.
         parameters["checks_resource"] = on_resources and not parameters["can_share"]
         if self.fifo and not ((known := registry.find(self.kind)) and known.fifo):
             parameters["fifo_kinds"] = array([*registry.fifo(), self.kind])
         return Statement(next_up.CLAIM, parameters)
 
     def outcome(self, rows: list[Row]) -> tuple[uuid.UUID | None, ClaimedRow | None]:
-        """Read the result of a try without locks, and try again with them if that can help."""
+        """Return the tried id and its claim from ``rows``, retrying with locks if that can help."""
         if not rows:
             return None, None
         id, row = rows[0]["id"], dict(rows[0])
@@ -158,7 +166,7 @@ class ClaimRequest:
         return bool(execute(IS_LIMITED, {"kind": self.kind}, prepared=True))
 
     def lock_control(self) -> bool:
-        """Lock the limits that an operator has set for the kind. Return whether there are any."""
+        """Lock the limits that an operator has set for ``kind``. Return whether there are any."""
         lock = f"{IS_LIMITED} FOR NO KEY UPDATE"
         return self.limited and execute(lock, {"kind": self.kind}, prepared=True) > 0
 
@@ -172,25 +180,27 @@ class ClaimRequest:
 
 
 def as_one(items: list[ClaimedRow]) -> ClaimedRow | None:
-    """The claim on these rows. There are several only in a batch."""
+    """Return the first row with the rest of its batch in ``others``, or None without rows."""
     return replace(items[0], others=items[1:]) if items else None
 
 
-#: ``FOR UPDATE`` is the only lock that conflicts with that of ``acceptance.JOIN_UNIQUE``.
+#: Clears the unique key, unless an open transaction has merged a call into this one. ``FOR UPDATE``
+#: is the only lock that conflicts with the one that ``acceptance.JOIN_UNIQUE`` takes for a merge.
 DROP_UNIQUE_KEY = f"""
 UPDATE operations_operation SET unique_key = NULL
 WHERE id = (SELECT id FROM operations_operation WHERE {CLAIM_IS_HELD} FOR UPDATE SKIP LOCKED)
 """
-#: No caller has this key. It is not NULL, so that the next claim waits for those who have joined.
+#: Stops further merges, by setting a unique key that no caller has. The key is not NULL, so that
+#: the next claim still waits for the transactions that have already merged calls.
 CLOSE_UNIQUE_KEY = f"UPDATE operations_operation SET unique_key = id::text WHERE {CLAIM_IS_HELD}"
 
 
 def drop_unique_key(claim: ClaimedRow) -> bool:
-    """Release the ``unique`` value, so that it makes a new operation. Call it before the handler.
+    """Free the call's ``unique`` value before the handler runs, so later calls aren't merged.
 
-    :returns: False while a transaction that has joined this operation is open. The handler must
-        not start yet, since it would not see what that transaction changes. No further one can
-        join, or callers that overlap would keep it from starting for ever
+    :returns: False while a transaction that has merged a call into this one is open. The handler
+        must not start yet, since it would not see that transaction's changes. Further merges are
+        stopped even then, or overlapping callers could keep the call from ever starting
     """
     if claim.unique_key is None or execute(DROP_UNIQUE_KEY, claim_parameters(claim), prepared=True):
         return True
@@ -198,7 +208,8 @@ def drop_unique_key(claim: ClaimedRow) -> bool:
     return False
 
 
-#: A heartbeat without a claim, since the operation's own row cannot be written.
+#: Marks locked unique calls by a heartbeat row without a claim, since a locked call's own row
+#: cannot be written.
 NOTE_LOCKED = """
 INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
 SELECT id, '', statement_timestamp() + interval '1 minute'
@@ -212,7 +223,7 @@ ON CONFLICT DO NOTHING
 
 
 def note_locked(ids: Sequence[uuid.UUID]) -> None:
-    """Tell callers that a worker has found these operations locked, see ``acceptance.DEBOUNCE``."""
+    """Record that a worker has found these calls locked. ``acceptance.DEBOUNCE`` reads that."""
     execute(NOTE_LOCKED, {"ids": array(ids)}, prepared=True)
 
 
@@ -226,12 +237,12 @@ ORDER BY o.priority DESC, o.seq
 
 
 def claim_made(id: uuid.UUID | None, kind: str, *, claimed_by: str) -> ClaimedRow | None:
-    """Find the claim of this delivery, after its answer was lost with the connection."""
+    """Return the claim that ``claimed_by`` has made, if any, after its response was lost."""
     rows = fetch_all(FIND_CLAIM, {"id": id, "claimed_by": claimed_by}, indexed=True)
     return as_one([ClaimedRow(kind=kind, claimed_by=claimed_by, **row) for row in rows])
 
 
-#: Only if nothing has changed the operation since before the claim.
+#: Claims a call again, but only if its row is as it was before the lost claim.
 RESTORE = """
 UPDATE operations_operation
 SET state = 'running', epoch = nextval('operations_epoch'), attempts = %(attempts)s,
@@ -245,10 +256,10 @@ RETURNING epoch
 
 
 def restore(claim: ClaimedRow) -> ClaimedRow | None:
-    """Store a claim again that PostgreSQL has lost in a crash, since it was not durable.
+    """Store a claim again that PostgreSQL has lost in a crash, since it was not yet on disk.
 
     :returns: the claim with a new epoch; None if it was not lost in this way, or cannot be restored
-    :raises IntegrityError: another operation has taken the resource
+    :raises IntegrityError: another call has taken the resource
     """
     parameters = {
         "id": claim.id,
@@ -284,9 +295,11 @@ SELECT id FROM freed
 
 
 def fence(claim: ClaimedRow, invalidated: Sequence[str] = (), *, commit: bool = False) -> None:  # noqa: ARG001
-    """Make sure that the claim is still held; the last statement of a transaction.
+    """Check that the claim is still held, and set ``effects_began``.
 
-    :param invalidated: keys of the cache to record as invalidated
+    Run this last in a transaction.
+
+    :param invalidated: cache keys to record as invalidated
     :param commit: deprecated and ignored; the enclosing ``atomic()`` commits
     :raises ClaimLost: the claim is lost, and the transaction must be rolled back
     """

@@ -1,7 +1,7 @@
-"""Ends all work in a copy of a database, without anything that usually follows an ending.
+"""Ends all work in a copy of a database, without triggering anything further.
 
-A cancellation would still run a compensation, a chord's ``link_error`` or a chain's next call. On a
-copy, those repeat what the original does.
+An ordinary cancellation would still run a compensation, a chord's ``link_error`` or a chain's next
+call. On a copy, those would repeat what the original database's workers do.
 """
 
 import json
@@ -22,7 +22,7 @@ WHERE announced IS NULL AND kind LIKE 'celery:%%' AND state = 'cancelled'
 _DELETE_CHORDS = """
 WITH parts AS (DELETE FROM operations_chordpart) DELETE FROM operations_chord
 """
-#: Reporting a success would send its links.
+#: Deletes the successes that wait to be reported, since reporting one would send its links.
 _DELETE_UNREPORTED = "DELETE FROM operations_unreportedsuccess"
 _PAUSE_STORED = "UPDATE operations_storedschedule SET due_at = NULL WHERE due_at IS NOT NULL"
 _PAUSE_DECLARED = """
@@ -31,7 +31,7 @@ UPDATE operations_schedule SET paused = true WHERE NOT paused AND name <> ALL(%(
 
 
 def cancel_all() -> int:
-    """Cancel each call and operation that is pending, running or dead. Return how many."""
+    """Cancel each call that is pending, running or dead. Return how many."""
     error = operation_errors.of_refusal("copied", "It was unfinished when the database was copied.")
     rows = cancellation.cancel_where(
         "o.state IN ('pending', 'running', 'dead')", error=json.dumps(error)
@@ -48,5 +48,5 @@ def discard_letters(*, by: int | None, reason: str) -> int:
 
 
 def pause_schedules(*, spared: list[str]) -> int:
-    """Pause the stored schedules, and the declared ones but for ``spared``. Return how many."""
+    """Pause all stored schedules, and all declared ones except ``spared``. Return how many."""
     return execute(_PAUSE_STORED, {}) + execute(_PAUSE_DECLARED, {"spared": spared})

@@ -1,33 +1,35 @@
-"""The cutoff: a time before which a search for due operations ignores the entries of its index.
+"""Keeps the *cutoff*: a search for due calls skips index entries whose ``due_at`` is earlier.
 
-While a long transaction holds back vacuum, the index of waiting operations keeps an entry for each
-one that has left, and every search would visit all their rows again. But the index contains
-``due_at``. A process that knows that no older operation waits can skip those entries unvisited.
+While a long transaction holds back vacuum, the index of waiting calls keeps a stale entry for each
+call that has stopped waiting, and every search would visit all those rows again. But the index
+contains ``due_at``. A process that knows that no older call waits can skip those entries.
 
-An operation can still appear before the cutoff, if its transaction commits late. Its wake-up or the
-dispatcher then moves the cutoff back, and a full search every few seconds finds any other.
+A call can still appear before the cutoff, if its transaction commits late. The call's message or
+the dispatcher then moves the cutoff back. A *full search*, without the cutoff, runs every few
+seconds and finds any other such call.
 """
 
 import math
 import time
 from datetime import datetime, timedelta
 
-#: So many entries of operations that have left make a search costly.
+#: A search counts as costly if it visits at least this many stale index entries.
 COSTLY = 100
-#: Seconds until the next full search, for each such entry and at most.
+#: The next full search waits ``PER_ENTRY`` seconds for each stale entry, up to ``LONGEST`` seconds.
 PER_ENTRY, LONGEST = 0.005, 10.0
 
-#: Is the operation after the cutoff? With ``OR``, a prepared plan would not check it in the index.
+#: The call's ``due_at`` is not before the cutoff, if there is one. With ``OR`` instead of
+#: ``COALESCE``, a prepared plan would not check this condition in the index.
 IS_WITHIN = "due_at >= COALESCE(%(cutoff)s::timestamptz, '-infinity')"
-#: Counts the visits of this session that have found no row.
+#: Counts the entries of ``operations_unsent`` that this connection has read without finding a row.
 FUTILE_VISITS = """(pg_stat_get_xact_tuples_returned('operations_unsent'::regclass)
     - pg_stat_get_xact_tuples_fetched('operations_unsent'::regclass))"""
 
 
 class Cutoff:
-    """The cutoff of one kind in one process. It is used only while full searches are costly.
+    """One process's cutoff for one operation, which applies only while full searches are costly.
 
-    :param margin: the seconds for which an operation is usually due before others can see it
+    :param margin: the seconds for which a call is usually due before other processes can see it
     """
 
     def __init__(self, margin: float) -> None:
@@ -41,7 +43,7 @@ class Cutoff:
         return self._futile_visits >= COSTLY
 
     def for_a_search(self) -> datetime | None:
-        """Return the time at which the next search begins, or None if it must be a full one."""
+        """Return the cutoff for the next search, or None if a full search is due."""
         return self._time if time.monotonic() < self._next_full_search else None
 
     def note_full_search(self, futile_visits: int) -> None:
@@ -55,9 +57,9 @@ class Cutoff:
         self._next_full_search = time.monotonic() + pause
 
     def move_to(self, oldest: datetime) -> None:
-        """Set the cutoff, after a search has found that no operation is older than this."""
+        """Set the cutoff, after a search has found that no call was due before ``oldest``."""
         self._time = oldest - self._margin
 
     def include(self, due_at: datetime) -> None:
-        """Move the cutoff back, if that is needed to find an operation with this time."""
+        """Move the cutoff back, if that is needed to find a call with this ``due_at``."""
         self._time = self._time and min(self._time, due_at)

@@ -1,4 +1,4 @@
-"""Decisions about dead letters: dead → pending or cancelled."""
+"""Replays dead letters (dead → pending), or discards them (dead → cancelled)."""
 
 import json
 import uuid
@@ -33,13 +33,13 @@ FROM letter WHERE o.id = letter.operation_id AND o.state = 'dead'
 
 
 def replay(letter: int, *, by: int | None, reason: str = "") -> bool:
-    """Try a dead operation again, with all its attempts.
+    """Make a dead call pending again, and reset its count of attempts.
 
-    Operations that it blocks stay blocked until it has ended.
+    Calls that the dead call has blocked stay blocked until it has ended.
 
     :param letter: primary key of the dead letter
-    :param by: primary key of the user who decided; None: somebody at the command line
-    :returns: False if the letter is not open
+    :param by: primary key of the user who decided, or None for the command line
+    :returns: False if the dead letter is not open
     """
     return execute(REPLAY, {"letter": letter, "by": by, "reason": reason}) == 1
 
@@ -53,11 +53,15 @@ WHERE id = %(id)s
 
 
 def renew(id: uuid.UUID, changes: dict[str, Any]) -> None:
-    """Apply a kind's ``renewal`` to a Celery call, in the transaction of its replay."""
+    """Update a stored Celery call with ``changes``, such as its task's new time limits or route.
+
+    Call this in the transaction that replays the call.
+    """
     execute(RENEW, {"id": id, "changes": json.dumps(changes)})
 
 
-#: The record of the key stays as it is: the client's request finds its operation again.
+#: Replaces a dead call's payload, and keeps the old payload in the dead letter. The idempotency
+#: record is unchanged, so a duplicate of the original request still finds the call.
 EDIT_PAYLOAD = """
 WITH dead AS (
     SELECT o.id, o.payload, o.resource, letter.id AS letter
@@ -90,15 +94,15 @@ def replay_edited(
     by: int | None,
     reason: str,
 ) -> bool:
-    """Try a dead operation again with another payload. The dead letter keeps the old one.
+    """Replay a dead call with another payload. The dead letter keeps the old payload.
 
     :param letter: primary key of the dead letter
     :param revision: the revision of the payload
-    :param resource: what the operation works on now
-    :param rate_key: the key whose rate it counts against now
-    :param after_effects: edit also an operation that has had effects
-    :param by: primary key of the user who decided; None: somebody at the command line
-    :returns: False if the letter is not open, or the operation has had effects
+    :param resource: the call's resource under the new payload
+    :param rate_key: the call's rate key under the new payload
+    :param after_effects: edit the call even if it has had effects
+    :param by: primary key of the user who decided, or None for the command line
+    :returns: False if the dead letter is not open, or the call's effects forbid the edit
     """
     with transaction.atomic():
         edited = fetch_one(
@@ -124,7 +128,8 @@ def replay_edited(
 _INSERT_COMPENSATION = new_rows.insert(
     **new_rows.COMPENSATION, id="%(id)s", kind="%(compensation)s", parent_step=None
 )
-#: With a compensation the operation stays dead until :func:`finish_discard`.
+#: Discards a dead letter, and cancels its call. If effects must be undone, this inserts a
+#: compensation instead, and the call stays dead until :func:`finish_discard`.
 DISCARD = f"""
 WITH letter AS (
     UPDATE operations_deadletter AS letter
@@ -161,17 +166,16 @@ def discard(
     by: int | None,
     reason: str,
 ) -> str | None:
-    """Give a dead operation up. If it has effects outside, a compensation undoes them first.
+    """Discard a dead call. If the call has had effects, its compensation undoes them first.
 
-    The next operation that it has blocked is due at once; or, after a compensation, is woken by
-    the end of that.
+    The next call that the dead call has blocked becomes due at once, or when the compensation ends.
 
     :param letter: primary key of the dead letter
-    :param compensation: the kind that undoes the effects, if there is one
-    :param compensation_id: the id for the compensation
-    :param retention: how long the key is kept from now on
-    :param by: primary key of the user who decided; None: somebody at the command line
-    :returns: ``discarded``, ``discarding``, or None if the letter is not open
+    :param compensation: the name of the operation that undoes the effects, if there is one
+    :param compensation_id: the id for the compensation's call
+    :param retention: how long the idempotency key is kept from now on
+    :param by: primary key of the user who decided, or None for the command line
+    :returns: ``discarded``, ``discarding``, or None if the dead letter is not open
     """
     with transaction.atomic():
         discarded = fetch_one(
@@ -210,18 +214,19 @@ SELECT id FROM freed
 
 
 def finish_discard(id: uuid.UUID, *, retention: timedelta) -> None:
-    """Cancel a dead operation whose effects are undone.
+    """Cancel a dead call whose compensation has undone its effects.
 
-    Runs in the last transaction of its compensation. The settlement of that, which follows, wakes
-    the next operation.
+    This runs in the compensation's last transaction. Storing the compensation's outcome then wakes
+    the next call on the resource.
 
-    :raises ClaimLost: the operation is not being discarded
+    :raises ClaimLost: the call is not being discarded
     """
     if not execute(FINISH_DISCARD, {"id": id, "retention": retention}):
         raise ClaimLost(id)
 
 
-#: A replayed letter gets another ``message_id``: the same trouble may then be recorded again.
+#: A replayed dead letter gets another ``message_id``, so that the same problem can be recorded
+#: again.
 CLOSE_LETTER = """
 UPDATE operations_deadletter
 SET state = %(state)s, decided_by_id = %(by)s, decided_at = statement_timestamp(),
@@ -232,12 +237,12 @@ WHERE id = %(letter)s AND state = 'open' AND operation_id IS NULL
 
 
 def close_letter(letter: int, state: LetterState, *, by: int | None, reason: str) -> bool:
-    """Decide about a dead letter that belongs to no operation.
+    """Mark a dead letter that belongs to no call as replayed or discarded.
 
     :param letter: primary key of the dead letter
     :param state: ``replayed`` or ``discarded``
-    :param by: primary key of the user who decided; None: somebody at the command line
-    :returns: False if the letter is not open, or has an operation
+    :param by: primary key of the user who decided, or None for the command line
+    :returns: False if the dead letter is not open, or belongs to a call
     """
     parameters = {"letter": letter, "state": state, "by": by, "reason": reason}
     return execute(CLOSE_LETTER, parameters) == 1

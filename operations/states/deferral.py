@@ -1,4 +1,4 @@
-"""Deferral: an operation waits, and no attempt is counted."""
+"""Defers calls: a deferred call waits and is tried later, without counting an attempt."""
 
 import uuid
 
@@ -24,8 +24,8 @@ from operations.states.shared_sql import (
     interruption_parameters,
 )
 
-#: Moves ``deferred_since`` so that the next claim finds no more deferred time than this one did.
-#: That claim counts up to a second of the wait for a worker.
+#: A value for ``deferred_since`` that keeps the coming wait from counting as deferred time. The
+#: extra second offsets the next claim, which counts up to a second of the wait for a worker.
 _WITHOUT_THIS_WAIT = f"""{AFTER_DELAY} + interval '1 second'
     - GREATEST(interval '0', started_at - deferred_since)"""
 
@@ -54,10 +54,10 @@ WITH freed AS (
 
 
 def defer(claim: ClaimedRow, ending: Defer) -> list[Envelope]:
-    """Give a running operation back, to be tried again after a delay.
+    """Make a running call pending again, to be tried after a delay.
 
-    If its handler had not begun, the epoch from before the claim comes back too: an operation
-    that has never run can still be cancelled.
+    If the handler had not begun, the epoch from before the claim is restored, so that a call that
+    has never run can still be cancelled.
 
     :returns: messages to publish
     :raises ClaimLost: the claim is lost
@@ -88,7 +88,8 @@ def _defer(claim: ClaimedRow, ending: Defer) -> list[Envelope]:
     return wake_on_commit([claim.resource])
 
 
-#: It waits only briefly for the row, which a user's transaction may hold.
+#: Marks a call as unsent, and as ``parked`` if it waits for its resource. The statement waits only
+#: 100 ms for the row, which a transaction of the project may have locked.
 PARK = f"""
 UPDATE operations_operation AS o
 SET sent_at = NULL, asleep = false, due_at = statement_timestamp(), deferred_since = NULL,
@@ -101,12 +102,12 @@ RETURNING o.resource, {IS_EXPIRED} AS is_expired
 
 
 def set_aside(id: uuid.UUID, kind: str) -> list[Envelope] | None:
-    """Let an operation wait in the table whose message came before it could be claimed.
+    """Let a call wait in the table, because its message came before it could be claimed.
 
-    It waits for its resource, for a decision about a dead operation, or for a limit. None of these
+    The call waits for its resource, for a decision about a dead call, or for a limit. None of these
     is a failure, and all may take long. So that time does not count for ``SEKALI_DEFER_LIMIT``.
 
-    :returns: messages to publish; or None if it is not pending, or its time has not come
+    :returns: messages to publish; or None if the call is not pending, or its time has not come
     """
     known = registry.find(kind)
     parameters = {"id": id, "kind": kind, **rates.held_parameters([known] if known else [])}

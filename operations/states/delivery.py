@@ -9,8 +9,9 @@
        │         │                 overdue           │
        └─────────┴───────────────────────────────────┘  retry, lost worker
 
-A timer only makes a call ``overdue``, and so sends it again. Nothing here ends a call. Any of its
-messages may claim it in any pending state, and the claim makes all others harmless.
+A timer only makes a call ``overdue``, so that it is sent again. Nothing here ends a call. A worker
+with any of the call's messages may claim it in any pending stage, and the claim makes the other
+messages harmless.
 
 ``outbox.enqueue_due`` marks calls as sent, and ``announcements`` tells Celery of their ends.
 """
@@ -32,19 +33,20 @@ from sekali.conf import conf
 
 
 class Stage(enum.StrEnum):
-    #: It waits in the table for its countdown or its retry.
+    #: The call waits in the table for its countdown or its retry.
     DELAYED = "delayed"
-    #: It has no message, and the dispatcher will publish one.
+    #: The call has no message, and the dispatcher will publish one.
     UNSENT = "unsent"
-    #: Its message is being published, is in its queue, or waits in a worker.
+    #: The call's message is being published, is in its queue, or waits in a worker.
     SENT = "sent"
-    #: Its message has not led to a claim in time. It is sent again once that has left its queue.
+    #: No worker has claimed the call in time. It is sent again once its message has left the queue.
     OVERDUE = "overdue"
     CLAIMED = "claimed"
     ENDED = "ended"
 
 
-#: ``sent`` or ``overdue``. Statements add ``IS TRUE`` to keep the planner on the primary key.
+#: The call is ``sent`` or ``overdue``. Statements add ``IS TRUE`` to keep the planner on the
+#: primary key.
 HAS_MESSAGE = "state = 'pending' AND sent_at IS NOT NULL"
 _IS_OVERDUE = f"{HAS_MESSAGE} AND due_at <= statement_timestamp()"
 _STAGE = f"""CASE
@@ -68,25 +70,28 @@ def _among_ids(condition: str) -> str:
     ))"""
 
 
-#: The place of a row in ``ids``, and so in the other lists.
+#: The position of a row's id in ``ids``, which is also its position in the other array parameters.
 _PLACE = "array_position(%(ids)s::uuid[], id)"
 _SECONDS = "* interval '1 second'"
 
 
 class Found(NamedTuple):
-    """A call, as a worker that has one of its messages needs it."""
+    """What a worker needs to know about a call when it receives one of the call's messages."""
 
     stage: Stage
-    #: The epoch of its last claim, or 0.
+    #: The epoch (fencing token) of the call's last claim, or 0 if it was never claimed.
     epoch: int
-    #: When its latest message was sent, as a timestamp. It is 0 while it has none.
+    #: When the call's latest message was sent, as a timestamp, or 0 while the call is unsent.
     sent: float
     queue: str | None
     captured: Row | None
     scope: str
 
     def awaits(self, epoch: int) -> bool:
-        """Whether a message of this epoch can start it. Each attempt gets its own messages."""
+        """Return whether a message that was sent at this epoch can start the call.
+
+        Each attempt gets its own messages, so those of an earlier attempt can't.
+        """
         return self.epoch == epoch and self.stage not in (Stage.CLAIMED, Stage.ENDED)
 
 
@@ -97,7 +102,10 @@ FROM operations_operation WHERE id = %(id)s AND {ON_WRITABLE_SERVER}
 
 
 def find(id: uuid.UUID) -> Found | None:
-    """Read a call. None does not mean that it has no row: its INSERT may be about to commit."""
+    """Return a call's delivery state, or None if no row is visible.
+
+    None doesn't prove that the call is not stored, since its INSERT may be about to commit.
+    """
     if (row := fetch_one(_FIND, {"id": id}, prepared=True)) is None:
         return None
     sent_at = row.pop("sent_at")
@@ -138,7 +146,7 @@ def wait_for_commit(id: uuid.UUID, seconds: float | None = None) -> None:
 
 _FROM_MESSAGE = new_rows.insert(
     **new_rows.PLAIN_CALL,
-    **new_rows.defaults("scope", "priority", "captured"),  # only the caller knew these
+    **new_rows.defaults("scope", "priority", "captured"),  # the message lacks these values
     **{name: f"%({name})s" for name in ("id", "kind", "resource", "rate_key", "request_id")},
     payload="%(payload)s::jsonb",
     traceparent="''",
@@ -165,13 +173,13 @@ ON CONFLICT (id) DO NOTHING
 def insert_missing(
     call: Row, *, is_sent: bool, sent: float = 0, retention: timedelta | None = None
 ) -> bool:
-    """Store the call of a message, unless it has a row. Return whether it was inserted.
+    """Store the call of a message, unless the call has a row. Return whether it was inserted.
 
     The primary key decides, so this waits for an INSERT of the caller that is still committing.
 
-    :param is_sent: the worker goes on with its message. Otherwise the dispatcher sends another
+    :param is_sent: the worker goes on to use this message. Otherwise the dispatcher sends another
     :param sent: the timestamp of the message
-    :param retention: insert nothing for an older message, since its row may have been pruned
+    :param retention: insert nothing for a message older than this, whose row may have been pruned
     """
     as_json = {name: call[name] and json.dumps(call[name]) for name in ("payload", "canvas")}
     times = {"sent": sent, "retention": retention, "age": conf.SEKALI_LOST_MESSAGE_AGE}
@@ -208,9 +216,10 @@ WHERE {_among_ids(HAS_MESSAGE)}
 
 
 def mark_unsent(queues: Mapping[uuid.UUID, str | None], delay: float = 0) -> None:
-    """Sent → unsent, for calls whose message could not be published.
+    """Mark calls as unsent, because their messages could not be published.
 
-    :param queues: by call, the queue that has refused it. The dispatcher passes over such calls
+    :param queues: for each call, the queue that has rejected its message, or None. The queue is
+        stored, so that the dispatcher can skip the calls for it
     """
     execute(_MARK_UNSENT, {"ids": array(queues), "queues": [*queues.values()], "delay": delay})
 
@@ -223,12 +232,13 @@ WHERE id = %(id)s AND state = 'pending'
 
 
 def mark_sent(id: uuid.UUID) -> None:
-    """Unsent → sent, for a call whose message a worker already has."""
+    """Mark a pending call as sent, because a worker already has its message."""
     execute(_MARK_SENT, {"id": id, "age": conf.SEKALI_LOST_MESSAGE_AGE})
 
 
 _IS_SOON_OVERDUE = f"{HAS_MESSAGE} AND due_at < statement_timestamp() + %(age)s / 2.0 {_SECONDS}"
-#: A claim may be waiting for the row, so the commit does not wait for the disk or a standby.
+#: Postpones the time at which calls become overdue. A claim may be waiting for one of the rows, so
+#: the commit does not wait for the disk or a standby.
 _HOLD = f"""
 SET LOCAL synchronous_commit = off;
 UPDATE operations_operation
@@ -238,13 +248,14 @@ WHERE {_among_ids(_IS_SOON_OVERDUE)}
 
 
 def hold(ids: Sequence[uuid.UUID]) -> None:
-    """Keep calls ``sent`` whose messages wait in a worker, where they would look lost."""
+    """Keep calls from becoming overdue while their messages wait in a worker, and look lost."""
     execute(_HOLD, {"ids": array(ids), "age": conf.SEKALI_LOST_MESSAGE_AGE})
 
 
 #: The first columns of the index ``operations_in_queue``.
 _ROUTE = f"{DEPLOYMENT}, COALESCE(queue, ''), priority"
-#: Jumps through the index from queue to queue, so that no backlog hides or slows another one.
+#: Finds the overdue calls of each queue and priority. The query jumps through the index from queue
+#: to queue, so that one queue's backlog neither hides nor slows the others.
 _OVERDUE = f"""
 WITH RECURSIVE route (whose, name, rank) AS (
     (SELECT {_ROUTE} FROM operations_operation WHERE {IS_IN_QUEUE} ORDER BY {_ROUTE} LIMIT 1)
@@ -271,14 +282,15 @@ ORDER BY seq
 
 
 def find_overdue(kinds: Sequence[str], limit: int, queues: list[str] | None = None) -> list[Row]:
-    """The overdue calls of this deployment: at most ``limit`` of each queue and priority."""
+    """Return this deployment's overdue calls, at most ``limit`` for each queue and priority."""
     if agenda.rules_out(f"SELECT FROM operations_operation WHERE {IS_IN_QUEUE}", {}):
         return []
     parameters = {"kinds": kinds, "limit": limit, "queues": queues, **deployments.parameters()}
     return fetch_in_index_order(_OVERDUE, parameters)
 
 
-#: Counts a message that has left its queue without a claim. The column is a ``smallint``.
+#: Adds one to the count of messages that left the queue without a claim, capped to fit
+#: ``smallint``.
 ONE_MORE_UNCLAIMED = "LEAST(COALESCE(unclaimed, 0) + 1, 30000)"
 _MARK_RESENT = f"""
 UPDATE operations_operation
@@ -290,7 +302,9 @@ RETURNING id
 
 
 def mark_resent(delays: Mapping[uuid.UUID, float]) -> set[uuid.UUID]:
-    """Overdue → sent. Return the calls to publish; others may have been faster with the rest.
+    """Mark overdue calls as sent again, and return the ids that the caller must publish.
+
+    A call that another process has taken meanwhile is left out.
 
     :param delays: by call, the seconds until its new message is overdue
     """
@@ -307,13 +321,17 @@ WHERE {_among_ids(_IS_OVERDUE)}
 
 
 def correct(ids: Sequence[uuid.UUID], queues: Sequence[str], seconds: Sequence[float]) -> None:
-    """Give overdue calls the queue of their message, and the time for which the broker holds it."""
+    """Store the real queue of each overdue call, and postpone its ``due_at``.
+
+    :param seconds: for each call, how long the broker itself delays the message
+    """
     execute(_CORRECT, {"ids": array(ids), "queues": queues, "seconds": [*map(float, seconds)]})
 
 
-#: Spelled as in the index ``operations_unclaimed``.
+#: Three or more messages have led to no claim. This must match the index ``operations_unclaimed``.
 _IS_NOT_CLAIMED = "unclaimed >= 3 AND finished_at IS NULL"
-#: It jumps from task to task, and reads a few calls of each.
+#: Finds the tasks whose calls stay unclaimed. The query jumps through the index from task to task,
+#: and reads at most 100 calls of each.
 _NOT_CLAIMED = f"""
 WITH RECURSIVE task (name) AS (
     SELECT ''::text
@@ -337,9 +355,9 @@ class NotClaimed(NamedTuple):
 
     kind: str
     queue: str | None
-    #: The most that one call has had.
+    #: The highest number of messages that one call has had without being claimed.
     messages: int
-    #: What a worker has said about one of them, if any has.
+    #: The reason that a worker gave for deferring one of the calls, or an empty string.
     why: str
 
 

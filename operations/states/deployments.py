@@ -1,8 +1,11 @@
-"""Deployments: a stored Celery call belongs to the one that stored it, and others leave it alone.
+"""Keeps apart the Celery calls of deployments that use one database.
+
+A *deployment* is the processes that share a broker. A call belongs to the deployment that stored
+it, and other deployments leave it alone. A call without a deployment belongs to all.
 
 A deployment is named by ``SEKALI_DEPLOYMENT``, or else by its broker's address and its database's
-name. One broker may be spelled in two ways. Two names therefore count as one deployment once a
-worker with the first has received a message with the second. A row without a name belongs to all.
+name. One broker's address may be spelled in two ways. Two names therefore count as one deployment
+once a worker with the first name has received a message with the second.
 """
 
 from collections.abc import Callable, Iterator
@@ -24,9 +27,9 @@ from operations.states.shared_sql import (
 )
 from sekali.conf import conf
 
-#: May this process send, expire or end the operation? It takes :func:`parameters`.
+#: An SQL condition: this process may send, expire or end the call. It needs :func:`parameters`.
 IS_OURS = "(deployment IS NULL OR deployment = ANY(%(deployments)s::text[]))"
-#: So many calls of another deployment are counted for a report.
+#: A report counts at most this many calls of another deployment.
 COUNTED = 1000
 #: What to do about the calls of a deployment that is not running.
 REMEDY = (
@@ -34,7 +37,7 @@ REMEDY = (
     "--reason '...'. Don't do so on a copy of its database."
 )
 
-#: For each Celery application whose calls are stored, the function that returns its address.
+#: For each Celery application whose calls are stored, a function that returns its broker's address.
 applications: WeakKeyDictionary[Any, Callable[[Any], str]] = WeakKeyDictionary()
 #: The pairs of names that stand for one deployment, as of the last :func:`refresh`.
 _synonyms: list[set[str]] = []
@@ -42,18 +45,21 @@ _addresses: ContextVar[list[str] | None] = ContextVar("addresses", default=None)
 
 
 def name_for(address: str) -> str:
-    """The deployment of the calls that this process sends to the broker at this address."""
+    """Return the deployment name for calls that this process sends to the broker at ``address``."""
     return conf.SEKALI_DEPLOYMENT or f"{connection.settings_dict['NAME']} on {address}"
 
 
 def addresses() -> list[str]:
-    """The brokers of this process's applications."""
+    """Return the broker addresses of this process's Celery applications."""
     return _addresses.get() or [address_of(app) for app, address_of in list(applications.items())]
 
 
 @contextmanager
 def reading_addresses_once() -> Iterator[None]:
-    """Celery's settings are slow to read, and took a third of a dispatcher's idle round."""
+    """Cache the result of :func:`addresses` inside the block.
+
+    Celery's settings are slow to read, and would take a third of a dispatcher's idle round.
+    """
     token = _addresses.set(addresses())
     try:
         yield
@@ -62,17 +68,17 @@ def reading_addresses_once() -> Iterator[None]:
 
 
 def name() -> str:
-    """The deployment of this process. It is empty without a setting and without applications."""
+    """Return this process's deployment name, or "" without the setting and any application."""
     return next(map(name_for, addresses()), conf.SEKALI_DEPLOYMENT)
 
 
 def served() -> list[str]:
-    """All names whose calls are this process's. It makes no query."""
+    """Return all deployment names whose calls this process handles, without making a query."""
     return sorted(with_synonyms({conf.SEKALI_DEPLOYMENT, *map(name_for, addresses())} - {""}))
 
 
 def spellings() -> list[str]:
-    """All names of this process's deployment, in an order on which its processes agree."""
+    """Reload and return all names of this deployment, sorted so that its processes agree."""
     refresh()
     return served() or [""]
 
@@ -87,7 +93,7 @@ def is_ours(deployment: str | None) -> bool:
 
 
 def parameters() -> dict[str, str]:
-    """The parameters of ``IS_OURS``."""
+    """Return the parameters of ``IS_OURS``."""
     return {"deployments": array(served())}
 
 
@@ -97,7 +103,7 @@ SELECT DISTINCT receiver, deployment FROM operations_receipt WHERE deployment NO
 
 
 def refresh() -> None:
-    """Read what workers have learnt about the spellings of their brokers."""
+    """Reload which names stand for one deployment, from the messages that workers have received."""
     _synonyms[:] = [set(row.values()) for row in fetch_all(_SYNONYMS, {})]
 
 
@@ -109,14 +115,14 @@ WHERE role = 'celery_worker' AND NOT stopped
 
 
 def with_workers() -> set[str]:
-    """The deployments that have a running Celery worker on this database."""
+    """Return the deployments that have a running Celery worker on this database."""
     refresh()
     rows = fetch_all(_WITH_WORKERS, {"ttl": conf.SEKALI_CLAIM_TTL})
     return with_synonyms({row["deployment"] for row in rows})
 
 
 def queues_with_workers() -> set[str]:
-    """The queues that a running Celery worker of this deployment reads."""
+    """Return the queues that a running Celery worker of this deployment reads."""
     rows = fetch_all(_WITH_WORKERS, {"ttl": conf.SEKALI_CLAIM_TTL})
     return {queue for row in rows if is_ours(row["deployment"]) for queue in row["queues"]}
 
@@ -129,7 +135,10 @@ class Foreign(NamedTuple):
 
 
 def _counted(condition: str) -> str:
-    """Jump through an index from deployment to deployment, and count only the rows of others."""
+    """Return a subquery that counts each other deployment's calls that meet ``condition``.
+
+    The subquery jumps through an index from deployment to deployment, skipping our own calls.
+    """
     return f"""(
     WITH RECURSIVE names (name) AS (
         SELECT ''::text
@@ -146,7 +155,8 @@ def _counted(condition: str) -> str:
 )"""
 
 
-#: A call whose worker is lost waits too, since only its own deployment rescues it.
+#: Counts the waiting calls of other deployments. That includes a running call whose worker is lost,
+#: since only its own deployment rescues it.
 _FOREIGN = f"""
 SELECT name, LEAST(sum(waiting), %(most)s)::bigint AS waiting FROM (
     {_counted(HAS_NO_MESSAGE)} UNION ALL {_counted(IS_IN_QUEUE)}
@@ -157,7 +167,9 @@ SELECT name, LEAST(sum(waiting), %(most)s)::bigint AS waiting FROM (
 
 
 def foreign(most: int | None = None) -> list[Foreign]:
-    """The other deployments whose calls wait in this database. It reads none of our own calls.
+    """Return the other deployments whose calls wait in this database, with their counts.
+
+    The query does not read this deployment's own backlog.
 
     :param most: stop counting the calls of a deployment at this number
     """
@@ -166,7 +178,8 @@ def foreign(most: int | None = None) -> list[Foreign]:
     return [Foreign(**row) for row in rows]
 
 
-#: A dead call can be replayed, and the result backend has yet to hear of an unannounced one.
+#: The call still needs its deployment. It is open, or is dead and can be replayed, or was cancelled
+#: and the result backend has not been told.
 _HAS_FUTURE = """(
     state IN ('pending', 'running') OR finished_at IS NOT NULL AND state = 'dead'
     OR announced IS NULL AND kind LIKE 'celery:%%' AND state = 'cancelled'
@@ -177,7 +190,8 @@ WHERE {_HAS_FUTURE} AND NOT {IS_OURS}
 UNION SELECT deployment FROM operations_unreportedsuccess WHERE NOT {IS_OURS}
 ORDER BY deployment
 """
-#: A message in the other broker is of no use here, so the dispatcher owes a new one.
+#: Moves calls to this deployment. Pending calls are marked as unsent, so that the dispatcher
+#: publishes new messages: those in the other broker are of no use here.
 _ADOPT = f"""
 WITH chords AS (
     UPDATE operations_chord SET deployment = NULLIF(%(ours)s, '') WHERE deployment = %(theirs)s
@@ -194,11 +208,11 @@ WHERE deployment = %(theirs)s AND {_HAS_FUTURE}
 
 
 def adoptable() -> list[str]:
-    """The other deployments with calls that wait, run, or can be replayed."""
+    """Return the other deployments with calls that wait, run, or can be replayed."""
     refresh()
     return [row["deployment"] for row in fetch_all(_ADOPTABLE, parameters(), indexed=True)]
 
 
 def adopt(deployment: str) -> int:
-    """Make those calls of another deployment ours. Returns how many."""
+    """Move another deployment's unfinished calls to this deployment, and return how many."""
     return execute(_ADOPT, {"ours": name(), "theirs": deployment})

@@ -1,4 +1,4 @@
-"""What earlier releases offered for choosing operations, and for finding lost messages."""
+"""Deprecated functions with which earlier releases chose calls and found lost messages."""
 
 import uuid
 from collections.abc import Mapping
@@ -22,7 +22,7 @@ class OwnerOverWindow(NamedTuple):
 
 
 def owners_over_window() -> list[OwnerOverWindow]:
-    """Deprecated: the owners who fill the whole window of a kind."""
+    """Deprecated: return the owners whose sent calls fill ``SEKALI_OWNER_WINDOW``, by ``kind``."""
     sql = f"""
     SELECT owner_id AS owner, kind FROM operations_operation
     WHERE {IS_READY} AND sent_at IS NOT NULL GROUP BY 1, 2 HAVING count(owner_id) >= %(window)s
@@ -31,7 +31,7 @@ def owners_over_window() -> list[OwnerOverWindow]:
 
 
 def postpone(limit: int) -> int:  # noqa: ARG001
-    """Deprecated: there is nothing to do, since ``enqueue_due`` parks what a dead one blocks."""
+    """Deprecated: do nothing, since ``enqueue_due`` sets aside calls that a dead call blocks."""
     return 0
 
 
@@ -41,12 +41,12 @@ def park(id: uuid.UUID, kind: str) -> bool:
 
 
 def expire_waiting(id: uuid.UUID, failure: Failure) -> list[Envelope]:
-    """Deprecated: make a dead letter of a pending operation that was deferred for too long."""
+    """Deprecated: make a dead letter of a pending call that was deferred for too long."""
     return unknown_kinds.give_up("", id, failure).woken
 
 
 def due_kinds() -> dict[str, int]:
-    """Deprecated: the kinds with due operations, and how many others have their own message."""
+    """Deprecated: for each ``kind`` with due calls, return how many calls are marked as sent."""
     sql = f"""
     SELECT kind, count(*) FROM operations_operation
     WHERE kind = ANY(%(kinds)s::text[]) AND {IS_READY} AND sent_at IS NOT NULL GROUP BY kind
@@ -57,12 +57,15 @@ def due_kinds() -> dict[str, int]:
 
 
 def enqueue_due_of(kind: str, limit: int, *, sendable: object = None) -> list[Envelope]:  # noqa: ARG001
-    """Deprecated: ``enqueue_due`` for one kind. Its limits are checked when an attempt starts."""
+    """Deprecated: call ``enqueue_due`` for one ``kind``. Limits are checked when attempts start."""
     return outbox.enqueue_due([kind], limit)
 
 
 def enqueue_lost(sent_before: Mapping[str, datetime], limit: int) -> list[Envelope]:
-    """Deprecated: mark as sent again what was sent before a time, by kind, and is overdue."""
+    """Deprecated: mark overdue calls as sent again, and return their messages.
+
+    :param sent_before: for each ``kind``, the time by which a call must have been sent
+    """
     sql = f"""
     UPDATE operations_operation
     SET sent_at = statement_timestamp(), due_at = statement_timestamp() + %(pause)s * interval '1 s'
@@ -79,7 +82,7 @@ def enqueue_lost(sent_before: Mapping[str, datetime], limit: int) -> list[Envelo
 
 
 def mark_unsent(before: datetime, limit: int) -> int:
-    """Deprecated: have the messages sent again that were sent before a time. Returns how many."""
+    """Deprecated: mark the calls sent by the time ``before`` as unsent, and return how many."""
     sql = f"""
     UPDATE operations_operation SET sent_at = NULL, due_at = statement_timestamp()
     WHERE id = ANY(ARRAY(

@@ -17,46 +17,47 @@ class Failure:
     traceback: str = ""
     dependency: str = ""
     signature: str = ""
-    #: True if the error has followed a function that had finished, and that a replay would repeat.
+    #: True if the project's function had finished before the error, so a replay would repeat it.
     function_finished: bool | None = None
-    #: A ``LinksSent``, if that function is a task with links.
+    #: If the finished function is a task with links, a ``LinksSent`` that says which were sent.
     links_sent: str = ""
 
 
 @dataclass(frozen=True)
 class Unreported:
-    """The success of a task that Celery has not heard of; see ``states.unreported``."""
+    """A success that couldn't reach the result backend or broker; see ``states.unreported``."""
 
     report: str
     is_pickled: bool
     has_links: bool
     reason: str
-    #: Seconds after which the dispatcher gives up.
+    #: Seconds after which the dispatcher stops trying to report the success.
     lifetime: float | None
 
 
 @dataclass(frozen=True)
 class Done:
-    """It succeeded, and its effects are committed."""
+    """The attempt has succeeded, and its effects are committed."""
 
-    #: As JSON data, for REST clients and operators.
+    #: The result as plain JSON data, for REST clients and operators.
     result: Any
-    #: With its types and secrets, as JSON text. Empty if ``result`` will do.
+    #: The result with its Python types and secrets, as JSON text. Empty if ``result`` will do.
     returned: str | None = None
-    #: JSON text that replaces the stored input, which a Celery task does not keep.
+    #: JSON text that replaces the stored payload, in order to erase a Celery call's arguments.
     payload: str | None = None
     #: Seconds after which the result is erased.
     keep_result: float | None = None
-    #: The results for ``ClaimedRow.others``, if they have any.
+    #: In a batch, the results of the remaining calls (``ClaimedRow.others``), if they have any.
     others: Sequence["Done"] = ()
-    #: Where a Celery task's result quotes a secret, which its stored arguments may not tell.
+    #: The spans in which a Celery task's result quotes a secret. They are stored because the call's
+    #: stored arguments may not reveal them later.
     quoted: Sequence[tuple[int, int]] = ()
     unreported: Unreported | None = None
 
 
 @dataclass(frozen=True)
 class Refusal:
-    """It ended with a final business answer."""
+    """The call is refused: it ends as ``failed``, without a retry or a dead letter."""
 
     code: str
     detail: str
@@ -68,17 +69,19 @@ class Refusal:
 
 @dataclass(frozen=True)
 class Retry:
-    """It failed, and is tried again after ``delay`` seconds. The attempt is counted."""
+    """The attempt has failed and is counted. The call is tried again after ``delay`` seconds."""
 
     failure: Failure
     delay: float
-    #: It counts towards ``SEKALI_MAX_BUG_RETRIES``, whatever the category of its failure.
+    #: The retry counts towards ``SEKALI_MAX_BUG_RETRIES``, whatever the category of the failure.
     is_unexpected: bool = False
 
 
 @dataclass(frozen=True)
 class Defer:
-    """It cannot run now, and is tried again after ``delay`` seconds. Nothing is counted.
+    """The call cannot run now, and is tried again after ``delay`` seconds.
+
+    No attempt is counted.
 
     ``began`` says whether the handler had begun.
     """
@@ -93,12 +96,12 @@ class Defer:
 
 
 class Split(Defer):
-    """A batch has failed, and its items are tried again in smaller ones. Nothing is counted."""
+    """A batch has failed, and its calls run again in smaller batches. No attempt is counted."""
 
 
 @dataclass(frozen=True)
 class Dead:
-    """It failed for good, and an operator must act."""
+    """The call has failed for good, and gets a dead letter for an operator to decide about."""
 
     failure: Failure
 

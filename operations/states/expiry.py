@@ -1,4 +1,4 @@
-"""Expiry: pending → cancelled, for an operation that has not started by its deadline."""
+"""Cancels calls that have not started by their deadline: pending → cancelled."""
 
 import json
 import uuid
@@ -21,12 +21,16 @@ SELECT id FROM operations_operation AS o
 WHERE {IS_EXPIRED} AND finished_at IS NULL
   AND (%(id)s::uuid IS NULL AND {deployments.IS_OURS} OR id = %(id)s::uuid)
 ORDER BY expires_at"""
-#: ``FOR UPDATE`` passes over one that an open transaction has joined, and so gives a new deadline.
+#: ``FOR UPDATE SKIP LOCKED`` skips a call into which an open transaction has merged another call,
+#: because the merge gives it a new deadline.
 _OVERDUE = f"o.id = ANY(ARRAY({_EXPIRED} LIMIT {BATCH} FOR UPDATE SKIP LOCKED))"
 
 
 def expire(id: uuid.UUID | None = None) -> int:
-    """Cancel a batch of the operations whose deadline has passed, or this one. Returns how many."""
+    """Cancel a batch of expired calls, or only the call ``id`` if it has expired.
+
+    Return how many.
+    """
     if id is None and not finds(f"{_EXPIRED} LIMIT 1", {"id": None, **deployments.parameters()}):
         return 0
     error = json.dumps(operation_errors.of_expiry())

@@ -1,4 +1,8 @@
-"""Finds the first due operation of each kind. The dispatcher asks for these in each round."""
+"""Finds the first due call of each operation, which the dispatcher asks for in each round.
+
+Names in this module call it the operation's *front*. A *cutoff* is a time before which a search
+skips index entries, because it expects only stale ones there.
+"""
 
 import json
 from collections import defaultdict
@@ -12,7 +16,8 @@ from operations.states.outbox import Due
 from operations.states.shared_sql import IS_DUE, RUNNING
 from sekali.conf import conf
 
-#: ``futile_visits`` is a running total. The condition of the join has ``before`` read first.
+#: Selects the first due call for each of ``kinds``. ``futile_visits`` is a running total of the
+#: stale index entries read. The join's condition makes PostgreSQL evaluate ``before`` first.
 _FRONTS = f"""
 SELECT name, first.*, statement_timestamp() AS seen_at, {FUTILE_VISITS} - before AS futile_visits
 FROM (SELECT {FUTILE_VISITS} AS before) AS counted CROSS JOIN unnest(%(kinds)s::text[]) AS name
@@ -25,7 +30,8 @@ LEFT JOIN LATERAL (
 """
 #: Finds a row if ``_FRONTS`` has anything to tell: due work, or that a cutoff is needed.
 _ANY_NEWS = f"SELECT FROM ({_FRONTS}) AS front WHERE seq IS NOT NULL OR futile_visits >= {COSTLY}"
-#: The open transactions that have written operations. Any role may read this view.
+#: Lists the open transactions that have written to the table of calls. Any role may read
+#: ``pg_locks``.
 _WRITERS = """
 SELECT statement_timestamp() AS seen_at, ARRAY(
     SELECT virtualtransaction FROM pg_locks
@@ -43,24 +49,28 @@ _LONG_AGO = datetime.min.replace(tzinfo=UTC)
 
 
 def last_starts() -> dict[str, datetime]:
-    """When the latest attempt began, for each kind that runs or has just run."""
+    """Return the latest start of each task or operation that is running or has just run."""
     return {row["kind"]: row["started_at"] for row in fetch_all(_LAST_STARTS, {}, indexed=True)}
 
 
 class Fronts:
-    """The searches of one process, which remember the cutoff of each kind."""
+    """Searches for due calls on behalf of one process, and remembers each operation's cutoff."""
 
     def __init__(self) -> None:
-        #: For each open transaction that has written operations, a time before its first write.
+        #: For each open transaction that has written calls, a time before its first write.
         self._writers: dict[str, datetime] = {}
         self._writers_seen_at = _LONG_AGO
-        # A scheduled operation is due for up to a round before it is made ready.
+        # The margin covers scheduled calls, which are due for up to one round of the dispatcher
+        # before a search can see them.
         self.cutoffs: dict[str, Cutoff] = defaultdict(
             lambda: Cutoff(margin=2 * conf.SEKALI_DISPATCH_INTERVAL)
         )
 
     def due(self, kinds: Iterable[str]) -> dict[str, Due]:
-        """The kinds with operations that are due, and neither parked nor left to a message."""
+        """Return the first due call's position for each of ``kinds`` that has such a call.
+
+        Calls that wait for their resource, or for a message of their own, don't count.
+        """
         names = list(kinds)
         if any(self.cutoffs[name].is_needed for name in names):
             self._include_late_commits()
@@ -82,9 +92,9 @@ class Fronts:
         return found
 
     def _include_late_commits(self) -> None:
-        """Search again from the start of each transaction that has ended since the last search.
+        """Move the cutoffs back to the start of each writing transaction that has just ended.
 
-        Its operations have been due since it wrote them, but nobody could see them until now.
+        That transaction's calls have been due since it wrote them, but were invisible until now.
         """
         (row,) = fetch_all(_WRITERS, {})
         before = self._writers

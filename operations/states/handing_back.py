@@ -1,4 +1,4 @@
-"""Calls that wait for their time, and that an operator leaves to plain Celery: pending → cancelled.
+"""Hands delayed calls back to plain Celery at an operator's request: pending → cancelled.
 
 A call that is due needs no such step, because a worker with ``make_durable()`` still runs it.
 """
@@ -14,7 +14,8 @@ from operations.states.task_payloads import NOTE
 
 _WAITS_FOR_ITS_TIME = f"""o.finished_at IS NULL AND o.state = 'pending' AND o.sent_at IS NULL
     AND o.not_before > statement_timestamp() AND NOT o.cancel_requested AND {deployments.IS_OURS}"""
-#: A plain call would repeat its finished steps, and could not wake the job that waits for it.
+#: The call has steps or a parent, and so can't be handed back. Under plain Celery it would repeat
+#: its finished steps, and could not wake the parent that waits for it.
 _HAS_STEPS = """(
     o.parent_step IS NOT NULL OR EXISTS (SELECT FROM operations_step WHERE operation_id = o.id)
 )"""
@@ -28,7 +29,7 @@ WHERE kind = ANY(%(kinds)s::text[]) AND {_WAITS_FOR_ITS_TIME} ORDER BY not_befor
 
 
 def find(kinds: Sequence[str], middleware: Sequence[str]) -> list[Row]:
-    """Return the calls of these kinds that wait for their time, the earliest first.
+    """Return the delayed calls of these tasks, the earliest first.
 
     :param middleware: ``has_context`` says whether one of these has captured a value for the call
     """
@@ -44,10 +45,11 @@ FROM operations_operation AS o WHERE id = %(id)s
 
 
 def take(id: uuid.UUID) -> Row | None:
-    """End a call, and return what its message needs. None: it no longer waits for its time.
+    """Cancel a delayed call, and return the values for its plain Celery message.
 
-    Publish that message in the same transaction. Celery never hears of the cancellation, since it
-    would report the task as revoked.
+    Return None if the call is no longer delayed, or has steps. Otherwise publish the message in the
+    same transaction. Celery is never told of the cancellation, since it would report the task as
+    revoked.
     """
     error = operation_errors.of_refusal("handed_back", "Plain Celery runs it, under the same id.")
     ended = cancellation.cancel_where(

@@ -1,4 +1,4 @@
-"""Heartbeats: a worker keeps its claims, without touching the rows of their operations.
+"""Renews a worker's claims in the table of heartbeats, without writing to the calls' own rows.
 
 A renewal counts from ``clock_timestamp()``, because its statement may have waited for a migration.
 """
@@ -13,7 +13,7 @@ from sekali.conf import conf
 
 _IS_HELD = CLAIM_IS_HELD % {"id": "operation", "epoch": "token", "claimed_by": "holder"}
 
-#: ``LIMIT`` keeps the planner on the primary key.
+#: Renews the claims that are still held. ``LIMIT`` keeps the planner on the primary key.
 RENEW = f"""
 INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
 SELECT DISTINCT ON (id) id, claimed_by, (SELECT clock_timestamp()) + %(ttl)s * interval '1 second'
@@ -27,7 +27,7 @@ RETURNING claimed_by
 
 
 def renew_all(claims: Sequence[ClaimedRow]) -> set[str]:
-    """Keep claims for another ``SEKALI_CLAIM_TTL``. Return ``claimed_by`` of those not lost."""
+    """Renew claims for ``SEKALI_CLAIM_TTL``. Return the ``claimed_by`` of those still held."""
     parameters = {
         "ids": [claim.id for claim in claims],
         "epochs": [claim.epoch for claim in claims],
@@ -48,14 +48,16 @@ SET claimed_by = excluded.claimed_by, expires_at = excluded.expires_at
 
 
 def renew_by_holder(holders: Mapping[str, uuid.UUID]) -> None:
-    """Keep the claims that a worker's children may have made. Their epochs are not known there.
+    """Renew the claims that a worker's child processes may have made, by ``claimed_by`` alone.
 
-    :param holders: each ``claimed_by``, with the operation that it is for
+    The worker's main process does not know the epochs of those claims.
+
+    :param holders: maps each ``claimed_by`` to the id of its call
     """
     claims = {"ids": array(holders.values()), "holders": array(holders)}
     execute(_RENEW_BY_HOLDER, claims | {"ttl": conf.SEKALI_CLAIM_TTL})
 
 
 def renew(claim: ClaimedRow) -> bool:
-    """Keep one claim. False: it is lost."""
+    """Renew one claim. Return False if the claim is lost."""
     return bool(renew_all([claim]))

@@ -1,7 +1,7 @@
-"""The task that a call of ``map()``, ``starmap()`` or ``chunks()`` is for.
+"""Finds the task that a call of ``map()``, ``starmap()`` or ``chunks()`` runs.
 
-Celery sends these as calls of tasks of its own, which run the project's task in a loop. Whatever
-an operator says about that task, in a pause or in a filter, holds for its loops too.
+Celery sends these as calls of its built-in tasks, which run the project's task in a loop. An
+operator's pause or filter for the project's task applies to those calls too.
 """
 
 from collections.abc import Iterable
@@ -19,17 +19,18 @@ from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.stored_call import LOOP_PATHS
 
-#: ``chunks()`` sends calls of ``celery.starmap``, or one of ``celery.chunks`` which sends those.
+#: Celery's built-in tasks that loop. ``chunks()`` sends calls of ``celery.starmap``, either
+#: directly or through one call of ``celery.chunks``.
 KINDS = tuple(f"{CELERY_PREFIX}celery.{name}" for name in ("map", "starmap", "chunks"))
 
 _NAMES = ", ".join(f"o.payload #>> '{{{','.join(path)}}}'" for path in LOOP_PATHS)
-#: SQL for the kind that ``o`` runs in its loop. It is NULL for any other call, whose payload it
-#: does not read.
+#: SQL for the ``kind`` of the task that the call ``o`` runs in a loop. For any other call the value
+#: is NULL, and the payload is not read.
 INNER_KIND = f"CASE WHEN o.kind IN {KINDS} THEN '{CELERY_PREFIX}' || COALESCE({_NAMES}) END"
 
 
 def inner_kind(kind: str, payload: Any) -> str:
-    """The kind that a call runs in its loop; empty if it is no loop."""
+    """Return the ``kind`` of the task that a call runs in a loop, or "" for any other call."""
     for path in LOOP_PATHS if kind in KINDS else ():
         with suppress(LookupError, TypeError):
             return f"{CELERY_PREFIX}{reduce(getitem, path, payload)}"
@@ -37,7 +38,7 @@ def inner_kind(kind: str, payload: Any) -> str:
 
 
 def over(kinds: Iterable[str]) -> Q:
-    """The condition for the operations that run one of these kinds in their loop."""
+    """Return the condition for the calls that run one of these tasks in a loop."""
     names = [celery_kinds.task_name(kind) for kind in kinds if celery_kinds.is_task(kind)]
     places = (KT("__".join(("payload", *path))) for path in LOOP_PATHS)
     return Q(In(Coalesce(*places, output_field=TextField()), names), kind__in=KINDS)

@@ -1,4 +1,4 @@
-"""Which messages a statement asks its caller to publish."""
+"""Describes the messages that must be published after a statement has changed calls."""
 
 import uuid
 from collections.abc import Iterable
@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 
 
 class Envelope(NamedTuple):
-    """What a message says about its operation.
+    """The content of a message for one call.
 
-    ``sent_at`` is the time of this publish, if the row is marked with it. In a wake-up it is the
-    last time at which a limit or a dependency held the kind. Either way, the history counts the
-    wait for a worker from there.
+    If the call's row is marked as sent, ``sent_at`` is the time of this publish. In a message that
+    only wakes a worker, ``sent_at`` is when a limit or a dependency last held the operation back.
+    Either way, the attempt's history counts the wait for a worker from that time.
     """
 
     id: uuid.UUID
@@ -20,5 +20,5 @@ class Envelope(NamedTuple):
 
 
 def messages(rows: Iterable[dict[str, Any]]) -> list[Envelope]:
-    """The messages of operations that a statement has marked as sent."""
+    """Return a message for each call that a statement has marked as sent."""
     return [Envelope(row["id"], row["kind"], row["sent_at"]) for row in rows]

@@ -1,4 +1,4 @@
-"""The columns of a new operation, from which every statement that inserts one is built.
+"""Lists the columns of a new call, and builds every statement that inserts a call.
 
 There are several such statements, because the short ones are much quicker to plan. Each must
 account for every column that is listed here, or its module cannot be imported.
@@ -15,7 +15,7 @@ COPIED = {
     "traceparent": "text",
     "captured": "jsonb",
 }
-#: The columns whose values depend on the operation.
+#: The columns whose values differ from call to call.
 COLUMNS = (
     *("id", "kind", "owner_id", "payload", "validated", "payload_revision", "precondition"),
     *("resource", "rate_key", "unique_key", "on_failure", "parent_step"),
@@ -23,7 +23,7 @@ COLUMNS = (
     *("deployment", "queue", "canvas"),
     *COPIED,
 )
-#: The columns that are the same for every new operation, with their values.
+#: The columns that are the same for every new call, with their values.
 FIXED = {
     "state": "'pending'",
     "claimed_by": "''",
@@ -33,7 +33,7 @@ FIXED = {
     "created_at": NOW,
 }
 
-#: By column, an SQL expression; or None for a column that keeps its default.
+#: Maps each column to an SQL expression, or to None if the column keeps its default.
 Values = dict[str, str | None]
 
 
@@ -63,14 +63,14 @@ def defaults(*names: str) -> Values:
     return dict.fromkeys(names)
 
 
-#: An operation that is due at once, and has no deadline.
+#: The values for a call that is due at once, and has no deadline.
 DUE_NOW = defaults("run_after", "asleep", "expires_at") | {"not_before": NOW, "due_at": NOW}
-#: An operation that has no Celery message of its own.
+#: The values for a call that has no Celery message of its own.
 WITHOUT_MESSAGE = defaults("sent_at", "deployment", "queue", "canvas")
-#: The call of a Celery task that has no owner and no unique key.
+#: The values for a Celery call that has no owner and no unique key.
 PLAIN_CALL = defaults("owner_id", "precondition", "unique_key", "on_failure", "parent_step")
 PLAIN_CALL |= {"validated": "''", "payload_revision": "1"}
-#: The operation that undoes the effects of the operation ``original``.
+#: The values for a compensation, which undoes the effects of the call with the alias ``original``.
 COMPENSATION: Values = {
     **copied("original.{}"),
     **defaults("priority", "owner_id", "validated", "precondition"),

@@ -1,16 +1,17 @@
-"""The rule that decides what starts next.
+"""The rule that decides which call starts next.
 
-Among the operations that can start, the highest priority goes first. Then tenants take turns: a
-tenant is one owner and scope. Then the oldest goes first. An operation can start when its time has
-come, it has not expired, its kind and its rates have room, and its resource admits it
-(see ``admission``).
+Among the calls that can start, the highest priority goes first. Then tenants take turns: a *tenant*
+is one owner and scope. Then the oldest call goes first. A call can start when its time has come, it
+has not expired, its limits and rates have room, and its resource admits it (see ``admission``). A
+task or operation is *held* while it is paused or at a limit.
 
-A free worker asks :func:`search` for the next operations in that order. ``CLAIM`` takes the first
-of them that nobody else has taken, and only the claim decides whether it may start.
+A free worker asks :func:`search` for the next calls in that order. ``CLAIM`` takes the first of
+them that nobody else has taken, and only the claim decides whether that call may start.
 
-An operation that its resource does not admit is *parked*, and workers no longer see it. Whoever
-parks one or frees a resource commits first, and calls :func:`wake` afterwards. So at least one of
-the two sees what both have done. :func:`sweep` covers a process that dies in between.
+A call that must wait for its resource is *parked*, and workers no longer see it. A process that
+parks a call or frees a resource commits first, and calls :func:`wake` afterwards. If both happen at
+once, at least one of the two processes thus sees both changes. :func:`sweep` covers a process that
+dies in between.
 """
 
 import uuid
@@ -38,24 +39,26 @@ from operations.states.shared_sql import (
     START_ORDER,
 )
 
-#: The most operations that one statement reads or parks.
+#: The most calls that one statement reads or parks.
 PAGE = 2_000
-#: How many pairs of a resource and a kind one sweep checks.
+#: How many pairs of a resource and a ``kind`` one :func:`sweep` checks.
 SWEEP = 200
-#: Seconds for which an operation keeps its place on a resource while nobody comes to claim it. So a
-#: kind that has no worker, or whose dependency is down, does not stop the others.
+#: Seconds for which a due call keeps its place in a resource's order while no worker claims it.
+#: After that, later calls may pass, so a call without a worker, or whose dependency is down, does
+#: not block them.
 PLACE_KEPT = 10
 
 
 def rule_parameters(asking: Iterable[uuid.UUID] = ()) -> dict[str, Any]:
-    """The parameters of ``ADMITTED``."""
+    """Return the parameters of ``ADMITTED``. ``asking`` has the calls that want to start now."""
     kinds, (known, parameters) = tuple(registry.kinds()), _last_kinds
     if kinds != known:
         _last_kinds[:] = kinds, (parameters := _of_all_kinds())
     return {**parameters, "asking": array(asking), "kept": PLACE_KEPT}
 
 
-#: The kinds at the last call, and their parameters. A project may have hundreds.
+#: A cache for :func:`rule_parameters`: the registered tasks and operations, and their parameters. A
+#: project may have hundreds.
 _last_kinds: list[Any] = [None, {}]
 
 
@@ -71,9 +74,10 @@ def _of_all_kinds() -> dict[str, Any]:
     }
 
 
-#: Takes the ``next`` candidate, and claims it if that is ``allowed``. ``claim_parts`` explains
-#: each part. There is no row if all candidates are taken, and one without an epoch if the next one
-#: must wait. A claim that ``checks_resource`` has a far longer plan; any other refuses resources.
+#: Locks the ``next`` candidate, and claims it if that is ``allowed``. ``claim_parts`` explains each
+#: part. The result is empty if all candidates are taken, and has no epoch if the next one must
+#: wait. ``checks_resource`` makes the plan far longer; without it, no call with a resource is
+#: claimed.
 CLAIM = f"""
 WITH next AS MATERIALIZED (
     {part.FIRST_FREE}
@@ -98,12 +102,12 @@ SELECT next.id, next.epoch AS prior_epoch, next.started_at AS prior_started_at, 
 FROM next LEFT JOIN claimed ON true, {part.SET_DURABILITY}
 """
 
-#: Nobody else looks at a resource when a held kind gets room again. So the first parked operation
-#: of such a kind comes back into sight too.
+#: Unparks the calls that these resources admit now. It also unparks the first call of each held
+#: task or operation, because nothing else checks the resource when the pause or limit ends.
 #:
-#: A locked row is being claimed, parked or cancelled, and whoever does that wakes the resource
-#: afterwards. The subquery hides the number of resources from the planner, which would otherwise
-#: plan each call anew.
+#: Locked rows are skipped: they are being claimed, parked or cancelled, and whoever does that wakes
+#: the resource afterwards. The subquery hides the number of resources from the planner, which would
+#: otherwise plan each execution anew.
 WAKE = f"""
 WITH resources AS MATERIALIZED (
     SELECT resource FROM unnest((SELECT %(resources)s::text[])) AS resource
@@ -133,7 +137,7 @@ LEFT JOIN next ON id IN (SELECT id FROM admitted)
 
 
 def wake(resources: Collection[str], *, asking: Iterable[uuid.UUID] = ()) -> list[Envelope]:
-    """Unpark the operations that these resources admit now, and return wake-ups for them.
+    """Unpark the calls that these resources admit now, and return messages to wake workers.
 
     The commit does not wait for the disk, since :func:`sweep` repeats what a crash undoes.
     """
@@ -147,7 +151,7 @@ def wake(resources: Collection[str], *, asking: Iterable[uuid.UUID] = ()) -> lis
 def waking(
     resources: Collection[str], asking: Iterable[uuid.UUID] = (), is_alone: bool = True
 ) -> Statement:
-    """The statement of :func:`wake`. :func:`woken` reads its rows."""
+    """Return the statement that :func:`wake` runs. Pass its rows to :func:`woken`."""
     parameters = {**rule_parameters(asking), "resources": array(resources), "alone": is_alone}
     return Statement(WAKE, parameters)
 
@@ -157,10 +161,10 @@ def woken(rows: list[Row]) -> list[Envelope]:
 
 
 def wake_on_commit(resources: Iterable[str]) -> list[Envelope]:
-    """:func:`wake` after the commit, so that no user's transaction holds the next operation.
+    """Call :func:`wake` after the commit, so the project's transaction doesn't lock the next call.
 
-    :returns: a list that the commit fills with the wake-ups. Unless the caller publishes them, the
-        dispatcher finds the operations in its next round
+    :returns: a list that the commit fills with messages. Unless the caller publishes them, the
+        dispatcher finds the calls in its next round
     """
     envelopes: list[Envelope] = []
     if names := set(resources) - {""}:
@@ -168,9 +172,10 @@ def wake_on_commit(resources: Iterable[str]) -> list[Envelope]:
     return envelopes
 
 
-#: Jumps through the index to the first parked operation of each kind on each resource, so many
-#: cost no more than a few. ``ADMITTED`` would read them all if they are blocked, or keep their
-#: order behind one that is not parked. In both cases ``may_start`` is false.
+#: ``_ANY_PARKED`` checks whether any call is parked. ``_WAITED_FOR`` then jumps through the index
+#: to the first parked call of each ``kind`` on each resource, so many calls cost no more than a
+#: few. ``may_start`` is false if a dead call blocks them, or if ``fifo`` keeps them behind a call
+#: that is not parked. In both cases, ``ADMITTED`` would read them all in vain.
 _ANY_PARKED = """
 SELECT FROM operations_operation WHERE parked AND finished_at IS NULL
 ORDER BY resource, kind LIMIT 1
@@ -201,7 +206,10 @@ FROM walk AS o WHERE seq IS NOT NULL LIMIT %(limit)s
 
 
 def sweep(after: Row | None = None) -> Row | None:
-    """Wake some of the resources that have parked operations. Return where to continue."""
+    """Call :func:`wake` for the next resources that have parked calls.
+
+    Return the ``after`` for the next sweep, or None at the end.
+    """
     bookmarks.tidy()
     if not finds(_ANY_PARKED, {}):
         return None
@@ -223,7 +231,7 @@ _IS_WANTED = f"""{IS_WITHIN}
 
 _PAGES_READ = "pg_stat_get_xact_blocks_fetched('operations_unsent'::regclass)"
 
-#: The first operations in the order of their index. There is always a row, for ``pages``.
+#: Selects the first due calls in index order. Even without any, one row reports the ``pages`` read.
 _FIRST = f"""
 SELECT first.*, {_PAGES_READ} - before.pages AS pages,
     {FUTILE_VISITS} - before.visits AS futile_visits, statement_timestamp() AS seen_at
@@ -236,8 +244,8 @@ FROM (SELECT {_PAGES_READ} AS pages, {FUTILE_VISITS} AS visits) AS before LEFT J
 ) AS first ON true
 """
 
-#: An equal share from each of the next tenants. The walk finds the first operation of each, and
-#: ``UNION`` ends it when it has come full circle.
+#: Selects an equal number of calls from each of the tenants after ``served``. ``circle`` finds each
+#: tenant's first call, and ``UNION`` ends the recursion when a tenant comes up again.
 _IN_TURN = f"""
 WITH RECURSIVE due AS NOT MATERIALIZED (
     SELECT id, resource, seq, priority * -1 AS rank, {TENANT} AS tenant
@@ -266,17 +274,17 @@ SELECT *, tenant <= %(served)s::text AS has_had_turn FROM (
 ) AS share
 """
 
-#: The tenant that this process served last, by kind.
+#: For each task or operation, the tenant whose call this process last claimed or sent.
 served: dict[str, str] = {}
 
 
 class SearchResult(NamedTuple):
-    """The next operations of a kind, each with its ``id``, ``resource`` and ``tenant``."""
+    """The next calls of a task or operation, each with its ``id``, ``resource`` and ``tenant``."""
 
     rows: list[Row]
-    #: No other operation of the kind is due.
+    #: True if ``rows`` has all calls that are due.
     is_complete: bool
-    #: The pages of the index that it took to find them. Entries stay there until a vacuum.
+    #: How many index pages the search has read. Stale entries add to this until a vacuum.
     pages: int = 0
 
 
@@ -290,11 +298,11 @@ def search(
     deployments: Collection[str] | None = None,
     paused_queues: Collection[str] = (),
 ) -> SearchResult:
-    """The next due operations in the order of the rule. It changes and locks nothing.
+    """Return the next due calls in their starting order, without changing or locking any.
 
     :param besides: resources to leave out
-    :param is_deep: far more are likely to be due, so the highest priority alone may be enough
-    :param cutoff: leave out what is behind it, and keep it up to date
+    :param is_deep: far more than ``size`` calls are probably due, so try the highest priority first
+    :param cutoff: leave out the calls that were due before this cutoff, and keep it up to date
     :param deployments: leave out the calls of any other deployment
     :param paused_queues: leave out the calls for these queues
     """
@@ -316,7 +324,7 @@ def search(
             cutoff.move_to(oldest)
         if parameters["cutoff"] is None:
             cutoff.note_full_search(first[-1]["futile_visits"])
-    if is_truncated:  # so the last priority may have further tenants
+    if is_truncated:  # the limit may have cut off other tenants of the last priority
         shares = fetch_all(_IN_TURN, {**parameters, "rank": rows[-1]["rank"]}, prepared=True)
         rows = list({row["seq"]: row for row in (*shares, *rows)}.values())
         if is_deep and len(rows) < size:
@@ -346,7 +354,10 @@ ORDER BY seq LIMIT (SELECT %(size)s::int)
 
 
 def search_behind(kind: Kind, last: Row, size: int, cutoff: Cutoff) -> list[Row]:
-    """The later operations of the same tenant. This passes no entry of an earlier one."""
+    """Return the due calls after ``last`` that have the same tenant and priority.
+
+    The scan starts at ``last``, so it reads no stale index entries of earlier calls.
+    """
     place = {name: last[name] for name in ("rank", "tenant", "seq")}
     parameters = {**place, "kind": kind.name, "size": size, "cutoff": cutoff.for_a_search()}
     return fetch_all(_BEHIND, parameters, prepared=True)
@@ -360,10 +371,10 @@ def choose(
     deployments: Collection[str] | None = None,
     paused_queues: Collection[str] = (),
 ) -> SearchResult:
-    """Search for operations that can start, and park or throttle those that cannot.
+    """Search for calls that can start, and park or throttle those that cannot.
 
-    It takes several statements, so that PostgreSQL knows how many rows each one gets. It expects
-    one row if its statistics are older than the backlog, and would then compare all with all.
+    This takes several statements, so that PostgreSQL knows how many rows each one gets. With
+    statistics that are older than the backlog, it would expect one row, and choose nested loops.
     """
     if rates.held([kind]):
         return SearchResult([], True)
@@ -380,16 +391,18 @@ def choose(
         throttled, left = rates.throttle(kind, admitted)
         ready |= {id: row for id, row in admitted.items() if id not in throttled}
         has_woken = any(envelope.kind == kind.name for envelope in wake(left))
-        ids = [row["id"] for row in found.rows]  # the same again if they are locked
+        # Locked calls can't be parked, so stop when a search returns the same ids again.
+        ids = [row["id"] for row in found.rows]
         if len(ready) >= size or (found.is_complete and not has_woken) or ids == before:
             rows = sorted(ready.values(), key=lambda row: row["rank"])
             return SearchResult(rows[:size], found.is_complete and len(rows) <= size, found.pages)
-        if page >= PAGE:  # later calls park the rest of these resources' operations
+        if page >= PAGE:  # skip these resources now; a later ``choose()`` parks their other calls
             seen |= {row["resource"] for row in found.rows} - {""}
         page, before = max(page, min(4 * page, PAGE)), ids
 
 
-#: Parks those of ``asking`` that must wait, and returns what may go in their place.
+#: Parks the calls in ``asking`` that must wait, and returns the calls that their resources admit. A
+#: row without an id names a resource on which a call was parked.
 _SORT_OUT = f"""
 WITH admitted AS MATERIALIZED (
     SELECT admitted.id FROM unnest(%(resources)s::text[]) AS o(resource),
@@ -415,7 +428,7 @@ SELECT DISTINCT NULL::uuid, resource FROM parked
 
 
 def _admitted(due: list[Row], kind: Kind) -> list[Row]:
-    """Replace the operations of each resource by those that may start there now."""
+    """Replace the calls in ``due`` by those that their resources admit now, and park the rest."""
     ids = [row["id"] for row in due if row["resource"]]
     if not ids:
         return due
@@ -434,6 +447,6 @@ def _admitted(due: list[Row], kind: Kind) -> list[Row]:
         for row in due
         for id in (first.pop(row["resource"], []) if row["resource"] else [row["id"]])
     ]
-    # A resource may have been freed between the two statements.
+    # Include the calls that ``wake()`` has unparked, because their resource was freed meanwhile.
     freed = {each.id for each in unparked} - {row["id"] for row in admitted}
     return admitted + [row for row in due if row["id"] in freed]

@@ -1,6 +1,6 @@
-"""The ``error`` of an operation, as its client sees it: a problem object (RFC 9457).
+"""Builds a call's ``error`` as its client sees it: a problem object (RFC 9457).
 
-Programs compare ``type``, which is a stable name and no address. People read ``detail``.
+Programs compare ``type``, which is a stable name and not a URL. People read ``detail``.
 """
 
 from typing import Any
@@ -11,12 +11,12 @@ Problem = dict[str, Any]
 
 
 def type_of(name: str) -> str:
-    """The stable type of a problem, e.g. ``urn:sekali:problem:out_of_stock``."""
+    """Return the stable type of a problem, such as ``urn:sekali:problem:out_of_stock``."""
     return f"urn:sekali:problem:{name}"
 
 
 def of_refusal(code: str, detail: str) -> Problem:
-    """The ``error`` of an operation that ended ``failed``."""
+    """Return the ``error`` of a call that was refused, and so has the state ``failed``."""
     return {
         "type": type_of(code),
         "title": code.replace("_", " ").capitalize(),
@@ -27,7 +27,7 @@ def of_refusal(code: str, detail: str) -> Problem:
 
 
 def of_failure(failure: Failure) -> Problem:
-    """The ``error`` of an operation that is ``dead``. The details are in the dead letter."""
+    """Return the ``error`` of a dead call. The details are only in its dead letter."""
     return {
         "type": type_of("dead_letter"),
         "title": "Waits for review",
@@ -37,13 +37,13 @@ def of_failure(failure: Failure) -> Problem:
 
 
 def of_expiry() -> Problem:
-    """The ``error`` of an operation that was cancelled because it did not start in time."""
+    """Return the ``error`` of a call that was cancelled because it did not start in time."""
     problem = of_refusal("expired", "The operation did not start before its deadline.")
     return problem | {"category": "expired"}
 
 
 def of_revocation() -> Problem:
-    """The ``error`` of an operation that was cancelled by remote control."""
+    """Return the ``error`` of a call that was revoked through Celery's remote control."""
     return {
         "type": type_of("revoked"),
         "title": "Revoked",

@@ -1,8 +1,8 @@
-"""What the dispatcher reads and changes to get due operations to workers.
+"""The statements with which the dispatcher gets due calls to workers.
 
-Workers pull most operations, which need no message of their own. ``sent_at`` marks a pending one
-that has such a message, for example from an earlier release. Workers leave it to that message until
-``due_at``, when the message may be lost.
+Workers pull most calls of operations from the table, so those need no message of their own.
+``sent_at`` marks a pending call that has its own message, such as a Celery call or a call of an
+earlier release. Workers don't pull such a call. At its ``due_at``, the message may have been lost.
 """
 
 import uuid
@@ -22,10 +22,11 @@ from sekali.conf import conf
 
 
 def _due_kinds(set_aside_as: str) -> tuple[str, str]:
-    """Return a subquery for the kinds that have such rows due, and a condition for those rows.
+    """Return SQL for the unsent, due calls whose ``SET_ASIDE_AS`` has this value.
 
-    The subquery must be called ``due``. It jumps through ``operations_without_message`` from kind
-    to kind, and so reads one entry of each.
+    The first string is a subquery that lists each ``kind`` with such calls, and must get the alias
+    ``due``. It jumps through ``operations_without_message``, and reads one entry for each ``kind``.
+    The second string is the condition for the calls of one row of ``due``.
     """
     is_wanted = f"{HAS_NO_MESSAGE} AND {SET_ASIDE_AS} = '{set_aside_as}' AND {DEPLOYMENT} = whose"
     kinds = f"""(
@@ -56,7 +57,8 @@ UPDATE operations_operation SET asleep = false WHERE id = ANY(ARRAY(
 ))
 RETURNING kind, due_at
 """
-#: The kinds that the statement above has not reached share the limit.
+#: Wakes due calls of the tasks and operations that ``WAKE_SLEEPERS`` has not reached, dividing
+#: ``limit`` equally among them.
 _WAKE_OTHER_KINDS = f"""
 WITH due AS MATERIALIZED (
     SELECT * FROM {_DUE_SLEEPERS} AS due WHERE name <> ALL(%(served)s::text[])
@@ -72,11 +74,11 @@ RETURNING kind, due_at
 
 
 def end_delays(limit: int) -> list[Row]:
-    """Add scheduled and suspended operations whose time has come to the backlog.
+    """Add scheduled and suspended calls whose time has come to the backlog.
 
-    :param limit: how many of the oldest. As many again are taken from the kinds that are not among
-        these, so that a burst of one kind delays no other
-    :returns: the ``kind`` and ``due_at`` of each
+    :param limit: how many of the oldest calls to add. As many again are taken from the tasks and
+        operations that are not among those, so that a burst of one task delays no other
+    :returns: the ``kind`` and ``due_at`` of each call
     """
     parameters = {"limit": limit, **deployments.parameters()}
     if not finds(f"{_OLDEST_SLEEPERS} LIMIT 1", parameters):
@@ -89,12 +91,15 @@ def end_delays(limit: int) -> list[Row]:
 
 
 def wake_sleepers(limit: int) -> int:
-    """Call :func:`end_delays`, and return how many operations it has found."""
+    """Call :func:`end_delays`, and return how many calls it has added to the backlog."""
     return len(end_delays(limit))
 
 
 def due_tasks() -> set[str]:
-    """The kinds of the Celery tasks that have calls to publish. Later retries cost it nothing."""
+    """Return the ``kind`` of each Celery task that has calls to publish now.
+
+    Retries that are due later don't slow the query down.
+    """
     rows = search(f"SELECT name FROM {DUE_TASKS} AS due", deployments.parameters())
     return {row["name"] for row in rows}
 
@@ -112,11 +117,12 @@ RETURNING id
 
 
 def run_now(ids: Iterable[uuid.UUID]) -> list[uuid.UUID]:
-    """End the delay of operations that are scheduled or wait for a retry. Returns their ids."""
+    """End the delay of calls that are scheduled or wait for a retry, and return their ids."""
     return [row["id"] for row in fetch_all(RUN_NOW, {"ids": list(ids)})]
 
 
-#: Jumps through the index from kind to kind, so neither idle kinds nor a long backlog cost time.
+#: Selects the first due call of each task or operation. The query jumps through the index from
+#: ``kind`` to ``kind``, so neither idle tasks nor a long backlog cost time.
 DUE_KINDS = f"""
 WITH RECURSIVE unsent(name) AS (
     SELECT ''::text
@@ -135,10 +141,10 @@ SELECT name, first.*, statement_timestamp() AS seen_at FROM unsent CROSS JOIN LA
 
 
 class Due(NamedTuple):
-    """A kind with operations that a worker could pull.
+    """Says that a task or operation has due calls, which a worker could pull.
 
-    :param front: the place of the first in their index. It grows as workers take them
-    :param seen_at: the time of the database
+    :param front: the first call's position in the index, which advances as workers take calls
+    :param seen_at: when that was read, by the database's clock
     """
 
     front: tuple[int, str, int]
@@ -146,15 +152,18 @@ class Due(NamedTuple):
 
 
 def due() -> dict[str, Due]:
-    """The kinds with operations that are due, and neither parked nor left to a message."""
+    """Return the first due call's position for each task or operation that has such a call.
+
+    Calls that wait for their resource, or for a message of their own, don't count.
+    """
     return {
         row["name"]: Due((row["rank"], row["tenant"], row["seq"]), row["seen_at"])
         for row in fetch_all(DUE_KINDS, {}, indexed=True)
     }
 
 
-#: Since they were chosen, an attempt may have ended, and the operation may wait for a retry.
-#: ``IS TRUE`` keeps the planner on the primary key.
+#: Marks the chosen calls as sent, if they are still due. A call may have had an attempt since it
+#: was chosen, and now wait for a retry. ``IS TRUE`` keeps the planner on the primary key.
 _MARK_SENT = f"""
 UPDATE operations_operation
 SET sent_at = statement_timestamp(), parked = false,
@@ -177,10 +186,10 @@ def enqueue_due(
     passing_over: object = (),  # noqa: ARG001
     counted: bool = False,  # noqa: ARG001
 ) -> list[Envelope]:
-    """Mark up to ``limit`` operations that can start as sent, and return their messages in order.
+    """Mark up to ``limit`` calls that can start as sent, and return their messages in order.
 
-    Calls for ``paused_queues`` stay where they are. The other keyword arguments are
-    deprecated and ignored.
+    Calls for ``paused_queues`` are left out. The other keyword arguments are deprecated and
+    ignored.
     """
     marked: list[Envelope] = []
     for name in kinds:
@@ -203,11 +212,11 @@ def enqueue_due(
                 next_up.served[name] = tenants[marked[-1].id]
             if len(rows) < wanted or wanted >= next_up.PAGE:
                 break
-            wanted *= 4  # look past those that a user's transaction has locked
+            wanted *= 4  # search further, past calls that the project's transactions have locked
     return marked
 
 
-#: No worker has taken the message for a while, so nobody may consume its queue.
+#: The call has gone unclaimed for 15 seconds since it was sent, so its queue may have no worker.
 IS_UNTAKEN = "(sent_at < statement_timestamp() - interval '15 s')"
 _MOST_MESSAGES = f"""
 WITH control AS (SELECT * FROM operations_kindcontrol WHERE kind = %(kind)s), sent AS (
@@ -225,12 +234,13 @@ WHERE most IS NOT NULL
 
 
 def _most_messages(kind: Kind, otherwise: int) -> tuple[int, list[str]]:
-    """Return how many more messages the kind's limits allow, and the queues that get none.
+    """Return how many more messages the limits of ``kind`` allow, and the queues that get none.
 
-    More messages than a limit allows at once would only be refused, and sent again. After a pause,
-    untaken messages count only for their own queue, or the rest of the pile would never start.
+    Workers would only reject messages beyond a limit, which would then be sent again. After a
+    pause, untaken messages count only against their own queue. Otherwise a queue without workers
+    would keep the rest of the backlog from ever starting.
 
-    :param otherwise: the number for a kind without limits
+    :param otherwise: the number to return if there are no limits
     """
     starts = kind.parsed_rate.starts if kind.parsed_rate and not kind.rate_key else None
     parameters = {"kind": kind.name, "starts": starts, **deployments.parameters()}
@@ -242,7 +252,8 @@ _OVERDUE = f"""
 SELECT id FROM operations_operation
 WHERE kind = ANY(%(kinds)s::text[]) AND {IS_READY} AND sent_at IS NOT NULL
   AND due_at <= statement_timestamp()"""
-#: ``due_at`` goes back, since the operation has waited for a worker since then.
+#: Marks overdue calls as unsent. ``due_at`` goes back to the time of sending, because the call has
+#: waited for a worker since then.
 UNMARK = f"""
 UPDATE operations_operation SET sent_at = NULL, due_at = sent_at
 WHERE id = ANY(ARRAY({_OVERDUE} FOR NO KEY UPDATE SKIP LOCKED))
@@ -250,7 +261,7 @@ WHERE id = ANY(ARRAY({_OVERDUE} FOR NO KEY UPDATE SKIP LOCKED))
 
 
 def unmark_overdue(kinds: Sequence[str]) -> int:
-    """Let workers pull the operations whose own message has not come in time. Returns how many."""
+    """Let workers pull the calls whose own message has not come in time, and return how many."""
     if not (kinds and finds(_OVERDUE, {"kinds": kinds})):
         return 0
     return execute(UNMARK, {"kinds": kinds}, indexed=True)
@@ -271,12 +282,12 @@ FROM held WHERE o.id = held.id
 
 
 def requeue(kind: str, limit: int) -> int:
-    """Make the operations of a kind due again, under its new controls.
+    """Make sent, parked and deferred calls due again, after their pause or limits have changed.
 
-    The time under the old ones does not count as deferral. Otherwise an operation that was deferred
-    before a long pause would be a dead letter as soon as it is deferred again.
+    Their deferred time is reset. Otherwise a call that was deferred before a long pause would
+    become a dead letter as soon as it is deferred again.
 
-    :param limit: how many at most
-    :returns: how many
+    :param limit: the most calls to change
+    :returns: how many calls were changed
     """
     return execute(REQUEUE, {"kind": kind, "limit": limit})

@@ -1,8 +1,8 @@
-"""What the caller of a Celery task writes: (nothing) → pending, and changes before it publishes.
+"""Inserts Celery calls for their caller, and adjusts them before their messages are published.
 
-Calls without a key, owner or option have an INSERT of their own. A web process often makes one call
-on a new connection, where PostgreSQL would take longer to plan the statement of ``acceptance`` than
-to run the whole view.
+Calls without a key, owner or option have a short INSERT of their own. A web process often makes one
+call on a new connection, where PostgreSQL would take longer to plan the statement of ``acceptance``
+than to run the whole view.
 """
 
 import json
@@ -28,10 +28,10 @@ _TYPES = {
 
 
 def has_no_control(kinds: str) -> str:
-    """Return the condition that no operator's control may refuse or hold back these kinds.
+    """Return the SQL condition that no ``KindControl`` may reject or limit calls of ``kinds``.
 
-    :param kinds: SQL of the type ``text``. Unless both sides of ``=`` have that type, a new session
-        reads all operators of that name from the catalogue
+    :param kinds: SQL of the type ``text``. Unless both sides of ``=`` have that type, a new
+        connection reads all ``=`` operators from PostgreSQL's catalogue
     """
     return f"""NOT EXISTS (
     SELECT FROM operations_kindcontrol AS control WHERE control.kind::text = {kinds} AND (
@@ -42,11 +42,11 @@ def has_no_control(kinds: str) -> str:
 
 
 def _insert(value: str, *, source: str, kinds: str) -> str:
-    """Return the statement that inserts calls, unless one of their kinds has a control.
+    """Return the statement that inserts calls, unless a ``KindControl`` restricts their tasks.
 
-    An operator's control may refuse a call or hold it back, which ``acceptance`` decides.
+    Such a control may reject a call or hold it back, which ``acceptance`` must decide.
 
-    :param value: the SQL for a value of a call, with ``{}`` for its name
+    :param value: the SQL for a value of a call, with ``{}`` for the value's name
     """
     given = {name: f"{value.format(name)}::{type}" for name, type in _TYPES.items()}
     unchanged = "id", "kind", "payload", "deployment", "queue", "canvas", "asleep"
@@ -81,8 +81,9 @@ _INSERT_MANY = _insert(
 def accept(calls: Sequence[Row]) -> datetime | None:
     """Insert the calls in this order, in one statement.
 
-    :param calls: the columns of each, with those of :func:`times`
-    :returns: the time of acceptance; None if a kind has a control, and nothing was inserted
+    :param calls: the columns of each call, including those from :func:`times`
+    :returns: their ``created_at``; or None if nothing was inserted, because a ``KindControl``
+        restricts one of the tasks
     """
     if len(calls) == 1:
         sql, values = _INSERT_ONE, dict.fromkeys(_TYPES) | calls[0]
@@ -110,7 +111,8 @@ def times(run_after: timedelta | None, expires: timedelta | None, *, can_send: b
     }
 
 
-#: A dispatcher that sends a call moves its ``sent_at``.
+#: Postpones ``due_at`` for calls that their caller is still to publish. A ``sent_at`` later than
+#: ``created_at`` shows that a dispatcher has sent the call instead.
 _EXTEND = """
 UPDATE operations_operation
 SET due_at = statement_timestamp() + %(seconds)s * interval '1 second'
@@ -135,7 +137,10 @@ WHERE id = %(id)s AND (unique_key IS NOT NULL) IS TRUE
 
 
 def close_unique_key(id: uuid.UUID) -> None:
-    """Let no further call join a ``unique`` call. It still waits for those that have joined."""
+    """Stop further calls from being merged into a ``unique`` call.
+
+    The call still waits for the transactions that have already merged calls into it.
+    """
     execute(_CLOSE_UNIQUE_KEY, {"id": id})
 
 
@@ -153,9 +158,9 @@ SELECT id FROM withdrawn
 
 
 def withdraw(ids: Sequence[uuid.UUID], *, if_unsent: bool = False) -> set[uuid.UUID]:
-    """Undo the acceptance of calls whose caller gets an error. Return those not yet begun.
+    """Delete calls whose caller gets an error, unless they have begun. Return the deleted ids.
 
-    :param if_unsent: keep those that the dispatcher has sent, whose messages would still run
+    :param if_unsent: also keep calls that the dispatcher has sent, whose messages would still run
     """
     rows = fetch_all(_WITHDRAW, {"ids": array(ids), "if_unsent": if_unsent})
     return {row["id"] for row in rows}

@@ -1,13 +1,14 @@
-"""The part of ``next_up`` for limits: the rate that a kind declares, and an operator's controls.
+"""Enforces declared rates, and the pauses and limits of operators, for the rule in ``next_up``.
 
-Each start is a row that counts for one period. The claim checks ``RATES`` and adds that row under
-the lock of its key, so only the claim decides. The rows of a key are numbered, which lets the
-function ``operations_starts`` count them by reading the first and the last.
+Each start of an attempt is a row that counts for one period. The claim checks ``RATES`` and adds
+that row under the lock of the rate's key, so only the claim decides. The rows of a key are
+numbered, which lets the function ``operations_starts`` count them by reading the first and the
+last. A rate has *room* while it allows more starts.
 
-While a kind is paused or at a limit it is *held*, and its backlog stays ready. With ``rate_key``,
-the operations of a key that has used up its rate are *throttled* instead, so that other keys can
-pass. Workers no longer see them. The dispatcher sees one row for the key, which is due when a start
-stops counting, and then puts as many back as fit.
+A task or operation that is paused or at a limit is *held*, and its backlog stays ready. With
+``rate_key``, the calls of a key without room are *throttled* instead: workers no longer see them,
+so calls with other keys can pass. The dispatcher watches one row for the key, which is due when a
+start stops counting, and then releases as many calls as fit.
 """
 
 import json
@@ -32,21 +33,23 @@ from operations.states.claimed_row import ClaimedRow
 from operations.states.shared_sql import IS_DUE, RUNNING
 from sekali.celery_kinds import QUEUE_CONTROL
 
-#: The keys of a kind that one call puts back, and the starts that one statement deletes.
+#: The most rows that one statement handles, such as throttled keys or expired starts.
 BATCH = 2_000
-#: Seconds after which to look again at a key that has room. The operations that were put back for
-#: it may never start, for example because they are cancelled.
+#: Seconds after which a throttled key that has room is checked again. The calls that were released
+#: for that room may never start, for example because they are cancelled.
 RECHECK = 1
-#: The part of a period for which room may stay unused, so that it is handed out in batches.
+#: The fraction of a rate's period for which room may stay unused, so calls are released in batches.
 SLACK = 0.03
 
-#: An operator's rate allows ``ceil(rate)`` starts in the time that these take at that rate.
+#: An operator's rate per second, as whole starts per period. For example, 0.5 allows one start in
+#: two seconds, and 2.5 allows three in 1.2 seconds.
 _OPERATORS_RATE = "'(operator)' AS key, ceil(rate)::int AS starts, ceil(rate) / rate AS period"
-#: The kinds that resume from one pause share its rate.
+#: The name under which starts are counted. Tasks and operations that resume from one pause use the
+#: pause's name, and so share its rate.
 _COUNTED_AS = "CASE WHEN resumed_at IS NULL THEN kind ELSE pause_name END::text"
 
-#: Each rate that applies to ``o``: no ``period`` has more than so many ``starts`` of its key.
-#: Operations that were accepted before their kind had a ``rate_key`` share one key.
+#: The declared rate and the operator's rate of the call ``o``. Each allows ``starts`` starts of its
+#: key in any ``period``. Calls that were stored before ``rate_key`` was declared share one key.
 RATES = f"""(
     SELECT %(rate_of)s::text AS kind, COALESCE(CASE WHEN %(keyed)s THEN o.rate_key END, '') AS key,
         %(starts)s::int AS starts, %(period)s::float8 AS period
@@ -58,7 +61,7 @@ RATES = f"""(
 
 
 def rate_parameters(kind: Kind | None) -> dict[str, Any]:
-    """The rate that a kind declares, for statements. Earlier names of a kind share its rate."""
+    """Return the declared rate of ``kind`` as SQL parameters. Its aliases share the same rate."""
     if kind is None or kind.parsed_rate is None:
         return {"starts": None, "period": None, "rate_of": "", "keyed": False}
     return {
@@ -68,8 +71,9 @@ def rate_parameters(kind: Kind | None) -> dict[str, Any]:
     }
 
 
-#: The kinds of which nothing can start now. ``until`` is known only for a rate. A count for
-#: each control would look so costly to PostgreSQL that it might compile the statement at each run.
+#: Selects the tasks and operations that are paused or at a limit. ``until`` is known only for a
+#: rate. Running calls are read once into an array, since a count for each control would look so
+#: costly that PostgreSQL might JIT-compile the statement at each execution.
 HELD = f"""(
     SELECT kind::text, NULL::timestamptz AS until FROM operations_kindcontrol AS control
     WHERE paused OR max_running IS NOT NULL AND max_running <= cardinality(array_positions(ARRAY(
@@ -89,7 +93,7 @@ HELD = f"""(
 
 
 def held_parameters(kinds: Iterable[Kind]) -> dict[str, Any]:
-    """The parameters of ``HELD``, which looks at the declared rates of these kinds only."""
+    """Return the parameters of ``HELD``, which then checks the declared rates of ``kinds`` only."""
     declared = [
         {"kind": kind.name, **rate_parameters(kind)}
         for kind in kinds
@@ -105,7 +109,10 @@ ORDER BY until NULLS LAST
 
 
 def held(kinds: Iterable[Kind]) -> dict[str, float]:
-    """Which of these kinds are held, and for how many seconds. The time may be infinite."""
+    """Return those of ``kinds`` that are paused or at a limit, with the seconds that this lasts.
+
+    The time is infinite unless a rate is the only reason.
+    """
     asked = {kind.name: kind for kind in kinds}
     rows = fetch_all(_HELD_FOR, held_parameters(asked.values()), prepared=True)
     return {
@@ -119,24 +126,27 @@ _PAUSED_QUEUES = f"""
 SELECT kind FROM operations_kindcontrol WHERE paused AND starts_with(kind, '{QUEUE_CONTROL}')
 """
 
-#: For the claim: a Celery call ``o`` waits while the queue to which it is routed is paused. That is
-#: its task's ``own_queue`` unless another is stored. Other kinds are paused with their queue.
+#: A condition of the claim: the queue of the Celery call ``o`` is not paused. That is the call's
+#: stored queue, or else its task's ``own_queue``. Operations need no such check, because pausing a
+#: queue pauses the operations themselves.
 QUEUE_IS_OPEN = f"""(%(own_queue)s::text IS NULL OR NOT EXISTS (
     {_PAUSED_QUEUES} AND substr(kind, {len(QUEUE_CONTROL) + 1}) = COALESCE(
         (SELECT queue FROM operations_operation WHERE id = o.id), %(own_queue)s::text)
 ))"""
 
 _PAUSED = "SELECT kind FROM operations_kindcontrol WHERE paused"
-#: Whether ``o`` runs a paused task in its loop. The payload is read only during a pause.
+#: Whether ``o`` is a ``map()``, ``starmap()`` or ``chunks()`` of a paused task. The payload is read
+#: only while something is paused.
 IS_PAUSED_LOOP = f"(EXISTS ({_PAUSED}) AND {loops.INNER_KIND} IN ({_PAUSED})) IS TRUE"
-#: For the claim of a call that ``is_loop``, whose ``next`` candidate has no payload.
+#: A condition of the claim: the candidate in ``next`` does not loop over a paused task. The call's
+#: row is read again, because ``next`` has no payload.
 LOOP_IS_OPEN = f"""(NOT %(is_loop)s OR NOT EXISTS (
     SELECT FROM operations_operation AS o WHERE id = (SELECT id FROM next) AND {IS_PAUSED_LOOP}
 ))"""
 
 
 def paused_queues() -> list[str]:
-    """The queues that an operator has paused."""
+    """Return the queues that an operator has paused."""
     rows = fetch_all(_PAUSED_QUEUES, {}, prepared=True)
     return [row["kind"].removeprefix(QUEUE_CONTROL) for row in rows]
 
@@ -150,7 +160,7 @@ WHERE started >= starts
 
 
 def wait_for_room(kind: Kind, rate_key: str | None = None) -> float:
-    """In how many seconds the rates allow an operation to start; 0 if they do now."""
+    """Return the seconds until the rates allow a call to start, or 0 if they do now."""
     parameters = {**rate_parameters(kind), "kind": kind.name, "key": rate_key, "controlled": True}
     return float((fetch_one(_WAIT_FOR_ROOM, parameters) or {}).get("wait") or 0)
 
@@ -170,7 +180,7 @@ WHERE later.kind = gap.kind AND later.key = gap.key AND later.until > gap.max
 
 
 def refund(claim: ClaimedRow) -> None:
-    """Stop counting a claim whose handler does not start."""
+    """Stop counting a claim against its rates, because its handler won't start."""
     if claim.counted:
         with read_committed():
             execute(INDEXES_ONLY + _LOCK_KEYS_OF, {"ids": claim.counted})
@@ -179,7 +189,7 @@ def refund(claim: ClaimedRow) -> None:
 
 # --- rate_key -------------------------------------------------------------------------
 
-#: The room of each of ``keys``.
+#: A WITH query that says how many more starts the rate allows for each of ``keys``.
 _ROOM = """
 room AS MATERIALIZED (
     SELECT key, lapses_at, GREATEST(0, %(starts)s::int - started) AS room
@@ -194,10 +204,11 @@ WITH asked AS MATERIALIZED (
 SELECT key, ids FROM asked, operations_starts(%(rate_of)s, key, %(period)s, false)
 WHERE started >= %(starts)s::int
 """
-#: Operations parked behind them go too, or their resource would wake one after the other.
+#: Throttles calls. Parked calls with the same resource and key are throttled too, or the resource
+#: would wake them one after the other.
 #:
-#: An operation of a fifo kind stays ready, or the next one would overtake it. ``due_at`` brings
-#: it back if no dispatcher does, as after a downgrade.
+#: A ``fifo`` call is not put to sleep, or the next call would overtake it. ``due_at`` releases a
+#: call after an hour if no dispatcher does, as after a downgrade.
 _THROTTLE = f"""
 UPDATE operations_operation
 SET throttled = true, asleep = NOT %(fifo)s, parked = false, deferred_since = NULL,
@@ -222,7 +233,8 @@ SELECT id FROM operations_operation AS o
 WHERE kind = %(kind)s AND rate_key = room.key AND throttled AND finished_at IS NULL
   AND (state = 'pending' AND sent_at IS NULL AND not_before <= statement_timestamp()) IS TRUE"""
 
-#: ``DO UPDATE`` locks the row, so :func:`unthrottle` cannot drop it before it sees these.
+#: Records when the dispatcher must next check each key that has throttled calls. ``DO UPDATE``
+#: locks the key's row, so :func:`unthrottle` cannot delete it before the new calls are visible.
 _WATCH = f"""
 WITH {_ROOM}
 INSERT INTO operations_throttledkey AS watched (kind, key, due_at)
@@ -235,9 +247,9 @@ ON CONFLICT (kind, key) DO UPDATE SET due_at = LEAST(watched.due_at, excluded.du
 
 
 def throttle(kind: Kind, ids: Collection[uuid.UUID]) -> tuple[set[uuid.UUID], set[str]]:
-    """Throttle those of these operations whose key has no room.
+    """Throttle those of these calls whose rate key has no room.
 
-    :returns: their ids, and the resources on which they have given up their places
+    :returns: the ids of those calls, and the resources for which they no longer compete
     """
     if not kind.rate_key or not ids:
         return set(), set()
@@ -266,8 +278,9 @@ DELETE FROM operations_throttledkey WHERE id = ANY(ARRAY(
 ))
 RETURNING key
 """
-#: The first that fit, and also the first on free resources. The former may have to wait for their
-#: resource, and must not keep the room from the latter meanwhile.
+#: Releases the first throttled calls of each key, as many as its rate has room for, and also the
+#: first calls whose resource is free. The former may have to wait for their resource, and the room
+#: must not go unused meanwhile.
 _UNTHROTTLE = f"""
 WITH {_ROOM}
 UPDATE operations_operation SET throttled = NULL, asleep = false, due_at = statement_timestamp()
@@ -285,7 +298,7 @@ WHERE id = ANY(ARRAY(
 
 
 def _first_due(kinds: Iterable[Kind]) -> list[tuple[Kind, float]]:
-    """Return the kinds that have throttled keys, with the seconds until the first is due."""
+    """Return those of ``kinds`` that have throttled keys, with the seconds until a key is due."""
     names = [kind.name for kind in kinds]
     rows = search(_FIRST_DUE, {"kinds": names}) if names else []
     return [(registry.get(row["name"]), row["wait"]) for row in rows]
@@ -296,18 +309,18 @@ def _period_of_keys(kind: Kind) -> float:
 
 
 def unthrottle(kinds: Collection[Kind]) -> float:
-    """Make throttled operations ready again, as many as their keys have room for.
+    """Make throttled calls ready again, as many as their keys have room for.
 
-    :returns: in how many seconds to call this again. It may be infinite
+    :returns: the seconds after which to call this function again, which may be infinite
     """
     first_due = _first_due(kinds)
     due = [kind for kind, wait in first_due if wait <= 0]
     for kind in due:
         parameters = {**rate_parameters(kind), "kind": kind.name}
-        if not kind.rate_key:  # a deploy has removed it
+        if not kind.rate_key:  # a deploy has removed ``rate_key``, so ignore the old rate
             parameters |= {"starts": BATCH, "period": 0, "rate_of": ""}
         with read_committed():
-            # What a crash undoes is due again, so the commit need not wait for the disk.
+            # The commit need not wait for the disk: after a crash, the keys are simply due again.
             execute(f"{INDEXES_ONLY} SET LOCAL synchronous_commit = off", {})
             parameters["keys"] = [row["key"] for row in fetch_all(_TAKE_KEYS, parameters)]
             execute(_UNTHROTTLE, parameters)
@@ -322,7 +335,8 @@ ORDER BY until LIMIT {BATCH}"""
 _PRUNE = f"""
 DELETE FROM operations_ratestart WHERE id = ANY(ARRAY({_LAPSED} FOR UPDATE SKIP LOCKED))
 """
-#: No key has to wait longer than a period, unless a deploy has shortened or removed that.
+#: Makes keys due now if they would wait longer than one period. That happens only after a deploy
+#: has shortened or removed the rate's period.
 _HURRY = f"""
 UPDATE operations_throttledkey SET due_at = statement_timestamp() WHERE id = ANY(ARRAY(
     SELECT late.id FROM unnest(%(kinds)s::text[], %(periods)s::float8[]) AS known (name, period),

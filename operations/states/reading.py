@@ -1,4 +1,4 @@
-"""Reading the state of an operation. This changes nothing."""
+"""Reads the state of a call, without changing anything."""
 
 import uuid
 from typing import Any
@@ -10,7 +10,7 @@ from operations.states.delivery import wait_for_commit
 from operations.states.next_up import TENANT
 from operations.states.shared_sql import CLAIM_IS_HELD, IS_OWNED, VISIBLE_COLUMNS, claim_parameters
 
-#: Is the operation in this scope, or in one that begins with it and a slash? NULL means any scope.
+#: The call is in ``scope`` or below it, as "acme/eu" is below "acme". NULL matches any scope.
 IS_IN_SCOPE = "COALESCE(starts_with(scope || '/', %(scope)s::text || '/'), true)"
 
 FIND = f"""
@@ -20,7 +20,7 @@ WHERE o.id = %(id)s AND {IS_OWNED} AND {IS_IN_SCOPE}
 
 
 def find(id: uuid.UUID, *, owner: int, scope: str | None = None) -> dict[str, Any] | None:
-    """The operation as its owner may see it, with its ``epoch``; None: there is none."""
+    """Return the columns that a call's owner may see, and ``epoch``, or None if no call matches."""
     return fetch_one(FIND, {"id": id, "owner": owner, "scope": scope}, prepared=True)
 
 
@@ -34,12 +34,12 @@ WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind)s AND {ON_WRITABLE_SERVER
 
 
 def named(id: uuid.UUID, kind: str) -> dict[str, Any] | None:
-    """What a worker must know about the operation that a message names; None: there is none."""
+    """Return what a worker must know about the call that a message names, or None without one."""
     return fetch_one(NAMED, {"id": id, "kind": kind}, prepared=True)
 
 
 def exists(id: uuid.UUID, kind: str) -> bool:
-    """Whether there is an operation with this id and kind, in any state."""
+    """Return whether a call with this id and ``kind`` exists, in any state."""
     return named(id, kind) is not None
 
 
@@ -55,7 +55,11 @@ WHERE operation_id = (SELECT id FROM operations_operation WHERE {CLAIM_IS_HELD})
 
 
 def has_committed(claim: ClaimedRow, step: str = "") -> bool:
-    """Whether a COMMIT without a response has ended this attempt, or else has stored this step."""
+    """Return whether a COMMIT whose response was lost has taken effect.
+
+    With ``step``, check that the step is stored. Otherwise check that the attempt has ended as done
+    or refused.
+    """
     parameters = {**claim_parameters(claim), "step": step}
     wait_for_commit(claim.id)
     return bool(execute(_HAS_STORED_STEP if step else _HAS_ENDED, parameters))

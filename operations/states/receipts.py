@@ -13,13 +13,14 @@ class Received(NamedTuple):
 
     id: uuid.UUID
     deployment: str
-    #: Its queue and priority.
+    #: The message's queue and priority.
     route: str
     sent: float
 
 
-#: A message of another service says nothing about this database. Its call has no row here, or one
-#: that a worker has stored under its own deployment. All workers write the rows in the same order.
+#: Stores receipts, but ignores the messages of other services, which say nothing about this
+#: database. Such a message's call has no row here, or a row that a worker has stored under its own
+#: deployment. ``ORDER BY`` makes all workers lock the rows in the same order.
 _WRITE = """
 INSERT INTO operations_receipt AS receipt (receiver, deployment, line, sent_at)
 SELECT %(receiver)s, deployment, line, LEAST(to_timestamp(sent), statement_timestamp())
@@ -36,7 +37,7 @@ WHERE receipt.sent_at < excluded.sent_at
 
 
 def write(receiver: str, messages: Sequence[Received]) -> None:
-    """Store messages that a worker of the deployment ``receiver`` has received."""
+    """Store receipts for messages that a worker of the deployment ``receiver`` has received."""
     ids, names, routes, sent = map(list, zip(*messages, strict=True))
     columns = {"ids": ids, "names": names, "routes": routes, "sent": sent}
     execute(_WRITE, {"receiver": receiver, **columns})
@@ -52,6 +53,10 @@ WHERE receiver = ANY(%(deployments)s::text[]) GROUP BY receiver, line
 
 
 def read() -> dict[tuple[str, str], float]:
-    """When the latest message was sent that our workers have received, by receiver and route."""
+    """Return the sending time of the latest message that this deployment's workers have received.
+
+    The result has one timestamp for each receiver and route. Receipts older than 30 days are
+    deleted on the way.
+    """
     rows = fetch_all(_READ, deployments.parameters())
     return {(row["receiver"], row["line"]): row["sent"] for row in rows}

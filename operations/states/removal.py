@@ -1,4 +1,4 @@
-"""Removes ended operations, or what they contain. ``housekeeping`` decides which."""
+"""Deletes ended calls, or erases their contents. ``housekeeping`` decides which calls."""
 
 import uuid
 
@@ -12,7 +12,7 @@ DELETE FROM operations_operation AS o WHERE id = ANY(%(ids)s)
 
 
 def delete(ids: list[uuid.UUID]) -> int:
-    """Delete those operations whose attempts and dead letters are gone, and return how many."""
+    """Delete those of these calls that have no attempts or dead letters left. Return how many."""
     return execute(_DELETE, {"ids": ids})
 
 
@@ -29,8 +29,10 @@ WHERE id IN
 
 
 def erase_contents(subquery: str, parameters: Row) -> None:
-    """Erase all that operations may say about a person. Kind, state and times stay for statistics.
+    """Erase all that calls may say about a person.
 
-    :param subquery: SQL in parentheses that selects their ids, and takes the parameters
+    ``kind``, state and times stay for statistics.
+
+    :param subquery: SQL in parentheses that selects the calls' ids, using ``parameters``
     """
     execute(_ERASE_CONTENTS + subquery, parameters)

@@ -1,7 +1,7 @@
-"""Reads how the replacement of a Celery task stands. This changes nothing.
+"""Reads the state of the calls that have replaced a Celery call, without changing anything.
 
-A task that calls ``replace()`` is stored as done. The last call of its replacement inherits its
-task id, and the calls that lead to that one have ``replaces_root`` in their place in the canvas.
+A task that calls ``replace()`` is stored as done. The last call of the replacement inherits the
+task id. The calls that lead up to that last call have ``replaces_root`` in their ``canvas`` column.
 """
 
 from operations.choices import State
@@ -19,8 +19,9 @@ SELECT seq, owner_id AS owner, payload #>> '{{celery,id}}' AS task_id,
     ({LAST_NOTE.format(id="o.id")}) AS note
 FROM operations_operation AS o WHERE id = %(id)s
 """
-#: The call that speaks for the replacement: its last one, else one that is open, else one that has
-#: not succeeded. A later call with the same task id, which is its request id, supersedes a call.
+#: Selects the call whose state stands for the whole replacement: the last call if it exists, else
+#: an open call, else a call that has not succeeded. A call is ignored if a later call has the same
+#: task id, which is stored as ``request_id``.
 _CURRENT = f"""
 WITH part AS (
     SELECT id, seq, state, canvas ->> 'part_of' AS chord, sum(version + 1) OVER () AS changes,
@@ -43,10 +44,10 @@ _FOLLOWED = ("state", "result", "error", "attempts", "wait", "waiting", "progres
 
 
 def followed(row: Row) -> Row:
-    """Return a call's visible columns, with the state and the result of its stored replacement.
+    """Return a call's visible columns, with the state and result of its replacement, if any.
 
-    Its ``version`` then grows with each change of the replacement. The result stays empty if the
-    task has ``ignore_result``, or ran on a release that showed clients no such result.
+    ``version`` then grows with each change of the replacement. The result stays empty if the task
+    has ``ignore_result``, or ran on a release that showed clients no such result.
     """
     if row["state"] != State.DONE or row["result"] is not None or not is_task(row["kind"]):
         return row

@@ -1,4 +1,4 @@
-"""Rescue: running → pending or dead, when the worker is gone."""
+"""Rescues calls whose worker is gone: running → pending, or dead after too many such *losses*."""
 
 import json
 import uuid
@@ -28,13 +28,13 @@ from operations.states.shared_sql import (
 )
 from sekali.conf import conf
 
-#: Ends the name of a process that makes many attempts at a time.
+#: The suffix in the name of a threaded process, which runs many attempts at a time.
 SHARED = ".threads"
 
 
 @dataclass(frozen=True)
 class Rescued:
-    """An operation whose worker is gone. The lease of that attempt may still be held."""
+    """A call whose worker is gone. The lease of the lost attempt may still be held."""
 
     id: uuid.UUID
     kind: str
@@ -55,7 +55,8 @@ WORKER_LOST = Failure(
     Category.WORKER_LOST,
     "WorkerLost",
     "The worker stopped unexpectedly while it was running this call.",
-    # Stored dead letters have this signature, which was computed from an earlier message.
+    # The signature is fixed, so that new dead letters are grouped with stored ones. It was computed
+    # from an earlier wording of the message.
     signature="1085272ca50f5e1e3c50a0bebc071235e59b896cde69578694210e9ffdc1529b",
 )
 _CLAIM_EXPIRED = replace(
@@ -70,7 +71,7 @@ _TIMED_OUT = _failure(
     "The attempt did not end within the operation's time_limit, and its process was killed.",
 )
 
-#: What ``Rescued`` holds.
+#: Selects the fields of ``Rescued``.
 _RESCUED = """
 SELECT id, kind, resource, worker AS claimed_by, state, request_id, COALESCE(
     (SELECT key FROM operations_idempotencyrecord WHERE operation_id = freed.id), ''
@@ -78,15 +79,17 @@ SELECT id, kind, resource, worker AS claimed_by, state, request_id, COALESCE(
 FROM freed
 """
 
-#: In a shared process a neighbour may be to blame. Such a loss makes nothing dead and uses up no
-#: retry. The neighbours start again at different times, so that few meet the culprit twice.
+#: Rescues the calls that ``process`` has claimed or, if that is NULL, those with expired claims.
 #:
-#: In a batch any item may be to blame. It is split, and nothing counts; see ``batches``.
+#: In a threaded process, another attempt may have caused the crash. Such a loss makes no call dead
+#: and uses up no retry. The calls restart at random times, so that few meet the culprit twice.
 #:
-#: For the ``final_kinds``, which have ``rerun_lost=False``, any loss is the last.
+#: In a batch, any call may be to blame. The batch is split, and nothing is counted; see
+#: ``batches``.
 #:
-#: It takes the claims of a ``process``, or without one, those that have expired.
-#: ``IS TRUE`` keeps the planner on the primary key, or it would compare all items with all.
+#: The tasks in ``final_kinds`` have ``rerun_lost=False``, so any loss makes their calls dead.
+#:
+#: ``IS TRUE`` keeps the planner on the primary key, or it would compare every pair of rows.
 RESCUE = f"""
 WITH lost AS (
     SELECT id, claimed_by, sent_at, epoch, not_before, losses,
@@ -142,7 +145,7 @@ ORDER BY due_at LIMIT 1
 
 
 def any_expired() -> bool:
-    """Whether there is anything to rescue. The rescue itself takes milliseconds to plan."""
+    """Return whether any claim has expired. This saves the milliseconds of planning ``RESCUE``."""
     return finds(ANY_EXPIRED, deployments.parameters())
 
 
@@ -150,8 +153,8 @@ def rescue_expired(until: datetime | None = None) -> tuple[list[Rescued], list[E
     """End the attempts whose claims were not renewed in time.
 
     :param until: do nothing if the database gets the statement later than this. Whatever has held
-        it up may have held up the renewals too
-    :returns: the operations, and messages to publish
+        up the statement may have held up the renewals too
+    :returns: the rescued calls, and messages to publish
     """
     return _rescue(None, 500, _CLAIM_EXPIRED, until)
 
@@ -161,11 +164,11 @@ def rescue_claims_of(
 ) -> tuple[list[Rescued], list[Envelope]]:
     """End the attempts of a process that is dead.
 
-    :param process: its name in its claims, with its start time: a later process may have the
-        same number. With the rest of ``claimed_by`` it names one attempt
+    :param process: the process's name in ``claimed_by``. The name includes the start time, since a
+        later process may get the same id. Pass a whole ``claimed_by`` to end only that attempt
     :param timed_out: the process was killed because an attempt exceeded its time limit
     :param message: how the process has ended otherwise, if that is known
-    :returns: the operations, and messages to publish
+    :returns: the rescued calls, and messages to publish
     """
     lost = replace(WORKER_LOST, message=message) if message else WORKER_LOST
     return _rescue(_prefix(process), 10_000, _TIMED_OUT if timed_out else lost)
@@ -200,11 +203,13 @@ WITH held AS (
 def return_claims_of(
     process: str, *, revoked: bool = False
 ) -> tuple[list[Rescued], list[Envelope]]:
-    """Give back claims whose handlers have not begun. They are neither counted nor recorded.
+    """Make a process's claimed calls pending again, before their handlers have begun.
 
-    :param process: its name in its claims, with its start time
-    :param revoked: remote control ended it because of its operation; the history says so
-    :returns: the operations, and messages to publish
+    No attempt is counted, and none is recorded unless ``revoked`` is true.
+
+    :param process: the process's name in ``claimed_by``, with its start time
+    :param revoked: remote control has terminated the process because of its call
+    :returns: the calls, and messages to publish
     """
     return _give_back(process, _TERMINATED, is_recorded=revoked)
 
@@ -236,7 +241,10 @@ def _final_kinds() -> list[str]:
 
 
 def must_run_alone(claim: ClaimedRow) -> bool:
-    """Whether one more loss makes the operation dead, so that the cause must be certain."""
+    """Return whether the call needs a process to itself, because one more loss makes it dead.
+
+    Only then is it certain that this call, and no other, has caused the loss.
+    """
     return claim.losses >= max(conf.SEKALI_MAX_LOSSES - 1, 1)
 
 
@@ -248,7 +256,7 @@ WHERE ({CLAIM_IS_HELD}) OR (id = %(id)s AND claimed_by = %(successor)s)
 
 
 def take_over(claim: ClaimedRow, claimed_by: str) -> ClaimedRow | None:
-    """Continue a claim of another process, whose handler has not begun. None: it is lost."""
+    """Take over another process's claim before its handler begins. Return None if it is lost."""
     parameters = {**claim_parameters(claim), "successor": claimed_by, "ttl": conf.SEKALI_CLAIM_TTL}
     return replace(claim, claimed_by=claimed_by) if execute(TAKE_OVER, parameters) else None
 

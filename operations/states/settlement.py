@@ -1,4 +1,4 @@
-"""Settlement: running → done, failed, dead, or pending for a retry."""
+"""*Settles* an attempt, that is, stores its outcome: running → done, failed, dead or pending."""
 
 import json
 from collections.abc import Callable, Sequence
@@ -32,16 +32,18 @@ from operations.states.task_payloads import ERASE_STEPS
 from sekali import hidden_text
 from sekali.celery_kinds import CELERY_PREFIX
 
-#: A Celery caller has read the result in its result backend, and has already called ``forget()``.
+#: True if ``forget()`` was called during this attempt, so the result must not be stored. The caller
+#: has already read that result from Celery's result backend.
 _IS_FORGOTTEN = "result_until >= started_at"
-#: An atomic Celery task keeps its result in the payload until it is done.
+#: The payload, without ``sekali_returned`` once the call is done. An atomic Celery task keeps its
+#: return value there until then.
 _KEPT_PAYLOAD = f"""CASE
     WHEN %(state)s = 'done' AND starts_with(kind, '{CELERY_PREFIX}')
      AND payload -> 'celery' ? 'sekali_returned'
     THEN payload #- '{{celery,sekali_returned}}' ELSE payload END"""
 _PAYLOAD = f"COALESCE(%(payload)s::jsonb, {_KEPT_PAYLOAD})"
-#: Losses count in a row, so an attempt that asks for a retry starts their count again. The subquery
-#: sees the operation as it was before this statement.
+#: Stores the outcome and the attempt's history. ``losses`` counts consecutive lost workers, so a
+#: retry resets it. The subquery for ``ready_at`` sees the row as it was before this statement.
 _SETTLED = f"""
 WITH freed AS (
     UPDATE operations_operation AS o
@@ -79,9 +81,11 @@ WITH freed AS (
 )"""
 SETTLE = f"{_SETTLED} SELECT FROM freed"
 SETTLE_LAST = f"{_SETTLED} SELECT operations_abort('{LOST}') WHERE NOT EXISTS (SELECT FROM freed)"
-#: A statement of its own, since the triggers of dead letters also run when no row is inserted.
+#: Also inserts the dead letter. This statement is separate from ``SETTLE``, because the triggers on
+#: the table of dead letters run even when an INSERT adds no row.
 SETTLE_DEAD = f"{_SETTLED}, letter AS ({INSERT_DEAD_LETTERS}) SELECT FROM freed"
-#: Any earlier statement would take the results from an attempt that may still have to resume.
+#: Erases the results of a task's steps in the statement that ends the call. Erasing them earlier
+#: would take them from a later attempt that may still have to resume.
 _ERASE_STEPS = ERASE_STEPS.format(ids="ARRAY(SELECT id FROM freed)")
 
 
@@ -97,20 +101,22 @@ def settle(
     has_steps: bool = False,
     next_claim: Callable[[], Pipelined | None] | None = None,
 ) -> list[Envelope]:
-    """End the attempt, write its history, and wake the next operation on its resource.
+    """End the attempt, write its history, and wake the next call on its resource.
 
-    :param retention: how long the key is kept after the end of the operation
-    :param invalidated: keys of the cache to record as invalidated
-    :param details: what the history keeps of the attempt besides
+    :param retention: how long the idempotency key is kept after the call has ended
+    :param invalidated: cache keys to record as invalidated
+    :param details: further data for the attempt's history
     :param commit: deprecated and ignored; the enclosing ``atomic()`` commits
     :param is_last: no statement follows in this transaction, so it may commit at once
-    :param has_steps: it is a Celery task with steps, whose results are erased with its arguments
-    :param next_claim: returns the worker's next claim, to send behind that commit. A freed
-        resource may change what is next, so then the statement that wakes it goes instead
+    :param has_steps: this is a Celery task with steps, whose results are erased with its arguments
+    :param next_claim: returns the worker's next claim, to send with that commit. If the call has a
+        resource, the statement that wakes the resource is sent instead, since it may change which
+        call is next
     :returns: messages to publish after the commit
     :raises ClaimLost: the claim is lost, and the transaction must be rolled back
     """
-    if isinstance(ending, Retry) and ending.failure.traceback:  # a dead letter has its own
+    # Keep a retry's traceback in the history. A dead call has its traceback in the dead letter.
+    if isinstance(ending, Retry) and ending.failure.traceback:
         details = {
             **(details or {}),
             "traceback": ending.failure.traceback[-RETRY_TRACEBACK_LIMIT:],

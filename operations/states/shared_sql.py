@@ -1,14 +1,14 @@
-"""SQL that several statements share.
+"""Pieces of SQL that several statements share.
 
-A statement is written whole, and names these parts where they stand: an expression
-(``AND NOT {BLOCKED_BY_DEAD}``) or a part of its WITH clause (``{KEEP_KEYS}``). A part is plain
-text, and names no other part. All of them use the same two names:
+A statement is an f-string that includes these pieces, as an expression (``AND NOT
+{BLOCKED_BY_DEAD}``) or as a query in its WITH clause (``{KEEP_KEYS}``). Each piece is plain text,
+with nothing left to include. All pieces use the same two names:
 
-``o``      the operation that the statement is about
-``freed``  the part of the WITH clause that has just changed operations and returns them; each of
-           them has ended its attempt, or waits no longer
+- ``o`` is the row of the call that the statement is about.
+- ``freed`` is the WITH query that has just changed calls, and returns them. Each of those calls has
+  ended its attempt, or has stopped waiting.
 
-``%(...)s`` is a parameter. Where a part needs several, a function below it returns them.
+``%(...)s`` is a parameter. Where a piece needs several, a function below it returns them.
 """
 
 import json
@@ -20,11 +20,11 @@ from operations.choices import INTERRUPTED, Outcome
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Failure
 
-#: Does the worker still hold its claim? Behind ``WHERE``. The epoch alone does not tell: PostgreSQL
-#: may hand it out again after a crash, see :func:`operations.states.claims.claim`.
+#: A condition: the worker still holds its claim. ``claimed_by`` is compared because PostgreSQL may
+#: hand out an epoch again after a crash; see :func:`operations.states.claims.claim`.
 #:
-#: ``IS NOT DISTINCT FROM`` keeps the planner from the partial indexes of open operations. A worker
-#: keeps its plans. One made while nothing is open would read a whole index that is large later.
+#: ``IS NOT DISTINCT FROM`` keeps the planner away from the partial indexes of open calls. A worker
+#: keeps its plans, and a plan made while such an index is empty would later read all of it.
 CLAIM_IS_HELD = """
 id = %(id)s AND state IS NOT DISTINCT FROM 'running'
 AND epoch = %(epoch)s AND claimed_by = %(claimed_by)s
@@ -32,11 +32,12 @@ AND epoch = %(epoch)s AND claimed_by = %(claimed_by)s
 
 
 def claim_parameters(claim: ClaimedRow) -> dict[str, Any]:
-    """The parameters of ``CLAIM_IS_HELD``."""
+    """Return the parameters of ``CLAIM_IS_HELD``."""
     return {"id": claim.id, "epoch": claim.epoch, "claimed_by": claim.claimed_by}
 
 
-#: The same for all items of a batch. No two claims have the same ``claimed_by``.
+#: ``CLAIM_IS_HELD`` for all calls of a batch. It needs no epochs, since no two claims have the same
+#: ``claimed_by``.
 BATCH_IS_HELD = """
 id = ANY(%(ids)s::uuid[]) AND state IS NOT DISTINCT FROM 'running' AND claimed_by = %(claimed_by)s
 """
@@ -45,9 +46,9 @@ HALF_A_BATCH = "(o.batch_size + 1) / 2"
 
 
 def for_a_batch(statement: str, **own: str) -> str:
-    """Turn a statement about one claimed operation into one about all items of a batch.
+    """Turn a statement about one claimed call into a statement about all calls of a batch.
 
-    :param own: the parameters of which each item has its own value, with their types
+    :param own: the parameters for which each call has its own value, with their SQL types
     """
     for name, type in own.items():
         statement = statement.replace(f"%({name})s", f"(%({name})s::jsonb ->> id::text)::{type}")
@@ -55,9 +56,9 @@ def for_a_batch(statement: str, **own: str) -> str:
 
 
 def batch_parameters(claim: ClaimedRow, **own: Iterable[object]) -> dict[str, Any]:
-    """The parameters of ``BATCH_IS_HELD`` and :func:`for_a_batch`.
+    """Return the parameters of ``BATCH_IS_HELD`` and :func:`for_a_batch`.
 
-    :param own: values in the order of the items; missing ones are NULL
+    :param own: for each parameter, its values in the order of the calls. Missing values are NULL
     """
     ids = [str(item.id) for item in claim.items]
     by_id = {
@@ -67,13 +68,14 @@ def batch_parameters(claim: ClaimedRow, **own: Iterable[object]) -> dict[str, An
     return {"ids": "{" + ",".join(ids) + "}", "claimed_by": claim.claimed_by, **by_id}
 
 
-#: Running, spelled so that it matches the index of all running operations.
+#: The call is running. The test of ``due_at`` lets PostgreSQL use the index ``operations_running``.
 RUNNING = "state = 'running' AND due_at IS NOT NULL"
 
-#: The reasons for which a statement stops the COMMIT behind it, see ``database.fetch_last``.
+#: The reasons that a statement passes to ``operations_abort()``, to stop the COMMIT that is sent
+#: with it; see ``database.fetch_last``.
 LOST, CANCELLED = "the claim is lost", "the operation is cancelled"
 
-#: Has the claim on the running ``o`` time left, of its own or by a heartbeat?
+#: The claim on the running call ``o`` has not expired, by its ``due_at`` or by its heartbeat.
 CLAIM_IS_ALIVE = """
 (o.due_at > statement_timestamp() OR EXISTS (
     SELECT FROM operations_heartbeat AS beat
@@ -82,24 +84,27 @@ CLAIM_IS_ALIVE = """
 ))
 """
 
-#: When an operation that is given back may start again. It does not wait if it is to be cancelled.
+#: When a retried or deferred call may start: after ``delay`` seconds, or now if asked to cancel.
 AFTER_DELAY = """
 statement_timestamp() + CASE WHEN cancel_requested THEN 0 ELSE %(delay)s END * interval '1 second'
 """
 
-#: Pending and not asleep. Spelled like this it matches only the three indexes made for it, so
-#: outdated statistics cannot lead the planner to one that holds every scheduled operation.
+#: The call is *ready*: pending, and neither scheduled nor suspended. This spelling matches only the
+#: indexes made for it, so outdated statistics cannot lead the planner to an index that holds every
+#: scheduled call.
 IS_READY = "finished_at IS NULL AND state <> 'running' AND NOT asleep"
-#: The order in which those start, as these indexes have it.
+#: The order in which ready calls start, spelled as in their indexes: by priority, then oldest
+#: first.
 START_ORDER = "priority * -1, seq"
-#: Ready, and its time has come. An operation with ``sent_at`` is left to its own message.
+#: The call is ready, and its time has come. A call with ``sent_at`` is excluded, because its own
+#: message will start it.
 IS_DUE = """finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NULL
     AND due_at <= statement_timestamp() AND not_before <= statement_timestamp()"""
 
 #: A Celery call that is published, spelled as in the index ``operations_in_queue``.
 IS_IN_QUEUE = f"{IS_READY} AND sent_at IS NOT NULL AND kind LIKE 'celery:%%'"
-#: Scheduled or suspended, or a Celery call that is not published. This is the condition of the
-#: index ``operations_without_message``, and the next two are its first columns.
+#: The call is scheduled or suspended, or is an unpublished Celery call. This is the condition of
+#: the index ``operations_without_message``, which begins with ``DEPLOYMENT`` and ``SET_ASIDE_AS``.
 HAS_NO_MESSAGE = """finished_at IS NULL AND sent_at IS NULL
     AND (asleep OR starts_with(kind, 'celery:')) IS TRUE"""
 DEPLOYMENT = "COALESCE(deployment, '')"
@@ -109,17 +114,19 @@ SET_ASIDE_AS = "CASE WHEN asleep THEN 'asleep' WHEN parked THEN 'parked' ELSE ''
 QUEUE = """CASE WHEN starts_with(o.kind, 'celery:')
     THEN COALESCE(o.queue, o.payload #>> '{celery,sekali,queue}') END"""
 
-#: Has ``o`` missed the deadline for its first start? NULL if it has none.
+#: Whether the call ``o`` has missed the deadline for its first start. Never true without a
+#: deadline.
 IS_EXPIRED = "(o.expires_at <= statement_timestamp() AND o.epoch IS NULL)"
 
-#: All pending operations that are not asleep, read from their two indexes.
+#: All pending calls that are not asleep. Unsent and sent calls are read from their separate
+#: indexes.
 BACKLOG = f"""(
     SELECT * FROM operations_operation WHERE {IS_READY} AND sent_at IS NULL
     UNION ALL
     SELECT * FROM operations_operation WHERE {IS_READY} AND sent_at IS NOT NULL
 )"""
 
-#: What a worker does not know already of the ``o`` that it has claimed.
+#: The columns of the call ``o`` that a claim returns. The worker already knows the others it needs.
 CLAIMED_COLUMNS = """
     o.owner_id, o.payload, o.payload_revision, o.resource, o.epoch, o.attempts, o.losses, o.bugs,
     o.effects_began, o.deferred_since, o.precondition, o.request_id, o.traceparent,
@@ -128,7 +135,7 @@ CLAIMED_COLUMNS = """
     (SELECT key FROM operations_idempotencyrecord WHERE operation_id = o.id) AS idempotency_key
 """
 
-#: What a client may see of an operation. ``wait``: the seconds until it may start.
+#: The columns of a call that a client may see. ``wait`` is the seconds until the call may start.
 VISIBLE_COLUMNS = (
     "o.id, o.kind, o.state, o.resource, o.result, o.error, o.attempts, "
     "extract(epoch FROM o.not_before - statement_timestamp())::float8 AS wait, "
@@ -136,14 +143,14 @@ VISIBLE_COLUMNS = (
     "o.waiting, o.progress, o.cancel_requested"
 )
 
-#: Does ``o`` belong to the user who asks? The operations of the platform itself have no owner, and
-#: belong to nobody. ``COALESCE`` keeps the planner from the indexes of owners: a plan made while
-#: the table is empty would read the whole of one later.
+#: The call ``o`` belongs to the user ``owner``. A call without an owner belongs to nobody.
+#: ``COALESCE`` keeps the planner away from the indexes on the owner: a plan made while the table is
+#: empty would later read a whole index.
 IS_OWNED = "COALESCE(o.owner_id = %(owner)s, false)"
 
-#: Does ``o`` wait for a decision of an operator? It does when its kind has ``on_dead="block"`` and
-#: an earlier operation on its resource is dead. ``ORDER BY`` with ``LIMIT`` keeps the planner on
-#: the index; with ``EXISTS`` it may read the whole table.
+#: The call ``o`` waits for an operator, because it has ``on_dead="block"`` and an earlier call on
+#: its resource is dead. ``ORDER BY`` with ``LIMIT`` keeps the planner on the index; with ``EXISTS``
+#: it may read the whole table.
 BLOCKED_BY_DEAD = """
 (o.kind = ANY(%(blockable_kinds)s::text[]) AND COALESCE((
     SELECT dead.seq FROM operations_operation AS dead
@@ -161,14 +168,14 @@ INVALIDATE = insert_statement(
 
 
 def invalidation_parameters(keys: Sequence[str]) -> dict[str, Any]:
-    """The parameters of ``INVALIDATE``."""
+    """Return the parameters of ``INVALIDATE``."""
     if not keys:
         return {"invalidates": False, "invalidated": None, "repair_delay": None}
     return {"invalidates": True, "invalidated": list(keys), "repair_delay": repair_delay()}
 
 
-#: Writes the history: one row for each attempt in ``freed`` (id, kind, epoch, state, worker,
-#: ready_at, queued_at, started_at).
+#: Inserts an ``Attempt`` for each row of ``freed``, which must return id, kind, epoch, state,
+#: worker, ready_at, queued_at and started_at.
 INSERT_ATTEMPTS = """
     INSERT INTO operations_attempt
         (operation_id, epoch, kind, worker, queued_at, started_at, finished_at, outcome,
@@ -179,8 +186,8 @@ INSERT_ATTEMPTS = """
     FROM freed
 """
 
-#: Writes the dead letter of each operation in ``freed`` (id, kind, state, attempts, started_at,
-#: last_processed_at) that is dead now.
+#: Inserts a dead letter for each dead call in ``freed``, which must return id, kind, state,
+#: attempts, started_at and last_processed_at.
 INSERT_DEAD_LETTERS = """
     INSERT INTO operations_deadletter
         (operation_id, kind, idempotency_key, attempts, first_processed_at, last_processed_at,
@@ -199,7 +206,7 @@ INSERT_DEAD_LETTERS = """
 
 
 def failure_parameters(failure: Failure) -> dict[str, Any]:
-    """What ``INSERT_ATTEMPTS`` and ``INSERT_DEAD_LETTERS`` say about a failure."""
+    """Return a failure as parameters of ``INSERT_ATTEMPTS`` and ``INSERT_DEAD_LETTERS``."""
     return {
         "category": failure.category,
         "dependency": failure.dependency,
@@ -215,7 +222,7 @@ def failure_parameters(failure: Failure) -> dict[str, Any]:
 def interruption_parameters(
     message: str, *, error_type: str = INTERRUPTED, delay: float = 0
 ) -> dict[str, Any]:
-    """What ``INSERT_ATTEMPTS`` says about an attempt that was stopped, and is not counted."""
+    """Return the parameters of ``INSERT_ATTEMPTS`` for a stopped attempt, which is not counted."""
     return {
         "outcome": Outcome.REVOKED,
         "category": "",
@@ -227,12 +234,12 @@ def interruption_parameters(
     }
 
 
-#: A new key is kept for this part of its retention time longer, see ``KEEP_KEYS``.
+#: A new idempotency key is kept longer by this fraction of its retention; see ``KEEP_KEYS``.
 EXTRA_RETENTION = 0.02
 
-#: Keeps the keys of the operations in ``freed`` (id, state, created_at) that have ended for the
-#: whole retention time from now on. Nearly all operations end within the extra time of their key.
-#: Then nothing is written, which would cost as much as the history: the row has four indexes.
+#: Keeps the idempotency keys of the ended calls in ``freed`` (id, state, created_at) for the whole
+#: retention from now on. Nearly all calls end within their key's ``EXTRA_RETENTION``, and need no
+#: update. With the key's four indexes, an update costs as much as writing the attempt's history.
 KEEP_KEYS = f"""
     UPDATE operations_idempotencyrecord AS record
     SET expires_at = statement_timestamp() + %(retention)s

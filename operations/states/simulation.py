@@ -17,7 +17,7 @@ SELECT id, kind, version FROM due ORDER BY priority DESC, seq
 
 
 def send_due(kinds: list[str], batch_kinds: list[str]) -> list[Row]:
-    """Mark the due operations of these kinds as sent, and return them in their order."""
+    """Mark the due calls of ``kinds`` as sent, and return them in their starting order."""
     return fetch_all(_SEND_DUE, {"kinds": kinds, "batch_kinds": batch_kinds})
 
 
@@ -25,7 +25,7 @@ _SEND_AGAIN = "UPDATE operations_operation SET sent_at = statement_timestamp() W
 
 
 def send_again(id: uuid.UUID) -> None:
-    """Mark an operation as sent after the simulated death of its worker."""
+    """Mark a call as sent after the simulated death of its worker."""
     execute(_SEND_AGAIN, {"id": id})
 
 
@@ -53,8 +53,8 @@ SELECT FROM moved
 
 
 def skip_ahead() -> bool:
-    """Move the clock to the end of the next wait, and return whether there was one.
+    """Simulate time passing until the next delay or sleep ends. Return whether there was one.
 
-    With many waits, it moves past the first twentieth of them.
+    If many calls are waiting, skip far enough to end the first twentieth of their waits.
     """
     return bool(execute(_SKIP_AHEAD, {}))

@@ -1,6 +1,6 @@
-"""Checkpoints, signals and progress; and running → pending while a handler waits.
+"""Stores a call's steps, signals and progress, and suspends the call while its handler waits.
 
-A waiting operation is an ordinary pending row that is asleep. To wake it is to make it due.
+A suspended call is an ordinary pending row with ``asleep`` set. To *wake* a call is to make it due.
 """
 
 import json
@@ -37,9 +37,9 @@ from operations.states.shared_sql import (
     claim_parameters,
 )
 
-#: Of one operation. Every run after a wait or a retry reads them all.
+#: The most steps that one call may have. Each attempt after a wait or a retry reads them all.
 MAX_STEPS = 10_000
-#: Of one step's result or one signal, as JSON.
+#: The largest size of a step's result or a signal's value, as JSON.
 MAX_BYTES = 256 * 1024
 WITH_EFFECTS = frozenset({"step", "call", "children"})
 #: The type of a row that holds an error which the handler caught.
@@ -48,7 +48,7 @@ ERROR = "error"
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A stored step. ``is_due``: its ``until`` has passed, by the clock of the database."""
+    """A stored step. ``is_due`` says whether ``until`` has passed, by the database's clock."""
 
     id: int
     name: str
@@ -92,15 +92,16 @@ LOAD = f"SELECT {_COLUMNS} FROM operations_step WHERE operation_id = %(id)s"
 
 
 def load(id: uuid.UUID) -> dict[str, Checkpoint]:
-    """Return the steps of an operation by name."""
+    """Return the stored steps of a call by name."""
     return {row["name"]: Checkpoint(**row) for row in fetch_all(LOAD, {"id": id})}
 
 
-#: A finished step is progress, so earlier failures no longer count against the limits. After the
-#: first step nothing changes in the operation's row, and the lock alone costs much less.
+#: Stores a step, if the claim is still held. A finished step is progress, so it resets the call's
+#: counts of retries, lost workers and bugs. After the first step there is nothing to reset, so the
+#: call's row is only locked, which costs much less.
 #:
-#: What commits together with effects (a database step, the creation of children) can be stored only
-#: once.
+#: A step that commits together with its effects (a database step, or the creation of children) can
+#: be stored only once.
 STORE = f"""
 WITH held AS (
     SELECT id, attempts, cancel_requested FROM operations_operation
@@ -134,7 +135,10 @@ WHERE CASE WHEN NOT %(is_last)s THEN id IS NOT NULL
 
 
 def after_progress(claim: ClaimedRow) -> ClaimedRow:
-    """The counts as ``STORE`` leaves them for a finished step: the same object if they are so."""
+    """Return the claim with its failure counts reset, as ``STORE`` does for a finished step.
+
+    Return the same object if there is nothing to reset.
+    """
     counts: Row = {"retry_base": claim.attempts - 1, "losses": 0, "bugs": 0, "deferred_since": None}
     is_same = all(getattr(claim, name) == value for name, value in counts.items())
     return claim if is_same else replace(claim, **counts)
@@ -153,13 +157,14 @@ def store(
     effects_began: bool = False,
     is_last: bool = False,
 ) -> tuple[Checkpoint, bool]:
-    """Store a step, or the beginning of a wait of ``seconds``. This is also a fence.
+    """Store a step, or the beginning of a wait of ``seconds``, if the claim is still held.
 
     :param took: seconds since the step began
-    :param effects_began: the row is known to say so already
+    :param effects_began: the call's row is known to have this flag already
     :param is_last: no statement follows in this transaction, so it may commit at once
-    :returns: the step, and whether the operation was asked to cancel
-    :raises Cancelled: with ``is_last``, it was asked to cancel, and the transaction is aborted
+    :returns: the step, and whether the call was asked to cancel
+    :raises Cancelled: with ``is_last``, the call was asked to cancel, and the transaction is
+        aborted
     :raises ClaimLost: the claim is lost, and the transaction must be rolled back
     """
     parameters = {
@@ -217,7 +222,7 @@ IS_CANCELLED = f"SELECT cancel_requested FROM operations_operation WHERE {CLAIM_
 
 
 def is_cancelled(claim: ClaimedRow) -> bool | None:
-    """Whether the operation was asked to cancel; None if the claim is lost."""
+    """Return whether the call was asked to cancel, or None if the claim is lost."""
     row = fetch_one(IS_CANCELLED, claim_parameters(claim), prepared=True)
     return None if row is None else bool(row["cancel_requested"])
 
@@ -237,7 +242,8 @@ _WAKE_AT = """LEAST(
     '9000-01-01'
 )"""
 
-#: Earlier failures stop counting, or a few failed polls over days would add up to a dead letter.
+#: Puts a call to sleep, and resets its failure counts. Otherwise a few failed polls over several
+#: days would add up to a dead letter.
 SUSPEND = f"""
 UPDATE operations_operation
 SET state = 'pending', claimed_by = '', version = version + 1, sent_at = NULL, asleep = true,
@@ -248,7 +254,8 @@ WHERE {CLAIM_IS_HELD}
 RETURNING cancel_requested
 """
 
-#: ``run_after`` is where the age in the backlog counts from.
+#: Makes waiting calls due now. ``run_after`` is set because a call's age in the backlog counts from
+#: it.
 _WAKE = """
 UPDATE operations_operation AS o
 SET not_before = statement_timestamp(), due_at = statement_timestamp(), asleep = false,
@@ -263,13 +270,13 @@ WAKE_IF_SIGNALLED = f"""{_WAKE} AND o.waiting ->> 'type' = 'signal' AND EXISTS (
 
 
 def wake(ids: Sequence[uuid.UUID]) -> None:
-    """Make pending operations due now. An operation that must still wait goes back to sleep."""
+    """Make pending calls due now. A call whose handler must still wait goes back to sleep."""
     if ids:
         execute(_WAKE, {"ids": list(ids)})
 
 
 def suspend(claim: ClaimedRow, wait: Suspended, *, cancelling: bool = False) -> list[Envelope]:
-    """Put a running operation to sleep, without counting the attempt. Return messages to publish.
+    """Put a running call to sleep, without counting the attempt. Return messages to publish.
 
     :raises ClaimLost: the claim is lost
     """
@@ -285,7 +292,8 @@ def suspend(claim: ClaimedRow, wait: Suspended, *, cancelling: bool = False) -> 
         rows = fetch_all(SUSPEND, parameters, prepared=True)
         if not rows:
             raise ClaimLost(claim.id)
-        # The row is locked now. A signal either has committed, or is delivered after this commit.
+        # Wake the call at once if a cancellation or its signal has already come. The row is locked
+        # now, so a signal either has committed, or is delivered after this commit.
         if rows[0]["cancel_requested"] and not cancelling:
             wake([claim.id])
         elif step.type == "signal":
@@ -293,8 +301,8 @@ def suspend(claim: ClaimedRow, wait: Suspended, *, cancelling: bool = False) -> 
     return wake_on_commit([claim.resource])
 
 
-#: The weakest lock, which only :func:`is_being_signalled` notices. A statement of its own, so that
-#: ``SIGNAL`` sees a time-out that has committed meanwhile.
+#: The sender of a signal takes the weakest row lock, which only :func:`is_being_signalled` notices.
+#: The lock is a separate statement, so that ``SIGNAL`` sees a timeout that has committed meanwhile.
 LOCK = "SELECT FROM operations_operation WHERE id = %(id)s FOR KEY SHARE"
 SIGNAL = """
 INSERT INTO operations_signal (operation_id, name, value, created_at, delivered)
@@ -308,9 +316,9 @@ ON CONFLICT DO NOTHING
 
 
 def signal(id: uuid.UUID, name: str, value: Any = None) -> bool:
-    """Store a signal, and wake the operation if it is waiting for it.
+    """Store a signal, and wake the call if it is waiting for that signal.
 
-    :returns: False if the operation or that wait has ended, or the name was already signalled
+    :returns: False if the call or that wait has ended, or the name was already signalled
     """
     check_name(name)
     parameters = {"id": id, "name": name, "value": serialize(value)}
@@ -325,7 +333,7 @@ IS_UNLOCKED = "SELECT FROM operations_operation WHERE id = %(id)s FOR UPDATE SKI
 
 
 def is_being_signalled(id: uuid.UUID) -> bool:
-    """Whether a transaction that may have sent a signal to the operation is still open."""
+    """Return whether a transaction that may have sent a signal to the call is still open."""
     return not execute(IS_UNLOCKED, {"id": id})
 
 
@@ -343,7 +351,7 @@ RETURNING operation_id
 
 
 def deliver_signals() -> None:
-    """Wake the operations that began to wait while their signal was not committed yet."""
+    """Wake the calls that began to wait while their signal was not committed yet."""
     if finds(UNDELIVERED, {}):
         with read_committed():
             ids = [row["operation_id"] for row in fetch_all(DELIVER, {})]
@@ -354,7 +362,7 @@ READ_SIGNAL = "SELECT value FROM operations_signal WHERE operation_id = %(id)s A
 
 
 def read_signal(id: uuid.UUID, name: str) -> str | None:
-    """Return the value as JSON text, or None if no signal has come."""
+    """Return a signal's value as JSON text, or None if the signal has not come."""
     row = fetch_one(READ_SIGNAL, {"id": id, "name": name})
     return None if row is None else str(row["value"])
 
@@ -370,7 +378,7 @@ RETURNING operation_id
 
 
 def skip_waits(ids: Sequence[uuid.UUID]) -> list[uuid.UUID]:
-    """End sleeps now, and let waits with a time-out time out. Return the ids that changed."""
+    """End these calls' sleeps now, and expire their waits' timeouts. Return the changed ids."""
     with transaction.atomic():
         changed = [row["operation_id"] for row in fetch_all(SKIP_WAITS, {"ids": list(ids)})]
         wake(changed)
@@ -387,7 +395,8 @@ def children(step: Checkpoint) -> list[Row]:
     return fetch_all(CHILDREN, {"step": step.id})
 
 
-#: The states are subqueries so that the planner cannot choose a partial index of open operations.
+#: Says whether a step has open children, and counts its dead children. The states are written as
+#: subqueries, so that the planner cannot choose a partial index of open calls.
 _CHILD_STATES = """
 SELECT (
     SELECT true FROM operations_operation
@@ -405,7 +414,8 @@ def has_unfinished_children(step: Checkpoint, *, or_dead: bool = True) -> bool:
     return bool(row["has_open"] or (or_dead and row["dead"]))
 
 
-#: A parent that is being cancelled does not wait for dead children, except for its compensation.
+#: The step still waits for children or a compensation. In ``CHANGED_PARENTS``, a parent that is
+#: being cancelled does not wait for dead children, but does wait for a dead compensation.
 _AWAITS_CHILDREN = "step.finished_at IS NULL AND step.type IN ('children', 'compensation')"
 _ANY_PARENT = f"SELECT FROM operations_step AS step WHERE {_AWAITS_CHILDREN} LIMIT 1"
 CHANGED_PARENTS = f"""
@@ -432,10 +442,10 @@ WHERE id = %(id)s AND waiting ? 'dead'
 
 
 def wake_parents() -> None:
-    """Wake the operations whose children have all ended. The dispatcher calls this in each round.
+    """Wake the calls whose children have all ended. The dispatcher calls this in each round.
 
-    Reading the children, instead of having each one report, needs no shared counter or lock, and
-    cannot miss an ending.
+    Reading the children, instead of having each child report, needs no shared counter or lock, and
+    cannot miss a child's end.
     """
     if agenda.rules_out(_ANY_PARENT, {}):
         return

@@ -1,7 +1,7 @@
-"""An exception as JSON, so that a later run of a handler can catch it again.
+"""Stores an exception as JSON, so that a later attempt can raise it for the handler again.
 
-Handlers branch on the class, and on attributes such as ``error.response.status_code``. So whatever
-can be stored of these is kept, and the rest, such as a socket, is left out.
+Handlers branch on the exception's class, and on attributes such as ``error.response.status_code``.
+So the class and all storable attributes are kept. The rest, such as a socket, is left out.
 """
 
 import json
@@ -13,16 +13,16 @@ from typing import Any
 from operations.kinds import encoding
 from operations.states import steps
 
-#: An HTTP client's error refers to its request, which holds the credentials.
+#: These attributes are never stored: in an HTTP client's error, the request holds the credentials.
 _SECRET = frozenset({"request", "_request", "request_info", "_request_info"})
-#: As far as ``error.response.headers``.
+#: How many levels of nested objects are stored. Two reach ``error.response.headers``.
 _DEPTH = 2
 _MOST_TEXT = 2_000
 
 
 def describe(error: Exception) -> str:
     classes = [_path(cls) for cls in type(error).__mro__ if issubclass(cls, Exception)]
-    # Unlike ``args``, this has the file name of an OSError.
+    # Take the arguments from ``__reduce__()``, because ``args`` lacks an OSError's file name.
     arguments = _builtin_base(type(error)).__reduce__(error)[1]
     whole = {"args": list(map(_argument, arguments)), **_state(error, _DEPTH)}
     text = json.dumps({"classes": classes, **whole})
@@ -32,10 +32,10 @@ def describe(error: Exception) -> str:
 
 
 def restore(stored: Mapping[str, Any]) -> tuple[Exception, bool]:
-    """Return the exception, and whether it has its own class and not merely a base class."""
+    """Rebuild an exception. Return it, and False if a base class had to stand in for its class."""
     arguments = [_decoded(argument) for argument in stored["args"]]
     for position, path in enumerate(stored["classes"]):
-        with suppress(Exception):  # the class has moved, or cannot be instantiated
+        with suppress(Exception):  # try the next base if this class has moved or can't be built
             error = _instantiate(_exception_class(path), arguments)
             _set_state(error, stored)
             return error, position == 0
@@ -43,7 +43,10 @@ def restore(stored: Mapping[str, Any]) -> tuple[Exception, bool]:
 
 
 def summary(text: str) -> str:
-    """The class and message of a stored error, without importing anything. Not redacted."""
+    """Return a text such as "ValueError: no stock" for a stored error, without importing its class.
+
+    The text is not redacted.
+    """
     stored = json.loads(text)
     message = ", ".join(str(one) for one in stored["args"] if isinstance(one, str | int))
     name = stored["classes"][0].rpartition(":")[2].rpartition(".")[2]
@@ -69,7 +72,12 @@ def _text(value: object) -> str:
 
 
 def _data(value: Any) -> Any:
-    """Encode a value that contains no arbitrary object, which could lead anywhere."""
+    """Return a value as JSON data.
+
+    Raise ``ValueError`` if it is large or holds arbitrary objects.
+
+    Such an object could refer to anything.
+    """
     text = steps.serialize(value)
     if '"$object"' in text or len(text) > steps.MAX_BYTES // 4:
         raise ValueError
@@ -83,7 +91,7 @@ def _argument(value: Any) -> Any:
 
 
 def _decoded(data: Any) -> Any:
-    with suppress(Exception):  # such as a row that was deleted since
+    with suppress(Exception):  # decoding fails for a model instance that was deleted, for example
         return encoding.decode(data)
     return None
 
@@ -94,11 +102,12 @@ def _state(value: Any, depth: int) -> dict[str, Any]:
         if name in _SECRET or name.startswith("__"):
             continue
         with suppress(Exception):
-            # As a dictionary, HTTP headers would no longer ignore case.
+            # Store other mappings as objects. As a ``dict``, HTTP headers would no longer ignore
+            # case.
             if isinstance(attribute, dict) or not isinstance(attribute, Mapping):
                 data[name] = _data(attribute)
         if name not in data and depth:
-            with suppress(TypeError):  # it is written in C, or has no attributes
+            with suppress(TypeError):  # skip an object that is written in C, or has no ``__dict__``
                 object.__new__(type(attribute))
                 objects[name] = {"class": _path(type(attribute)), **_state(attribute, depth - 1)}
     return {"data": data, "objects": objects}
@@ -117,7 +126,8 @@ def _exception_class(path: str) -> type[Exception]:
     with suppress(ImportError, AttributeError, ValueError):
         if issubclass(cls := pkgutil.resolve_name(path), Exception):
             return cls  # type: ignore[no-any-return]
-    # The class is created at run time, as in boto3. The newest class is in use.
+    # The class can't be imported, and may be created at run time, as in boto3. Take the newest
+    # class with that name, which is the one in use.
     return [cls for cls in _subclasses(Exception) if _path(cls) == path][-1]
 
 
@@ -130,12 +140,13 @@ def _subclasses(base: type[Exception]) -> Iterator[type[Exception]]:
 def _instantiate(cls: Any, arguments: list[Any]) -> Exception:
     error: Exception
     base = _builtin_base(cls)
-    if hasattr(cls, "from_exception_data"):  # pydantic's has no other constructor
+    if hasattr(cls, "from_exception_data"):  # pydantic's ValidationError has no other constructor
         error = cls.from_exception_data("a stored error", [])
         return error
     try:
         error = cls(*arguments)
     except Exception:  # noqa: BLE001  (its constructor takes other arguments than it passes on)
         error = base.__new__(cls, *arguments)
-    base.__init__(error, *arguments)  # the constructor may have formatted the message again
+    # Set the stored arguments again, since the constructor may have formatted the message twice.
+    base.__init__(error, *arguments)
     return error

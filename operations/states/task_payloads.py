@@ -1,7 +1,8 @@
-"""The arguments of a Celery call, between its acceptance and their erasure.
+"""Keeps the arguments of a Celery call across its retries, and erases them in the end.
 
-Each attempt keeps a note in its details: how Celery saw it end, and the call that ``retry()`` made.
-The arguments of the next attempt are those of the last note, or else those of the payload.
+Each attempt keeps a *note* in its ``details``: how Celery saw the attempt end, and the arguments
+that ``retry()`` passed. The next attempt takes its arguments from the last note, or else from the
+call's payload.
 """
 
 import json
@@ -19,9 +20,11 @@ SELECT details ->> 'celery' AS note FROM operations_attempt
 WHERE operation_id = {id} AND details -> 'celery' IS NOT NULL ORDER BY epoch DESC LIMIT 1
 """
 _REPLAYS = "SELECT FROM operations_deadletter WHERE operation_id = {id} AND state = 'replayed'"
-#: The column ``note`` of ``o``. A replay starts again with the arguments of the payload.
+#: Selects the last note of the call ``o`` as ``note``. That is NULL after a replay, which starts
+#: again with the arguments of the payload.
 NOTE = f"CASE WHEN attempts > 0 THEN ({LAST_NOTE.format(id='o.id')}) END AS note"
-#: Of ``o``. A stopping worker also returns an operation with an epoch and without attempts.
+#: Whether the call ``o`` has just been replayed. An epoch without attempts doesn't prove that,
+#: because a stopping worker gives calls back in the same state.
 IS_REPLAY = f"(attempts = 0 AND epoch IS NOT NULL AND EXISTS ({_REPLAYS.format(id='o.id')}))"
 
 
@@ -41,7 +44,10 @@ WHERE id = %(id)s
 
 
 def keep_returned(id: uuid.UUID, text: str) -> None:
-    """Store an atomic task's value in its transaction. A later attempt then only reports it."""
+    """Store an atomic task's return value in the task's own transaction.
+
+    A later attempt then only reports that value, instead of running the task again.
+    """
     execute(_KEEP_RETURNED, {"id": id, "text": json.dumps(text)})
 
 
@@ -52,7 +58,7 @@ WHERE {CLAIM_IS_HELD} AND queue IS DISTINCT FROM %(queue)s
 
 
 def move_to_queue(claim: ClaimedRow, queue: str) -> None:
-    """Note the queue of a retry, since pages and the dispatcher read it from the row."""
+    """Store a retry's queue in the call's row, where the admin and the dispatcher read it."""
     execute(_MOVE, claim_parameters(claim) | {"queue": queue})
 
 
@@ -70,9 +76,9 @@ SELECT FROM operations_operation WHERE id = %(retry)s AND NOT EXISTS (SELECT FRO
 
 
 def withdraw_retry(claim: ClaimedRow, retry: str) -> bool:
-    """Delete the own row of a running task's retry, unless that retry has been sent.
+    """Delete the separate call that a running task has stored as its retry, unless it was sent.
 
-    :returns: whether the row is gone, also if an earlier try has deleted it
+    :returns: whether the retry's row is gone, also if an earlier try has deleted it
     """
     return not execute(_WITHDRAW_RETRY, claim_parameters(claim) | {"retry": retry})
 
@@ -90,30 +96,32 @@ WHERE operation_id = (SELECT id FROM held) AND details -> 'celery' IS NOT NULL
 
 
 def erase_retries(claim: ClaimedRow, last_call: Row) -> None:
-    """Erase the notes of a task that has ended.
+    """Erase the attempts' notes once a task has ended, and move ``last_call`` to the payload.
 
-    Its last call moves to the payload. The settlement erases it there, and a further attempt would
-    read it there if this worker died first.
+    The latest arguments are erased from the payload when the outcome is stored. If this worker dies
+    before that, the next attempt reads them there.
     """
     execute(_ERASE_RETRIES, claim_parameters(claim) | {"call": json.dumps(last_call)})
 
 
-#: Spelled as in the index ``operations_kept_arguments``.
+#: Finds ended calls whose arguments are due for erasure. The conditions must match those of the
+#: index ``operations_kept_arguments``.
 _KEPT_TOO_LONG = """
 SELECT id, payload, result, finished_at FROM operations_operation
 WHERE payload -> 'celery' ? 'delivery_info' AND state IN ('done', 'failed') AND kind = %(kind)s
   AND finished_at >= %(after)s AND finished_at < statement_timestamp() - %(age)s
 ORDER BY finished_at LIMIT %(limit)s
 """
-#: Two parts of a ``WITH``. The results of steps, and the errors that a task has caught from them,
-#: may quote its arguments. The names and times of the steps stay.
+#: Two WITH queries that erase the results of steps and their caught errors, because both may quote
+#: the task's arguments. The names and times of the steps stay.
 ERASE_STEPS = f"""step_results AS (
     UPDATE operations_step SET result = 'null'
     WHERE operation_id = ANY({{ids}}) AND type <> '{ERROR}'
 ), step_errors AS (
     DELETE FROM operations_step WHERE operation_id = ANY({{ids}}) AND type = '{ERROR}'
 )"""
-#: Each retry has left its arguments in a note, and each edit in a dead letter.
+#: Erases every copy of the calls' arguments. Besides the payload and the steps, each retry has left
+#: a copy in a note, and each operator's edit has left one in a dead letter.
 _ERASE = f"""
 WITH retries AS (
     UPDATE operations_attempt SET details = details - 'celery'
@@ -128,12 +136,12 @@ WHERE id = ANY(%(ids)s)
 
 
 def find_kept_too_long(kind: str, age: timedelta, *, after: datetime, limit: int) -> list[Row]:
-    """The next calls that have ended longer ago than ``age``, and still have their arguments."""
+    """Return the next calls that ended longer ago than ``age``, and still have their arguments."""
     parameters = {"kind": kind, "age": age, "after": after, "limit": limit}
     return fetch_all(_KEPT_TOO_LONG, parameters, indexed=True)
 
 
 def erase_arguments(payloads: Mapping[uuid.UUID, Row]) -> None:
-    """Replace every copy of these calls' arguments by what is left of their payloads."""
+    """Erase every copy of these calls' arguments. ``payloads`` has what remains of each payload."""
     erased = json.dumps({str(id): payload for id, payload in payloads.items()})
     execute(_ERASE, {"ids": list(payloads), "erased": erased}, indexed=True)

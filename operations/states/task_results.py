@@ -6,7 +6,8 @@ from operations.database import Row, agenda, execute, fetch_one
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.task_ids import operation_id_of, request_id_of
 
-#: The calls with this task id. Operations that a task enqueues inherit its request id.
+#: Matches the Celery calls with this task id. ``request_id`` alone is not enough, because the calls
+#: that a task enqueues inherit it.
 OF_TASK = f"""
 starts_with(kind, '{CELERY_PREFIX}') AND (id = %(id)s OR (
     request_id = %(request_id)s AND request_id <> '' AND payload #>> '{{celery,id}}' = %(task_id)s
@@ -16,7 +17,7 @@ _NAMED = f"""
 SELECT id FROM operations_operation WHERE id = %(id)s OR {OF_TASK}
 ORDER BY id = %(id)s DESC, seq DESC LIMIT 1
 """
-#: The settlement of a running call sees ``result_until``, and stores no result.
+#: Erases a result. On a running call, the new ``result_until`` keeps the worker from storing one.
 _FORGET = f"""
 UPDATE operations_operation
 SET result = NULL, returned = NULL, result_until = statement_timestamp(),
@@ -35,17 +36,18 @@ def ids_of(task_id: str) -> Row:
 
 
 def operation_named(id: str) -> uuid.UUID | None:
-    """Return the operation with this id, or else the latest call with this task id."""
+    """Return the primary key of the call with this id, or else of the latest with this task id."""
     can_be_stored = "\0" not in id and id.encode(errors="ignore").decode() == id
     row = fetch_one(_NAMED, ids_of(id)) if can_be_stored else None
     return row["id"] if row else None
 
 
 def forget(task: Row, *, also_running: bool) -> None:
-    """Erase the result of a task.
+    """Erase the stored result of a Celery call.
 
     :param task: the parameters of ``OF_TASK``
-    :param also_running: a result backend shows a result shortly before the call's row has it
+    :param also_running: include a running call, since a result backend shows the result shortly
+        before the call's row has it
     """
     execute(_FORGET, task | {"is_early": also_running})
 

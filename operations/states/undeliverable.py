@@ -1,4 +1,4 @@
-"""Pending → dead, for an operation that cannot be brought to a worker."""
+"""Makes a dead letter of a call that cannot be delivered to a worker: pending → dead."""
 
 import json
 import uuid
@@ -35,7 +35,7 @@ _IS_SENT = """o.id = (
 
 
 class GivenUp(NamedTuple):
-    """How many operations are dead now, and the messages for those that waited behind them."""
+    """How many calls are dead now, and the messages for calls that waited for their resources."""
 
     dead: int
     woken: list[Envelope]
@@ -47,12 +47,12 @@ def failure(error_type: str, message: str) -> Failure:
 
 
 def give_up(condition: str, why: Failure, **parameters: Any) -> GivenUp:
-    """Make dead letters of the pending operations ``o`` that meet an SQL condition."""
+    """Make dead letters of the pending calls that meet an SQL condition on the row ``o``."""
     parameters |= failure_parameters(why) | {"error": json.dumps(operation_errors.of_failure(why))}
     rows = fetch_all(_GIVE_UP.format(condition=condition), parameters, indexed=True)
     return GivenUp(len(rows), wake_on_commit(row["resource"] for row in rows))
 
 
 def give_up_sent(id: uuid.UUID, why: Failure) -> GivenUp:
-    """The same for one whose message was to be published just now."""
+    """Make a dead letter of a call that is marked as sent, but whose message can't be published."""
     return give_up(_IS_SENT, why, id=id)

@@ -1,11 +1,11 @@
-"""Operations of a kind that no process knows: they wait for a deploy, and then they are dead.
+"""Handles calls whose operation no process knows: they wait for a deploy, and then become dead.
 
-Two kinds of process can notice. A worker learns it from a message, and starts the clock of that
-operation. A dispatcher sends no message for a kind that it does not know, and starts the clock of
-the kind. When either clock passes ``SEKALI_DEFER_LIMIT``, ``give_up`` makes the dead letters.
+A worker notices such a call when it gets the message, and sets the call's ``deferred_since``. A
+dispatcher sends no message for an unknown operation, and sets the operation's ``unknown_since``.
+When either time is older than ``SEKALI_DEFER_LIMIT``, ``give_up`` makes the dead letters.
 
-The calls of Celery tasks are only reported, and wait for any time. Each of a project's workers may
-import other tasks, and the one that has this task may be switched off.
+The calls of unknown Celery tasks are only reported, and wait indefinitely. Each of a project's
+workers may import different tasks, and the worker that has this task may be switched off.
 """
 
 import uuid
@@ -30,7 +30,7 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: Seconds between two searches of a dispatcher, at most.
+#: The most seconds between two of a dispatcher's searches for unknown tasks and operations.
 INTERVAL = 30
 REMEDY = (
     "Workers import only operations.py and tasks.py of each installed app. Import the module that "
@@ -40,15 +40,16 @@ REMEDY_FOR_TASKS = (
     "Start a worker that imports the task. If it was renamed, keep app.tasks['old.name'] = task. "
     "If it is gone for good, cancel its calls with 'manage.py sekali_tasks cancel'."
 )
-#: What a waiting operation says after a worker could not use its message.
+#: The ``deferred_why`` of a call whose message has reached a worker that doesn't know its ``kind``.
 NOT_ON_WORKER = "A worker on its queue does not know its kind."
-#: The most waiting operations of a kind that are counted.
+#: At most this many waiting calls are counted for each task or operation.
 MOST_COUNTED = 1000
 
 _IS_TASK = f"starts_with(kind, '{CELERY_PREFIX}')"
 _TOO_LONG_AGO = "statement_timestamp() - %(limit)s * interval '1 second'"
 
-#: One operation that was deferred for too long, or without an ``id``, the backlog of a kind.
+#: Matches the call ``id`` if it was deferred for too long. If ``id`` is NULL, it matches the calls
+#: of ``kind`` that have been due for too long.
 _HAS_WAITED_TOO_LONG = f"""
 o.id = %(id)s AND NOT {BLOCKED_BY_DEAD} AND o.deferred_since < {_TOO_LONG_AGO}
 OR %(id)s IS NULL AND o.id = ANY(ARRAY(
@@ -59,7 +60,7 @@ OR %(id)s IS NULL AND o.id = ANY(ARRAY(
 
 
 def give_up(kind: str, id: uuid.UUID | None = None, failure: Failure | None = None) -> GivenUp:
-    """Make dead letters of what has waited too long: one operation, or the backlog of the kind."""
+    """Make dead letters of calls that waited too long: the call ``id``, or those of ``kind``."""
     return undeliverable.give_up(
         f"NOT {_IS_TASK} AND ({_HAS_WAITED_TOO_LONG})",
         failure or undeliverable.failure("UnknownKind", f"No worker knows the kind {kind!r}."),
@@ -71,7 +72,8 @@ def give_up(kind: str, id: uuid.UUID | None = None, failure: Failure | None = No
     )
 
 
-#: A task's delay grows slowly, since during a deploy most workers may be old ones.
+#: Has a call sent again after a delay. For a Celery task, the delay grows by only a quarter each
+#: time, since during a deploy most workers may still run the old code.
 _POSTPONE = f"""
 WITH deferred AS (
     UPDATE operations_operation
@@ -94,9 +96,9 @@ FROM operations_operation WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind
 
 
 def postpone(id: uuid.UUID, kind: str) -> bool | None:
-    """Let a pending operation wait a moment. Its next message may reach another version.
+    """Delay a pending call briefly, since its next message may reach a worker with newer code.
 
-    :returns: whether it has waited too long; or None if there is no operation of this id and kind
+    :returns: whether the call has waited too long; or None if no call has this id and ``kind``
     """
     times = {"delay": conf.SEKALI_PARK_DELAY, "limit": conf.SEKALI_DEFER_LIMIT}
     row = fetch_one(_POSTPONE, {"id": id, "kind": kind, **times})
@@ -104,10 +106,10 @@ def postpone(id: uuid.UUID, kind: str) -> bool | None:
 
 
 def defer(id: uuid.UUID, kind: str, failure: Failure | None = None) -> GivenUp | None:
-    """For a message that no worker could use: postpone its operation, or give it up.
+    """Postpone a call whose message no worker could use, or make it dead if it has waited too long.
 
-    :param failure: the reason in its dead letter, if that is not the unknown kind
-    :returns: None if there is no operation of this id and kind
+    :param failure: the reason for the dead letter, if that is not the unknown ``kind``
+    :returns: None if no call has this id and ``kind``
     """
     if (too_long := postpone(id, kind)) is None:
         return None
@@ -115,7 +117,10 @@ def defer(id: uuid.UUID, kind: str, failure: Failure | None = None) -> GivenUp |
 
 
 def _kinds_where(condition: str) -> str:
-    """Jump through an index from kind to kind, so that a long backlog costs no time."""
+    """Return a subquery for each ``kind`` that has ready calls which meet ``condition``.
+
+    The subquery reads one index entry for each ``kind``, so a long backlog costs no time.
+    """
     rows = f"FROM operations_operation WHERE {IS_READY} AND {condition}"
     return f"""(
         WITH RECURSIVE found (kind, deployment) AS (
@@ -129,7 +134,8 @@ def _kinds_where(condition: str) -> str:
     )"""
 
 
-#: A task's call that has its message needs no dispatcher, so it does not count.
+#: Lists the tasks and operations that have waiting calls. A Celery call that is already sent needs
+#: no dispatcher, so it does not count.
 _WAITING_KINDS = f"""
 SELECT kind FROM {_kinds_where("sent_at IS NULL")} AS unsent
 UNION ALL SELECT kind FROM {_kinds_where("sent_at IS NOT NULL")} AS sent WHERE NOT {_IS_TASK}
@@ -141,7 +147,8 @@ def _waiting_kinds() -> list[str]:
     return list({row["kind"] for row in rows})
 
 
-#: A dispatcher that does not know a kind starts its clock, and any that knows it stops the clock.
+#: Sets ``unknown_since`` for each waiting ``kind`` that this dispatcher doesn't know, unless it is
+#: set already, and clears it for each ``kind`` that the dispatcher knows.
 _MARK = f"""
 WITH known AS (
     UPDATE operations_kindcontrol SET unknown_since = NULL
@@ -157,9 +164,10 @@ RETURNING kind, NOT {_IS_TASK} AND unknown_since < {_TOO_LONG_AGO} AS too_long
 
 
 def expire() -> int:
-    """Give up the operations whose kind no dispatcher has known for too long. Returns how many.
+    """Make dead letters of the calls whose operation has been unknown too long. Return how many.
 
-    Every dispatcher must call this several times within the defer limit.
+    Every dispatcher must call this several times within ``SEKALI_DEFER_LIMIT``, because it also
+    records which operations the dispatcher knows.
     """
     known = [kind.name for kind in registry.kinds()]
     parameters = {"known": known, "limit": conf.SEKALI_DEFER_LIMIT, **deployments.parameters()}
@@ -179,7 +187,10 @@ GROUP BY kind ORDER BY kind
 
 
 def waiting() -> dict[str, int]:
-    """How many wait, by kind, up to ``MOST_COUNTED``. This process may know more kinds itself."""
+    """Return how many calls wait for each unknown task or operation, up to ``MOST_COUNTED``.
+
+    "Unknown" is what dispatchers have recorded. This process may itself know some of them.
+    """
     kinds = [row["kind"] for row in fetch_all(_UNKNOWN, {})]
     parameters = {"kinds": kinds, **deployments.parameters()}
     rows = fetch_all(_WAITING, parameters, indexed=True) if kinds else []
@@ -191,7 +202,7 @@ def remedy(kind: str) -> str:
 
 
 def report_and_expire() -> None:
-    """Log the unknown kinds, and make dead letters of operations that have waited too long."""
+    """Log the unknown tasks and operations, and make dead letters of calls that waited too long."""
     expire()
     for kind, number in waiting().items():
         log.warning("kind_unknown", extra={"kind": kind, "waiting": number, "remedy": remedy(kind)})

@@ -1,10 +1,11 @@
-"""The successes that wait for a result backend or a broker.
+"""Keeps a task's success until its result can be stored in the result backend, and its links sent.
 
-The statement that makes a call ``done`` inserts its row. One dispatcher at a time reserves the row,
-and deletes it when Celery has heard of the success. The reservation expires, in case that process
-dies. The call itself has ended, so nothing that happens to open calls concerns the row.
+The statement that makes a call ``done`` inserts an ``UnreportedSuccess``. One dispatcher at a time
+reserves that row, and deletes it after reporting the success to Celery. The reservation expires, in
+case the dispatcher dies. The call itself has ended, so nothing that happens to open calls affects
+the row.
 
-A row that was given up has no ``due_at`` and no report. It stays to tell operators.
+A row that was given up has no ``due_at`` and no report. It stays so that operators can see it.
 """
 
 import uuid
@@ -16,7 +17,7 @@ from operations.states import deployments
 from operations.states.ending_types import Unreported
 from sekali.conf import conf
 
-#: A part of the settlement's WITH clause. It takes :func:`parameters`.
+#: A WITH query for the statement that stores a call's outcome. It needs :func:`parameters`.
 INSERT = """
     INSERT INTO operations_unreportedsuccess (operation_id, kind, deployment, canvas, report,
         is_pickled, has_links, reason, created_at, due_at, expires_at)
@@ -43,7 +44,10 @@ ORDER BY due_at LIMIT 1000
 
 
 def find_due(kinds: Sequence[str], *, may_unpickle: bool) -> list[Row]:
-    """Return ``id``, ``kind``, ``has_expired`` and ``has_links`` of what we may deal with now."""
+    """Return the successes that this process may report or give up now.
+
+    Each row has ``id``, ``kind``, ``has_expired`` and ``has_links``.
+    """
     return search(_DUE, {"kinds": kinds, "may_unpickle": may_unpickle, **deployments.parameters()})
 
 
@@ -59,7 +63,10 @@ RETURNING operation_id AS id, kind, report, EXISTS (
 
 
 def reserve(id: uuid.UUID) -> Row | None:
-    """Take the row for the length of a claim. Return None if another process was faster."""
+    """Reserve a success for ``SEKALI_CLAIM_TTL`` seconds, and return its row.
+
+    Return None if another process was faster.
+    """
     return fetch_one(_RESERVE, {"id": id, "length": conf.SEKALI_CLAIM_TTL})
 
 
@@ -73,7 +80,8 @@ SET due_at = statement_timestamp() + make_interval(secs => %(delay)s), reason = 
 WHERE operation_id = %(id)s AND due_at IS NOT NULL
 """
 _DELETE = "DELETE FROM operations_unreportedsuccess WHERE operation_id = %(id)s"
-#: Of the reason, only the error's type stays, so the row has nothing left to erase.
+#: Gives up expired successes. The report is emptied, and ``reason`` is cut down to the error's
+#: type, so the row holds no data that would need erasing later.
 _GIVE_UP = f"""
 UPDATE operations_unreportedsuccess
 SET due_at = NULL, expires_at = statement_timestamp(), report = '', canvas = NULL,
@@ -81,7 +89,7 @@ SET due_at = NULL, expires_at = statement_timestamp(), report = '', canvas = NUL
 WHERE operation_id = ANY(%(ids)s) AND due_at <= statement_timestamp() AND {_HAS_EXPIRED}
 RETURNING operation_id AS id, kind, has_links, reason
 """
-#: For so many seconds, a success that was given up is news, even if its call has been pruned.
+#: Seconds for which a success that was given up is kept for operators, even if its call is pruned.
 NEWS_FOR = 24 * 3600
 _PRUNE = f"""
 DELETE FROM operations_unreportedsuccess AS u
@@ -91,7 +99,7 @@ WHERE due_at IS NULL AND expires_at < statement_timestamp() - interval '{NEWS_FO
 
 
 def note_progress(id: uuid.UUID, report: str, *, has_links: bool) -> None:
-    """Store what is left to do, so that a later try doesn't send the same link."""
+    """Store what is left to report, so that a later try doesn't send the same link again."""
     execute(_UPDATE, {"id": id, "report": report, "has_links": has_links})
 
 
@@ -104,7 +112,7 @@ def finish(id: uuid.UUID) -> None:
 
 
 def give_up(ids: list[uuid.UUID]) -> list[Row]:
-    """Empty these expired rows, and return ``id``, ``kind``, ``has_links`` and ``reason``."""
+    """Give up these expired successes. Return ``id``, ``kind``, ``has_links`` and ``reason``."""
     return fetch_all(_GIVE_UP, {"ids": ids})
 
 
@@ -129,9 +137,9 @@ ORDER BY is_given_up, is_given_up AND has_links DESC, CASE WHEN is_given_up THEN
 
 
 def summaries() -> list[Row]:
-    """Count this deployment's rows that wait, and those that were given up, if it has any.
+    """Return a summary of this deployment's waiting successes, and one of those given up.
 
-    Each count comes with an example: the oldest that waits, and the latest that was given up,
-    where those with unsent links come first.
+    A group without rows has no summary. Each summary has a count and an example. The example is the
+    oldest success that waits, or the latest that was given up, preferring one with unsent links.
     """
     return fetch_all(_SUMMARIES, deployments.parameters())
