@@ -1,4 +1,4 @@
-"""``make_durable()``: puts the store underneath a project's Celery application."""
+"""``make_durable()``, which makes a project's Celery application store its calls in PostgreSQL."""
 
 import inspect
 from collections.abc import Iterable
@@ -78,7 +78,8 @@ def make_durable(
     chosen = Selection(only, _patterns("exclude", exclude), defaults, reuse_connections)
     install = partial(_install, chosen)
     with celery_hooks.explaining(celery_hooks.CELERY_WORKER, app=app):
-        # A spawned child gets a new application, to which Celery applies only these.
+        # Register the installation as a fixup too. A spawned child process gets a new application,
+        # to which Celery applies only the fixups.
         app.fixups = [*app.fixups, install]
         install(app)
 
@@ -108,9 +109,10 @@ def _switched_off(**switches: bool) -> dict[str, bool]:
 
 
 def _install(chosen: Selection, app: Any) -> None:
-    """Add Sekali's hooks to the application.
+    """Add Sekali's wrappers, signal receivers and worker bootsteps to the application.
 
-    Nothing here may read the configuration, which would then be fixed.
+    Nothing here may read ``app.conf``. Celery loads the configuration at the first read, and the
+    project may not have configured the application yet.
     """
     app = getattr(app, "_get_current_object", lambda: app)()
     is_installed = app in selection.applications
@@ -135,7 +137,7 @@ def _install(chosen: Selection, app: Any) -> None:
 
 
 def _on_worker_init(sender: Any, **_: Any) -> None:
-    """Check a worker of any application, before Celery creates its steps."""
+    """Check a starting worker of any application, before Celery creates its bootsteps."""
     app = sender.app
     if hasattr(app, "has_project_tasks") and app not in selection.applications:
         return  # Sekali's own worker checks itself
@@ -145,7 +147,8 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
         celery_hooks.require(celery_hooks.CELERY_WORKER, app=app)
     warnings = [*_check_versions(), *checks.check_applications(), *in_memory.check_servers()]
     if is_reached and not is_durable:
-        # It would run stored calls without recording that, and they would be sent again.
+        # This application shares a broker with a durable one, so make its worker claim stored calls
+        # too. Otherwise it would run them without recording that, and they would be sent again.
         make_durable(app, only=[], reuse_connections=False)
 
     def after_setup(**_: Any) -> None:
@@ -165,7 +168,10 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
 
 
 def _check_reuse(app: Any) -> None:
-    """Without one of its hooks, the worker connects for every task and otherwise runs as usual."""
+    """Switch off ``reuse_connections``, with a warning, if a library lacks a name that it needs.
+
+    The worker then connects anew for every task, and otherwise runs as usual.
+    """
     chosen = selection.applications[app]
     if chosen.reuse_connections and (missing := celery_hooks.missing(celery_hooks.KEPT_SESSIONS)):
         selection.applications[app] = replace(chosen, reuse_connections=False)
@@ -182,11 +188,13 @@ def _send_task(
     *more: Any,
     **options: Any,
 ) -> Any:
-    # The class is asked at each call, since Sentry and tests replace its method later.
+    # Look up the class's ``send_task()`` at each call, because Sentry and tests replace that method
+    # after ``make_durable()`` has run.
     call = partial(patched or partial(type(app).send_task, app), name, args, kwargs)
     options |= zip(_POSITIONAL, more, strict=False)
     if isinstance(options.get("producer"), call_path.StandIn):
-        return call(**options)  # a ``DurableTask`` that is not selected
+        # A ``DurableTask`` that ``make_durable()`` has not selected is already storing this call.
+        return call(**options)
     own = call_path.take_own_options(options)
     call_path.strip_ticket(options)
     with addresses.knowing(app, groups.once(addresses.url_of, app)):
@@ -203,12 +211,15 @@ def _send_task(
 
 def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any]) -> str:
     if task is not None and task.name in left_out.LOOPS and "task" in (kwargs or ()):
-        task = discovery.find(app, kwargs["task"]["task"])  # the one that it calls
+        # For ``map()`` and ``starmap()``, decide by the task that the loop calls.
+        task = discovery.find(app, kwargs["task"]["task"])
     if task is None:
         return "this project does not define the task"
     if not groups.once(_is_selected, task):
         return "the task is left to Celery"
-    if not options.get("task_type") and app.conf.task_always_eager:  # or apply_async() has asked
+    # With ``task_type``, the call comes from ``apply_async()``, which has already checked the
+    # setting.
+    if not options.get("task_type") and app.conf.task_always_eager:
         return "task_always_eager is set"
     given = options.get("connection") or getattr(options.get("producer"), "connection", None)
     if given and groups.once(_is_other_broker, app, given):
@@ -227,7 +238,8 @@ def _is_other_broker(app: Any, connection: Any) -> bool:
 
 
 def _address(connection: Any) -> tuple[Any, ...]:
-    # kombu fills in the defaults when it copies a connection, as for its pool.
+    # Fill in the default host and port, so that a connection compares equal to its copies. kombu
+    # fills them in when it copies a connection, such as for its pool.
     defaults = connection.transport.default_connection_params
     host = connection.hostname or defaults.get("hostname")
     hosts = connection.alt or (host, connection.port or defaults.get("port"))

@@ -52,7 +52,10 @@ def _ignored_options(tasks: dict[str, Any]) -> Iterator[checks.CheckMessage]:
 
 
 def check_options(**_: Any) -> list[checks.CheckMessage]:
-    """Warn of a time in ``keep_arguments`` that is ignored. Earlier releases accepted it."""
+    """Warn of a ``keep_arguments`` that is neither a bool nor a timedelta, and so counts as True.
+
+    This is no error, because earlier releases accepted such values.
+    """
     messages: list[checks.CheckMessage] = []
     tasks = (declaration.tasks.get(kind.name) for kind in registry.kinds())
     for task in dict.fromkeys(filter(None, tasks)):
@@ -107,7 +110,10 @@ def _is_below_lease(task: Any) -> bool:
 
 
 def check_applications(**_: Any) -> list[checks.CheckMessage]:
-    """Name each further application that sends durable tasks, or whose worker could get them."""
+    """Warn of each application that lacks ``make_durable()``, but needs it.
+
+    Such an application sends durable tasks, or shares a broker with a durable application.
+    """
     if not (others := other_applications.without_make_durable()):
         return []
     durable = [task for app in list(selection.applications) for task in app._tasks.values()]

@@ -1,4 +1,4 @@
-"""The project's ``celery beat``.
+"""Support for the project's ``celery beat``.
 
 ``process`` runs in it and records its calls, to which ``ticks`` gives their keys. ``entries`` reads
 those records, and ``missed_ticks`` adds the calls that operators make by hand.
@@ -14,5 +14,6 @@ from operations.celery.tasks import selection
 
 def on_beat_init(sender: Any, **_: Any) -> None:
     if sender.app in selection.applications and not left_out.why_without_store(sender.app):
-        # It needs Django's models, which make_durable() must do without.
+        # Import the module only now: it needs Django's models, and make_durable() may run before
+        # they are loaded.
         import_string("operations.celery.beat.process.start")(sender.scheduler)

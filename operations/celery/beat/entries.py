@@ -17,10 +17,11 @@ from operations.states import deployments
 
 #: An entry is overdue when its call is this late.
 GRACE = timedelta(seconds=60)
-#: How many rows of django-celery-beat are read.
+#: The most ``PeriodicTask`` rows of django-celery-beat that :func:`entries` reads.
 MOST = 2000
 
-#: After a week, the team has evidently stopped using that beat.
+#: Reads the entries that beat has recorded. An entry that is a week overdue and not in the settings
+#: is left out, because the team has evidently stopped using its beat.
 _RECORDED = """
 SELECT name, task, schedule, last_at, last_task_id, due_at, error FROM operations_beatentry
 WHERE deployment = ANY(%(deployments)s::text[])
@@ -34,8 +35,8 @@ ORDER BY last_at NULLS FIRST
 class Entry:
     """An entry of beat's schedule, with its last and its next call.
 
-    :param due_at: its next call; None if there is none, or only its scheduler knows it
-    :param error: the exception with which beat has failed to make its latest call
+    :param due_at: the time of the next call; None if there is none, or only the scheduler knows it
+    :param error: the exception's class name, if beat has failed to make the latest call
     """
 
     name: str
@@ -56,7 +57,7 @@ class Entry:
 def entries() -> list[Entry]:
     """Return the entries from the settings, from beat's records and from django-celery-beat."""
     if not selection.applications:
-        return []  # only under make_durable() does beat tell us anything
+        return []  # beat records its calls only under make_durable()
     found = {entry.name: entry for entry in _configured()}
     deployments.refresh()
     parameters = {"deployments": ["", *deployments.served()], "configured": list(found)}
@@ -68,7 +69,7 @@ def entries() -> list[Entry]:
 
 
 def is_stopped(listed: list[Entry] | None = None) -> bool:
-    """Whether there are entries, and no beat to call them.
+    """Return whether there are enabled entries, but no beat of this deployment is running.
 
     :param listed: the result of :func:`entries`, if the caller has it
     """
@@ -83,7 +84,8 @@ def describe(schedule: Any) -> str:
     if type(schedule) is schedules.schedule:
         return f"every {_interval(schedule.seconds)}"
     if isinstance(schedule, schedules.crontab):
-        # As they were written. The repr() of django-celery-beat's class has them in another order.
+        # ``__reduce__()`` gives the crontab's fields as the project wrote them. ``repr()`` won't
+        # do, because django-celery-beat's subclass prints them in another order.
         minute, hour, weekday, day, month = schedules.crontab.__reduce__(schedule)[1][:5]
         zone = [] if str(schedule.tz) == "UTC" else [f"({schedule.tz})"]
         return " ".join([*map(_cron_field, (minute, hour, day, month, weekday)), *zone])
@@ -118,10 +120,10 @@ def next_run(schedule: Any, since: datetime) -> datetime | None:
 
 
 def _next_by_clock(crontab: Any, since: datetime) -> datetime | None:
-    """Return the first minute after a time at which the clock shows what the crontab names.
+    """Return the first minute after ``since`` whose local time matches the crontab, or None.
 
-    A repeated hour counts twice only if the crontab goes on in the next hour. A daily call at
-    half past two is therefore due once.
+    The hour that is repeated when summer time ends counts twice only if the crontab also matches
+    the next hour. A daily call at 02:30 is therefore due once.
     """
     moment = since.replace(second=0, microsecond=0) + timedelta(minutes=1)
     while moment.year < since.year + 9:  # leap days can be eight years apart
@@ -180,11 +182,14 @@ def _periodic_tasks(recorded: dict[str, Entry]) -> Iterator[Entry]:
         last_at = _latest(entry.last_at, row.last_run_at and maybe_make_aware(row.last_run_at))
         try:
             schedule = row.schedule
-        except (AttributeError, ValueError) as error:  # beat passes over such a row too
+        # A row with a missing or invalid schedule is listed with its error. Beat skips such a row
+        # too.
+        except (AttributeError, ValueError) as error:
             yield replace(entry, task=row.task, enabled=row.enabled, error=type(error).__name__)
             continue
-        # Beat saves the row too, so its time counts only if the schedule is another one. An edit
-        # of the crontab itself leaves its time only in a row that all entries share.
+        # The row counts as edited only if its schedule differs from the recorded one, because
+        # beat's own saves also move ``date_changed``. An edit of the related crontab shows only in
+        # ``latest_edit``, a time that all entries share.
         is_edited = describe(schedule) != entry.schedule
         edited_at = _latest(row.date_changed, latest_edit) if is_edited else None
         yield replace(
@@ -202,10 +207,12 @@ def _next_run_of(
 ) -> datetime | None:
     if not row.enabled or (row.one_off and last_at):
         return None
-    # A row that has never run, or was switched off and on, counts from its latest change.
+    # If the entry has never run, or was switched off and on, compute its next run from the row's
+    # latest change.
     changed_at = None if row.last_run_at else row.date_changed
     if isinstance(schedule, schedules.crontab):
-        # If it is moved to an hour that is already past, beat waits for the next day.
+        # For a crontab, also count from the edit. If the entry was moved to an hour that is already
+        # past, beat waits for the next day.
         changed_at = _latest(changed_at, edited_at)
     since = _latest(last_at, changed_at) or datetime.now(UTC)
     if row.start_time and not last_at:

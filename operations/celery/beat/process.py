@@ -1,8 +1,11 @@
-"""Lists beat among the nodes, records its calls, and lets it dispatch in its turn.
+"""Runs inside ``celery beat``: records that beat is alive and which calls it makes.
 
-So a call that becomes due reaches its queue also while the workers are scaled to zero. Beat's own
-thread only takes notes, and never waits for the database because of them. It also gives each call
-the key of its tick, so that several beats can run.
+Beat also acts as the dispatcher when no other process has that role. A delayed call therefore
+reaches its queue even while the workers are scaled to zero.
+
+Beat's own thread only takes notes in memory, and a background thread writes them to the database.
+Each call also gets an idempotency key for its *tick*, the time at which its entry is due, so that
+several beats can run.
 """
 
 import atexit
@@ -29,18 +32,20 @@ from operations.states import deployments
 
 log = logs.get_logger(__name__)
 
-#: If its scheduler cannot be asked, an entry is forgotten after this time without a call.
+#: If Sekali cannot ask the scheduler which entries exist, an entry's record is deleted after this
+#: time without a call.
 REMEMBERED = timedelta(days=35)
 #: The seconds between two searches for entries that no longer exist.
 PRUNE_INTERVAL = 20.0
 #: How many rows one search compares with django-celery-beat's table.
 BATCH = 1000
-#: For how many entries a beat remembers its own latest keys.
+#: The most entries for which a beat remembers the idempotency keys of its latest calls.
 OWN_KEYS = 20_000
 
-#: Only a call or another schedule moves the due time. A restart does not, or a beat that loses its
-#: file each time could put off a call for ever without being overdue. Nor does a restart end an
-#: error, although the file counts the failed call as a run.
+#: Inserts or updates the record of an entry. Only a call or a changed schedule postpones
+#: ``due_at``. A restart does not, or a beat that loses its schedule file at each start could put
+#: off a call for ever without being overdue. Nor does a restart clear ``error``, although the
+#: schedule file counts the failed call as a run.
 _RECORD = """
 INSERT INTO operations_beatentry AS old
     (deployment, app, name, task, schedule, due_at, last_at, last_task_id, error)
@@ -58,8 +63,10 @@ WHERE NOT %(is_start)s OR old.error = ''
    OR (old.task, old.schedule) <> (excluded.task, excluded.schedule)
 """
 _IS_OURS = "deployment = %(deployment)s AND app = %(app)s"
-#: During a deploy, the other beat may have an entry that this one lacks. So after the start, such
-#: a row is deleted only once no beat has made its call, which is before it counts as overdue.
+#: Deletes the records of entries that this beat does not have. During a deploy, another beat may
+#: still have such an entry. So except at the start (``all``), a record is deleted only once its
+#: call is 20 seconds late, which is before it counts as overdue. A record without a due time is
+#: deleted after ``age`` without a call.
 _PRUNE = f"""
 DELETE FROM operations_beatentry
 WHERE {_IS_OURS} AND name <> ALL(%(names)s::text[]) AND CASE
@@ -100,7 +107,8 @@ class Diary:
     def __init__(self, scheduler: Any) -> None:
         self._app = scheduler.app
         self._owner = {"deployment": deployments.name(), "app": scheduler.app.main or ""}
-        # Other schedulers keep their entries where people can change them at any time.
+        # Celery's built-in schedulers have a fixed list of entries. Other schedulers keep their
+        # entries where people can change them at any time.
         self._is_fixed = type(scheduler) is beat.Scheduler or isinstance(
             scheduler, beat.PersistentScheduler
         )
@@ -113,7 +121,8 @@ class Diary:
         self._last_compared = ""
         #: The entry that has just become due, and the key of its tick.
         self._due: tuple[Any, str | None] = None, None
-        #: By the entry's name, so that frequent entries do not displace a daily entry's keys.
+        #: The latest four idempotency keys that this beat has computed, by entry name. Each entry
+        #: has its own list, so that frequent entries do not displace a daily entry's keys.
         self._own_keys: dict[str, tuple[str | None, ...]] = {}
         for entry in scheduler.schedule.values() if self._is_fixed else ():
             last_at = entry.last_run_at if entry.total_run_count else None
@@ -142,8 +151,9 @@ class Diary:
     def _expect_first_calls(self) -> None:
         """Record the due time of each entry from the settings that django-celery-beat never ran.
 
-        Its row cannot tell that time, because each start of beat saves the row and begins to wait
-        anew. Once the entry has run or is switched off, the row decides again.
+        The ``PeriodicTask`` row cannot tell that time, because each start of beat saves the row and
+        begins to wait anew. Once the entry has run or is switched off, the recorded due time is
+        cleared, and the row decides again.
         """
         if self._periodic_tasks is None:
             return
@@ -175,14 +185,16 @@ class Diary:
         try:
             key = ticks.key_of(self._app, entry, following.last_run_at, self._owner["deployment"])
             earlier = self._own_keys.pop(entry.name, ())
-            # This beat makes a tick again because somebody has reset the entry's last run, unless
-            # django-celery-beat has rebuilt its heap from an entry whose run it has counted.
+            # If this beat has used the key before, somebody has reset the entry's last run. The
+            # call then gets no key, so that it runs again. The exception is a run count that has
+            # jumped: django-celery-beat has then rebuilt its heap from an entry whose run it had
+            # already counted.
             is_reset = key in earlier and following.total_run_count <= entry.total_run_count + 1
             self._due = entry, None if is_reset else key
             self._own_keys[entry.name] = key, *earlier[:3]
             if len(self._own_keys) > OWN_KEYS:
                 del self._own_keys[next(iter(self._own_keys))]
-        except Exception as error:  # a project's own class of entry must not end its beat
+        except Exception as error:  # an error in a custom entry class must not stop beat
             log.exception("beat_call_without_key", extra={"reason": str(error)})
         return following
 
@@ -194,7 +206,7 @@ class Diary:
             with tick.entered() if tick else nullcontext():
                 result = apply_async(entry, *args, **kwargs)
         except Exception as error:
-            # Only its type, since the message may quote arguments.
+            # Record only the error's type, because its message may quote the task's arguments.
             self._note(entry, now, error=type(error.__context__ or error).__name__)
             raise
         if tick:

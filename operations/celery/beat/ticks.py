@@ -1,8 +1,9 @@
-"""Gives each call of beat a key on which all beats agree, so that the call is stored once.
+"""Gives each call of beat an idempotency key on which all beats agree, so that it is stored once.
 
-A *tick* is a time at which an entry is due. Each beat has its own idea of an entry's last run, so
-a call stands for the latest tick that has passed. Two calls join only if their entry, tick, task,
-arguments and route agree. In any doubt the keys differ, and the call is repeated as in Celery.
+A *tick* is a time at which an entry is due. Each beat has its own idea of an entry's last run, so a
+call stands for the latest tick that has passed. Two calls are merged only if their entry, tick,
+task, arguments and route agree. In any doubt the keys differ, and the call is repeated as in
+Celery.
 """
 
 import uuid
@@ -24,13 +25,14 @@ _EPOCH = datetime.fromtimestamp(0, UTC)
 _MINUTE = timedelta(minutes=1)
 #: django-celery-beat moves the last run of a new entry back by this much if it has a start time.
 _BEFORE_START = timedelta(days=365 * 30)
-#: django-celery-beat saves a run within three minutes, and other beats read it within five more.
+#: After this time, every beat knows that an entry has run. django-celery-beat saves a run within
+#: three minutes, and other beats read it within five more.
 _KNOWN_TO_ALL_BEATS = timedelta(minutes=8.5)
 
 
 @dataclass
 class Tick(Origin):
-    """The sender of the calls that a scheduler makes for one tick of an entry."""
+    """Gives idempotency keys to the calls that a scheduler makes for one tick of an entry."""
 
     calls_once: bool = True
     is_new_work: bool = True
@@ -39,15 +41,18 @@ class Tick(Origin):
     def key_of(self, call: Any) -> str | None:
         self.made.append(call)
         if call.kind.unique:
-            return None  # a key would keep it from joining the call that waits
+            # A ``unique`` call gets no key, which would keep it from merging with a waiting call.
+            return None
         message = call.message
         route = [message.options.get(name) for name in ("exchange", "routing_key", "priority")]
         content = repr((message.headers["task"], message.body, message.queue, route))
-        self.calls[content] += 1  # a scheduler may repeat the call for each of its tenants
+        # Number identical calls, so that each gets its own key. A scheduler may repeat a call for
+        # each tenant.
+        self.calls[content] += 1
         return f"{uuid.uuid5(uuid.UUID(self.keys), content)}:{self.calls[content]:012x}"
 
     def log_joined(self, entry: Any) -> None:
-        """Log each call that has joined an earlier call, since Celery logs it as sent."""
+        """Log each call that was merged into an earlier call, since Celery logs it as sent."""
         for call in self.made:
             if call.task_id != call.message.headers["id"]:
                 fields = {"entry": str(entry.name), "task": entry.task, "joined": call.task_id}
@@ -67,11 +72,14 @@ def key_of(app: Any, entry: Any, now: datetime, deployment: str) -> str | None:
 
 
 def _row(entry: Any, now: datetime) -> tuple[Any, str | None, int | None]:
-    """Return what tells apart two calls of one tick that django-celery-beat is asked to make.
+    """Return the parts of the key that come from an entry's django-celery-beat row.
 
-    A row that is made anew has another id, and a row that is switched on again was saved at
-    another time. A row whose last run is set back has counted the earlier call. Beats may disagree
-    on that count shortly after a run, and a one-off row is due only with a count of zero.
+    They keep a second call in one tick from being merged, if somebody has asked for that call:
+
+    - The row's id differs if the row was created anew.
+    - The time of saving differs if the row was switched on again.
+    - The run count differs if the last run was set back. The count is left out shortly after a run,
+      when beats may disagree on it, and for a one-off row, which is due only with a count of zero.
     """
     model = getattr(entry, "model", None)
     saved_at = getattr(model, "date_changed", None)
@@ -82,10 +90,11 @@ def _row(entry: Any, now: datetime) -> tuple[Any, str | None, int | None]:
 
 
 def _options(entry: Any) -> list[tuple[str, Any]]:
-    """Return the entry's options, in a form that its calls do not change.
+    """Return the entry's options for its key, in a form that is the same at every call.
 
-    Celery adds a header at the first call, and Sentry's ``monitor_beat_tasks`` adds three at each
-    call. Any other change to this value would change the keys, and repeat a tick at an upgrade.
+    Celery adds a header at the first call, so that header is always included. Sentry's
+    ``monitor_beat_tasks`` adds three at each call, which are left out. Don't change this form: the
+    keys would change, and a tick would be repeated at an upgrade.
     """
     headers = {**(entry.options.get("headers") or {}), "celery_beat_task": True}
     if "sentry-monitor-check-in-id" in headers:
@@ -99,7 +108,8 @@ def _name_of_tick(app: Any, entry: Any, last: datetime, now: datetime) -> str | 
     clocked = getattr(schedule, "clocked_time", None)
     is_one_off = getattr(getattr(entry, "model", None), "one_off", False)
     if is_one_off and entry.name not in app.conf.beat_schedule:
-        # Until it has run, this is the time of its last edit. So it can be switched on again.
+        # Until a one-off entry has run, ``last`` is the time of its last edit. An entry that is
+        # switched on again therefore gets a new key.
         return f"once after {last}"
     if clocked:
         return f"at {_in_utc(clocked)}"
@@ -115,8 +125,8 @@ def _name_of_tick(app: Any, entry: Any, last: datetime, now: datetime) -> str | 
 def _latest_tick(crontab: Any, last: datetime, now: datetime) -> datetime | None:
     """Return the crontab's latest tick between two times.
 
-    Celery only tells the next one, so this bisects. Its own arithmetic must decide what happens
-    when the clocks change.
+    Celery can only compute the tick after a given time, so this bisects. Celery's own arithmetic is
+    used because it must decide what happens when the clocks change.
     """
     latest, early, late = _celerys_next_tick(crontab, last), last, now
     while latest and late - early > _MINUTE / 2:

@@ -1,7 +1,8 @@
-"""What ``delay_on_commit()`` settles at the call, although it stores that only at the commit.
+"""Checks at ``delay_on_commit()`` whether the call, which is stored at the commit, is accepted.
 
-Its caller must learn of a refusal where it can catch it. A call on a resource also takes its place
-in the order now, ahead of the transaction's later calls.
+The result is an *admission*. The check comes this early so that the caller gets a rejection where
+it can catch the error. A call with a ``resource`` also reserves its place in the order now, ahead
+of the transaction's later calls.
 """
 
 import time
@@ -18,7 +19,8 @@ from operations.states import acceptance
 from operations.submission import owner_id
 from sekali.names import name_of
 
-#: The seconds for which a loop relies on an admission, and so may miss an operator's stop.
+#: The seconds for which a loop of calls reuses an admission. For so long, the loop may miss that an
+#: operator has stopped accepting calls.
 VALID_FOR = 0.25
 
 
@@ -28,7 +30,7 @@ class Admission:
 
     kind: str
     owner: Any
-    #: An operator or load shedding refuses new calls of the kind.
+    #: Whether an operator or load shedding rejects new calls of the task.
     is_refusing: bool
     #: The reserved place in the order of acceptance, if the task has a resource.
     seq: int | None
@@ -37,7 +39,7 @@ class Admission:
         return None if self.owner is None else quotas.quota_of(self.owner, self.kind)
 
     def exceeds(self, quota: quotas.Quota, *, unstored: int) -> bool:
-        """Whether the quota has no room for the call. This counts nothing.
+        """Return whether the call would exceed the quota, without using up any of the quota.
 
         :param unstored: how many earlier calls of the transaction will count against the quota
         """
@@ -51,13 +53,17 @@ class Admission:
 
 
 def ask(task: Any, options: dict[str, Any], memory: many_calls.Memory) -> Admission | None:
-    """Ask in the caller's transaction. Return None if everything is left to the commit."""
+    """Return the admission for a call of the task, from a query in the caller's transaction.
+
+    A loop reuses a recent admission. Return None if the check cannot be made now, which leaves the
+    decision to the commit.
+    """
     queue = options.get("queue")
     try:
         kind = declaration.kind_of(task, name_of(queue))
         owner = owner_id(options.get("owner"))
     except (ImproperlyConfigured, ValueError):
-        return None  # making the call raises this again
+        return None  # the same error is raised later, when the call is made
     if kind is None:
         return None
     now = time.monotonic()

@@ -1,4 +1,9 @@
-"""Publishes the calls that a caller has committed, and leaves the rest to the dispatcher."""
+"""Publishes calls after their commit. The dispatcher sends those that cannot be published here.
+
+Only a call with a *ticket*, the header that names its row, is published by its caller. For a call
+without one, such as a delayed call, the caller may send a *probe*: a message that runs nothing, and
+only shows which workers read the queue.
+"""
 
 import time
 from collections import deque
@@ -23,9 +28,10 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: The seconds that each message of a long transaction gets, beyond the usual time.
+#: The extra seconds, for each message of a long transaction, before the messages count as lost.
 _EACH = 0.01
-#: How many times the usual time a call gets that waits for the project's own ``on_commit`` hooks.
+#: The factor for ``SEKALI_LOST_MESSAGE_AGE`` if a call is published only after one of the project's
+#: own ``on_commit`` callbacks, which may be slow.
 _BEHIND_HOOK = 18
 #: The most messages in one round trip to Redis. If its response is lost, all are sent again.
 BATCH = 100
@@ -34,10 +40,13 @@ AT_ONCE = 1_000
 
 
 def allow_time(parts: Sequence[Iterable[AnyCall]], *, is_behind_hook: bool = False) -> None:
-    """Before the commit, give calls the time to be published, or they would count as lost.
+    """Postpone the time at which the calls' messages count as lost, if too little time is left.
 
-    :param parts: the calls of each hook
-    :param is_behind_hook: an earlier hook may take minutes to upload a file that the task needs
+    This runs before the commit. A long transaction may have used up the time for publishing.
+
+    :param parts: the calls of each ``on_commit`` callback
+    :param is_behind_hook: a callback of the project runs first, so allow more time. That callback
+        may take minutes to upload a file that the task needs, for example
     """
     times = [moment for part in parts for moment in packing.times_to_publish(part)]
     if not times:
@@ -53,11 +62,14 @@ def allow_time(parts: Sequence[Iterable[AnyCall]], *, is_behind_hook: bool = Fal
         for call in calls:
             if call.id in extended:
                 call.publish_by = now + usual + more
-        calls.clear()  # before the next ones are unpacked
+        calls.clear()  # free these calls before the next ones are decompressed
 
 
 class _Waiting(deque[AnyCall]):
-    """The next calls to publish. Later ones stay packed in ``rest`` until they move up."""
+    """The next calls to publish. Each ``popleft()`` adds a further call from ``rest``.
+
+    The calls of a long loop are compressed, and so are not all decompressed at once.
+    """
 
     def __init__(self, calls: Iterator[AnyCall]) -> None:
         super().__init__(islice(calls, AT_ONCE))
@@ -69,9 +81,10 @@ class _Waiting(deque[AnyCall]):
 
 
 def publish(calls: Iterable[AnyCall], producer: Any, *, can_raise: bool = False) -> None:
-    """Publish committed calls. They are safe, so their caller must not notice a broker failure.
+    """Publish committed calls. A broker outage raises no error, because the calls are stored.
 
-    :param can_raise: it learns of a message that the broker will never take, as from Celery
+    :param can_raise: if the broker will never accept a message, delete the call's row and raise the
+        error, as plain Celery would raise it
     """
     for app, same in groupby(calls, lambda call: call.task.app):
         if waiting := _Waiting(filter(_needs_broker, same)):
@@ -100,9 +113,11 @@ def _publish_or_leave(app: Any, waiting: _Waiting, given: Any, can_raise: bool) 
                 with app.producer_or_acquire(given) as producer:
                     _publish_all(app, producer, waiting, in_batches=not refused)
                 breaker.succeeded()
-            except SoftTimeLimitExceeded:  # the calling task's limit, and no fault of the broker
+            # The calling task has reached its time limit, which must not count as a failure of the
+            # broker.
+            except SoftTimeLimitExceeded:
                 raise
-            except Exception as error:  # each transport has its own
+            except Exception as error:  # each transport has its own exception classes
                 call = waiting[0]
                 publishing.note_failure(app, call.message.queue, error)
                 if can_raise and refusals.is_permanent(error) and _withdraw(app, waiting):
@@ -116,13 +131,19 @@ def _publish_or_leave(app: Any, waiting: _Waiting, given: Any, can_raise: bool) 
 
 
 def _leave(app: Any, calls: Iterable[AnyCall]) -> None:
-    """Mark the calls as unsent. After an outage, they are found as lost messages instead."""
+    """Mark the calls as unsent, so that the dispatcher publishes them.
+
+    If the database is unavailable, the dispatcher later finds them as lost messages instead.
+    """
     if ids := dict.fromkeys(call.id for call in calls if call.ticket):
         database.write(app, partial(delivery.mark_unsent, ids), in_outage=lambda _: None)
 
 
 def _take_refused(waiting: _Waiting) -> list[AnyCall]:
-    """Remove the first call, and the rest of its group in that queue, which must not pass it."""
+    """Remove and return the first call, which the broker has not accepted.
+
+    Members of its group that go to the same queue are removed too, so that they don't overtake it.
+    """
 
     def place(call: AnyCall) -> tuple[object, str]:
         return call.message.headers.get("group"), call.message.queue
@@ -139,9 +160,10 @@ def _take_refused(waiting: _Waiting) -> list[AnyCall]:
 
 
 def _withdraw(app: Any, calls: _Waiting) -> bool:
-    """Delete the rows of the calls, and return whether the first one was deleted.
+    """Delete the rows of the calls, and return whether the first call's row was deleted.
 
-    If it stays, the dispatcher makes it a dead letter.
+    Nothing is deleted if the first call follows another task, as a link does. If the row stays, the
+    dispatcher makes the call a dead letter.
     """
     if calls[0].cause.is_follow_up:
         return False
@@ -151,9 +173,12 @@ def _withdraw(app: Any, calls: _Waiting) -> bool:
 
 
 def _publish_all(app: Any, producer: Any, waiting: _Waiting, *, in_batches: bool) -> None:
-    """Remove each call from ``waiting`` once the broker has it. An error is about the first one."""
+    """Publish the calls, and remove each from ``waiting`` once the broker has it.
+
+    If this raises, the call that has failed is the first one left in ``waiting``.
+    """
     live_backends: list[Any] = []
-    # kombu 5.6 has no batches.
+    # Publish in batches only if the producer supports that. kombu 5.6 does not.
     if in_batches and len(waiting) > 1 and getattr(producer, "supports_batch_publish", False):
         _publish_batches(app, producer, waiting, live_backends)
     while waiting:
@@ -165,10 +190,13 @@ def _publish_all(app: Any, producer: Any, waiting: _Waiting, *, in_batches: bool
 
 
 def _publish_batches(app: Any, producer: Any, waiting: _Waiting, live_backends: list[Any]) -> None:
-    """Publish batches until one fails. Its calls stay, to be published one by one.
+    """Publish batches until one fails.
 
-    Redis runs the rest of a batch after it has refused a command. So a batch has several routes
-    only if each has just taken a message, or the good ones would get their messages twice.
+    Its calls stay in ``waiting``, to be published one by one.
+
+    Redis runs the rest of a batch after it has rejected a command. So a batch mixes routes (a queue
+    and a priority) only if each has just accepted a message. Otherwise one broken route would make
+    the working routes get their messages twice.
     """
     publishing.connect(producer)
     working: set[str] = set()
@@ -185,30 +213,36 @@ def _publish_batches(app: Any, producer: Any, waiting: _Waiting, live_backends: 
 
 
 def _route_of(call: AnyCall) -> str:
-    """Return the route of the call's message. A call without a ticket sends at most a probe."""
+    """Return the queue and priority of the call's message, or "" if the call has no ticket."""
     return call.ticket.route if call.ticket else ""
 
 
 def _publish_batch(app: Any, producer: Any, calls: list[AnyCall], live_backends: list[Any]) -> bool:
-    """Publish the calls in one round trip. After False, the broker may have any of them."""
+    """Publish the calls in one round trip, and return whether that has succeeded.
+
+    After a failure, the broker may still have received any of the messages.
+    """
     events = [call.kept.events.copy() for call in calls]
     declared: set[str] = set()
     try:
         with producer.batch():
             for call in calls:
                 message = call.message
-                if message.queue in declared:  # kombu would copy the queue each time
+                # Declare each queue once in a batch, because kombu copies the queue for each
+                # declaration.
+                if message.queue in declared:
                     message = replace(message, declare=[], queue="")
                 _publish(app, producer, call, message, live_backends)
                 if call.ticket and message.queue:
                     declared.add(message.queue)
     except Exception as error:  # noqa: BLE001  (a single message will raise it again)
-        for each in (error, error.__cause__):  # kombu wraps what interrupts a batch
+        # Check the cause too, because kombu wraps an exception that interrupts a batch.
+        for each in (error, error.__cause__):
             if isinstance(each, SoftTimeLimitExceeded):
                 raise each from None
         for call, own_events in zip(calls, events, strict=True):
             call.kept.events = own_events
-            call.publish_by = 0  # so its next message says that it may be a repeat
+            call.publish_by = 0  # marks the call's next message as a possible duplicate
         return False
     return True
 
@@ -227,14 +261,16 @@ def _publish(
     """
     kept = call.kept
     if kept.must_subscribe():
-        if isinstance(kept.backend, RPCBackend):  # it uses the broker
+        if isinstance(kept.backend, RPCBackend):  # the RPC backend subscribes through the broker
             publishing.connect(producer)
         if kept.backend not in live_backends:
             publishing.check_backend(kept.backend)
             live_backends.append(kept.backend)
         kept.subscribe(producer)
     if ticket := call.ticket:
-        if time.monotonic() > call.publish_by:  # the dispatcher may have sent one too
+        # The message is late, so mark it as a possible duplicate: the dispatcher may have sent one
+        # too.
+        if time.monotonic() > call.publish_by:
             ticket = replace(ticket, is_resent=True)
         publishing.publish(app, producer, message, ticket)
     elif call.needs_probe:

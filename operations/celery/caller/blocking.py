@@ -1,6 +1,6 @@
 """Runs queries for a caller that may be in an event loop.
 
-Celery lets async code call ``delay()`` and read results, but Django refuses its queries.
+Celery lets async code call ``delay()`` and read results, but Django forbids queries there.
 """
 
 import os
@@ -18,14 +18,20 @@ from operations.middleware import chain
 
 T = TypeVar("T")
 
-#: Seconds to wait for the thread of an attempt. It may itself be waiting for the blocked loop.
+#: Seconds to wait until the thread of an ``async def`` handler's attempt takes a query. The wait is
+#: limited because that thread may itself be waiting for the blocked event loop.
 PATIENCE = 10
-#: Seconds to wait for Django's pool. Its connections may belong to requests of the blocked loop.
+#: Seconds to wait for a connection from Django's pool. The wait is short because the connections
+#: may belong to requests that the blocked event loop cannot finish.
 _FOR_POOL = 0.005
 
 
 def query(function: Callable[[], T]) -> T:
-    """Call the function. In an event loop, block it meanwhile, as Celery's own calls do."""
+    """Call a function that makes queries, and return its result.
+
+    In an event loop, the function usually runs on another thread. The loop is blocked meanwhile, as
+    it is by Celery's own ``delay()``.
+    """
     if not side_thread.has_event_loop() or _has_transaction_in_loop():
         with forks.avoiding_inherited():
             return function()
@@ -35,9 +41,10 @@ def query(function: Callable[[], T]) -> T:
 
 
 def _has_transaction_in_loop() -> bool:
-    """Whether the caller has opened a transaction beside its event loop, as a notebook may.
+    """Return whether the event loop's own thread has an open transaction, as a notebook may.
 
-    Another thread would have another connection, and commit a call before that transaction.
+    The query must then stay on this thread. Another thread would have another connection, and would
+    commit a call before that transaction.
     """
     return bool(os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE")) and connection.in_atomic_block
 
@@ -59,7 +66,9 @@ def _on_own_thread(function: Callable[[], T]) -> T:
     until = time.monotonic() + PATIENCE
     while not wait([future], 0.01).done:
         if attempt and attempt.is_thread_taken and future.cancel():
-            # That step waits for the loop, and its transaction is not this caller's.
+            # A step of the handler occupies the attempt's thread, so use a new thread with the same
+            # tenant. The step is waiting for the event loop, and its transaction is not this
+            # caller's.
             with chain.inheriting(attempt.row.captured, attempt.row.scope):
                 return _on_new_thread(function)
         if time.monotonic() > until and future.cancel():

@@ -1,4 +1,7 @@
-"""A call on its way from Celery to its row, and how its message becomes that row's values."""
+"""A call on its way from Celery to the database, and how its message becomes a row's values.
+
+A *follow-up* is a call that Celery makes when another task ends, such as a link or a chord's body.
+"""
 
 import json
 import uuid
@@ -22,7 +25,8 @@ from operations.submission import Submission, check_key, check_scope, key_text, 
 from sekali.stored_call import StoredCall
 from sekali.task_ids import task_id_of
 
-#: Sees each call of this context before it is stored. An endpoint gives its key to the call here.
+#: A function that gets each call of this context before the call is stored. A ``SubmitView`` uses
+#: it to give the request's idempotency key to the call.
 before_storing: ContextVar["Callable[[OutgoingCall], None] | None"] = ContextVar(
     "before_storing", default=None
 )
@@ -30,41 +34,46 @@ before_storing: ContextVar["Callable[[OutgoingCall], None] | None"] = ContextVar
 
 @dataclass
 class OutgoingCall:
-    """A message, with what its caller has asked of Sekali.
+    """A call that is being stored: Celery's message, and the caller's options for Sekali.
 
-    Making one reads the caller's context, although the call may be stored later.
+    The constructor reads the caller's context, such as the request id, because the call may be
+    stored later.
     """
 
     task: Any
     kind: Kind
-    #: The id of its operation.
+    #: The id of the call's row.
     id: uuid.UUID
     message: Message
-    #: The copies of arguments that templates name.
+    #: Copies of the arguments that a template, such as the task's ``resource``, refers to by name.
     named: dict[str, Any]
-    #: ``key``, ``scope`` and ``owner``.
+    #: The options ``key``, ``scope`` and ``owner``, if the caller has passed them.
     own: dict[str, Any]
-    #: What the caller has passed to Celery.
+    #: The options that the caller has passed to Celery.
     options: dict[str, Any]
     kept: KeptMessages
 
     cause: Cause = field(init=False)
     submission: Submission = field(init=False)
-    #: It must not run without its row. In an outage it raises, unless a worker can store it.
+    #: Whether the call must not run without a row. In a database outage, such a call raises an
+    #: error, unless a worker can store it later.
     needs_row: bool = field(init=False)
-    #: The task id of an earlier call, if this call has joined it.
+    #: The call's task id. After a merge, this is the task id of the earlier call.
     task_id: str = field(init=False)
-    #: Its INSERT was sent. After an error, only the response may have been lost.
+    #: Whether the INSERT was sent. The row may then exist even after an error, if only the response
+    #: was lost.
     may_be_stored: bool = False
-    #: It has a row of its own, and has not joined another call.
+    #: Whether the call is stored in a row of its own, and was not merged into another call.
     is_new: bool = False
-    #: Its caller is to publish it with this ticket.
+    #: The message header that names the row. It is set only if the caller is to publish the call.
     ticket: Ticket | None = None
     #: The row's ``due_at`` on the monotonic clock. After that, its message can count as lost.
     publish_by: float = 0
-    #: Its caller publishes a probe instead; see ``receipts``.
+    #: Whether the caller publishes a probe, a message that runs nothing, instead of the call; see
+    #: ``receipts``.
     needs_probe: bool = False
-    #: The timer of its group has used its ticket, so it needs no probe; see ``groups``.
+    #: Whether the timer thread of the call's group has already published the call, which then needs
+    #: no probe; see ``groups``.
     is_published: bool = False
 
     def __post_init__(self) -> None:
@@ -98,14 +107,16 @@ class OutgoingCall:
         if canvas := submission.canvas:
             stored.note(canvas=canvas["id"])
             if self.cause.is_follow_up and not automatic_key and self._is_awaited():
-                stored.note(is_next=True)  # see places.follows_stopped()
+                # Mark the call as a follow-up, since no key of Sekali's shows that.
+                # places.follows_stopped() reads the mark.
+                stored.note(is_next=True)
         if adjust := before_storing.get():
             adjust(self)
         self.needs_row = self._needs_row()
 
     @property
     def queue(self) -> str | None:
-        """Its queue in the project's broker, or None if Sekali's own worker runs it."""
+        """The call's queue in the project's broker, or None if ``sekali_worker`` runs the call."""
         return self.submission.queue
 
     @property
@@ -126,14 +137,19 @@ class OutgoingCall:
         return self.cause is Cause.CODE and not (is_link or self.kept.on_commit)
 
     def can_be_held(self) -> bool:
-        """Whether its caller can go on before it is stored, since it gets no other call's id."""
+        """Return whether ``delay()`` may return before the call is stored, as in a group.
+
+        A call that may be merged cannot wait, because its caller must get the earlier call's id.
+        """
         may_join = self.has_own_key or (self.kind.unique and not self._is_awaited())
         return self.kind.runs_on_celery_worker and not (may_join or self.kept.on_commit)
 
     def can_be_stored_by_worker(self) -> bool:
-        """Whether an error would lose the call, and its message has all that its row needs.
+        """Return whether, in a database outage, the call may be sent for a worker to store.
 
-        A worker neither joins calls, nor knows when and in which order they were made.
+        That is allowed if the sender, such as beat, never repeats a call after an error, and the
+        message has all that the row needs. ``unique``, ``expires`` and ``fifo`` rule it out: a
+        worker neither merges calls, nor knows when and in which order they were made.
         """
         kind, origin = self.kind, places.origin.get()
         needs_caller = kind.unique or kind.expires or kind.fifo or self._has_callers_values()
@@ -156,9 +172,10 @@ class OutgoingCall:
             )
 
     def _automatic_key(self) -> str | None:
-        """Return the key that Sekali itself gives the call, if any.
+        """Return the idempotency key that Sekali itself gives the call, if any.
 
-        A follow-up gets a key, so that it is stored once even if a lost worker has sent it.
+        A follow-up gets a key, so that it is stored once even if the task before it runs again
+        after a lost worker.
         """
         if origin := places.origin.get():
             return origin.key_of(self)
@@ -176,14 +193,15 @@ class OutgoingCall:
         )
 
     def _has_callers_values(self) -> bool:
-        """Whether it has a key, a scope, an owner or a context, which its message lacks."""
+        """Return whether the call has a key, scope, owner or context, which its message lacks."""
         has_own = any(value is not None for value in self.own.values())
         return bool(has_own or self.submission.captured or self.submission.scope)
 
     def _begins_new_work(self) -> bool:
-        """Whether the call continues no earlier call.
+        """Return whether the call is new work, and not a retry or a follow-up of an earlier call.
 
-        A task that is not durable has no run, so only the message shows what it continues.
+        Sekali doesn't track a running task that is not durable. So only the message shows that a
+        call continues such a task.
         """
         if origin := places.origin.get():
             return origin.is_new_work
@@ -191,7 +209,11 @@ class OutgoingCall:
         return self.cause is Cause.CODE and not (self.options.get("parent_id") or any(counters))
 
     def _variant(self) -> str:
-        """What the call would lose by joining another one."""
+        """Return a text that must be equal for two ``unique`` calls to be merged.
+
+        The text describes what a merge would lose: the call's links, or its task id if somebody may
+        wait for that id.
+        """
         if self._is_awaited():
             return self.task_id
         canvas = self.message.canvas()
@@ -199,19 +221,24 @@ class OutgoingCall:
         return json.dumps(links, default=repr, skipkeys=True) if any(links) else ""
 
     def _is_awaited(self) -> bool:
-        """Whether the call is a part of a canvas whose result may be awaited.
+        """Return whether the call is a part of a canvas whose result may be awaited.
 
         Whoever has started a canvas holds the id of each part.
         """
         canvas, is_in_group = self.message.canvas(), bool(self.message.headers.get("group"))
         if canvas.get("chain") is not None or canvas.get("chord"):
             return True
-        if self.cause is Cause.LINK:  # Celery sends links in a group, or with an id given earlier
+        # A link counts as awaited only if its id was chosen in advance. Its group proves nothing,
+        # because Celery itself puts links in a group.
+        if self.cause is Cause.LINK:
             return not is_in_group and self.task_id != task_id_of(self.id)
         return is_in_group or self.cause.is_follow_up
 
     def _rank(self) -> int:
-        """The priority as Sekali counts it. On Redis, Celery starts the lowest number first."""
+        """Return the priority for the call's row, where a higher number starts first.
+
+        On Redis, Celery starts the lowest number first, so the sign is reversed.
+        """
         if not (priority := self.message.options.get("priority")):
             return 0
         url = addresses.urls_of(self.task.app)[0]

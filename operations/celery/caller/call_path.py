@@ -1,11 +1,12 @@
-"""The path of a call in its caller. It reads from top to bottom:
+"""The path of a call from ``delay()`` to its row and its message, from top to bottom.
 
 1. :func:`send` runs all of Celery's own code, with a producer that keeps the finished message.
 2. :func:`_take` decides when the call is stored: now, with its group, with the other calls of a
-   commit, or when its task ends.
-3. :func:`_store` inserts it, in the caller's transaction if there is one and the task is
+   commit, or when the calling task ends.
+3. :func:`_store` inserts the row, in the caller's transaction if there is one and the task is
    ``transactional``.
-4. After the commit it is published. If the database is away, it is sent as Celery would send it.
+4. After the commit the message is published. If the database is unavailable, the message is sent
+   without a row, as plain Celery would send it, unless the call needs its row.
 """
 
 import weakref
@@ -46,13 +47,15 @@ log = logs.get_logger(__name__)
 
 #: The option by which ``delay_on_commit()`` passes :attr:`KeptMessages.on_commit`.
 ON_COMMIT = "sekali_on_commit"
-#: The option by which it names the kind that has admitted the call, and so cannot refuse it.
+#: The option by which ``delay_on_commit()`` says that the call was already accepted, and must not
+#: be rejected now. The value is the name of the :class:`Kind` that was checked.
 ADMITTED_BY = "sekali_admitted_by"
-#: The option by which it passes ``HeldCalls.hold``, if its transaction has many such calls.
+#: The option by which ``delay_on_commit()`` passes ``HeldCalls.hold``, so that the many calls of
+#: one transaction are stored together.
 HOLD = "sekali_hold"
 _OWN_OPTIONS = ("key", "scope", "owner", ON_COMMIT, ADMITTED_BY, HOLD)
 
-#: Returns whether it has taken the call, to store it later.
+#: A function that may keep a call in order to store it later, and returns whether it has.
 Hold = Callable[[OutgoingCall], bool]
 
 
@@ -64,9 +67,9 @@ def take_own_options(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def strip_ticket(options: dict[str, Any]) -> None:
-    """Remove the ticket from the headers of a call.
+    """Remove the ticket, the header that names a call's row, from the options of a new call.
 
-    A retry inherits the headers of its task, and must not name that one's operation.
+    A retry inherits the headers of the running call, and must not name that call's row.
     """
     if OWN in (options.get("headers") or ()):
         options["headers"] = {
@@ -77,9 +80,10 @@ def strip_ticket(options: dict[str, Any]) -> None:
 def send(
     task: Any, kind: Kind, own: dict[str, Any], options: dict[str, Any], call: Callable[..., Any]
 ) -> Any:
-    """Let Celery make the message, and store it.
+    """Let Celery build the message, store the call, and return its ``AsyncResult``.
 
-    :param call: takes ``options``, and passes its ``producer`` and ``task_id`` to ``send_task()``
+    :param call: a function that takes ``options``, and passes their ``producer`` and ``task_id`` on
+        to ``send_task()``
     """
     producer = StandIn(task, kind, own, options)
     task_id = str(options.get("task_id") or task_ids.task_id_of(producer.id))
@@ -89,13 +93,14 @@ def send(
         producer.result = weakref.ref(result)
     if producer.task_id in (None, task_id):
         return result
-    earlier = task.AsyncResult(producer.task_id)  # a key or ``unique`` has led to it
+    # A key or ``unique`` has merged the call into an earlier one, so return that call's result.
+    earlier = task.AsyncResult(producer.task_id)
     earlier.ignored = result.ignored
     return earlier
 
 
 class StandIn(KeptMessages):
-    """The producer that Celery gets for one call."""
+    """Replaces kombu's producer for one call, and stores the message that Celery publishes."""
 
     def __init__(self, task: Any, kind: Kind, own: dict[str, Any], options: dict[str, Any]) -> None:
         is_drained = running.current.get() is not None and not running.is_in_worker()
@@ -104,7 +109,8 @@ class StandIn(KeptMessages):
         self._is_admitted = own.pop(ADMITTED_BY, None) == kind.name
         self._hold: Hold | None = own.pop(HOLD, None)
         self._own, self._options = own, options
-        #: The producer of a group or of beat. The pool may allow no second producer.
+        #: The producer that a group or beat has passed. Publishing reuses it, because the pool may
+        #: allow no second producer.
         self._given = options.get("producer") or options.get("publisher")
         self.task_id: str | None = None
 
@@ -119,7 +125,7 @@ class StandIn(KeptMessages):
             self._given.revive(self._given.connection)
 
     def publish(self, body: Any, **options: Any) -> None:
-        if "correlation_id" not in options:  # it is the event ``task-sent``
+        if "correlation_id" not in options:  # the event ``task-sent``, and not the task's message
             if self.is_left or (self.kind.runs_on_celery_worker and not self.is_drained):
                 self.announce(body, options, self._given)
             return
@@ -131,7 +137,9 @@ class StandIn(KeptMessages):
         )
         if queue is None:
             left_out.refuse_key(self.task.name, self._own, "it goes to several queues")
-        if queue is None or self.is_left:  # Celery repeats a callback after an error
+        # Publish as plain Celery does. ``is_left`` is already set if Celery is publishing a
+        # callback again after an error.
+        if queue is None or self.is_left:
             self.as_before(self._given)
             return
         message = Message.of(self.app, body, options, queue)
@@ -158,9 +166,12 @@ def _take(call: OutgoingCall, group: groups.Group | None, producer: Any, hold: H
             retries.take(call, run, partial(_store, [call]), producer)
             return
         if call.cause is Cause.REPLACEMENT:
-            run.reported = None, None  # the ``Ignore`` that follows ends no failure
+            # Forget the state from ``update_state()``, so that the ``Ignore`` which ``replace()``
+            # raises next is not taken for a failure.
+            run.reported = None, None
         if call.cause is Cause.REPLACEMENT and run.claim.session.in_transaction:
-            # Celery raises next, which would roll the call back.
+            # Store the replacement after the task's transaction. ``replace()`` raises ``Ignore``
+            # next, which would roll the call back.
             together = group.postponed if group else []
             if not together:
                 run.postponed.append(partial(_store, together, None, has_returned=True))
@@ -177,7 +188,7 @@ def _take(call: OutgoingCall, group: groups.Group | None, producer: Any, hold: H
 def _take_in_group(call: OutgoingCall, group: groups.Group, producer: Any) -> None:
     if not call.can_be_held():
         group.check_backend()
-        _store_group(group, producer)  # the calls keep their order
+        _store_group(group, producer)  # store the held calls first, to keep the order
         _store([call], producer)
     elif group.hold(call):
         group.check_backend()
@@ -191,7 +202,11 @@ def store_in_transaction(calls: Sequence[OutgoingCall]) -> None:
 
 @contextmanager
 def as_group(producer: Any, *, is_lazy: bool) -> Iterator[groups.Group]:
-    """Store the calls of this block together, also after an error: Celery would have sent them."""
+    """Collect the calls of this block, and store them together at its end.
+
+    The calls are stored even if the block raises, because plain Celery would already have sent
+    them.
+    """
     if outer := groups.current():
         yield outer
         return
@@ -209,7 +224,8 @@ def _store_group(group: groups.Group, producer: Any) -> None:
             blocking.query(partial(after_commit.publish, stored, producer))
         if calls:
             broker = calls[0].task.app.producer_pool.connections.connection
-            # As ``send_task()`` does, which may have returned by now.
+            # Convert the broker's errors to kombu's. ``send_task()`` usually does that, but may
+            # have returned by now.
             with broker._reraise_as_library_errors():
                 blocking.query(partial(_store, calls, producer))
 
@@ -227,7 +243,10 @@ def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool =
 
 
 def _store_separately(calls: Sequence[OutgoingCall], producer: Any) -> None:
-    """Store and publish calls on a separate connection, unless they would wait for their caller."""
+    """Store and publish calls on a separate connection, outside the caller's transaction.
+
+    If the INSERT would have to wait for that transaction, log a warning and store them inside it.
+    """
     try:
         with database.second_connection():
             _store_on_connection(calls, producer, block=separate.without_waiting)
@@ -246,15 +265,19 @@ def _store_on_connection(
 ) -> None:
     """Do the work of :func:`_store` on the thread's default connection."""
     if database.is_doomed():
-        # An error here would hide the one that has broken the transaction.
+        # The transaction can only roll back, so drop and log the calls. Raising an error here would
+        # hide the error that has broken the transaction.
         doomed = [(call.task.name, call.task_id) for call in calls]
         rollbacks.note_doomed(connections[DEFAULT_DB_ALIAS], doomed)
         return
-    uncommitted.pack_if_many(calls)  # outside the deadline of the INSERT
+    # Compress a long loop's earlier calls first, so that this doesn't count against the INSERT's
+    # deadline.
+    uncommitted.pack_if_many(calls)
 
     def insert() -> list[OutgoingCall]:
         """Insert the calls, and return those that can be published now."""
-        # Django has no hook for a commit that the project makes by hand.
+        # With autocommit off and outside ``atomic()``, leave publishing to the dispatcher. Django
+        # has no ``on_commit`` for a commit that the project makes by hand.
         db = connections[DEFAULT_DB_ALIAS]
         is_atomic, is_committed = db.in_atomic_block, database.commits_at_once(db)
         inserting.insert(calls, can_send=is_atomic or is_committed, block=block)
@@ -295,7 +318,8 @@ def _has_work_after_commit(call: OutgoingCall) -> bool:
 def _add_hooks(db: Any, calls: Sequence[OutgoingCall], new: list[OutgoingCall]) -> None:
     """Arrange that the ``new`` calls are published after the commit, and a rollback is logged.
 
-    A call gets at most one hook, because Django reads them all when a savepoint rolls back.
+    A call gets at most one ``on_commit`` callback, because Django goes through all callbacks
+    whenever a savepoint rolls back.
     """
     if calls[0].kept.on_commit:
         for call in new:
@@ -303,7 +327,7 @@ def _add_hooks(db: Any, calls: Sequence[OutgoingCall], new: list[OutgoingCall]) 
             call.kept.on_commit(Uncommitted([call]))
         return
     watched = [(call.task.name, call.task_id) for call in calls if call.is_plain_delay]
-    if is_in_test_case(db):  # it always rolls back
+    if is_in_test_case(db):  # a ``TestCase`` always rolls back, so don't log that
         watched = []
     if new or watched:
         rollbacks.watch(db, Uncommitted(new, watched))

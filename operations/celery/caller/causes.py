@@ -1,4 +1,8 @@
-"""Why a call is made. Celery does not say so, but its options and the running task show it."""
+"""Works out why a call is made, from its options and the running task, since Celery doesn't say.
+
+A *follow-up* is a call that Celery makes when another task ends: a link, a chord's body or a
+replacement.
+"""
 
 import hashlib
 from collections.abc import Mapping
@@ -13,16 +17,16 @@ class Cause(Enum):
     CODE = auto()
     #: The running task has called ``retry()``.
     RETRY = auto()
-    #: Celery calls it because another task has ended: a link, an errback, or the rest of a chain.
+    #: Celery makes the call because another task has ended: a link, an errback, or a chain's rest.
     LINK = auto()
-    #: It is the body of a chord.
+    #: The call is the body of a chord.
     BODY = auto()
-    #: It takes the place of the running task.
+    #: The call takes the place of the running task, which has called ``replace()``.
     REPLACEMENT = auto()
 
     @property
     def is_follow_up(self) -> bool:
-        """Whether it follows a task that has ended, so that nobody could handle its error."""
+        """Whether the call follows an ended task, so no code could catch an error in sending."""
         return self not in (Cause.CODE, Cause.RETRY)
 
 
@@ -46,9 +50,10 @@ def cause_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> Cause:
 
 
 def key_of_follow_up(run: running.Run, kind: str) -> str:
-    """Return the key of the running task's next follow-up of this kind.
+    """Return the idempotency key for the running call's next follow-up of the task ``kind``.
 
-    The key stays the same after a lost worker, and changes after a retry or a replay.
+    The key stays the same if the call runs again after a lost worker, so the follow-up is stored
+    once. The key changes after a retry or a replay.
     """
     claim = run.claim
     run.follow_ups[kind] += 1
@@ -57,7 +62,10 @@ def key_of_follow_up(run: running.Run, kind: str) -> str:
 
 
 def key_at(call_id: str, replays: int, retries: int | None, number: int) -> str:
-    """Return the key of a call's follow-up, which has this number among those of its kind."""
+    """Return the idempotency key of a call's follow-up.
+
+    :param number: the follow-up's position among the call's follow-ups of the same task
+    """
     place = replays, retries, number
     return f"{call_id}:{hashlib.sha256(repr(place).encode()).hexdigest()[:12]}"
 

@@ -1,7 +1,8 @@
-"""The one way in which a caller writes to the database: its connection, and its deadline.
+"""Chooses the connection and the deadline for every write of a process that calls a task.
 
-The connection is the caller's wherever that can take a call, so that the call commits with the
-caller's changes. Celery uses no database, so its callers may have left it in any state.
+The caller's own connection is used wherever it can insert a call, so that the call commits with the
+caller's changes. Plain Celery uses no database, so existing code may call ``delay()`` with that
+connection in any state, such as read-only or broken.
 """
 
 import threading
@@ -34,24 +35,28 @@ from sekali.conf import conf
 
 T = TypeVar("T")
 
-#: The seconds for which a caller waits for a response, and for which callers then don't ask.
+#: A caller waits ``PATIENCE`` seconds for the database to respond. After such a timeout, callers
+#: treat the database as unavailable for ``PAUSE`` seconds.
 PATIENCE, PAUSE = 3.0, 10.0
 
 _breakers: WeakKeyDictionary[Any, Breaker] = WeakKeyDictionary()
-#: For callers that hold one connection and need another. A full pool may stop only them.
+#: Separate circuit breakers for callers that hold one connection and need a second. A full pool may
+#: block only those callers.
 _second_breakers: WeakKeyDictionary[Any, Breaker] = WeakKeyDictionary()
 _is_on_second = ContextVar("is_on_second_connection", default=False)
-#: The hosts and ports at which PostgreSQL itself responds.
+#: The hosts and ports that are known to be PostgreSQL itself, and not a pooler such as PgBouncer.
 _without_pooler: set[tuple[bytes, bytes]] = set()
 
-#: The caller may have made its transaction read-only, or changed its role or its search path.
+#: An SQL condition: the transaction can insert a call. The caller may have made the transaction
+#: read-only, or changed its role or its search path.
 _MAY_INSERT = """
 current_setting('transaction_read_only') = 'off'
     AND has_table_privilege(to_regclass('operations_operation'), 'INSERT')
 """
 _CANNOT_INSERT = "Sekali stores this call on another connection"
-#: Only an error keeps PostgreSQL from running the statement behind these three. The savepoint ends
-#: before that statement, so it uses up no transaction id.
+#: A prefix for a statement, which raises an error unless the transaction can insert a call. Only an
+#: error keeps PostgreSQL from running the rest of the query. The savepoint is released before the
+#: real statement, so it uses up no transaction id.
 _STOP_UNLESS_MAY_INSERT = f"""SAVEPOINT sekali;
 SELECT (CASE WHEN {_MAY_INSERT} THEN '1' ELSE '{_CANNOT_INSERT}' END)::int;
 RELEASE SAVEPOINT sekali;
@@ -68,23 +73,26 @@ def write(
     is_checked: bool = False,
     is_insert: bool = False,
 ) -> T:
-    """Run the statements in the caller's transaction if it can take them, and otherwise at once.
+    """Run the statements in the caller's transaction if possible, and otherwise in autocommit.
 
     An error that ends the caller's transaction is raised as it is, since more than a call is lost.
 
     :param statements: must be safe to run twice
-    :param in_outage: is called instead of raising. The statements may have committed all the same
-    :param needs_row: wait longer, because the caller has no other way. Another transaction may
-        hold its key, for example
-    :param is_checked: :func:`transaction_takes_calls` has just said yes
-    :param is_insert: the statements store calls, as they do again and again in a loop
+    :param in_outage: gives the result if the database is unavailable. The statements may have
+        committed all the same
+    :param needs_row: wait longer, because the caller cannot go on without the write. Another
+        transaction may have locked the call's idempotency key, for example
+    :param is_checked: :func:`transaction_takes_calls` has just returned True
+    :param is_insert: the statements store calls, so a loop may save the round trip of the check
     """
     db = _default()
     if _is_doomed(db):
         return in_outage(DatabaseUnavailable("The caller's transaction has failed."))
     try:
         if is_checked:
-            with deadline.unless_busy(PATIENCE):  # giving up would end the transaction
+            # Keep waiting if the database is only busy, because giving up would end the caller's
+            # transaction.
+            with deadline.unless_busy(PATIENCE):
                 return statements()
         if is_in_transaction(db):
             with suppress(_CannotInsert), deadline.unless_busy(PATIENCE):
@@ -107,9 +115,10 @@ def _checked(statements: Callable[[], T]) -> T:
 
 
 def _check_and_insert(db: Any, statements: Callable[[], T]) -> T:
-    """Like :func:`_checked`, but a loop sends the check in the round trip of its first statement.
+    """Check that the transaction can insert a call, and run the statements.
 
-    A check that fails there leaves an error in PostgreSQL's log. So that is done only after the
+    In a loop, the check is sent together with the first statement, to save a round trip. A check
+    that fails there leaves an error in PostgreSQL's log. So the two are combined only after the
     check has passed several times in a row.
     """
     memory = many_calls.memory_of(db)
@@ -124,7 +133,11 @@ def _check_and_insert(db: Any, statements: Callable[[], T]) -> T:
 
 
 def _can_check_on_the_way(db: Any) -> bool:
-    """A pipeline takes one statement at a time, and the tests of a class share a transaction."""
+    """Return whether the check of the transaction can be sent together with a statement.
+
+    Psycopg's pipeline mode rules that out, because it takes one statement at a time. So does a
+    ``TestCase``, whose tests share one transaction and would look like a loop.
+    """
     if not db.in_atomic_block or hasattr(db, "is_sekalis") or _is_unusable(db):
         return False
     return not (db.connection.pgconn.pipeline_status or is_in_test_case(db))
@@ -144,7 +157,9 @@ class _CheckOnTheWay:
         self.has_checked = True
         cursor = context["cursor"].cursor
         if many or not (isinstance(cursor, ClientCursor) and isinstance(sql, str)):
-            return _checked(run)  # ``server_side_binding`` allows one statement at a time
+            # Check in a query of its own. ``server_side_binding`` allows only one statement at a
+            # time.
+            return _checked(run)
         try:
             result = execute(_STOP_UNLESS_MAY_INSERT + sql, values, many, context)
         except DataError as error:
@@ -172,7 +187,8 @@ def second_connection() -> Iterator[None]:
 def _outside_transaction(statements: Callable[[], T]) -> T:
     """Run the statements in autocommit mode, on a separate connection if necessary.
 
-    An error does no harm here, so they are tried without checking privileges first.
+    The statements are tried without checking privileges first, since an error breaks no
+    transaction.
     """
     db = _default()
     if not (is_in_transaction(db) or _is_unusable(db)):
@@ -180,7 +196,9 @@ def _outside_transaction(statements: Callable[[], T]) -> T:
             try:
                 if persistently(_connect_to_write):
                     return persistently(statements)
-            except ProgrammingError:  # the session has another role or search path, for example
+            # Go on with a separate connection. The caller may have changed this one's role or
+            # search path.
+            except ProgrammingError:
                 left_out.require_tables()
     with forks.separate_connection():
         if not persistently(_connect_to_write):
@@ -192,9 +210,10 @@ def _outside_transaction(statements: Callable[[], T]) -> T:
 
 
 def _connect_to_write() -> bool:
-    """Connect unless the connection is alive, and return False if its session is read-only.
+    """Connect unless the connection is alive, and return False if the connection is read-only.
 
-    So a server that is down fails before anything is sent, and leaves no doubt about a call.
+    Connecting first makes a server that is down fail before an INSERT is sent. The caller then
+    knows for certain that the call is not stored.
     """
     db = _default()
     if db.connection is not None and not is_alive(db.connection):
@@ -232,22 +251,23 @@ def _bounded(app: Any, *, needs_row: bool, is_second: bool) -> Iterator[None]:
 def _workers_own() -> AbstractContextManager[object]:
     """Return a context in which a running task writes on Sekali's own connection.
 
-    Celery closes the project's connection after each task, and a new one is expensive. But where
-    connections are scarce, a task that has one must not need a second.
+    Celery closes the project's connection after each task, and a new one is expensive. But if the
+    server has few free connections and the task has already connected, the task's connection is
+    used, so that it needs no second one.
     """
     has_its_share = own_connection.server.is_nearly_full and _default().connection is not None
     return nullcontext() if has_its_share else running.own_connection()
 
 
 def transaction_takes_calls() -> bool:
-    """Whether the caller is in an ``atomic()`` block with which a call would commit."""
+    """Return whether the caller is in an ``atomic()`` block with which a call would commit."""
     with suppress(DatabaseUnavailable):
         return _default().in_atomic_block and not is_doomed() and _may_insert()
     return False
 
 
 def _may_insert() -> bool:
-    """Whether the caller's transaction can insert a call.
+    """Return whether the caller's transaction can insert a call.
 
     The server is asked, because a failed INSERT would end that transaction.
     """
@@ -257,7 +277,8 @@ def _may_insert() -> bool:
         return True
 
     def ask() -> bool:
-        # Past Django's log of queries, which the project's tests may count.
+        # Use psycopg's cursor to bypass Django's query log, since the project's tests may count
+        # queries.
         with db.wrap_database_errors, db.cursor() as cursor:
             cursor.cursor.execute(f"SELECT {_MAY_INSERT}")
             return tuple(cursor.fetchone()) == (True,)
@@ -291,7 +312,7 @@ def read_if_permitted(sql: str, parameters: dict[str, Any]) -> dict[str, Any] | 
 
 
 def is_doomed() -> bool:
-    """Whether the caller is in a transaction, or a savepoint, that can only be rolled back."""
+    """Return whether the caller's transaction, or savepoint, can only be rolled back."""
     return _is_doomed(_default())
 
 
@@ -308,13 +329,13 @@ def commits_at_once(db: Any) -> bool:
 
 
 def transaction_key() -> object:
-    """A value that is equal for calls that commit or roll back together."""
+    """Return a value that is equal for calls that commit or roll back together."""
     db = _default()
     return threading.get_ident(), db.in_atomic_block, *db.savepoint_ids
 
 
 def is_in_transaction(db: Any) -> bool:
-    """Whether the caller is in a transaction, even one begun in SQL and unknown to Django."""
+    """Return whether the caller is in a transaction, even one that was begun in raw SQL."""
     raw = db.connection
     begun = TransactionStatus.INTRANS, TransactionStatus.INERROR
     has_begun = raw is not None and raw.pgconn.transaction_status in begun
@@ -322,7 +343,7 @@ def is_in_transaction(db: Any) -> bool:
 
 
 def _is_unusable(db: Any) -> bool:
-    """Whether the connection is broken, inherited by this fork, or busy with a COPY or stream."""
+    """Return whether the connection is broken, inherited by a fork, or in a COPY or stream."""
     if db.connection is None:
         return bool(db.in_atomic_block and db.needs_rollback) or forks.is_inherited(db)
     session = db.connection.pgconn

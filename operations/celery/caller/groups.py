@@ -1,7 +1,8 @@
 """Holds back the calls of a group while Celery makes them, so that one statement stores them all.
 
-Celery starts the first members of a generator while it is still producing the others, and the
-generator may rely on that. So the calls of a slow one are not held for long.
+A group may be made from a generator. Celery then starts the first members while the generator is
+still producing the others, and the generator may rely on that. So the calls of a slow generator are
+stored early, by a timer thread if necessary.
 """
 
 import threading
@@ -25,7 +26,7 @@ T = TypeVar("T")
 
 #: The most calls, and about the most bytes of their bodies, that are held at once.
 MOST_CALLS, MOST_BYTES = 1_000, 4_000_000
-#: A generator is slow if it takes so many seconds for one member.
+#: A generator that takes longer than these seconds for one member has its calls stored at once.
 SLOW = 0.5
 #: The seconds after which a generator's calls are sent even if it never continues.
 LONGEST_HOLD = 2.0
@@ -33,7 +34,8 @@ LONGEST_HOLD = 2.0
 
 class Group:
     def __init__(self, *, is_lazy: bool) -> None:
-        #: Calls in another transaction do not belong to it. None once it has ended.
+        #: Identifies the transaction in which the group began, since calls in another transaction
+        #: do not belong to the group. None once the group has ended.
         self.transaction: object = database.transaction_key()
         self._is_lazy, self._added_at = is_lazy, time.monotonic()
         self._held: list[OutgoingCall] = []
@@ -45,7 +47,7 @@ class Group:
         #: How many of the held calls the timer has stored.
         self._stored = 0
         self.answers: dict[tuple[Any, ...], Any] = {}
-        #: The result backend of a chord in this group, until :meth:`check_backend` has asked it.
+        #: The result backend of a chord in this group, until :meth:`check_backend` has checked it.
         self.backend_of_chord: Any = None
         #: The error that :meth:`check_backend` has raised.
         self.refusal: Exception | None = None
@@ -57,15 +59,19 @@ class Group:
             yield
         finally:
             _current.reset(token)
-            self.transaction = None  # a copy of the context may outlive this block
+            # Mark the group as ended, because a copy of the context may still refer to it.
+            self.transaction = None
 
     def hold(self, call: OutgoingCall) -> bool:
         """Add the call, and return whether it is time to store what is held."""
         self._held.append(call)
         self._bytes += len(call.message.body)
         if call.cause.is_follow_up:
-            return False  # all or none: after a lost worker, the rest would get another group id
-        # A chord has read the start of its header before this group began, at an unknown pace.
+            # Store the calls that follow a task all together. If the worker were lost after storing
+            # some, the rest would get another group id.
+            return False
+        # Treat the first member of a possible chord as slow. Celery has read the start of the
+        # chord's generator before this group began, so the time that it took is unknown.
         may_begin_chord = not self._has_begun and any(map(call.options.get, ("chord", "chain")))
         is_slow = self._is_lazy and (may_begin_chord or time.monotonic() - self._added_at > SLOW)
         self._has_begun, self._added_at = True, time.monotonic()
@@ -78,9 +84,10 @@ class Group:
         return False
 
     def check_backend(self) -> None:
-        """Raise before the first parts of a chord are stored, if its backend refuses writes.
+        """Raise before the first parts of a chord are stored, if its result backend rejects writes.
 
-        Celery writes there only before the last part, when it is too late to drop them.
+        Celery first writes to the backend just before the last part, when it is too late to drop
+        the earlier parts.
         """
         backend, self.backend_of_chord = self.backend_of_chord, None
         if backend is None:
@@ -102,7 +109,7 @@ class Group:
 
     @contextmanager
     def releasing(self) -> Iterator[tuple[list[OutgoingCall], list[OutgoingCall]]]:
-        """Give up the held calls: those that the timer has stored, and the others."""
+        """Stop the timer, and hand over the held calls as two lists: stored, and not yet stored."""
         if timer := self._timer:
             self._timer = None
             timer.cancel()
@@ -111,7 +118,8 @@ class Group:
         stored, calls = self._held[: self._stored], self._held[self._stored :]
         self._held, self._stored, self._bytes = [], 0, 0
         yield stored, calls
-        self._added_at = time.monotonic()  # the time to store them is not the generator's
+        # Restart the clock, so that the time for storing doesn't make the generator look slow.
+        self._added_at = time.monotonic()
 
     def _send_overdue(self) -> None:
         """Store and publish the held calls on the timer's thread.
@@ -139,9 +147,10 @@ class Group:
 
 
 def _publish_on_new_connection(calls: list[OutgoingCall]) -> None:
-    """Publish stored calls without the caller's connections, which belong to its thread.
+    """Publish stored calls from the timer's thread, on a new connection to the broker.
 
-    The caller later subscribes to their results, and publishes the calls that have failed here.
+    The caller's connections belong to the caller's thread. The caller later subscribes to the
+    results, and publishes the calls that have failed here.
     """
     try:
         for app, same in groupby(calls, lambda call: call.task.app):
@@ -170,7 +179,10 @@ def current() -> Group | None:
 
 
 def once(question: Callable[..., T], *about: Any) -> T:
-    """Ask about the configuration only once for a whole group. Celery is slow to read it."""
+    """Return ``question(*about)``, cached while the current group is being sent.
+
+    This is for functions that read Celery's configuration, which is slow.
+    """
     group, key = _current.get(), (question, *about)
     answers: dict[Any, T] = group.answers if group and group.transaction else {}
     if key not in answers:

@@ -1,8 +1,9 @@
 """Holds back the calls of many ``delay_on_commit()``, so that one statement stores them all.
 
-They are made one after the other just before the commit, and the project's routers and signal
-receivers run in between. Those find the rows as usual, because any statement on the connection
-first stores what is held. The same rule keeps the order with calls that cannot be held.
+The calls are made one after the other just before the commit, and the project's routers and signal
+receivers run in between. Such code finds the earlier calls' rows as usual, because any statement on
+the connection first stores the held calls. The same rule keeps the order with calls that cannot be
+held.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -30,7 +31,8 @@ class HeldCalls:
         self._db, self._store = db, store
         self._calls: list[OutgoingCall] = []
         self._bytes = 0
-        #: The error by which held calls were lost. Celery hides it if a signal's receiver gets it.
+        #: The error that kept held calls from being stored. :meth:`stored_at_end` raises it again,
+        #: because Celery swallows an error that occurs inside a signal receiver.
         self._error: BaseException | None = None
 
     def count(self) -> int:
@@ -38,7 +40,10 @@ class HeldCalls:
 
     @contextmanager
     def stored_at_end(self) -> Iterator[None]:
-        """After any error other than a refusal, the transaction must not commit."""
+        """Store the held calls at the end of the block, even if the block's last call is rejected.
+
+        After any other error the held calls are dropped, so the transaction must not commit.
+        """
         try:
             yield
         except (NotAccepting, QuotaUsedUp):
@@ -52,7 +57,7 @@ class HeldCalls:
                 raise self._error
 
     def hold(self, call: OutgoingCall) -> bool:
-        """Take the call, unless its INSERT may refuse it or lead to another call."""
+        """Hold the call and return True, unless storing the call may reject or merge it."""
         if call.submission.can_be_refused or not call.submission.is_plain:
             return False
         if not self._calls:
@@ -84,7 +89,10 @@ class HeldCalls:
             raise
 
     def _store_together(self, calls: list[OutgoingCall]) -> bool:
-        """Return False if none is stored. Only single calls show whose error that is."""
+        """Store the calls in one savepoint. Return False if that has failed, and none is stored.
+
+        The caller then stores them one by one, which shows which call has caused the error.
+        """
         try:
             with transaction.atomic():
                 self._store(calls)
@@ -95,7 +103,10 @@ class HeldCalls:
         return True
 
     def _store_alone(self, call: OutgoingCall) -> None:
-        """Store the call, or raise its error after the commit, at its place among the hooks."""
+        """Store one call.
+
+        If that fails, the call's ``on_commit`` callback raises the error later.
+        """
         on_commit = call.kept.on_commit
         assert on_commit is not None
         try:

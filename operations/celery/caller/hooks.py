@@ -1,6 +1,7 @@
-"""What Celery does without a hook: groups, retries, progress, ``delay_on_commit()`` and others.
+"""Wraps the methods of Celery and Django for which they offer no signal or extension point.
 
-Each wrapper of a public method calls the original, and leaves other applications as they are.
+Examples are groups, retries, progress, ``delay_on_commit()`` and commits. Each wrapper of a public
+method calls the original, and changes nothing for applications that are not durable.
 """
 
 from collections.abc import Callable
@@ -50,7 +51,7 @@ def install() -> None:
 
 @cache
 def install_for_attempts() -> None:
-    """Add the hooks that only a process which runs tasks needs."""
+    """Wrap the further methods that only a process which runs tasks needs."""
     from celery.app.trace import TraceInfo  # noqa: PLC0415  (it imports Celery's worker)
 
     wrap(Backend, "mark_as_failure", outcomes.mark_as_failure)
@@ -78,16 +79,23 @@ def _apply_group(original: Callable[[], Any], members: Any, _args: Any, options:
         try:
             return original()
         except Exception as error:
-            # Celery would have sent nothing, so the caller may send the whole group again.
+            # If the broker or the result backend is down, drop the held calls. Plain Celery would
+            # have sent nothing, so the caller may send the whole group again.
             if is_outermost and _is_outage(members.app.backend, error, is_lazy=is_lazy):
                 held.drop()
             if held.refusal and error.__cause__ is held.refusal:
-                raise held.refusal from None  # kombu has wrapped it as an error of the broker
+                # Raise the result backend's own error, which kombu has wrapped as an error of the
+                # broker.
+                raise held.refusal from None
             raise
 
 
 def _is_outage(backend: Any, error: Exception, *, is_lazy: bool) -> bool:
-    """Whether a server of Celery has failed. A generator may raise such an error by itself."""
+    """Return whether the error means that the broker or the result backend is unavailable.
+
+    A group's generator may raise a connection error of its own. So with a generator, a check of the
+    result backend must fail too.
+    """
     if not report.is_unreachable(backend, error):
         return False
     if is_lazy:
@@ -103,14 +111,20 @@ def _forget(original: Callable[[], Any], result: Any, _args: Any, _options: Any)
 
 
 def _wait(original: Callable[[], Any], _backend: Any, args: Any, options: Any) -> Any:
-    """Every ``get()`` that has to wait comes here, and passes its time-out by name."""
+    """Before waiting for a result, check that the caller's transaction doesn't hold back the call.
+
+    Every ``get()`` that has to wait comes here, and passes ``timeout`` by name.
+    """
     if len(args) == 1:
         waiting.check(args[0], options.get("timeout"))
     return original()
 
 
 def _update_state(original: Callable[[], Any], task: Any, args: Any, options: Any) -> Any:
-    """Show the state as the call's progress. The heartbeat stores only the latest report."""
+    """Show ``update_state()`` as the call's progress.
+
+    The heartbeat stores only the latest state.
+    """
     given = dict(zip(("task_id", "state", "meta"), args, strict=False)) | options
     if running.current.get() and (run := running.run_of(given.get("task_id") or task.request.id)):
         run.report(given.get("state"), given.get("meta"))

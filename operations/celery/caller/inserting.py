@@ -18,7 +18,8 @@ from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
 _TASK_ID = "SELECT payload #>> '{celery,id}' AS id FROM operations_operation WHERE id = %(id)s"
-#: ``datetime.max`` may stand for "never". Another clock must not carry it past the last year.
+#: The cap for ``eta`` and ``expires``. A project may pass ``datetime.max`` for "never", which would
+#: overflow the year 9999 if the database's clock were ahead.
 _LATEST = datetime(9999, 1, 1, tzinfo=UTC)
 
 Block = Callable[[], AbstractContextManager[object]]
@@ -27,10 +28,10 @@ Block = Callable[[], AbstractContextManager[object]]
 def insert(calls: Sequence[OutgoingCall], *, can_send: bool, block: Block = nullcontext) -> None:
     """Store the calls, and set each one's ``task_id`` and, if it is to be published, ``ticket``.
 
-    It can be repeated after any error.
+    This function is safe to call again after any error.
 
-    :param can_send: otherwise all are left to the dispatcher
-    :param block: surrounds each try
+    :param can_send: whether the caller can publish. If not, the dispatcher publishes all the calls
+    :param block: returns a context manager in which each try runs
     """
     try:
         with block():
@@ -39,7 +40,9 @@ def insert(calls: Sequence[OutgoingCall], *, can_send: bool, block: Block = null
         if "operations_operation_pkey" not in str(error):
             raise
         with block():
-            _insert_missing(calls, can_send)  # an earlier try has committed only now
+            # An earlier try, whose response was lost, has committed only now. This try finds its
+            # rows.
+            _insert_missing(calls, can_send)
 
 
 def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
@@ -52,7 +55,8 @@ def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
         app, queue = call.task.app, call.submission.queue
         call.submission.send = queue is not None and app in reachable and queue not in paused[app]
         call.publish_by, call.may_be_stored = publish_by, True
-        call.is_new, call.ticket = False, None  # an earlier try may have rolled back
+        # Reset what an earlier try has noted on the call, since that try may have rolled back.
+        call.is_new, call.ticket = False, None
     try:
         if not (all(call.submission.is_plain for call in calls) and _insert_plain(calls)):
             with transaction.atomic() if len(calls) > 1 else nullcontext():
@@ -66,7 +70,7 @@ def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
 
 
 def _is_refusal(error: BaseException) -> bool:
-    """Whether the server has said that it stores nothing, which leaves no doubt about a call."""
+    """Return whether the error proves that nothing was stored, unlike a lost connection."""
     if isinstance(error, DatabaseUnavailable) and error.__cause__:
         error = error.__cause__
     return is_read_only(error) or not (is_outage(error) or isinstance(error, IntegrityError))
@@ -93,7 +97,10 @@ def _insert_plain(calls: Sequence[OutgoingCall]) -> bool:
 
 
 def _durations(call: OutgoingCall) -> tuple[timedelta | None, timedelta | None]:
-    """Return the time until ``eta`` and ``expires``. The database may have another clock."""
+    """Return the time from now until ``eta`` and until ``expires``.
+
+    The row gets durations and not times, because the database's clock may differ from this one.
+    """
     now, message, app = datetime.now(UTC), call.message, call.task.app
     eta, expires = message.time("eta", app), message.time("expires", app)
     return (
@@ -105,17 +112,19 @@ def _durations(call: OutgoingCall) -> tuple[timedelta | None, timedelta | None]:
 def _submit(call: OutgoingCall) -> None:
     submission = call.submission
     submission.run_after, submission.expires = delay, expires = _durations(call)
-    if delay and expires:  # here it counts from the start
+    if delay and expires:  # ``Submission.expires`` counts from the end of the delay
         submission.expires = (expires - max(delay, timedelta(0))) or timedelta.resolution
     data = submission.sent or {}
-    # No limit applies to its size, since the broker would have taken the message.
+    # Bypass the size limit for payloads, because the broker would have accepted the message.
     submission.input = Input(data, json.dumps(data), "", data)
     try:
         row = submission.accept(lambda: None).operation
     except KeyReused as error:
         if call.has_own_key:
             raise
-        row = error.operation  # an earlier attempt has sent it, with the result that it had
+        # Sekali's own key is known with other arguments: an earlier attempt of the calling task has
+        # sent this call, with that attempt's result. Use the existing row.
+        row = error.operation
     except IntegrityError as error:
         if "(owner_id)=" not in str(error):
             raise

@@ -1,4 +1,4 @@
-"""What Celery would have done at the broker for one call, kept until the call's fate is known."""
+"""Keeps what Celery would have sent for one call, until the call commits or is left to Celery."""
 
 import weakref
 from collections.abc import Callable
@@ -20,8 +20,8 @@ class KeptMessages:
     """The subscription to a call's result, its message, and its events.
 
     :param is_drained: ``testing.drain()`` is running the caller, and will run this call too
-    :param on_commit: if ``delay_on_commit()`` makes the call, this takes what must follow the
-        commit. It then runs at that call's place among Django's hooks
+    :param on_commit: for a call from ``delay_on_commit()``, registers a function to run after the
+        commit, at that call's place among Django's ``on_commit`` callbacks
     """
 
     def __init__(
@@ -29,19 +29,19 @@ class KeptMessages:
     ) -> None:
         self.app, self.is_drained, self.on_commit = app, is_drained, on_commit
         self.backend = app.backend
-        #: Subscribes to the result. It takes a producer.
+        #: The postponed subscription to the call's result, as a function that takes a producer.
         self.subscription: Callable[[Any], object] | None = None
         self.message: Publication | None = None
         self.events: list[Publication] = []
-        #: What the call has returned, once it has.
+        #: A weak reference to the call's ``AsyncResult``; None until ``send_task()`` has returned.
         self.result: weakref.ref[Any] | None = None
         self.is_committed = False
-        #: The call is left to Celery.
+        #: Whether the call is published as plain Celery would do it, instead of being stored.
         self.is_left = False
         _postpone_subscriptions(self.backend)
 
     def must_subscribe(self) -> bool:
-        """Whether the subscription to the result is still needed.
+        """Return whether the subscription to the result is still needed.
 
         Celery unsubscribes when the result is freed, which may have happened by now.
         """
@@ -49,7 +49,7 @@ class KeptMessages:
         return bool(self.subscription) and (not is_freed or isinstance(self.backend, RPCBackend))
 
     def for_publishing(self) -> "KeptMessages":
-        """Return a copy with only what is left to do for a stored call that has returned."""
+        """Return a copy with only the events and the subscription, for a call that is stored."""
         copy = KeptMessages(self.app, self.is_drained, None)
         copy.backend, copy.events = self.backend, self.events
         if self.must_subscribe():
@@ -70,10 +70,16 @@ class KeptMessages:
             self.events.append((event, options))
         elif self.is_left or not publishing.breaker_of(self.app).is_open:
             with self.app.producer_or_acquire(producer) as acquired:
-                acquired.publish(event, **options)  # after an error, Celery keeps the event
+                # An error may propagate from here, because Celery then keeps the event.
+                acquired.publish(event, **options)
 
     def as_before(self, producer: Any, headers: dict[str, Any] | None = None) -> None:
-        """Publish as Celery does, with its retries and its errors, and with these headers too."""
+        """Publish the call as plain Celery does, with Celery's retries and errors.
+
+        A call from ``delay_on_commit()`` is published only after the commit.
+
+        :param headers: are added to the message's headers
+        """
         if on_commit := self.on_commit:
             self.on_commit = None
             on_commit(partial(self.as_before, None, headers))
@@ -90,9 +96,10 @@ class KeptMessages:
 
 
 def _postpone_subscriptions(backend: Any) -> None:
-    """Make the backend leave its subscription to a result to the :class:`KeptMessages`.
+    """Patch the result backend, so that :class:`KeptMessages` can subscribe to a result later.
 
-    Celery subscribes to the result first. If that fails, the call must still be stored.
+    Celery subscribes before it publishes. An outage of the backend would then keep the call from
+    being stored.
     """
     subscribes = type(backend).on_task_call is not Backend.on_task_call
     if subscribes and "on_task_call" not in vars(backend):

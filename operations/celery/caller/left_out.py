@@ -1,4 +1,4 @@
-"""The calls of durable tasks that are left to Celery, and so are not durable."""
+"""Decides and reports when a durable task's call is not stored, but left to plain Celery."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -15,13 +15,14 @@ from operations.observability import logs
 
 log = logs.get_logger(__name__)
 
-#: Celery's own tasks that call another one in a loop.
+#: Celery's built-in tasks that call another task in a loop, and the methods that send them.
 LOOPS = {"celery.map": "map()", "celery.starmap": "starmap() or chunks()"}
 
 is_accounted_for: ContextVar[bool] = ContextVar("is_accounted_for", default=False)
 _migrated: set[str] = set()
 
-#: The caller may have changed its search path.
+#: Returns a row if Sekali's tables are migrated. It also finds the table outside the search path,
+#: which the caller may have changed.
 _IS_MIGRATED = """
 SELECT FROM pg_attribute WHERE attname = 'canvas' AND attrelid IN (
     SELECT COALESCE(to_regclass('operations_operation'), oid) FROM pg_class
@@ -31,7 +32,7 @@ SELECT FROM pg_attribute WHERE attname = 'canvas' AND attrelid IN (
 
 
 def why_without_store(app: Any) -> str:
-    """Why this process stores no calls for the project's own workers; empty if it does."""
+    """Return why this process cannot store the application's calls, or "" if it can."""
     if addresses.urls_of(app)[0].startswith("memory:"):
         return "its broker is memory://"
     if why := why_no_database():
@@ -46,7 +47,7 @@ def why_without_store(app: Any) -> str:
 
 
 def why_no_database() -> str:
-    """Why the project's settings leave calls no place to be stored; empty if they have one."""
+    """Return why the project's settings give Sekali no usable database, or "" if they do."""
     if not (apps.models_ready and apps.is_installed("operations")):
         return "Django is not set up with the app 'operations'"
     database = connections[DEFAULT_DB_ALIAS]
@@ -62,8 +63,9 @@ def why_no_database() -> str:
 def _routed_to() -> str | None:
     """Return the alias of another database in which a router puts Sekali's tables, or None.
 
-    A refusal alone proves nothing: a router for tenants refuses while a tenant is active. Nor does
-    an alias of the same database, which a project may have for its migrations.
+    It is not enough that a router forbids ``default``, since a router for tenants does so while a
+    tenant is active. Another alias of the same database doesn't count either, since a project may
+    have one for its migrations.
     """
     name, table = connection.settings_dict["NAME"], apps.get_model("operations", "Operation")
     others = [alias for alias, each in connections.settings.items() if each["NAME"] != name]

@@ -1,7 +1,7 @@
-"""What a transaction remembers of its calls, mainly so that a loop needs fewer round trips.
+"""The state that Sekali keeps for each transaction, mainly to save round trips in a loop of calls.
 
-The first ten calls of a transaction run the same statements as a single one does, because a
-project's tests may count those.
+Each of a transaction's first ten calls runs the same statements as a single call does, because a
+project's tests may count queries.
 """
 
 from dataclasses import dataclass, field
@@ -10,7 +10,7 @@ from typing import Any
 #: After so many calls, a transaction counts as a loop.
 FEW = 10
 
-#: By the name of a task, the task id of its first call and the number of its calls.
+#: Maps a task's name to the task id of its first call and the number of its calls.
 Tally = dict[str, tuple[str, int]]
 
 _ATTRIBUTE = "sekali_calls"
@@ -18,17 +18,20 @@ _ATTRIBUTE = "sekali_calls"
 
 @dataclass
 class Memory:
-    #: A ``delay()`` has been stored in it, although a savepoint may have taken that back.
+    #: Whether the transaction has stored a ``delay()``, even if a savepoint has rolled that back.
     has_calls: bool = False
     #: For how many calls in a row the transaction was able to insert a row.
     inserts: int = 0
-    #: How many calls of ``delay_on_commit()`` have asked whether they are refused.
+    #: How many calls of ``delay_on_commit()`` have checked whether they are accepted.
     questions: int = 0
-    #: By kind and owner, the latest admission and the monotonic time until which it holds.
+    #: The latest result of that check, and the monotonic time until which it may be reused, by task
+    #: and owner.
     admissions: dict[tuple[str, Any], tuple[Any, float]] = field(default_factory=dict)
-    #: How many calls of ``delay()`` it has stored since their hooks were last packed.
+    #: How many calls of ``delay()`` the transaction has stored since its calls were last
+    #: compressed; see ``packing``.
     whole_calls: int = 0
-    #: The numbers that ``rollbacks`` has given to the open savepoints, and to the latest hook.
+    #: The sequence numbers of the open savepoints, and of Sekali's latest ``on_commit`` callback.
+    #: ``rollbacks`` compares them to find what a rollback undoes.
     savepoints: dict[str, int] = field(default_factory=dict)
     last_hook: int = 0
     #: The calls that were made after the transaction had failed, and are not logged yet.
@@ -44,5 +47,9 @@ def memory_of(db: Any) -> Memory:
 
 
 def forget(db: Any) -> Memory | None:
-    """End the transaction's memory, and return it. Django lets nothing end an open ``atomic()``."""
+    """Remove and return the connection's :class:`Memory`, if it has one.
+
+    Inside ``atomic()``, keep it and return None. Django rejects ``commit()`` and ``rollback()``
+    there, so the transaction goes on.
+    """
     return None if db.in_atomic_block else vars(db).pop(_ATTRIBUTE, None)

@@ -1,4 +1,8 @@
-"""``delay_on_commit()``, whose call is stored just before the commit and published after it."""
+"""Implements ``delay_on_commit()``: the call is stored just before the commit, and sent after it.
+
+To *make* a call is to run the task's ``apply_async()``, which stores the row. A *hook* in this
+module is one of Django's ``on_commit`` callbacks.
+"""
 
 import json
 import pickle
@@ -39,7 +43,8 @@ from operations.states import acceptance, plain_calls
 
 log = logs.get_logger(__name__)
 
-#: Stands for the state of arguments that nothing can change before their call is published.
+#: Replaces the snapshot of a call's arguments if nothing can change them before the call is
+#: published.
 _FINAL = object()
 
 
@@ -52,16 +57,17 @@ def apply_async(original: Callable[[], Any], task: Any, given: Any, options: Any
     call = _CallOnCommit(task, given, options)
     if not is_in_test_case(db):
         _admit(db, call)
-    elif database.transaction_takes_calls():  # no commit will come
+    # A ``TestCase`` never commits, so store the call at once.
+    elif database.transaction_takes_calls():
         call.store()
     db.on_commit(call)
 
 
 def _admit(db: Any, call: "_CallOnCommit") -> None:
-    """Raise the call's refusal now, where its caller can catch it and go on.
+    """If the call will be rejected, raise that error now, where the caller can catch it and go on.
 
-    A call that may be refused is made at once, since only that tells. One with a known key, for
-    example, is never refused.
+    A call that may be rejected is stored at once, because only storing it decides that. For
+    example, a call with a known idempotency key is never rejected.
     """
     admission = call.ask_for_admission(many_calls.memory_of(db))
     if admission is None:
@@ -113,7 +119,7 @@ def store_calls_on_commit(db: Any) -> None:
 
 
 def _store_many(db: Any) -> None:
-    """Store the calls together, and pack each page of them as soon as it has its rows."""
+    """Store the calls together, and compress each ``packing.PAGE`` of them once they have rows."""
     hooks, start = [hook for _, hook, _ in commit_hooks(db)], 0
     held = HeldCalls(db, call_path.store_in_transaction)
     with held.stored_at_end():
@@ -126,9 +132,10 @@ def _store_many(db: Any) -> None:
 
 
 def _pack(hooks: list[Any]) -> None:
-    """Let the first of neighbouring calls publish them all. Every hook stays in Django's list.
+    """Compress neighbouring calls into the hook of the first one, which then publishes them all.
 
-    An attempt has copied that list, in case the response to its COMMIT is lost.
+    The emptied hooks stay in Django's list, because a running attempt has copied that list in case
+    the response to its COMMIT is lost.
     """
 
     def can_be_packed(hook: Any) -> bool:
@@ -141,7 +148,10 @@ def _pack(hooks: list[Any]) -> None:
 
 
 def _calls_on_commit(db: Any) -> list["_CallOnCommit"]:
-    """Return the transaction's calls. A savepoint that rolls back has removed its hooks."""
+    """Return the hooks of the transaction's ``delay_on_commit()`` calls.
+
+    Django has already removed those of a savepoint that was rolled back.
+    """
     hooks = [hook for _, hook, _ in commit_hooks(db)]
     calls = [hook for hook in hooks if isinstance(hook, _CallOnCommit)]
     for call in calls:
@@ -168,19 +178,23 @@ def _allow_time(db: Any) -> None:
         if isinstance(hook, _CallOnCommit):
             (behind if is_behind else first).extend(each.calls for each in hook.publishers())
         elif isinstance(hook, Uncommitted):
-            first.append(hook.calls)  # Celery would not have waited for any hook
+            # A plain ``delay()`` gets no extra time for the project's hooks, because Celery would
+            # not have waited for them.
+            first.append(hook.calls)
     after_commit.allow_time(first)
     after_commit.allow_time(behind, is_behind_hook=True)
 
 
 class _CallOnCommit(PublishingHook):
-    """The hook of a ``delay_on_commit()``. Its call is stored just before the commit.
+    """The ``on_commit`` callback of a ``delay_on_commit()``.
 
-    So the call commits with the transaction, and its times and arguments are those of the commit,
-    as in Celery. If the transaction cannot take it, the hook makes the call as Celery's does.
+    The call is stored just before the commit. It therefore commits with the transaction, and its
+    times and arguments are those of the commit, as in Celery. If the transaction cannot store the
+    call, this callback makes it after the commit, as Celery's callback does.
     """
 
-    # A long loop keeps one for each call, and a dictionary of attributes would double its size.
+    # Slots save memory. A long loop keeps an instance for each call, and a ``__dict__`` would
+    # double its size.
     __slots__ = (
         "_admission",
         "_captured",
@@ -203,11 +217,13 @@ class _CallOnCommit(PublishingHook):
     def __init__(self, task: Any, given: tuple[Any, ...], options: dict[str, Any]) -> None:
         super().__init__()
         self._task, self._given, self._options = task, given, options
-        # By the commit, the caller may have left its tenant, and its own task may have returned.
+        # Capture the context and the calling task now. By the commit, the caller may have left its
+        # tenant, and the calling task may have returned.
         self._context, self._parent = copy_context(), task.app.current_worker_task
         self._request = self._parent and self._parent.request
         self._captured = json.loads(chain.capture() or "{}"), chain.default_scope()
-        #: The state of the arguments with which the call was made, and their JSON.
+        #: Two snapshots of the arguments with which the call was made, from :meth:`_state` and as
+        #: JSON. None until the call is made.
         self._made_with: object = None
         self._json: object = None
         self._task_id: str | None = None
@@ -216,7 +232,8 @@ class _CallOnCommit(PublishingHook):
         #: Whether the project's code may still run, and change the arguments, before this hook.
         self.may_change = True
         self._admission: admitting.Admission | None = None
-        #: If the call was stored early, a hook that is removed when that is rolled back.
+        #: If the call was stored early, an empty hook that a rollback of the row removes from
+        #: Django's list.
         self._savepoint_mark: rollbacks.WatchedHook | None = None
 
     def ask_for_admission(self, memory: many_calls.Memory) -> admitting.Admission | None:
@@ -224,7 +241,7 @@ class _CallOnCommit(PublishingHook):
         return self._admission
 
     def will_share_quota(self, other: admitting.Admission) -> bool:
-        """Whether the call is not made yet, and has the same kind and owner."""
+        """Return whether the call is not made yet, and has the task and owner of ``other``."""
         if self._admission is None or self._made_with is not None:
             return False
         return (self._admission.kind, self._admission.owner) == (other.kind, other.owner)
@@ -242,7 +259,7 @@ class _CallOnCommit(PublishingHook):
             rollbacks.watch(db, self._savepoint_mark)
 
     def forget_if_rolled_back(self, hooks: list[Any]) -> None:
-        """Let the call be made again if a savepoint has taken its row along."""
+        """Let the call be made again if the rollback of a savepoint has removed its row."""
         if self._savepoint_mark and self._savepoint_mark not in hooks:
             self._forget()
 
@@ -251,17 +268,24 @@ class _CallOnCommit(PublishingHook):
         self._hooks = []
 
     def store(self, held: HeldCalls | None = None) -> None:
-        """Make the call. Its error waits until after the commit, unless it prevents the commit."""
+        """Make the call inside the transaction.
+
+        Most errors are kept and raised after the commit, as in Celery. A rejection, a soft time
+        limit and an error that has broken the transaction are raised at once.
+        """
         try:
             if self._is_made() or self._is_left_to_celery():
                 return
             self._apply_in_transaction(held)
         except (NotAccepting, QuotaUsedUp, SoftTimeLimitExceeded):
             self._forget()
-            raise  # the transaction can be tried again, but after its commit the call would be lost
+            # Prevent the commit. The transaction can be tried again, but after a commit the call
+            # would be lost.
+            raise
         except Exception as error:  # noqa: BLE001
             self._error = error
-        if database.is_doomed():  # Celery hides the errors of signal receivers
+        # Check even without an error, because Celery swallows the errors of signal receivers.
+        if database.is_doomed():
             why = f"The call of {self._task.name} has broken the transaction."
             raise self._error or transaction.TransactionManagementError(why)
 
@@ -278,17 +302,21 @@ class _CallOnCommit(PublishingHook):
                 acceptance.take_place(call.id, admission.seq)
 
     def ignore_changes(self) -> None:
-        """Ignore what later calls did to shared arguments. Celery sends this call first."""
+        """Take a new snapshot of the arguments, to ignore changes that making later calls caused.
+
+        Calls may share an argument, and plain Celery would have sent this call before such a
+        change.
+        """
         if self._made_with is not None:
             self._made_with = self._context.run(self._state) if self.may_change else _FINAL
 
     def can_be_packed(self) -> bool:
-        """Whether the call is stored, and will not have to be made again."""
+        """Return whether the call is stored, and will not have to be made again."""
         is_stored = self._made_with is _FINAL and self._hooks and not self._error
         return bool(is_stored) and all(map(uncommitted.can_be_packed, self._hooks))
 
     def pack_with(self, others: Sequence["_CallOnCommit"]) -> None:
-        """Take over the messages of these calls. None of them needs its arguments any more."""
+        """Compress this call and the others into this hook, and free the arguments of all."""
         calls = self, *others
         packed = Packed([hook for call in calls for hook in call.publishers()])
         for call in calls:
@@ -325,7 +353,12 @@ class _CallOnCommit(PublishingHook):
             yield from () if isinstance(hook.calls, packing.Page) else hook.calls
 
     def _is_made(self) -> bool:
-        """Whether the call is made. It is made again if an earlier hook has filled its list."""
+        """Return whether the call is made, and need not be made again.
+
+        The arguments may have changed since, for example because an earlier hook has filled a list.
+        The call is then forgotten, and its row is deleted unless other calls may rely on it. If the
+        row cannot be deleted, a warning is logged and the call stays as it is.
+        """
         if self._made_with is None or self._is_unchanged():
             return self._made_with is not None
         write: Any = partial(database.write, self._task.app, in_outage=lambda _: None)
@@ -341,7 +374,10 @@ class _CallOnCommit(PublishingHook):
         return False
 
     def _may_be_joined(self, call: OutgoingCall) -> bool:
-        """Whether other calls may rely on the row. After the commit, any process can join it."""
+        """Return whether other ``unique`` calls may have been merged into this call's row.
+
+        Before the commit, only this transaction's calls can be. Afterwards, any process's can.
+        """
         db = connections[DEFAULT_DB_ALIAS]
         is_joined = not db.in_atomic_block or any(
             hook._task_id == call.task_id and hook._made_with and hook._is_unchanged()
@@ -351,16 +387,20 @@ class _CallOnCommit(PublishingHook):
         return is_joined and bool(call.kind.unique) and not call.has_own_key
 
     def _is_unchanged(self) -> bool:
-        """Whether the arguments have the same state or the same JSON as when the call was made.
+        """Return whether the arguments have the same pickle or JSON as when the call was made.
 
-        The state alone changes when a cache is filled, and the JSON alone may contain the time.
+        Either is enough. The pickle changes when an object merely fills a cache, and the JSON may
+        contain the current time.
         """
         if self._made_with is _FINAL:
             return True
         return self._made_with == self._state() or bool(self._json and self._json == self._encode())
 
     def _state(self) -> object:
-        """Return a value that changes with the arguments. ``repr()`` may hide a change."""
+        """Return a snapshot of the arguments: their pickle, or else their JSON or ``repr()``.
+
+        ``repr()`` is the last choice, because it may hide a change.
+        """
         return self._describe(pickle.dumps) or self._encode() or self._describe(repr) or "unknown"
 
     def _is_left_to_celery(self) -> bool:
@@ -387,7 +427,8 @@ class _CallOnCommit(PublishingHook):
 
     def _apply(self, more: dict[str, Any]) -> None:
         with chain.inheriting(*self._captured), ExitStack() as stack:
-            stack.callback(self._note_arguments)  # last, since a signal's receiver may change them
+            # Take the snapshot after the call, because a signal receiver may change the arguments.
+            stack.callback(self._note_arguments)
             if self._parent:
                 push_current_task(self._parent)
                 stack.callback(pop_current_task)
@@ -398,13 +439,17 @@ class _CallOnCommit(PublishingHook):
 
 
 def _withdraw(call: OutgoingCall) -> bool:
-    """Delete a call's row. Without a ticket, its message is left to the dispatcher."""
+    """Delete a call's row, and return whether it was deleted.
+
+    A call without a ``ticket`` is published by the dispatcher, so its row is deleted only if it has
+    not been sent yet.
+    """
     is_dispatched = call.kind.runs_on_celery_worker and not call.ticket
     return bool(plain_calls.withdraw([call.id], if_unsent=is_dispatched))
 
 
 def _can_precede_commit(task: Any, options: dict[str, Any]) -> bool:
-    """Whether calling the task does nothing that a rollback would leave behind."""
+    """Return whether the call can be made before the commit, since a rollback would undo it all."""
     if not selection.is_durable(task) or task.app.conf.task_always_eager:
         return False
     names_broker = options.get("connection") or options.get("producer")
@@ -413,7 +458,7 @@ def _can_precede_commit(task: Any, options: dict[str, Any]) -> bool:
 
 
 def _is_patched(task: Any) -> bool:
-    """Whether a test has replaced a method that sends the task.
+    """Return whether a test has replaced a method that sends the task.
 
     Such a test expects the method to be called only after the commit.
     """

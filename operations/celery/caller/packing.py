@@ -1,8 +1,8 @@
-"""Shrinks the stored calls of a long loop, which wait in the caller's memory for the commit.
+"""Compresses the stored calls of a long loop, which wait in the caller's memory for the commit.
 
-Only what publishing needs is kept, and neighbouring calls are compressed together. Their rows are
-not read again instead, because those lack events and subscriptions, and the database may fail just
-after the commit.
+Only what publishing needs is kept, and neighbouring calls are compressed together in a
+:class:`Page`. Reading the rows again after the commit is no alternative: rows lack the calls'
+events and subscriptions, and the database may fail just after the commit.
 """
 
 import io
@@ -23,7 +23,7 @@ from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
 from operations.kinds import Kind
 
-#: So many calls are packed together. A transaction with fewer keeps them all whole.
+#: How many calls are compressed together. A transaction with fewer calls compresses none.
 PAGE = 200
 
 
@@ -40,7 +40,8 @@ class PackedCall:
     queue: str | None
     deployment: str | None
     ticket: Ticket | None
-    #: Where ``publish_by`` is. It changes before the commit, and so is not compressed.
+    #: ``times[place]`` holds ``publish_by``. That value may change before the commit, so it is kept
+    #: outside the compressed data.
     times: "array[float]"
     place: int
     is_new: bool = True
@@ -63,7 +64,8 @@ class PackedCall:
 
 
 AnyCall = OutgoingCall | PackedCall
-#: The number of a hook, its calls that are to be published, and those whose rollback is logged.
+#: The contents of one ``on_commit`` callback: its sequence number, the calls to publish, and the
+#: calls whose rollback is logged.
 Entry = tuple[int, Iterable[AnyCall], Sequence[Watched]]
 
 #: Values of these exact types are compressed. Any other object stays in memory as it is, so nothing
@@ -73,7 +75,7 @@ _COPIED |= {uuid.UUID, PackedCall, Message, Ticket, KeptMessages}
 
 
 class Page:
-    """The compressed contents of neighbouring hooks. Iterating yields new copies of their calls."""
+    """The compressed calls of neighbouring ``on_commit`` callbacks. Iterating yields new copies."""
 
     def __init__(self, entries: Iterable[Entry]) -> None:
         self.times = times = array("d")
@@ -99,7 +101,7 @@ class Page:
 
 
 def times_to_publish(calls: Iterable[AnyCall]) -> list[float]:
-    """Return the ``publish_by`` of each call that has a ticket, without unpacking any."""
+    """Return ``publish_by`` of each call that the caller publishes, without decompressing any."""
     if isinstance(calls, Page):
         return [moment for moment in calls.times if moment != math.inf]
     return [call.publish_by for call in calls if call.ticket]

@@ -1,4 +1,4 @@
-"""An operation as Celery's ``AsyncResult``: without a result backend, or for a ``DurableTask``."""
+"""Lets ``AsyncResult`` read a call's row, without a result backend or for a ``DurableTask``."""
 
 import time
 from collections.abc import Callable
@@ -42,7 +42,7 @@ FROM operations_operation AS o WHERE {OF_TASK} ORDER BY seq DESC LIMIT 1
 
 
 def about_task(sql: str, task_id: Any) -> list[Row]:
-    """Run a query that contains ``OF_TASK``."""
+    """Run a query that selects calls with the condition ``OF_TASK``, for this task id."""
     if not can_be_stored(task_id):
         return []
     return blocking.query(lambda: confirming_absence(partial(fetch_all, sql, ids_of(str(task_id)))))
@@ -58,16 +58,16 @@ def erase_copies(result: Any) -> None:
     if isinstance(result.backend, DisabledBackend) and not isinstance(
         result.backend, _BeforeBackend
     ):
-        return  # ``Operations`` erases the only copy itself
+        return  # without a result backend, ``Operations.forget()`` erases the only copy
     is_ours = app in selection.applications or any(map(selection.is_durable, app._tasks.values()))
     if is_ours and can_be_stored(result.id) and not left_out.why_without_store(app):
         blocking.query(partial(_erase_copies, app, str(result.id)))
 
 
 def _erase_copies(app: Any, task_id: str) -> None:
-    """Erase a task's result from its operations and its chords.
+    """Erase the result of a task id from the rows of its calls and chords.
 
-    Celery needs no database for this, so an outage is only logged.
+    Plain Celery needs no database for ``forget()``, so an outage is only logged.
     """
 
     def erase() -> None:
@@ -85,7 +85,10 @@ def _find(task_id: Any) -> Row | None:
 
 
 class Operations(DisabledBackend):
-    """Reads operations. As without any backend, nothing is written and chords are refused."""
+    """A result backend that reads results from the rows of calls.
+
+    As in a project without any backend, it writes no results and rejects chords.
+    """
 
     get_state = get_status = BaseBackend.get_state
     get_result, get_traceback = BaseBackend.get_result, BaseBackend.get_traceback
@@ -126,7 +129,8 @@ class Operations(DisabledBackend):
         **_: Any,
     ) -> Any:
         if row := _find(task_id):
-            # It raises RuntimeError where the caller's transaction keeps the task from starting.
+            # ``wait(0)`` is called only for its check: it raises RuntimeError if the caller's
+            # transaction keeps the task from starting.
             with suppress(TimeoutError, OperationFailed):
                 blocking.query(lambda: _handle(row["id"]).wait(0))
         started, last = time.monotonic(), None
@@ -135,7 +139,8 @@ class Operations(DisabledBackend):
             if on_message and meta["status"] != states.PENDING and repr(meta) != last:
                 last = repr(meta)
                 on_message(meta)
-            # This raises the error of a chord's part, which comes before its ``ChordError``.
+            # Call ``on_interval()`` even after a failure. It raises the error of a chord's failed
+            # part, which takes precedence over the ``ChordError``.
             if on_interval and meta["status"] != states.SUCCESS:
                 on_interval()
             if meta["status"] in states.READY_STATES:
@@ -170,20 +175,23 @@ class Operations(DisabledBackend):
         }
 
 
-#: It keeps no state, and reading Celery's settings for a new one would slow down every call.
+#: Returns a cached backend for an application. The backend keeps no state, and reading Celery's
+#: settings for a new one would slow down every call.
 _backend_of = lru_cache(maxsize=8)(Operations)
 
 
 class _BeforeBackend(Operations):
-    """A backend that reads the operation first, and then the project's result backend.
+    """A backend that reads the call's row first, and then the project's result backend.
 
-    The project's backend learns of some endings only later.
+    The row comes first because the project's backend learns of some outcomes only later.
     """
 
     def __init__(self, app: Any, projects: Any) -> None:
-        self.__dict__.update(vars(_backend_of(app)))  # without reading the settings again
+        # Copy the cached backend's attributes, because ``__init__()`` would read Celery's settings
+        # again.
+        self.__dict__.update(vars(_backend_of(app)))
         self._projects = projects
-        # A group waits for all its results in the project's backend.
+        # Pass these on, so that a group can wait for all its results in the project's backend.
         self.supports_native_join = projects.supports_native_join
         self.add_pending_result = projects.add_pending_result
         self.remove_pending_result = projects.remove_pending_result
@@ -196,7 +204,8 @@ class _BeforeBackend(Operations):
         if stored["status"] != states.SUCCESS:
             # Only the backend knows a call that was left to Celery, or that has replaced this one.
             return dict(blocking.query(ask))
-        # The backend adds the children, and a value or types that the row's JSON could not take.
+        # Ask the project's backend after a success too. It adds the children, and a value or types
+        # that the row's JSON could not hold.
         try:
             known = blocking.query(ask)
         except Exception as error:
@@ -206,7 +215,8 @@ class _BeforeBackend(Operations):
         if known["status"] != states.SUCCESS:
             return stored
         is_whole = stored["result"] is not None and self._projects.serializer == "json"
-        # Redis keeps the first result of a task id that is used again.
+        # Prefer the row's result if it is complete. When a task id is used again, Redis keeps the
+        # first result.
         return dict(known) | ({"result": stored["result"]} if is_whole else {})
 
     def forget(self, task_id: str) -> None:
@@ -217,7 +227,8 @@ class _BeforeBackend(Operations):
 def _status(row: Row, note: AttemptNote, *, tracks_start: bool) -> tuple[str, Any]:
     state = row["state"]
     custom = ReportedState.of(row["progress"])
-    # A note with a next call is an earlier attempt's, since a success leaves none.
+    # Ignore a note that holds a retry (``next``). It comes from an earlier attempt, since a
+    # successful attempt writes no such note.
     has_no_result = note.state in (states.IGNORED, states.RETRY) and not note.next
     is_ignored = state in (State.DONE, State.FAILED) and has_no_result
     if state == State.RUNNING or is_ignored:
@@ -227,7 +238,7 @@ def _status(row: Row, note: AttemptNote, *, tracks_start: bool) -> tuple[str, An
             return states.STARTED, None
     if state in OPEN or is_ignored:
         if row["deferred_since"] and row["epoch"] and not row["attempts"]:
-            return states.RETRY, None  # it has raised ``NotReady``
+            return states.RETRY, None  # the task has raised ``NotReady``
         is_retry = note.next and row["attempts"]
         return (states.RETRY, note.error) if is_retry else (states.PENDING, None)
     if state == State.DONE:
@@ -243,7 +254,7 @@ def _status(row: Row, note: AttemptNote, *, tracks_start: bool) -> tuple[str, An
 
 
 def error_of(row: Row) -> Exception:
-    """The exception for a dead operation whose task has raised none."""
+    """Return an exception for a dead call whose task has raised none, as after a lost worker."""
     error = row["error"] or {}
     if error.get("category") == Category.WORKER_LOST:
         return WorkerLostError("The worker was lost on every attempt.")  # type: ignore[no-any-return]
@@ -275,7 +286,8 @@ class DurableResult(AsyncResult):
     def supports_native_join(self) -> bool:
         """Whether a group can wait for this result in the project's backend.
 
-        It would wait for ever in a backend that gets no result. The row shows the ending then.
+        With ``ignore_result``, the backend gets no result and the group would wait for ever. The
+        group then reads the call's row instead.
         """
         task = self.app.tasks.get(self._task_name) if self._task_name else None
         return bool(self.backend.supports_native_join and not (task and task.ignore_result))

@@ -1,9 +1,11 @@
-"""Where the call that ``retry()`` makes is stored: in the running call's row, or in a new one.
+"""Decides where the call from ``retry()`` is stored: in the running call's row, or in a new one.
 
-Usually it becomes the next attempt, which is stored when the running attempt ends. A task may go on
-after ``retry(throw=False)``, possibly until its hard time limit, which is final on the project's
-worker. So that retry gets a row of its own, as does a second retry of one attempt. If the task then
-raises the ``Retry``, ``child.run_endings`` makes it the next attempt after all.
+Usually the retry becomes the call's next attempt, which is stored when the running attempt ends.
+
+After ``retry(throw=False)``, a task may go on until its hard time limit, which ends the call for
+good on ``celery worker``. So such a retry gets a row of its own, as does a second retry in one
+attempt. If the task then raises the ``Retry``, ``child.run_endings`` makes the retry the next
+attempt after all.
 """
 
 from collections.abc import Callable
@@ -16,12 +18,13 @@ from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls.running import Run, SeparateRetry
 from sekali.stored_call import MEMBERS, StoredCall
 
-#: A retry with its own row starts no sooner, so that its task has the time to raise the ``Retry``.
+#: The shortest delay of a retry that has its own row. It gives the task time to raise the ``Retry``
+#: before that row starts.
 TIME_TO_RAISE = timedelta(seconds=2)
 
 
 def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any) -> None:
-    """Take a retry of the running task.
+    """Make a retry the running call's next attempt, or store it as a call of its own.
 
     :param store: stores the call in a row of its own, and takes a producer and ``has_returned``
     """
@@ -34,7 +37,7 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
     can_be_next = has_same_id and not run.will_run_again
     if can_be_next and not (call.kind.runs_on_celery_worker and run.goes_on_after_retry):
         run.retry_with(payload, eta)
-        after_commit.publish([call], producer)  # only its event ``task-sent``
+        after_commit.publish([call], producer)  # this publishes only the event ``task-sent``
         return
 
     if not has_same_id:
@@ -44,8 +47,11 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
     if "owner" not in call.own:
         submission.owner = run.claim.owner_id
     if can_be_next and call.kind.unique:
-        submission.variant = str(call.id)  # no other call may join a row that can be withdrawn
-    # The task's transaction may roll back, and under ``drain()`` nothing can kill the task.
+        # Keep other calls from merging into this row, which is deleted if the task raises the
+        # ``Retry``.
+        submission.variant = str(call.id)
+    # Store the retry only after the task. Inside the task's transaction the row could be rolled
+    # back, and under ``drain()`` nothing can kill the task meanwhile.
     if run.claim.session.in_transaction or call.kept.is_drained:
         run.postponed.append(partial(store, None, has_returned=True))
         retry = SeparateRetry(payload, eta, postponed=run.postponed[-1])
@@ -69,7 +75,10 @@ def _keep_hidden(call: OutgoingCall, retry: StoredCall, first: StoredCall) -> No
 
 
 def _leave_time_to_raise(call: OutgoingCall, eta: datetime | None) -> None:
-    """Delay the row of a retry, unless it could then expire. Its payload keeps the true ``eta``."""
+    """Delay the retry's row to ``TIME_TO_RAISE`` from now, unless it is later or could then expire.
+
+    The stored payload keeps the true ``eta``.
+    """
     earliest = datetime.now(UTC) + TIME_TO_RAISE
     expires = call.message.time("expires", call.task.app)
     if (eta is None or eta < earliest) and (expires is None or expires > earliest + TIME_TO_RAISE):

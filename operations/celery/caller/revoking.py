@@ -1,4 +1,7 @@
-"""Makes ``app.control.revoke()`` cancel operations. A worker forgets revocations at a restart."""
+"""Makes ``app.control.revoke()`` cancel stored calls in the database.
+
+Celery only tells the workers, which forget a revocation when they restart.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -46,7 +49,10 @@ class _Revocation(rollbacks.WatchedHook):
 
 
 def cancel(task_id: Any, *, spare_replays: bool = False) -> bool:
-    """Cancel the task's operations; return False if it has none. A running attempt goes on."""
+    """Cancel the open calls with this task id. Return False if no stored call has the id.
+
+    An attempt that is already running goes on.
+    """
     rows = [] if task_id is None else results.about_task(_CALLS, task_id)
     for row in rows:
         if row["is_open"] and not (spare_replays and row["is_replay"]):
@@ -55,9 +61,9 @@ def cancel(task_id: Any, *, spare_replays: bool = False) -> bool:
 
 
 def _cancel_all(app: Any, task_ids: Any) -> None:
-    """Cancel the operations of these tasks.
+    """Cancel the stored calls with these task ids.
 
-    During an outage, only the workers learn of the revocation, as with plain Celery.
+    During a database outage, only the workers learn of the revocation, as with plain Celery.
     """
 
     def cancel_each() -> None:
@@ -72,7 +78,7 @@ def _cancel_all(app: Any, task_ids: Any) -> None:
 
 
 class Cancelling:
-    """A mixin for the application's ``Control`` class, whose ``revoke()`` cancels operations."""
+    """A mixin for the application's ``Control`` class, whose ``revoke()`` cancels stored calls."""
 
     app: Any
 
@@ -83,10 +89,12 @@ class Cancelling:
             return None
         on_commit.store_calls_with_ids(ids)
         if self.app in selection.applications:
-            # The project's workers may hold the task, or have to terminate it.
+            # Cancel the rows, and broadcast too: a worker may already hold the message, or have to
+            # terminate the task.
             if not left_out.why_without_store(self.app):
                 blocking.query(partial(_cancel_all, self.app, ids))
-            # A stored call has its id as text, also if its caller has given a UUID.
+            # Also broadcast each id as text. A stored call's id is text even if its caller gave a
+            # UUID.
             if texts := [str(id) for id in ids if not isinstance(id, str | None)]:
                 task_id = [*ids, *texts]
             return broadcast(task_id, *args, **options)

@@ -1,8 +1,9 @@
-"""Drops and logs each ``delay()`` that a rollback undoes, because plain Celery would have sent it.
+"""Drops and logs each ``delay()`` that a rollback undoes, since plain Celery would have sent it.
 
-Django discards the hooks of an ``atomic()`` block that rolls back, but keeps those that follow a
-savepoint which the project has made by hand. So Sekali numbers its own hooks and all savepoints,
-and a rollback undoes the hooks with a higher number than its savepoint.
+A *hook* in this module is an ``on_commit`` callback. Django discards the hooks of an ``atomic()``
+block that rolls back, but keeps those that follow a savepoint which the project has made by hand.
+So Sekali numbers its own hooks and all savepoints, and a rollback undoes the hooks with a higher
+number than its savepoint.
 """
 
 from collections.abc import Callable, Iterable
@@ -27,21 +28,22 @@ _numbers = count(1)
 
 
 class WatchedHook:
-    """An ``on_commit`` hook that is removed, and told so, when a rollback undoes its work."""
+    """An ``on_commit`` callback that a rollback removes, and notifies with :meth:`rolled_back`."""
 
-    #: Its number, from :func:`watch`. They differ only if it has replaced several hooks.
+    #: The hook's sequence number, from :func:`watch`. ``first`` and ``last`` differ only if this
+    #: hook has replaced several others.
     first = last = 0
 
     def __call__(self) -> None:
         """Do nothing, since the transaction has committed."""
 
     def rolled_back(self, since: int) -> Iterable[Watched]:  # noqa: ARG002
-        """Undo what has a number above ``since``, and return the calls to log."""
+        """Undo the work after the savepoint numbered ``since``, and return the calls to log."""
         return ()
 
 
 def watch(db: Any, hook: WatchedHook) -> None:
-    """Register the hook with ``on_commit()``."""
+    """Give the hook the next sequence number, and register it with ``on_commit()``."""
     hook.first = hook.last = many_calls.memory_of(db).last_hook = next(_numbers)
     db.on_commit(hook)
 
@@ -56,11 +58,13 @@ def forget_savepoint(db: Any, savepoint: str) -> None:
 
 
 def roll_back(db: Any, original: Callable[[], object]) -> None:
-    """Roll the transaction back, and tell its hooks.
+    """Roll the transaction back, and call ``rolled_back()`` on its watched hooks.
 
-    A rollback that raises tells none, because it may follow a commit whose response was lost.
+    If the rollback raises, no hook is called, because the rollback may follow a commit whose
+    response was lost.
     """
-    hooks, memory = commit_hooks(db), many_calls.forget(db)  # Django replaces this list
+    # Get the hooks first, because Django replaces their list at the rollback.
+    hooks, memory = commit_hooks(db), many_calls.forget(db)
     undone: list[WatchedHook] = []
     try:
         original()
@@ -70,15 +74,17 @@ def roll_back(db: Any, original: Callable[[], object]) -> None:
 
 
 def roll_back_savepoint(db: Any, savepoint: str, original: Callable[[], object]) -> None:
-    """Roll back to the savepoint, and remove and tell the hooks that have followed it."""
+    """Roll back to the savepoint, and remove and notify the hooks that were registered after it."""
     hooks, memory = commit_hooks(db), many_calls.memory_of(db)
     original()
     remaining = commit_hooks(db)
-    # A savepoint without a number was made in SQL, or by a block that began before Sekali's set-up.
+    # A savepoint has no number if it was made in SQL, or by a block that began before Sekali's
+    # set-up. Then undo all watched hooks if Django has removed any hook, and otherwise none.
     since = memory.savepoints.get(savepoint, 0 if len(remaining) < len(hooks) else memory.last_hook)
     undone: list[WatchedHook] = []
     if since < memory.last_hook:
-        # An import may roll back a savepoint for each bad row, so only the end of the list is read.
+        # Read only the end of the list, for speed: a data import may roll back a savepoint for each
+        # bad row.
         length = 0
         for _, hook, _ in reversed(hooks):
             if isinstance(hook, WatchedHook):
@@ -93,17 +99,20 @@ def roll_back_savepoint(db: Any, savepoint: str, original: Callable[[], object])
 
 
 def note_commit(db: Any) -> None:
-    """Forget the transaction. Django also calls ``commit()`` if it doesn't know of a failure."""
+    """Forget the transaction's state, and log the calls that were made after it had failed.
+
+    Django calls ``commit()`` on a failed transaction if it doesn't know of the failure.
+    """
     if (memory := many_calls.forget(db)) and memory.doomed:
         _report(memory.doomed)
 
 
 def note_doomed(db: Any, calls: Iterable[Watched]) -> None:
-    """Drop calls that are made in a failed transaction. Its rollback logs them, with the others."""
+    """Note calls that are dropped because their transaction has failed. The rollback logs them."""
     doomed = many_calls.memory_of(db).doomed
     _add(doomed, calls)
     if not db.in_atomic_block or db.connection.closed or is_in_test_case(db):
-        _report(doomed)  # no rollback may follow
+        _report(doomed)  # log at once, because a rollback may never come
 
 
 def _add(tally: many_calls.Tally, calls: Iterable[Watched], each: int = 1) -> None:
@@ -113,7 +122,11 @@ def _add(tally: many_calls.Tally, calls: Iterable[Watched], each: int = 1) -> No
 
 
 def _report(doomed: many_calls.Tally, hooks: Iterable[WatchedHook] = (), since: int = 0) -> None:
-    """Tell the hooks, and log a warning for each task among their calls and the doomed ones."""
+    """Log ``task_rolled_back`` once for each task whose calls a rollback has dropped.
+
+    :param doomed: calls made after the transaction had failed; emptied here
+    :param hooks: each one's ``rolled_back(since)`` undoes its calls and returns them
+    """
     dropped: many_calls.Tally = {}
     for hook in hooks:
         _add(dropped, hook.rolled_back(since))

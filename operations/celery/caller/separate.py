@@ -15,8 +15,10 @@ from operations.celery.tasks import selection
 from operations.database import execute
 from sekali.error_causes import causes_of
 
-#: Other calls hold a lock for milliseconds, while the caller would hold its own for ever.
-#: PostgreSQL cannot detect that deadlock. The owner is checked at once, and not at the commit.
+#: Limits how long the separate connection waits for a lock. Other calls hold a lock for
+#: milliseconds, but the caller's transaction cannot release one while it waits here, and PostgreSQL
+#: cannot detect that deadlock. The foreign key to the owner is checked at once, and not at the
+#: commit.
 _LIMITS = "SET LOCAL lock_timeout = '250ms'; SET CONSTRAINTS ALL IMMEDIATE"
 
 _is_suspended = ContextVar("separate_calls_suspended", default=False)
@@ -27,7 +29,7 @@ class NeedsCallersTransaction(Exception):
 
 
 def applies_to(call: OutgoingCall) -> bool:
-    """Whether the call is to be stored outside a transaction that its caller has open."""
+    """Return whether the call is to be stored outside a transaction that its caller has open."""
     if selection.is_switched_on(call.task, "transactional") or not call.is_plain_delay:
         return False
     db = connections[DEFAULT_DB_ALIAS]
@@ -35,7 +37,8 @@ def applies_to(call: OutgoingCall) -> bool:
         return False
     if "transactional" in selection.own_options_of(call.task):
         return True
-    # Each retry of an atomic job or a step would repeat the call.
+    # The application's default doesn't apply inside an atomic task, operation or step, because each
+    # of its retries would repeat the call.
     job = jobs.current.get()
     return job is None or not job.is_in_own_transaction
 
@@ -52,9 +55,10 @@ def suspended() -> Iterator[None]:
 
 @contextmanager
 def without_waiting() -> Iterator[None]:
-    """A transaction on the separate connection, which does not wait for the caller's.
+    """Run the block in a transaction that gives up instead of waiting for the caller's transaction.
 
-    :raises NeedsCallersTransaction: nothing was stored
+    :raises NeedsCallersTransaction: the block needs a locked row or an uncommitted owner, and has
+        stored nothing
     """
     try:
         with transaction.atomic():

@@ -1,8 +1,8 @@
-"""The ``on_commit`` hooks that publish calls.
+"""The ``on_commit`` callbacks that publish calls. This module calls them *hooks*.
 
-Each call has a hook of its own, because a savepoint may take it back and a test may count it. If no
-other hook stands between them, the first one publishes the calls of all, to save round trips. In a
-long loop, one :class:`Packed` hook replaces many neighbours, to save memory.
+Each call has a hook of its own, because a savepoint may roll the call back and a test may count
+hooks. Of several neighbouring hooks, the first publishes the calls of all, to save round trips. In
+a long loop, one compressed :class:`Packed` hook replaces many neighbours, to save memory.
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,13 +22,16 @@ class PublishingHook:
     __slots__ = ("following", "is_done")
 
     def __init__(self) -> None:
-        #: The hook that Django runs right after it, if that is one of this class.
+        #: The hook that Django runs right after this one, if that is a ``PublishingHook`` too.
         self.following: PublishingHook | None = None
-        #: An earlier hook has published its calls.
+        #: Whether an earlier hook has already published this hook's calls.
         self.is_done = False
 
     def ready_hooks(self) -> "Sequence[Uncommitted] | None":
-        """Return the hooks with its calls, or None if it has more to do than to publish them."""
+        """Return the hooks that hold this hook's calls, so that an earlier hook can publish them.
+
+        Return None if this hook has more to do than to publish.
+        """
         raise NotImplementedError
 
     def publish_with_following(self, own: "Sequence[Uncommitted]") -> None:
@@ -38,7 +41,8 @@ class PublishingHook:
             hook.is_done = True
             hook = hook.following
         calls = chain.from_iterable([each.calls for each in hooks])
-        after_commit.publish(calls, None)  # by now, the producer of a call may be released
+        # Pass no producer, because the one that came with a call may be back in the pool by now.
+        after_commit.publish(calls, None)
 
 
 def link_neighbours(hooks: Iterable[Any]) -> None:
@@ -52,9 +56,9 @@ def link_neighbours(hooks: Iterable[Any]) -> None:
 
 
 class Uncommitted(PublishingHook, rollbacks.WatchedHook):
-    """The hook of calls that are stored in an open transaction.
+    """The ``on_commit`` callback that publishes calls which were stored in a transaction.
 
-    :param calls: those that have something to do after the commit
+    :param calls: the calls that need something sent after the commit
     :param watched: the name and the task id of each call whose rollback is to be logged
     """
 
@@ -66,7 +70,8 @@ class Uncommitted(PublishingHook, rollbacks.WatchedHook):
         super().__init__()
         self.calls, self.watched = calls, watched
         if calls:
-            #: Tells ``sekali_worker`` to leave the COMMIT to ``commit()``, which ``hooks`` wraps.
+            #: Tells ``sekali_worker`` to commit with Django's ``commit()``, and not in SQL. Sekali
+            #: wraps that method to prepare the calls for publishing.
             self.needs_djangos_commit = True
 
     def ready_hooks(self) -> "Sequence[Uncommitted]":
@@ -81,7 +86,10 @@ class Uncommitted(PublishingHook, rollbacks.WatchedHook):
 
 
 class Packed(Uncommitted):
-    """Takes the place of neighbouring hooks. A savepoint may take back only the last of them."""
+    """Replaces several neighbouring hooks, and holds their calls compressed.
+
+    The rollback of a savepoint may undo the later calls and leave the earlier ones.
+    """
 
     calls: packing.Page
 
@@ -97,17 +105,19 @@ class Packed(Uncommitted):
 
 
 def can_be_packed(hook: object) -> bool:
-    """Whether it is a hook of whole calls, which have all returned.
+    """Return whether the hook has uncompressed calls, whose ``delay()`` has returned for all.
 
-    Until then Celery may add an event, although a signal's receiver has made further calls.
+    Until ``delay()`` returns, Celery may add an event to the call, even after a signal receiver has
+    made further calls.
     """
     return type(hook) is Uncommitted and all(call.kept.result is not None for call in hook.calls)
 
 
 def pack_if_many(new: Sequence[OutgoingCall]) -> None:
-    """Before calls are stored, pack the hooks of earlier ones if those fill a page.
+    """Before new calls are stored, compress the earlier ones if ``packing.PAGE`` have gathered.
 
-    A test case and ``drain()`` find hooks by their places in Django's list, so theirs stay.
+    Nothing is compressed in a ``TestCase`` or under ``drain()``, because both find hooks by their
+    positions in Django's list.
     """
     db, kept = connections[DEFAULT_DB_ALIAS], new[0].kept
     if not db.in_atomic_block or kept.on_commit or kept.is_drained or is_in_test_case(db):
@@ -121,7 +131,9 @@ def pack_if_many(new: Sequence[OutgoingCall]) -> None:
             start -= 1
         replacements: list[Any] = []
         for can_pack, run in groupby(entries[start:], lambda entry: can_be_packed(entry[1])):
-            if can_pack:  # with no savepoint in its entry, Django leaves it to ``rollbacks``
+            # The new entry names no savepoint, so ``rollbacks`` handles a savepoint's rollback
+            # instead of Django.
+            if can_pack:
                 replacements.append((set(), Packed([hook for _, hook, _ in run]), False))
             else:
                 replacements += run

@@ -1,6 +1,7 @@
-"""Notices a ``get()`` that waits in a result backend for a call which its own thread holds back.
+"""Detects a ``get()`` that waits in a result backend for a call of its own open transaction.
 
-The call is sent only after the commit, and the commit comes only after ``get()`` has returned.
+That is a deadlock: the call is sent only after the commit, and the commit comes only after
+``get()`` has returned.
 """
 
 import json
@@ -38,7 +39,7 @@ LIMIT 1
 def check(result: Any, timeout: float | None) -> None:
     """Log a warning if the caller's transaction holds back a call that the result needs.
 
-    :raises RuntimeError: there is no time-out, so the wait would never end
+    :raises RuntimeError: such a call exists and there is no timeout, so the wait would never end
     """
     if left_out.why_no_database():
         return
@@ -66,7 +67,10 @@ def _task_ids(result: Any) -> list[str]:
 
 
 def _has_no_result(result: Any) -> bool:
-    """A task id that is used again may have a result. Celery's own wait handles an outage."""
+    """Return whether the result is not ready. A task id that is used again may already have one.
+
+    Return False if the backend fails, which leaves the outage to Celery's own wait.
+    """
     try:
         return not result.ready()
     except SoftTimeLimitExceeded:

@@ -1,4 +1,7 @@
-"""Where an application's broker is, and so which deployment its calls belong to."""
+"""Derives the address of an application's broker, which names the deployment of its calls.
+
+A *deployment* is the processes of one environment that share a broker.
+"""
 
 import re
 from collections.abc import Iterator
@@ -21,7 +24,7 @@ _known: ContextVar[tuple[Any, Any] | None] = ContextVar("broker_url", default=No
 
 
 def add(app: Any) -> None:
-    """This process serves the application's deployment. Its configuration is not read yet."""
+    """Note that this process serves the application's deployment, without reading ``app.conf``."""
     deployments.applications[app] = address_of
 
 
@@ -36,7 +39,10 @@ def url_of(app: Any) -> Any:
 
 @contextmanager
 def knowing(app: Any, url: Any) -> Iterator[None]:
-    """Spare this block from reading the URL again, which takes a twentieth of a call's time."""
+    """Cache the application's broker URL inside the block.
+
+    Reading the URL from Celery's configuration takes a twentieth of a call's time.
+    """
     token = _known.set((app, url))
     try:
         yield
@@ -45,22 +51,24 @@ def knowing(app: Any, url: Any) -> Iterator[None]:
 
 
 def urls_of(app: Any) -> list[str]:
-    """Celery takes one URL, a list, or several with semicolons between them."""
+    """Return the broker's URLs. Celery's setting has one URL, a list, or URLs with semicolons."""
     given = url_of(app) or "amqp://"
     return given.split(";") if isinstance(given, str) else list(given)
 
 
 def address_of(app: Any) -> str:
-    """It has no credentials, and depends neither on the order of nodes nor on spelled defaults.
+    """Return the broker's address without credentials, such as ``redis://localhost:6379/0``.
 
-    Rows hold this text. A release that changed it would strand the calls that are waiting.
+    The address is the same whatever the order of the URLs, and whether or not they spell out
+    defaults. Rows hold this text, so a release that changed it would strand the calls that are
+    waiting.
     """
     options = app.conf.broker_transport_options or {}
     words = [";".join(sorted({_node(url) for url in urls_of(app) if url}))]
     words += [f"{name}={options[name]}" for name in _NAMESPACES if options.get(name)]
     if queues := options.get("predefined_queues"):
-        # Only the URLs of these tell one account or environment on SQS from another.
-        # One queue is enough, and a further queue must not change the address.
+        # On SQS, only the queues' URLs tell one account or environment from another. Use a single
+        # queue, so that adding a queue doesn't change the address.
         default = queues.get(app.conf.task_default_queue) or next(iter(queues.values()))
         words.append(f"queue={default.get('url')}")
     return " ".join(words)
@@ -75,6 +83,7 @@ def _node(url: str) -> str:
         host = "localhost"
     port = parts.port or _PORTS.get(scheme)
     path = (parts.path or "").strip("/") or ("0" if scheme in ("redis", "sentinel") else "")
-    if database := parts.query.get("virtual_host"):  # the path names a socket
+    # With a Unix socket, the path names the socket and this parameter names the database.
+    if database := parts.query.get("virtual_host"):
         path += f"/{database}"
     return f"{scheme}://{host}{f':{port}' if port else ''}{f'/{path}' if path else ''}"

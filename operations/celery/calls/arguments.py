@@ -18,7 +18,8 @@ from sekali.annotations import signature_of
 from sekali.stored_call import StoredCall, unpacked
 
 _JSON_TYPES = {str, int, float, bool, list, dict, type(None)}
-#: The decorators of these packages move no argument. ``transaction.atomic`` is contextlib's.
+#: The packages whose decorators leave a task's arguments in their positions. The wrapper of
+#: ``transaction.atomic`` comes from contextlib.
 _KEEPING_POSITIONS = {"celery", "contextlib", "django", "locks", "operations", "sentry_sdk"}
 
 
@@ -30,12 +31,17 @@ def parameters(task: Any) -> inspect.Signature:
     except ValueError:
         if not inspect.ismethod(function):
             raise
-        # A decorator takes the ``self`` of ``bind=True``, and wraps a function without one.
+        # Use the unbound function. A decorator has consumed the ``self`` of ``bind=True``, and
+        # wraps a function that has no parameter for it.
         return signature_of(function.__func__)
 
 
 def accepted_parameters(task: Any) -> inspect.Signature:
-    """What a call must fit. A decorator may supply arguments of the function that it wraps."""
+    """Return the signature that a call's arguments must fit.
+
+    For a decorated function this is the wrapper's signature, since the decorator may supply
+    arguments.
+    """
     function = function_of(task)
     if hasattr(function, "__wrapped__"):
         return inspect.signature(function, follow_wrapped=False)
@@ -47,7 +53,7 @@ def function_of(task: Any) -> Any:
 
 
 def read(payload: dict[str, Any]) -> tuple[list[Any], dict[str, Any]] | None:
-    """``args`` and ``kwargs`` as JSON data; None if they are something else, such as a pickle."""
+    """Return ``args`` and ``kwargs`` as JSON data, or None for another format such as a pickle."""
     if (call := StoredCall(payload)).is_opaque:
         return None
     args, kwargs = unpacked(call.args), unpacked(call.kwargs)
@@ -71,21 +77,24 @@ def is_decorated(task: Any) -> bool:
 
 
 def _has_own_signature(wrapper: Any) -> bool:
-    """``functools.wraps()`` copies a ``__signature__``, such as that of ``@leased``, outwards."""
+    """Return whether the wrapper has set ``__signature__`` itself.
+
+    ``functools.wraps()`` also copies that attribute from an inner decorator, such as ``@leased``.
+    """
     own = getattr(wrapper, "__signature__", None)
     return own is not None and own is not getattr(wrapper.__wrapped__, "__signature__", None)
 
 
 @cache
 def _positions(task: Any) -> tuple[tuple[str, ...], str]:
-    """The names of the positional parameters, and the name of the arguments beyond them."""
+    """Return the names of the positional parameters, and a name such as ``*args`` for the rest."""
     declared = parameters(task).parameters.values()
     rest = next((each.name for each in declared if each.kind == each.VAR_POSITIONAL), "args")
     return tuple(each.name for each in declared if each.kind < each.VAR_POSITIONAL), f"*{rest}"
 
 
 def _fits(task: Any, count: int, kwargs: dict[str, Any]) -> bool:
-    """Return whether so many positional arguments, and these keywords, fill the positions."""
+    """Return whether ``count`` positional arguments and ``kwargs`` fill the task's positions."""
     names, rest = _positions(task)
     declared = parameters(task).parameters
     if (count > len(names) and rest[1:] not in declared) or kwargs.keys() & names[:count]:
@@ -95,17 +104,22 @@ def _fits(task: Any, count: int, kwargs: dict[str, Any]) -> bool:
 
 
 def _names_of(task: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[str, ...]:
-    """Return the names for a call's positions. There are none if a decorator has moved them."""
+    """Return the parameter names for a call's positional arguments.
+
+    Return none if the task is decorated and the call doesn't fit, since a decorator then moves
+    them.
+    """
     if is_decorated(task) and not _fits(task, len(args), kwargs):
         return ()
     return _positions(task)[0]
 
 
 def doubtful_names(task: Any, payload: dict[str, Any]) -> set[str]:
-    """Return the parameters whose values a decorated task's call does not tell for certain.
+    """Return the parameters whose values are uncertain, because a decorator may shift arguments.
 
-    A call that leaves out a default would also fit if the decorator supplied the first argument.
-    Whoever selects by the first parameter knows that callers pass it, so that name is certain.
+    A call that leaves out a parameter with a default would also fit if the decorator supplied the
+    first argument. The first parameter still counts as certain then: an operator who filters by it
+    knows that callers pass it.
     """
     args, kwargs = read(payload) or ([], {})
     names = _positions(task)[0]
@@ -139,11 +153,11 @@ def by_name(
 
 
 def replaced(task: Any, payload: dict[str, Any], named: dict[str, Any]) -> dict[str, Any]:
-    """The payload with these arguments instead of its own.
+    """Return a copy of the payload that has the arguments ``named`` instead of its own.
 
-    An argument that was passed by position stays there, because ``argsrepr`` may mask it.
+    An argument that was passed by position keeps its position, because ``argsrepr`` may mask it.
 
-    :raises TypeError: they do not fit the task
+    :raises TypeError: the arguments do not fit the task
     """
     old = by_name(task, payload) or {}
     for name, value in named.items():
@@ -168,7 +182,7 @@ def replaced(task: Any, payload: dict[str, Any], named: dict[str, Any]) -> dict[
 
 
 def check(task: Any, payload: dict[str, Any]) -> None:
-    """Refuse what ``delay()`` would refuse.
+    """Check a payload's arguments against the task's signature, as ``delay()`` would.
 
     :raises TypeError: the arguments do not fit the task
     """
@@ -182,7 +196,10 @@ def check(task: Any, payload: dict[str, Any]) -> None:
 
 @lru_cache(maxsize=1024)
 def reader(task: Any, name: str) -> Reader:
-    """Return the reader for an argument by its name, in which stars may mark ``*args``."""
+    """Return the :class:`Reader` that parses an operator's input for this parameter.
+
+    :param name: the parameter's name, with a star for ``*args``, or ``**`` for further keywords
+    """
     declared = parameters(task).parameters
     parameter = declared.get(name.lstrip("*"))
     if name == "**":

@@ -1,4 +1,7 @@
-"""Values as the project's JSON serializer writes them, as data that operators can read."""
+"""Converts values to and from the JSON data of a call's row, with the project's serializer.
+
+Rows hold JSON data rather than serialized text, so that operators can read the arguments.
+"""
 
 import json
 import math
@@ -14,7 +17,7 @@ DEEPEST = 30
 
 @cache
 def format_of(serializer: str) -> tuple[str, str]:
-    """Its content type and encoding."""
+    """Return the serializer's content type and encoding."""
     content_type, encoding, _ = serialization.dumps([], serializer)
     return content_type, encoding
 
@@ -24,7 +27,7 @@ def is_json(serializer: str) -> bool:
 
 
 def encode(value: Any, serializer: str) -> Any:
-    """Any serializer that is not for JSON stands for Celery's ``json``.
+    """Return the value as JSON data, using Celery's ``json`` if the serializer isn't for JSON.
 
     :raises kombu.exceptions.EncodeError: the serializer does not know a type
     """
@@ -42,15 +45,15 @@ def _for_json(serializer: str) -> str:
 
 
 def packed(data: Any) -> Any:
-    """What PostgreSQL would refuse or change is stored as text: NaN or NUL, for example.
+    """Return the data unchanged, or as JSON text if PostgreSQL would reject or change it.
 
-    :func:`sekali.stored_call.unpacked` reads it.
+    Examples are NaN and the NUL character. :func:`sekali.stored_call.unpacked` reverses this.
     """
     return data if is_storable(data) else json.dumps(data)
 
 
 def is_storable(data: Any, depth: int = 0) -> bool:
-    """Whether it is JSON data that PostgreSQL returns unchanged."""
+    """Return whether the value is JSON data that PostgreSQL stores and returns unchanged."""
     if isinstance(data, list | dict):
         for item in [*data, *data.values()] if isinstance(data, dict) else data:
             is_plain = item is None or (type(item) is str and item.isascii() and "\0" not in item)
@@ -59,13 +62,16 @@ def is_storable(data: Any, depth: int = 0) -> bool:
         return depth < DEEPEST
     if isinstance(data, str):
         return "\0" not in data and data.encode(errors="replace").decode() == data
-    if isinstance(data, float):  # 1e16 would return as a whole number
+    if isinstance(data, float):  # PostgreSQL would return 1e16 as an integer
         return math.isfinite(data) and abs(data) < 1e16 and repr(data) != "-0.0"
     return data is None or isinstance(data, int)
 
 
 def key_orders(data: Any) -> Iterator[list[int]]:
-    """PostgreSQL sorts the keys of objects. For each object, yield the place that each key gets."""
+    """Yield the key order of each dictionary with several keys, since PostgreSQL sorts the keys.
+
+    An order lists each key's position after sorting: ``{"b": 0, "a": 0}`` gives ``[1, 0]``.
+    """
     if isinstance(data, dict):
         if len(data) > 1:
             places = {key: place for place, key in enumerate(sorted(data, key=_as_in_postgres))}
@@ -78,7 +84,10 @@ def key_orders(data: Any) -> Iterator[list[int]]:
 
 
 def in_order(data: Any, orders: Iterator[list[int]]) -> Any:
-    """Undo the sorting. An object that an operator has changed may stay sorted."""
+    """Return the data with its keys in their original order, which :func:`key_orders` has noted.
+
+    A dictionary that an operator has changed may stay sorted.
+    """
     if isinstance(data, list):
         return [in_order(item, orders) for item in data]
     if not isinstance(data, dict):

@@ -1,4 +1,4 @@
-"""Connections to the project's broker, for those who must not hang with it."""
+"""Connections to the project's broker that time out, for the dispatcher and for health checks."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -12,9 +12,10 @@ from operations.celery.calls import addresses, publishing, refusals
 from operations.states import deployments
 from sekali import lazy
 
-#: Seconds for which a broker may be silent.
+#: The default for how many seconds to wait for a response of the broker.
 TIMEOUT = 10
-#: By address, the node that has responded last. Each try of a dead host may take seconds.
+#: The URL of the latest failover, by broker address. New connections start there, because each try
+#: of a dead host may take seconds.
 _last_node: dict[str, str] = {}
 #: Seconds for which the dispatcher keeps a connection that it does not use.
 KEPT_FOR = 300.0
@@ -26,13 +27,17 @@ class _Kept(NamedTuple):
     used_at: float
 
 
-#: By application and broker. A producer is taken out while it is used, so no two threads share it.
+#: The idle producers, by application and broker. A producer is taken out while it is used, so no
+#: two threads share it.
 _kept: dict[tuple[Any, str], _Kept] = {}
 
 
 @contextmanager
 def kept_producer(app: Any) -> Iterator[Any]:
-    """The producer of the dispatcher's last round. After any failure it gets a new one."""
+    """Yield a producer that is kept between the dispatcher's rounds.
+
+    After any failure the producer is closed, and the next round gets a new one.
+    """
     key = app, f"{app.conf.broker_write_url} {app.conf.broker_transport_options}"
     kept = _kept.pop(key, None)
     with kept.closing if kept else ExitStack() as closing:
@@ -51,7 +56,7 @@ def close_kept(idle_for: float = 0) -> None:
 
 
 def _timeouts(seconds: float) -> dict[str, Any]:
-    """Return the options of kombu's transports for Redis, RabbitMQ and SQS."""
+    """Return the timeout options of kombu's transports for Redis, RabbitMQ and SQS."""
     return {
         **dict.fromkeys(("socket_timeout", "socket_connect_timeout"), seconds),
         **dict.fromkeys(("read_timeout", "write_timeout"), seconds),
@@ -65,12 +70,13 @@ def _timeouts(seconds: float) -> dict[str, Any]:
 
 @contextmanager
 def new_producer(app: Any, *, confirms: bool = False, timeout: float = TIMEOUT) -> Iterator[Any]:
-    """A producer on a new connection, which declares its queues again.
+    """Yield a producer on a new connection, and close the connection afterwards.
 
-    A broker that has lost messages may have lost its queues too.
+    A new connection declares its queues again. That matters because a broker that has lost messages
+    may have lost its queues too.
 
-    :param confirms: wait for RabbitMQ to take or refuse each message
-    :param timeout: seconds for which the broker may be silent, unless the project has set its own
+    :param confirms: wait for RabbitMQ to accept or reject each message
+    :param timeout: seconds to wait for a response, unless the project has set its own timeouts
     """
     connection, address = app.connection_for_write(), addresses.address_of(app)
     connection.transport_options = _timeouts(timeout) | connection.transport_options
@@ -84,16 +90,16 @@ def new_producer(app: Any, *, confirms: bool = False, timeout: float = TIMEOUT) 
             _last_node[address] = node
         yield producer
     finally:
-        with suppress(Exception):  # it may report once more what has gone wrong
+        with suppress(Exception):  # closing may raise an earlier error once more
             connection.release()
 
 
 class QueueState(NamedTuple):
-    #: The messages that wait in it.
+    #: The number of messages that wait in the queue.
     length: int
-    #: It delivers the messages of one priority in order.
+    #: Whether the queue delivers the messages of one priority in order.
     is_ordered: bool = False
-    #: Takes a message's priority. The queue delivers those with a higher value first.
+    #: Maps a message's priority to a rank. The queue delivers messages of a higher rank first.
     precedence: Callable[[int], int] = lambda _: 0
 
     @property
@@ -113,7 +119,8 @@ def state_of(
     try:
         shared = driver == "redis" and shared_channel and shared_channel(producer)
         with nullcontext(shared) if shared else producer.connection.channel() as channel:
-            # On Redis, declaring creates nothing, and the passive way ignores ``global_keyprefix``.
+            # Don't declare passively on Redis, since that ignores ``global_keyprefix``. An ordinary
+            # declaration creates nothing there.
             found = channel.queue_declare(queue, passive=driver != "redis")
     except Exception as error:
         if "NOT_FOUND" in str(error) or refusals.is_permanent(error):
@@ -134,11 +141,12 @@ def _precedence_on_redis(channel: Any, priority: int) -> int:
 
 
 def last_priority(app: Any, producer: Any, queue: str, priority: int) -> int:
-    """Return the priority with which a message goes behind all that this worker could receive."""
+    """Return the priority that puts a message behind all others that this worker could receive."""
     if (driver := producer.connection.transport.driver_type) != "redis":
         return 0 if driver == "amqp" else priority
-    # Redis has a list for each priority. An autoscaler may watch only the first, so a message stays
-    # in its list unless another one is waiting for that list to become empty.
+    # Redis has a list for each priority, and an autoscaler may watch only the first. So the message
+    # keeps its priority, unless other messages wait in a list that the worker reads only once this
+    # message's list is empty.
     channel = producer.channel
     precedence = partial(_precedence_on_redis, channel)
     own, last = precedence(priority), int(min(channel.priority_steps, key=precedence))
@@ -152,9 +160,9 @@ def last_priority(app: Any, producer: Any, queue: str, priority: int) -> int:
 
 
 def ping_all() -> None:
-    """Ask the broker of each application.
+    """Check that the broker of each application responds.
 
-    :raises BrokerUnavailable: one does not respond
+    :raises BrokerUnavailable: a broker does not respond
     """
     for app in _applications_with_broker():
         with _asking(app):
@@ -162,9 +170,9 @@ def ping_all() -> None:
 
 
 def refusing_brokers() -> Iterator[tuple[str, str]]:
-    """Ask each broker, and yield the address and the error of a Redis that takes no writes.
+    """Yield the address and the error of each Redis broker that rejects writes.
 
-    :raises BrokerUnavailable: one does not respond
+    :raises BrokerUnavailable: a broker does not respond
     """
     for app in _applications_with_broker():
         with _asking(app) as producer:
@@ -177,13 +185,13 @@ def refusing_brokers() -> Iterator[tuple[str, str]]:
 
 
 def why_no_writes(client: Any) -> str:
-    """Return the error with which a Redis server refuses all writes, or an empty string."""
+    """Return the error with which a Redis server rejects all writes, or an empty string."""
     try:
         publishing.check_writing(client)
     except Exception as error:
         if refusals.refuses_writes(error):
             return refusals.reason(error)
-        # An account may be allowed to write only its queues.
+        # Ignore any other error response. The account may be allowed to write only to its queues.
         if not lazy.is_instance(error, "redis.exceptions:ResponseError"):
             raise
     return ""
@@ -195,7 +203,11 @@ def _applications_with_broker() -> list[Any]:
 
 @contextmanager
 def _asking(app: Any) -> Iterator[Any]:
-    """A producer whose broker has responded. On SQS, connecting alone may make no request."""
+    """Yield a producer whose broker has responded, or raise ``BrokerUnavailable``.
+
+    With predefined queues on SQS, one queue is queried, because connecting alone may make no
+    request.
+    """
     try:
         with new_producer(app) as producer:
             if queues := producer.connection.transport_options.get("predefined_queues"):

@@ -1,7 +1,7 @@
-"""Which arguments of a Celery task's call are hidden. This is the ``shown`` of each task's kind.
+"""Decides which arguments of a Celery call are hidden from operators, for ``Kind.shown``.
 
-In addition to what its parameters say, an argument is hidden if the caller has masked it with
-``argsrepr`` or ``kwargsrepr``. A call inside the arguments follows the rule of its own task.
+An argument is hidden if its parameter is secret or personal, or if the caller has masked it with
+``argsrepr`` or ``kwargsrepr``. A signature inside the arguments follows the rule of its own task.
 """
 
 import ast
@@ -17,10 +17,12 @@ from operations.observability.redaction import HIDDEN
 from sekali import celery_kinds
 from sekali.stored_call import MEMBERS, REQUEST, StoredCall, unpacked
 
-#: Other headers may repeat the arguments, and the canvas has the arguments of further calls.
+#: The only headers that are shown. Other headers may repeat the arguments, and the canvas has the
+#: arguments of further calls.
 _SHOWN = ("id", "task", "retries", "eta", "expires", "group", "root_id", "parent_id", "origin")
 _MASKS = ("argsrepr", "kwargsrepr")
-#: Characters of a mask that are parsed. A longer one hides all that it stands for.
+#: The most characters of an ``argsrepr`` or ``kwargsrepr`` that are parsed. A longer text hides all
+#: the arguments that it stands for.
 _LONGEST_MASK = 10_000
 
 
@@ -41,7 +43,9 @@ def shown(
     seen: dict[str, Any] = {"args": HIDDEN, "kwargs": HIDDEN}
     if call:
         seen = _without_hidden(task, personal, stored, *call, with_personal=with_personal)
-    for name in payload.keys() - MEMBERS:  # the copies for templates such as ``resource``
+    # The other keys are copies of arguments, for templates such as ``resource``. Hide them like
+    # their originals.
+    for name in payload.keys() - MEMBERS:
         named = arguments.by_name(task, seen)
         # The parameter of a copy may have been renamed, and its argument may be hidden.
         is_renamed = name not in arguments.parameters(task).parameters
@@ -52,9 +56,9 @@ def shown(
 
 
 def hide_in_texts(task: Any, claim: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
-    """Hide, for the rest of an attempt, the arguments that its payload does not tell.
+    """Redact, for the rest of the attempt, hidden arguments that the stored payload doesn't show.
 
-    A retry may have new ones, and only the worker unpickles any.
+    A retry may have new arguments, and only the worker can read pickled arguments.
     """
     stored = StoredCall(claim.payload)
     if claim.attempt > 1 or stored.is_opaque:
@@ -142,7 +146,8 @@ def _without_inner_secrets(value: Any, with_personal: bool) -> Any:
         case {"task": str() as name, "args": [*args], "kwargs": dict(), "options": dict() as given}:
             call = StoredCall.payload_of(args, value["kwargs"], given)
             seen = _of_call(name, call, with_personal)
-            # Its options may hold links to further calls, and its masks.
+            # Hide the signature's options that are lists or dictionaries. They may hold links to
+            # further calls, or the signature's masks.
             options = {
                 option: HIDDEN if isinstance(item, dict | list) and item else item
                 for option, item in given.items()
@@ -160,7 +165,10 @@ def _of_call(name: str, call: dict[str, Any], with_personal: bool) -> dict[str, 
 
 
 def _mask(stored: StoredCall, header: str) -> dict[Any, Any] | None:
-    """The values that the caller's own repr shows, by position or name; None if there is none."""
+    """Return the values in the caller's ``argsrepr`` or ``kwargsrepr``, by position or name.
+
+    Return None if the caller has not set the header. A header that cannot be parsed shows no value.
+    """
     if header in stored.packed:
         return {}
     if (text := stored.request.get(header)) is None:

@@ -1,4 +1,4 @@
-"""A task's message, and its way into a payload and back; see ``sekali.stored_call``."""
+"""Converts a task's message to the payload of a row and back; see ``sekali.stored_call``."""
 
 import base64
 import json
@@ -23,14 +23,15 @@ from sekali.task_ids import operation_id_of as operation_id_of  # noqa: PLC0414
 from sekali.task_ids import request_id_of as request_id_of  # noqa: PLC0414
 from sekali.task_ids import task_id_of as task_id_of  # noqa: PLC0414
 
-#: The header that names a message's operation.
+#: The name of the header that holds the *ticket*, which names the row of the message's call.
 OWN = "sekali"
 
-#: Not stored while they are None.
+#: The headers that are not stored if their value is None.
 _OPTIONAL = ("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers")
 _PROPERTIES = ("reply_to", "correlation_id")
 _DELIVERY = ("exchange", "routing_key", "priority")
-#: What a copy of a received message keeps. The last name is for a FIFO queue on SQS.
+#: The properties that a copy of a received message keeps. ``MessageGroupId`` is for a FIFO queue on
+#: SQS.
 _REPEATED = (*_PROPERTIES, *_DELIVERY, "delivery_mode", "MessageGroupId")
 
 
@@ -42,14 +43,15 @@ class Message:
     headers: dict[str, Any]
     #: The other arguments of ``Producer.publish()``.
     options: dict[str, Any]
-    #: Empty if only the broker knows where its route ends.
+    #: The name of the queue; empty if only the broker knows to which queue it routes the message.
     queue: str
-    #: The name of the application that has sent it.
+    #: The name of the Celery application that has sent the message.
     app: str = ""
     declare: list[Any] = field(default_factory=list)
-    #: Which of the headers ``argsrepr`` and ``kwargsrepr`` nobody has replaced.
+    #: Which of the headers ``argsrepr`` and ``kwargsrepr`` still have Celery's default value.
     default_reprs: tuple[str, ...] = ()
-    #: The task of ``map()``, ``starmap()`` or ``chunks()``; see ``states.loops``.
+    #: The task that ``map()``, ``starmap()`` or ``chunks()`` calls for each item; see
+    #: ``states.loops``.
     loops_over: str = ""
 
     @classmethod
@@ -61,7 +63,8 @@ class Message:
         options = {name: value for name, value in published.items() if value is not None}
         options["exchange"] = name_of(options["exchange"])
         headers, declare = dict(options.pop("headers")), options.pop("declare", [])
-        if isinstance(body, dict):  # protocol 1, whose workers also read protocol 2
+        # Convert Celery's message protocol 1 to protocol 2, which all workers read.
+        if isinstance(body, dict):
             from celery.worker.strategy import hybrid_to_proto2  # noqa: PLC0415
 
             body, headers, *_ = hybrid_to_proto2(SimpleNamespace(headers=headers), body)
@@ -69,12 +72,13 @@ class Message:
         for name in ("retry", "retry_policy"):
             options.pop(name, None)
         if headers.get("expires"):
-            options.pop("expiration", None)  # publishing derives it from that header
+            options.pop("expiration", None)  # publishing computes it again from ``expires``
         message = cls(
             text, content_type, encoding, headers, options, queue, app.main or "", declare
         )
         message.loops_over = _loops_over(headers.get("task"), {"kwargs": body[1]})
-        # Celery's own function is slow, and for most small arguments gives the same.
+        # Try ``repr()`` first. Celery's ``saferepr()`` is slow, and gives the same text for most
+        # small arguments.
         reprs = (
             {"argsrepr": repr(body[0]), "kwargsrepr": repr(body[1])}
             if len(text) < 500 and "json" in content_type
@@ -92,7 +96,8 @@ class Message:
         known = (received.properties or {}) | (received.delivery_info or {})
         options = {name: known[name] for name in _REPEATED if known.get(name) is not None}
         options.setdefault("exchange", "")
-        if compression := headers.pop("compression", None):  # kombu has undone it
+        # kombu has decompressed the body, so a copy of the message must be compressed again.
+        if compression := headers.pop("compression", None):
             options["compression"] = compression
         if "task" not in headers:  # protocol 1
             options["serializer"] = serialization.registry.type_to_name[received.content_type]
@@ -152,9 +157,9 @@ class Message:
         if data := self._as_json():
             args, kwargs, canvas = data
             if str(request.get("argsrepr")).startswith("["):
-                notes |= Notes(list=True)  # and not a tuple, which ``delay()`` would pass
+                notes |= Notes(list=True)  # ``args`` was a list, while ``delay()`` passes a tuple
             for name in self.default_reprs:
-                request.pop(name, None)  # it would store the arguments a second time
+                request.pop(name, None)  # a default repr would store the arguments a second time
             args, kwargs = codec.packed(args), codec.packed(kwargs)
             request |= {name: canvas[name] for name in CANVAS if canvas.get(name) is not None}
         else:
@@ -179,7 +184,9 @@ class Message:
         return None
 
     def request(self, app: Any) -> tuple[Any, Any, dict[str, Any]]:
-        """The arguments, and the request that a worker would make of it. This may unpickle.
+        """Return ``args``, ``kwargs`` and the request that a worker would build.
+
+        This may unpickle.
 
         :raises BadPayload: an operator has left arguments that no task could take
         """
@@ -197,7 +204,11 @@ class Message:
         return args, kwargs, {**self.headers, **properties, **canvas, "delivery_info": delivery}
 
     def canvas(self) -> dict[str, Any]:
-        """Its links, chain and chord. Only for a message that this process has made."""
+        """Return the message's links, chain and chord.
+
+        Use this only for a message that this process has built, since it ignores
+        ``accept_content``.
+        """
         body = self.body.encode() if isinstance(self.body, str) else self.body
         accept = [self.content_type]
         return dict(serialization.loads(body, self.content_type, self.encoding, accept=accept)[2])
@@ -209,7 +220,7 @@ class Message:
 
 
 def arguments_in(body: Any) -> tuple[Any, Any]:
-    """The ``args`` and ``kwargs`` of a body that is not serialized yet, in either protocol."""
+    """Return ``args`` and ``kwargs`` of a body that is not serialized yet, in either protocol."""
     return (body["args"], body["kwargs"]) if isinstance(body, dict) else (body[0], body[1])
 
 
@@ -241,6 +252,6 @@ def _storable_options(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def erased(payload: dict[str, Any], quoted: list[Any] | None = None) -> dict[str, Any]:
-    """What is left of a payload after the task has succeeded."""
+    """Return the payload without its arguments, as it is kept after the task has succeeded."""
     call = StoredCall(payload)
     return call.erased(_loops_over(call.task_name, payload), quoted)

@@ -1,12 +1,15 @@
-"""How the project's worker reaches the database while Celery waits: :func:`query`.
+"""Sekali's own database connections in ``celery worker``; see :func:`query`.
 
-The project's connections keep their settings, and Celery closes them around each task. Claims would
-pay for that twice, so they use other ones, which stay open. All threads of a process share a few.
-Where connections are scarce, none stays open, so a child holds only the one that its task opens.
+They serve for statements such as the *claim*, which marks a call as running just before its task
+starts. The project's connections keep their settings, and Celery closes them around each task, so a
+claim would have to connect twice. Sekali's connections stay open instead, and all threads of a
+process share a few. If the server has few free connections, none stays open, so a child holds only
+the connection that its task opens.
 
-Each wait is brief, and never takes more than a third of the time that is left to the task. After a
-wait that was in vain the next ones are longer, so a slow database is reached in the end. Only a
-claim is tried again and again, and then no time limit is running; see ``child.claiming``.
+Each wait for the database is brief, and takes at most a third of the time until the task's time
+limit. After a timeout the next waits are longer, so a slow database is reached in the end. Only a
+claim is tried again and again, for a time called its *patience*. No time limit is running then; see
+``child.claiming``.
 """
 
 import math
@@ -38,17 +41,20 @@ U = TypeVar("U")
 
 #: The most connections that the tasks of one process use for their claims.
 MOST = 4
-#: Seconds to wait for a response at first, and however close the task's time limit is.
+#: ``BRIEF`` is the usual wait for a response, in seconds. ``SHORTEST`` is the minimum, however
+#: close the task's time limit is.
 BRIEF, SHORTEST = 2.0, 0.1
-#: Seconds for which a process remembers that the database hangs or how full it is, and that it is
-#: slow.
+#: For ``MEMORY`` seconds, a process remembers that the database hangs or is short of connections.
+#: For ``MEMORY_OF_SLOWNESS`` seconds, it remembers that the database is slow.
 MEMORY, MEMORY_OF_SLOWNESS = 5.0, 300.0
 #: The waits for a slow database grow up to this factor.
 SLOWEST = 16
-#: Seconds for which a call keeps its place in the pool while its claim fails, and between tries.
+#: A failing claim is tried again for ``PATIENCE`` seconds, with ``PAUSE`` seconds between tries.
+#: The call keeps its place in the worker's pool meanwhile.
 PATIENCE, PAUSE = 15.0, 0.25
 
-#: Each child may open another connection at any moment, so this leaves a wide margin.
+#: Returns a row if the server, the database or the role has fewer than 20 free connections, or less
+#: than a quarter of its limit. The margin is wide because each child may connect at any moment.
 IS_SCARCE = """
 SELECT FROM pg_roles AS role, pg_database AS base, LATERAL (
     SELECT count(datid) AS on_server, count(*) FILTER (WHERE datid = base.oid) AS in_base,
@@ -64,7 +70,10 @@ WHERE rolname = session_user AND datname = current_database()
 
 
 class NoFreeConnection(DatabaseUnavailable):
-    """Other tasks of this process were using its connections. The database may be healthy."""
+    """Other tasks of this process were using all of Sekali's connections.
+
+    The database itself may be healthy.
+    """
 
     def __str__(self) -> str:
         return "None of this worker's connections was free in time."
@@ -78,7 +87,7 @@ class _Server:
     last_claim_failed: bool = False
     ask_again_at: float = 0
     hangs_until: float = 0
-    #: Until then an outage is known to be long, so a claim is tried only once.
+    #: Until this time, an outage is known to be long, so a claim is tried only once.
     impatient_until: float = 0
     _slowness: int = 1
     _slow_until: float = 0
@@ -89,7 +98,7 @@ class _Server:
         return self._slowness if time.monotonic() < self._slow_until else 1
 
     def note_silence(self, seconds: float) -> None:
-        """Wait twice as long from now on, since there was no response for so many seconds."""
+        """Note a timeout. Queries then fail at once for a while, and afterwards wait longer."""
         self._slowness = max(self.slowness, min(2 * math.ceil(seconds / BRIEF), SLOWEST))
         self._slow_until = time.monotonic() + MEMORY_OF_SLOWNESS
         self.hangs_until = time.monotonic() + MEMORY * min(seconds / BRIEF, 1)
@@ -112,7 +121,8 @@ server = _Server()
 time_limits: ContextVar[Sequence[float]] = ContextVar("time_limits", default=())
 _idle: list[Any] = []
 _room = threading.Semaphore(MOST)
-#: Only so many claims may ask for a connection, so tasks that have begun never wait behind many.
+#: Limits how many claims may wait for a connection, so that the statements of running tasks never
+#: wait behind many claims.
 _claims = threading.Semaphore(MOST)
 
 
@@ -124,8 +134,10 @@ def query(
 ) -> T | U:
     """Run statements that are safe to repeat, on one of Sekali's connections.
 
-    :param in_outage: gives the result if the database does not. The statements may have committed
-    :param seconds: how long to wait for each response, if not as long as the task can
+    :param in_outage: gives the result if the database is unavailable. The statements may have
+        committed all the same
+    :param seconds: how long to wait for each response. The default is brief, and depends on the
+        task's time limit
     """
     try:
         with borrowed(), briefly(seconds):
@@ -137,26 +149,27 @@ def query(
 
 
 def reraise(error: DatabaseUnavailable) -> NoReturn:
-    """The ``in_outage`` of code whose own caller decides."""
+    """Raise the error. Pass this as ``in_outage`` to leave an outage to the calling code."""
     raise error
 
 
 def seconds_left() -> float:
-    """Return the seconds until the task's next time limit.
+    """Return the seconds until the task's next time limit, or infinity.
 
-    A limit that has passed is not enforced, or was caught.
+    A limit that has passed is ignored: either the pool doesn't enforce it, or the task has caught
+    it.
     """
     now = time.monotonic()
     return min((limit - now for limit in time_limits.get() if limit > now), default=math.inf)
 
 
 def _share_of(seconds: float) -> float:
-    """The part of a task's time that one wait for the database may take."""
+    """Return how much of a task's remaining time one wait for the database may take."""
     return max(seconds / 3, SHORTEST)
 
 
 def brief_wait(limits: Sequence[float | None]) -> float:
-    """Seconds to wait for a database that is not known to be slow, within these time limits."""
+    """Return ``BRIEF`` seconds, or less if that is too large a share of one of these limits."""
     return min([BRIEF, *(_share_of(limit) for limit in limits if limit)])
 
 
@@ -172,14 +185,14 @@ def _acquired(semaphore: threading.Semaphore, by: float) -> Iterator[None]:
 
 @contextmanager
 def borrowed_for_claim(until: float, *, is_claimed: bool) -> Iterator[None]:
-    """Like :func:`borrowed`, for one try at a claim.
+    """Borrow a connection as :func:`borrowed` does, for one try at a claim.
 
-    Celery's time limits are already running, so the try may take at most a tenth of them. Most of
-    that may be spent in line behind other claims, but only ``BRIEF`` on the database.
+    If Celery's time limits are already running, the try may take at most a tenth of them. Most of
+    that may be spent waiting behind other claims, but only ``BRIEF`` waiting for the database.
 
-    :param until: the end of the call's patience
+    :param until: the monotonic time after which the claim is not tried again
     :param is_claimed: an earlier try has made the claim, so this one does not wait behind others
-    :raises NoFreeConnection: the call's turn has come too late
+    :raises NoFreeConnection: the call has waited too long for a connection
     """
     began = time.monotonic()
     allowed = max(seconds_left() / 10, SHORTEST)
@@ -192,7 +205,9 @@ def borrowed_for_claim(until: float, *, is_claimed: bool) -> Iterator[None]:
         if allowed == math.inf:
             limit = _noting_silence(_wait_without_time_limit(patience=until - now))
         elif server.last_claim_failed and now > began + BRIEF:
-            # In an outage, the rest of the line must not spend its time limits on trying in turn.
+            # The previous claim has failed and this one has already waited, so don't try. In an
+            # outage, the waiting calls must not use up their time limits by trying one after
+            # another.
             raise NoFreeConnection
         else:
             seconds = min(max(began + allowed - now, SHORTEST), BRIEF)
@@ -210,14 +225,15 @@ def _wait_without_time_limit(patience: float) -> float:
     seconds = BRIEF * server.slowness
     if patience <= 0:
         return seconds
-    # Time is left for another try, in case this connection has silently died.
+    # Leave time for another try, in case this connection has silently died.
     return min(seconds, max(patience - BRIEF, BRIEF))
 
 
 def may_claim_again(until: float) -> bool:
-    """Pause after a claim has failed, and return whether its call has patience left.
+    """Pause after a claim has failed, and return whether there is time for another try.
 
-    Without the pause, a child that is refused at once would take most messages from the others.
+    Without the pause, a child whose connections fail at once would take most messages away from the
+    other children.
     """
     is_patient = time.monotonic() < until
     if is_patient or time.monotonic() >= server.hangs_until:
@@ -256,7 +272,7 @@ def borrowed(*, by: float | None = None) -> Iterator[None]:
                 with as_default(own):
                     yield
             finally:
-                own.queries_log.clear()  # it grows with DEBUG
+                own.queries_log.clear()  # with ``DEBUG``, the query log would keep growing
                 if server.is_nearly_full:
                     own.close()
                 _idle.append(own)
@@ -264,9 +280,11 @@ def borrowed(*, by: float | None = None) -> Iterator[None]:
 
 @contextmanager
 def briefly(seconds: float | None = None, *, in_all: float = math.inf) -> Iterator[None]:
-    """Limit the wait for each response. After one has not come, further blocks fail at once.
+    """Limit the block's wait for each response.
 
-    :param in_all: the seconds for all of them together
+    After a timeout, blocks fail at once for a while.
+
+    :param in_all: the most seconds for all the block's waits together
     :raises DatabaseUnavailable: the database has just hung
     """
     _fail_if_hanging()
@@ -313,7 +331,9 @@ def check_for_room() -> None:
 
 
 def close_idle() -> None:
-    with suppress(IndexError):  # another thread may take the last one
+    # The loop ends with ``IndexError``. Checking first won't do, since another thread may take the
+    # last connection.
+    with suppress(IndexError):
         while own := _idle.pop():
             connecting.stop_opening(own)
             own.close()

@@ -1,6 +1,7 @@
-"""The place of a call in its canvas, which stays when its arguments are erased.
+"""Works out a call's position in its canvas, which is kept when the call's arguments are erased.
 
-Celery's root id cannot name a canvas, because each member of a leading group is its own root.
+Sekali gives each canvas an id of its own. Celery's root id won't do, because each member of a
+leading group is its own root.
 """
 
 import re
@@ -21,8 +22,10 @@ from sekali.task_ids import operation_id_of
 if TYPE_CHECKING:
     from operations.attempts.claim import Claim
 
-#: A replacement has the task id of its parent. The body of a chord follows each of its parts.
-#: An errback still runs, and may do so before the failure of its parent is stored.
+#: Tells whether a call must not run because its parent was cancelled or its canvas was stopped. The
+#: call's own row is excluded, because a replacement has the task id of its parent. A chord's body
+#: is stopped if any part was cancelled. An errback still runs after a cancellation, and may start
+#: before the failure of its parent is stored.
 _IS_STOPPED = """
 SELECT canvas ? 'stopped' OR %(is_next)s AND CASE
     WHEN canvas ? 'part_of' AND (
@@ -46,17 +49,20 @@ class Origin:
     """A sender of calls other than a running task: a chord, the dispatcher or beat."""
 
     canvas: str | None
-    #: A UUID that begins their keys. Whoever takes over from a lost process has the same.
+    #: A UUID with which the idempotency keys of the calls begin. A process that takes over from a
+    #: lost one uses the same UUID, so no call is stored twice.
     keys: str
-    #: The id of the chord whose body they are.
+    #: The id of the chord whose body is being sent.
     chord: str | None = None
     #: The ids of a body's tasks, while Celery reports the failure of their chord.
     unsent: frozenset[str] = frozenset()
-    #: During an outage its calls raise ``DatabaseUnavailable``, since they will be made again.
+    #: Whether calls raise ``DatabaseUnavailable`` in an outage, since the sender will make them
+    #: again.
     needs_row: bool = False
-    #: It never makes a call again after an error, so in an outage a worker should store the call.
+    #: Whether the sender never repeats a call after an error. In a database outage, the worker that
+    #: receives the message should then store the call.
     calls_once: bool = False
-    #: Its calls continue no earlier call, so an operator or load shedding may refuse them.
+    #: Whether the calls continue no earlier call, so an operator or load shedding may reject them.
     is_new_work: bool = False
     calls: Counter[str] = field(default_factory=Counter)
 
@@ -100,12 +106,18 @@ def place_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str
     if "size" in mark:
         place["size"] = mark["size"]
     if (parent or sender) and place["id"] in map(request_id_of, signatures.last_ids(options)):
-        place["replaces_root"] = True  # see ``states.replacements``
+        # The chain or chord after this call ends with the task id of the canvas's root, and so
+        # replaces that task; see ``states.replacements``.
+        place["replaces_root"] = True
     return place
 
 
 def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
-    """Return the id of the sender's canvas, or one on which all first calls of a new one agree."""
+    """Return the id of the canvas to which a new call belongs, or None.
+
+    A call inherits the canvas of its sender or of the running task. A new canvas gets an id on
+    which all its first calls agree: the root id, or else the id of its last group.
+    """
     if (sender := origin.get()) and sender.canvas:
         return sender.canvas
     if run := running.current.get():
@@ -116,12 +128,13 @@ def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
 
 
 def follows_stopped(claim: "Claim", request: Mapping[str, Any]) -> bool:
-    """Whether an operator has cancelled the running task before this link, or its whole canvas.
+    """Return whether an operator has cancelled the call before this link, or its whole canvas.
 
-    A call that such a task has made in its own code is stopped only with the whole canvas.
+    A call that the cancelled task has made in its own code is stopped only with the whole canvas.
     """
     key, is_in_chain = claim.row.idempotency_key, request.get("chain") is not None
-    # A link that is ``unique``, or has a key of its own, has a mark instead of Sekali's key.
+    # A link is usually recognized by the idempotency key that Sekali gives it. A link that is
+    # ``unique``, or has a key of its own, has ``is_next`` in its payload instead.
     is_marked = StoredCall(claim.payload).is_next
     if (key or is_in_chain or is_marked) and (parent := str(request.get("parent_id") or "")):
         ids = {"id": operation_id_of(parent), "request_id": request_id_of(parent)}
@@ -134,9 +147,10 @@ def follows_stopped(claim: "Claim", request: Mapping[str, Any]) -> bool:
 
 
 def is_unsent_body(task_ids: Any) -> bool:
-    """Return whether these ids are those of a body whose chord is failing.
+    """Return whether these task ids belong to the body of a chord whose failure is being reported.
 
-    Celery revokes such a body if it is a group, and workers would then refuse its repair.
+    Celery revokes such a body if it is a group. Workers would then drop the body after a replay has
+    repaired the chord.
     """
     sender = origin.get()
     return bool(sender and sender.unsent and sender.unsent.issuperset(task_ids))

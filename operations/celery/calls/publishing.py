@@ -1,4 +1,4 @@
-"""Publishes a stored call to the project's own broker, with a header that names its operation."""
+"""Publishes a stored call to the project's broker, with a *ticket*: a header that names its row."""
 
 import re
 import time
@@ -24,14 +24,16 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: For the further tries that replace a connection which has died since its last use.
+#: A retry policy without pauses. The retries only replace a connection that has died since its last
+#: use.
 _AT_ONCE = {"interval_start": 0, "interval_step": 0, "interval_max": 0}
-#: With quorum queues, Celery sends a delayed message there. Its routing key begins with the delay.
+#: The exchange to which Celery sends a delayed message if it uses quorum queues, and the pattern
+#: for the delay at the start of that message's routing key.
 _DELAYED, _DELAY = "celery_delayed_27", re.compile(r"^(?:[01]\.){28}")
 _LONGEST_DELAY = 2**28 - 1
 #: The name of a ticket's route in its header. Workers of earlier releases need this spelling.
 _ROUTE_KEY = "line"
-#: A key that is never stored.
+#: The Redis key with which :func:`check_writing` tries a write. The key is never stored.
 _PROBE = "sekali-probe"
 
 _paused_until: WeakKeyDictionary[Any, dict[str, float]] = WeakKeyDictionary()
@@ -39,10 +41,10 @@ _paused_until: WeakKeyDictionary[Any, dict[str, float]] = WeakKeyDictionary()
 
 @dataclass(frozen=True)
 class Ticket:
-    """What a message says about its operation."""
+    """The message header that names a call's row, and says when and where the call was sent."""
 
     id: uuid.UUID
-    #: The row's ``sent_at`` as a timestamp, and its epoch then.
+    #: The row's ``sent_at`` as a timestamp, and the row's ``epoch`` at that time.
     sent: float
     epoch: int
     #: The message's queue and priority, from :func:`route_of`.
@@ -50,9 +52,10 @@ class Ticket:
     #: Another message for the same attempt may exist.
     is_resent: bool = False
     is_replay: bool = False
-    #: The row's kind. A caller leaves out the task's usual kind, if it knows the queue.
+    #: The row's ``kind``. A caller leaves it empty if the task has its usual name and the queue is
+    #: known.
     kind: str = ""
-    #: Added by the worker that has received it.
+    #: The name under which the call is claimed. The worker that receives the message adds it.
     claimed_by: str = ""
     #: The row's deployment. If it is empty, publishing fills in the application's deployment.
     deployment: str = ""
@@ -68,7 +71,7 @@ class Ticket:
         return split_route(self.route)[1] or 0
 
     def may_be_repeated(self, received: Any) -> bool:
-        """Whether a worker may have had this message, or another one for the same attempt."""
+        """Return whether a worker may have had this message, or another for the same attempt."""
         return self.is_resent or is_redelivered(received)
 
     def header(self) -> dict[str, Any]:
@@ -78,7 +81,7 @@ class Ticket:
 
     @classmethod
     def read(cls, headers: Any) -> "Ticket | None":
-        """Return the ticket in these headers, or None for a message without an operation."""
+        """Return the ticket in these headers, or None if they have no valid ticket."""
         if not (header := (headers or {}).get(OWN)):
             return None
         with suppress(KeyError, TypeError, ValueError, AttributeError):
@@ -89,14 +92,14 @@ class Ticket:
 
 
 def is_redelivered(received: Any) -> bool:
-    """Whether the broker says that it has delivered this message before."""
+    """Return whether the broker says that it has delivered this message before."""
     return bool((received.delivery_info or {}).get("redelivered"))
 
 
 def unconfirmed(id: uuid.UUID, key: str | None = None) -> dict[str, Any]:
-    """The header of a call that may have been stored, although the database has not said so.
+    """Return the header for a call that may have been stored, without the database's confirmation.
 
-    :param key: the worker stores the call under this key, unless another call has it
+    :param key: the worker stores the call under this idempotency key, unless another call has it
     """
     return {OWN: {"unconfirmed": str(id)} | ({"key": key} if key else {})}
 
@@ -108,29 +111,36 @@ def unconfirmed_id(headers: Any) -> uuid.UUID | None:
 
 
 def route_of(queue: str, priority: Any) -> str:
-    """Name a queue and a priority. Messages with the same ones are delivered in order."""
+    """Return the *route* for a queue and a priority, such as ``"celery 0"``.
+
+    Messages with the same route are delivered in order.
+    """
     return f"{queue} {priority or 0}"
 
 
 def split_route(route: str) -> tuple[str, int | None]:
-    """Return the queue and the priority of a route. The empty route of a probe has no priority."""
+    """Return the queue and the priority of a route. The priority is None for a probe message."""
     queue, _, priority = route.rpartition(" ")
     return queue, int(priority) if priority.isdigit() else None
 
 
 def breaker_of(app: Any) -> Breaker:
-    """The broker's circuit breaker. While it is open, callers leave messages to the dispatcher."""
+    """Return the broker's circuit breaker. While it is open, only the dispatcher publishes."""
     return breaker_for(f"celery:{addresses.url_of(app)}")
 
 
 def paused_queues(app: Any) -> list[str]:
-    """The queues that have just refused a message, although their broker is up."""
+    """Return the queues that have just rejected a message, although their broker is up."""
     pauses = _paused_until.get(app, {}).copy()
     return [queue for queue, until in pauses.items() if time.monotonic() < until]
 
 
 def note_failure(app: Any, queue: str, error: BaseException) -> None:
-    """Pause as much as the error is about: the broker, one queue, or nothing."""
+    """Pause publishing after an error.
+
+    An outage pauses the whole broker, and a queue's error pauses that queue. A message that the
+    broker will never accept pauses nothing.
+    """
     if refusals.is_outage(error):
         breaker_of(app).failed()
         return
@@ -150,22 +160,23 @@ def publish(app: Any, producer: Any, message: Message, ticket: Ticket) -> None:
     if expires := message.time("expires", app):
         if ticket.is_replay:
             headers["expires"] = None
-        # RabbitMQ would drop one with less, and no worker would report that the call has expired.
+        # Set a time to live only if a second is left. RabbitMQ would drop a message with less, and
+        # no worker would report that the call has expired.
         elif (left := (expires - now).total_seconds()) >= 1:
             options["expiration"] = left
     send_message(app, producer, message, headers=headers, **options)
 
 
 def count(kind: str) -> None:
-    """Count a published call for the metrics. A message that a worker puts back is no new one."""
+    """Count a published call for the metrics. Don't call this for a message that is requeued."""
     process_counts.add({(PUBLISHED.name, kind): 1})
 
 
 def send_for_later(app: Any, producer: Any, message: Message, eta: datetime) -> None:
-    """Publish a plain message for this time, as Celery does.
+    """Publish a message without a ticket that is to run at ``eta``, as plain Celery does.
 
-    With quorum queues, the broker must keep it until then. In a worker, it would take the place
-    of a call that is due.
+    With quorum queues, the broker must hold the message until then. If a worker held it, it would
+    take the place of a call that is due.
     """
     options: dict[str, Any] = {"headers": message.headers | {"eta": eta.isoformat()}}
     if message.options.get("exchange") != _DELAYED:
@@ -175,7 +186,7 @@ def send_for_later(app: Any, producer: Any, message: Message, eta: datetime) -> 
 
 
 def _delayed_route(app: Any, producer: Any, name: str) -> dict[str, str]:
-    """Return the route of a delayed message to this queue, if Celery would let the broker wait."""
+    """Return the options that let the broker delay a message to this queue, if Celery would."""
     queue = app.amqp.queues.get(name)
     has_quorum_queues, _ = detect_quorum_queues(app, producer.connection.transport.driver_type)
     if not has_quorum_queues or queue is None or queue.exchange.type == "direct":
@@ -211,10 +222,11 @@ def send(producer: Any, body: Any, **options: Any) -> None:
 
 
 def _spare_redis(producer: Any, options: dict[str, Any]) -> None:
-    """Leave out what kombu repeats for each message, which is a third of its work.
+    """Skip work that kombu repeats for each message to Redis, which is a third of all its work.
 
-    It builds a new client, and copies a queue only to find it declared. After a reconnect, Redis
-    needs no declaration for a message that goes straight to its queue.
+    kombu builds a new client each time, and copies a queue only to find it already declared.
+    Skipping the declaration is safe even after a reconnect, because Redis needs none for a message
+    that goes straight to its queue.
     """
     channel, declared = producer.channel, producer.connection.declared_entities
     if type(channel).__module__ == "kombu.transport.redis":
@@ -234,14 +246,14 @@ def _kept_client(channel: Any, client: Any = None) -> AbstractContextManager[Any
 
 
 def connect(producer: Any) -> str | None:
-    """Try each node of the broker once, without a pause. Raise if none responds.
+    """Connect the producer, trying each node of the broker once. Raise if none responds.
 
-    :returns: the URL of the node, if it has failed over to another one
+    :returns: the URL of the new node after a failover, and otherwise None
     """
     connection, node = producer.connection, None
     if connection.connected:
         return None
-    # Not kombu's own failover: with the strategy "shuffle" it may try one node again and again.
+    # Fail over by hand, because kombu's strategy "shuffle" may try one node again and again.
     others = [url for url in _nodes(connection) if not _is_at(connection, url)]
     while True:
         try:
@@ -252,12 +264,15 @@ def connect(producer: Any) -> str | None:
                 raise
             connection.switch(node := others.pop(0))
     if _nodes(connection):
-        producer.revive(connection)  # its channel may belong to another node
+        producer.revive(connection)  # the producer's old channel may belong to another node
     return node
 
 
 def _nodes(connection: Any) -> list[str]:
-    """The URLs to fail over between. Sentinels have none, since their client asks all of them."""
+    """Return the URLs to fail over between.
+
+    Redis Sentinel needs none, since its client tries all.
+    """
     if len(connection.alt) < 2 or "sentinel" in str(connection.transport_cls).lower():
         return []
     return list(dict.fromkeys(connection.alt))
@@ -269,9 +284,11 @@ def _is_at(connection: Any, url: str) -> bool:
 
 
 def check_backend(backend: Any, *, for_writing: bool = False) -> None:
-    """Raise if Redis is down. Subscribing to a result would keep trying for 20 seconds.
+    """Raise at once if the result backend is Redis, and is down.
 
-    :param for_writing: also raise if it refuses writes, as a full server does
+    Celery's subscription to a result would keep trying for 20 seconds.
+
+    :param for_writing: also raise if Redis rejects writes, as a full server does
     """
     if not lazy.is_instance(backend, "celery.backends.redis:RedisBackend"):
         return
@@ -282,7 +299,7 @@ def check_backend(backend: Any, *, for_writing: bool = False) -> None:
 
 
 def check_writing(client: Any, key: str | bytes = _PROBE) -> None:
-    """Raise if a Redis server refuses writes. The key doesn't exist, so this stores nothing."""
+    """Raise if a Redis server rejects writes. The key doesn't exist, so this stores nothing."""
     client.set(key, "", xx=True)
 
 
@@ -305,5 +322,8 @@ def is_backend_up(task: Any) -> bool:
 
 
 def without_delay(exchange: str, routing_key: str) -> tuple[str | None, str]:
-    """The route that a delayed message takes in the end. None stands for any exchange."""
+    """Return the exchange and routing key that a message has once the broker's delay is over.
+
+    For a delayed message the exchange is None, which stands for any exchange.
+    """
     return (None, _DELAY.sub("", routing_key)) if exchange == _DELAYED else (exchange, routing_key)

@@ -1,10 +1,12 @@
-"""What a worker has received. The dispatcher may be another process, so it goes to the database.
+"""Stores *receipts*, which record the latest message that a worker has received from a queue.
 
-A receipt shows how far a queue has come, and that its worker belongs to the message's deployment.
-If only the broker knows a call's queue, the receipt names the call's kind instead.
+The dispatcher, which may be another process, reads them from the database. A receipt shows how far
+a queue has been read, and that the worker belongs to the message's deployment. If only the broker
+knows a call's queue, the receipt names the call's task instead.
 
-A process that only makes delayed calls publishes nothing, so it sends a probe message if the
-running workers do not know its spelling of the broker.
+A process that makes only delayed calls publishes nothing, and so causes no receipt. If the running
+workers do not know its spelling of the broker's URL, it sends a *probe*, a message that runs
+nothing.
 """
 
 import math
@@ -26,7 +28,8 @@ PROBE_INTERVAL = 60.0
 
 @dataclass
 class _Memory:
-    #: The latest ticket that is not written yet, by deployment and route.
+    #: The ticket (Sekali's header) of the latest message whose receipt is not stored yet, by
+    #: deployment and by queue and priority.
     taken: dict[tuple[str, str], Ticket] = field(default_factory=dict)
     write_at: float = 0
     probe_at: dict[str, float] = field(default_factory=dict)
@@ -44,9 +47,9 @@ def note(ticket: Ticket) -> None:
 
 
 def write(app: Any) -> bool:
-    """Store what the application's worker has received, at most once for each search.
+    """Store this worker's new receipts, at most once in ``SEKALI_LOST_MESSAGE_INTERVAL``.
 
-    :returns: whether there was anything to store now
+    :returns: whether anything was stored
     """
     if not _memory.taken or time.monotonic() < _memory.write_at:
         return False
@@ -61,7 +64,10 @@ def write(app: Any) -> bool:
 
 
 def needs_probe(app: Any) -> bool:
-    """Whether workers run, and none is known to be ours. It makes queries once a minute."""
+    """Return whether workers are running, but none is known to share this application's broker.
+
+    The database is asked once a minute, and the result is False in between.
+    """
     name, now = addresses.deployment_of(app), time.monotonic()
     if conf.SEKALI_DEPLOYMENT or now < _memory.probe_at.get(name, 0):
         return False
@@ -73,10 +79,10 @@ def needs_probe(app: Any) -> bool:
 def send_probe(
     app: Any, producer: Any, call: Message, id: uuid.UUID, kind: str, deployment: str | None
 ) -> None:
-    """Ask the workers of a committed call for a receipt, which names its deployment.
+    """Send a probe to a committed call's queue, to get a receipt for the call's deployment.
 
-    The probe has the call's route and custom headers, since the broker may route by any of them.
-    A worker that knows no probes runs a built-in task that does nothing.
+    The probe has the call's route and custom headers, since the broker may route by any of them. A
+    worker that knows no probes runs a built-in task that does nothing.
     """
     headers, _, body, _ = app.amqp.as_task_v2(
         str(uuid.uuid4()), "celery.accumulate", ignore_result=True
@@ -89,10 +95,11 @@ def send_probe(
 
 
 def note_probe(headers: Any) -> bool:
-    """Return whether the message is a probe, which needs only to be acknowledged."""
+    """If the message is a probe, note its receipt and return True. A probe is only acknowledged."""
     with suppress(KeyError, TypeError, ValueError, AttributeError):
         id, name = uuid.UUID(headers[OWN]["introduces"]), headers[OWN]["deployment"]
-        # Without a priority it overtakes nothing. The database gives it its own time.
+        # The probe's receipt has no priority, so it makes no earlier message count as lost. The
+        # database replaces the infinite time by its own.
         note(Ticket(id, math.inf, 0, f"{headers[OWN].get('queue', '')} ", deployment=name))
         return True
     return False

@@ -1,8 +1,8 @@
-"""What an error while publishing says: about the broker, one queue, or one message.
+"""Classifies an error from publishing as being about the broker, one queue, or one message.
 
-A full queue is no outage, and must not hold up the others. A message that the broker will never
-take must not wait for ever. The causes of an error count too, since kombu wraps some errors of a
-client in its own.
+A full queue is no outage, and must not hold up the other queues. A message that the broker will
+never accept must not wait for ever. The causes of an error count too, since kombu wraps some errors
+of a client in its own.
 """
 
 import re
@@ -15,7 +15,8 @@ from operations.observability.stored_text import text_of
 from sekali import lazy
 from sekali.error_causes import causes_of
 
-#: kombu's errors for SQS and botocore's. They go by name, since boto3 may not be installed.
+#: The exceptions of kombu and botocore for a message that SQS will never accept. They are matched
+#: by name, since boto3 may not be installed.
 _PERMANENT_TYPES = {"UndefinedQueueException", "ParamValidationError"}
 _PERMANENT_CODES = {
     "AccessDenied",
@@ -27,19 +28,23 @@ _PERMANENT_CODES = {
     "MissingParameter",
     "QueueDoesNotExist",
 }
-#: The class of AMQP's methods that log in. An error there is about no queue and no message.
+#: AMQP's class id for the methods that open a connection. An error in one of those is about the
+#: broker, and not about a queue or a message.
 _CONNECTION_CLASS = 10
-#: redis-py's errors for a replica, and for one without its master. Their texts lack the code.
+#: redis-py's exceptions for a read-only replica, and for a replica without its master. They are
+#: matched by class, because their texts lack Redis's error code.
 _OF_REPLICAS = "ReadOnlyError", "MasterDownError"
-#: Redis is full, can't save its data, or lacks its replicas. The client has no classes for some.
+#: Matches the errors of a Redis that is full, can't save its data, or lacks its replicas. redis-py
+#: has no exception classes for some of them.
 _REFUSES_WRITES = re.compile(r"'maxmemory'|\b(MISCONF|NOREPLICAS|MASTERDOWN) ")
 
 
 def despite_earlier(publish: Callable[[], object]) -> None:
-    """Call the function, and once more if its error may be about an earlier message.
+    """Call ``publish``, and call it once more if its error may be about an earlier message.
 
-    Unless it confirms each message, RabbitMQ refuses one by closing the channel, and the client
-    notices that only at its next use. It then has a new channel, which has no earlier message.
+    Without publisher confirms, RabbitMQ rejects a message by closing the channel, and the client
+    notices that only at the channel's next use. The second try has a new channel, which has no
+    earlier message.
     """
     try:
         publish()
@@ -51,7 +56,7 @@ def despite_earlier(publish: Callable[[], object]) -> None:
 
 
 def is_permanent(error: BaseException) -> bool:
-    """Whether the broker would refuse the same message again, until somebody changes something."""
+    """Return whether the broker will reject this message until somebody changes something."""
     return any(
         type(each).__name__ in _PERMANENT_TYPES
         or (_is_of_sqs_queue(each) and _code_of(each) in _PERMANENT_CODES)
@@ -62,7 +67,7 @@ def is_permanent(error: BaseException) -> bool:
 
 
 def is_outage(error: BaseException) -> bool:
-    """Whether the messages for other queues would fail too."""
+    """Return whether the error is about the whole broker, so that other queues would fail too."""
     return not is_permanent(error) and not any(
         isinstance(each, amqp.MessageNacked)
         or _is_of_channel(each)
@@ -73,7 +78,7 @@ def is_outage(error: BaseException) -> bool:
 
 
 def refuses_writes(error: BaseException) -> bool:
-    """Whether Redis responds, but takes no writes. A failover leaves a read-only replica."""
+    """Return whether Redis responds, but takes no writes. A failover leaves a read-only replica."""
     if any(lazy.is_instance(error, f"redis.exceptions:{name}") for name in _OF_REPLICAS):
         return True
     is_response = lazy.is_instance(error, "redis.exceptions:ResponseError")

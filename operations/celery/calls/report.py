@@ -1,6 +1,8 @@
-"""What Celery has yet to hear of a task's success, and which errors let that wait.
+"""The *report* of a task's success: the result, links and chord count that are still to be sent.
 
-``child.reporting`` makes a report, and ``dispatcher.successes`` delivers it.
+``child.reporting`` makes a report if the broker or the result backend is unavailable, and
+``dispatcher.successes`` delivers it later. This module also decides which errors mean such an
+outage.
 """
 
 import base64
@@ -28,34 +30,39 @@ from sekali.stored_call import Payload, StoredCall
 _OUTAGES = OSError, OperationalError, db.OperationalError, db.InterfaceError, DatabaseUnavailable
 _OF_SOCKETS = ConnectionError, TimeoutError, socket.gaierror, ssl.SSLError
 _OUTAGES_OF_REDIS = "ConnectionError", "TimeoutError"
-#: In the error of a pipeline, the client quotes the command, and so the task's value.
+#: Matches the command that redis-py quotes in a pipeline's error. The quote is removed because it
+#: contains the task's return value.
 _QUOTED_COMMAND = re.compile(r"Command # \d+ \(.*\) of pipeline caused error: ")
 
 
 @dataclass
 class Report:
-    """It is stored as JSON. The project's values are in Base64, as its serializers wrote them."""
+    """What remains to be sent after a task has succeeded.
+
+    A report is stored as JSON. The project's values are in Base64, as its serializers wrote them.
+    """
 
     #: The payload of the attempt, which the call's row no longer has.
     call: Payload
     hostname: str
-    #: What the links inherit.
+    #: The middleware's context, the scope and the canvas id, which the links inherit.
     captured: dict[str, Any] | None
     scope: str
     canvas: str | None
-    #: What the keys of the links are made of; see ``causes.key_of_follow_up()``.
+    #: The counters from which the links' idempotency keys are made; see
+    #: ``causes.key_of_follow_up()``.
     replays: int
     retries: int | None
     follow_ups: dict[str, int]
     #: The signature and the options of each unsent link, and the value that all of them get.
     links: list[str] = field(default_factory=list)
     argument: str | None = None
-    #: The value in the result backend's format. None if the backend doesn't need it.
+    #: The task's return value in the result backend's format. None if the backend doesn't need it.
     result: str | None = None
     stores_result: bool = False
     #: The chord's body, if Celery has yet to count this part.
     chord: str | None = None
-    #: The results of the tasks that it has called, from their ``as_tuple()``.
+    #: ``AsyncResult.as_tuple()`` of each call that the task has made.
     children: list[Any] = field(default_factory=list)
     #: With this word in the row, the search of ``erase_user --text`` decodes the values.
     encoding: str = "base64"
@@ -70,7 +77,7 @@ class Report:
 
 
 def encode(task: Any, call: Payload, data: Any) -> str:
-    """Encode data with the serializer of the call's message, which has brought its links.
+    """Return data in Base64, serialized like the call's message, in which the links have arrived.
 
     :raises kombu.exceptions.EncodeError: the serializer does not know a type
     """
@@ -86,7 +93,10 @@ def decode(task: Any, call: Payload, text: str) -> Any:
 
 
 def encode_result(backend: Any, value: Any) -> str:
-    """:raises kombu.exceptions.EncodeError: the backend would refuse the value"""
+    """Return a task's return value in Base64, serialized by the result backend.
+
+    :raises kombu.exceptions.EncodeError: the backend would reject the value
+    """
     return _as_text(backend.encode([backend.prepare_value(value)]))
 
 
@@ -116,7 +126,7 @@ def reason_of(error: BaseException) -> str:
 
 
 def is_unreachable(backend: Any, error: Any) -> bool:
-    """Whether the error says that the result backend or the broker is down, or refuses all writes.
+    """Return whether the error means that the backend or broker is down, or rejects all writes.
 
     Celery and kombu raise errors of their own for some outages, so the causes count too.
     """
@@ -133,7 +143,7 @@ def is_unreachable(backend: Any, error: Any) -> bool:
 
 
 def _may_be_outage(error: BaseException) -> bool:
-    """Rule out what Celery's lists have, although the project's own code raises it too.
+    """Return False for errors that Celery lists as outages, but the project's own code raises too.
 
     Examples are the ``KeyError`` of a bug, a missing file, and the errors of ``requests``.
     """

@@ -21,7 +21,8 @@ def route(task: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> dict
     """Apply ``task_routes``. ``queue`` becomes a name, or None for a route to an exchange."""
     conf = task.app.conf
     given = {name: value for name, value in options.items() if value is not None}
-    # Not the application's router: Sekali's own application would fix its queues too early.
+    # Build a new router. Using the application's router would make Sekali's own application load
+    # its list of queues too early.
     router = routes.Router(routes.prepare(conf.task_routes), _Names(), app=task.app)
     routed: dict[str, Any] = router.route(dict(given), task.name, args, kwargs, task)
     queue = routed.get("queue")
@@ -36,7 +37,7 @@ def of_call(task: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> di
 
 
 def own_queue(task: Any) -> str:
-    """Where a call without arguments and options goes."""
+    """Return the queue for a call of the task that has no arguments and no options."""
     queue = None
     with suppress(Exception):  # a router function may need the arguments
         queue = route(task, {"queue": getattr(task, "queue", None)}, (), {})["queue"]
@@ -44,7 +45,10 @@ def own_queue(task: Any) -> str:
 
 
 def destination(app: Any, published: Mapping[str, Any]) -> str | None:
-    """The queue of a finished message: empty if it is not known, and None for a broadcast."""
+    """Return the queue for a message with these arguments of ``Producer.publish()``.
+
+    Return "" if the queue is unknown, and None if the message may go to several queues.
+    """
     exchange, key = published["exchange"], name_of(published["routing_key"] or "")
     if getattr(exchange, "type", None) == "fanout":
         return None
@@ -61,7 +65,7 @@ def destination(app: Any, published: Mapping[str, Any]) -> str | None:
                     return None
                 found.add(name_of(queue))
     if exchange is not None and not (found or published.get("declare")):
-        return None  # it may be a ``Broadcast``, which Celery does not declare
+        return None  # an unknown exchange may be a ``Broadcast``, which Celery does not declare
     return None if len(found) > 1 else str(min(found, default=""))
 
 

@@ -1,6 +1,8 @@
-"""The attempt that a thread is making at a task.
+"""The state of the attempt that the current thread is making at a task, as a :class:`Run`.
 
-The calls that a task makes need to know it, so it stands below ``caller``. ``child`` runs it.
+The package ``child`` runs the attempt. The state is kept here because ``caller`` needs it too, for
+the calls that a running task makes. The *tracer* is Celery's function that runs a task and then
+stores its result and sends its links.
 """
 
 import uuid
@@ -40,20 +42,22 @@ U = TypeVar("U")
 
 @dataclass
 class Start:
-    """How far a call has come towards the start of its task, over all tries of its claim.
+    """The state of a call's claim before its task starts, kept over all tries of that claim.
 
-    The time limits must not pay for a slow claim. So a child may hand this to the main process,
-    which passes the call to the pool twice more: without limits to be claimed, and then to run.
+    A slow claim must not use up the task's time limits. So a child may hand this object to the main
+    process, which passes the call to the pool twice more: without limits to be claimed, and then to
+    run.
     """
 
-    #: The end of its patience with the database, on the monotonic clock of the host.
+    #: Until when a failing claim is tried again, on the monotonic clock of the host.
     until: float
     has_failed: bool = False
     #: A claim was sent, and may have committed.
     is_in_doubt: bool = False
-    #: The claim that was made without time limits.
+    #: The claimed row, if the claim was made in a separate pass without time limits.
     row: ClaimedRow | None = None
-    #: Read with the claim, because the task may need them during an outage.
+    #: The number of replays, and the previous attempt's note. Both are read with the claim, because
+    #: the task may need them during a database outage.
     replays: int = 0
     last_note: str | None = None
 
@@ -81,7 +85,8 @@ class SeparateRetry:
 
     call: dict[str, Any]
     eta: datetime | None
-    #: It has either the id of its row, or an entry in ``Run.postponed``.
+    #: The id of the retry's row if that is stored, or else the entry in ``Run.postponed`` that will
+    #: store it.
     id: uuid.UUID | None = None
     postponed: Callable[[], object] | None = None
 
@@ -90,14 +95,14 @@ class SeparateRetry:
 class Reporting:
     """How far the tracer has come with a task's success; see ``child.reporting``."""
 
-    #: It is sending a link, or telling the result backend.
+    #: Whether the tracer is now sending a link, or writing to the result backend.
     is_under_way: bool = False
     has_links: bool = False
-    #: How many calls the link that it is sending has made.
+    #: How many calls have been made for the link that is being sent.
     calls_made: int = 0
     #: PostgreSQL has counted the task as a part of its chord, and Celery's count is to follow.
     is_new_part: bool = False
-    #: What is left for the dispatcher, and why.
+    #: What an outage has left for the dispatcher to send, and the description of that error.
     report: "Report | None" = None
     reason: str = ""
 
@@ -113,30 +118,35 @@ class Run:
     #: Set by the first ``retry()``: the payload of the next attempt, and the seconds until then.
     next_call: dict[str, Any] | None = None
     delay: float = 0
-    #: The call waits for this, and then runs again without having used a retry.
+    #: The ``NotReady`` that defers the call. The call runs again later, without having used a
+    #: retry.
     wait: NotReady | None = None
     separate_retry: SeparateRetry | None = None
     #: The last state that the task has reported itself, and its ``meta``.
     reported: tuple[str | None, Any] = (None, None)
     #: A retry has become another call, which is stored, postponed, or sent without a row.
     has_sent_retry: bool = False
-    #: The last ``Retry`` of a task that it has called directly or eagerly. No call was sent for it.
+    #: The last ``Retry`` of another task that this task has called directly or eagerly. No call was
+    #: sent for that retry.
     inner_retry: BaseException | None = None
     is_in_retry: bool = False
-    #: It is inside ``retry(throw=False)``.
+    #: Whether the task is now inside ``retry(throw=False)``.
     goes_on_after_retry: bool = False
     #: What ``retry()`` has raised because no retry was left.
     gave_up_with: BaseException | None = None
-    #: Each stores a call that the task's own transaction must not roll back.
+    #: Functions that store calls after the task's own transaction, which must not roll them back.
     postponed: list[Callable[[], object]] = field(default_factory=list)
-    #: The ids of the tasks that it has called, and how often it has called each follow-up.
+    #: ``children`` has the task ids of the calls that the task has made. ``follow_ups`` counts the
+    #: links and other calls that follow the task, for their idempotency keys.
     children: list[str] = field(default_factory=list)
     follow_ups: Counter[str] = field(default_factory=Counter)
-    #: Holds the changes of an atomic task on ``sekali_worker``, and of its hooks.
+    #: The savepoint that holds the changes of an atomic task on ``sekali_worker``, and those of its
+    #: handlers such as ``on_success()``.
     savepoint: ExitStack | None = None
-    #: Writes such a task's success to the result backend.
+    #: The postponed write of an atomic task's success to the result backend, on ``sekali_worker``.
     success: Callable[[], object] | None = None
-    #: An atomic task that commits when its function returns has not called that yet.
+    #: For an atomic task that commits when its function returns: the function has not been called
+    #: yet.
     awaits_function: bool = False
     is_lost: bool = False
     #: The first error that the tracer has taken for the task's failure.
@@ -183,12 +193,12 @@ class Run:
 
 current: ContextVar[Run | None] = ContextVar("durable_task", default=None)
 delivered: ContextVar[DeliveredMessage | None] = ContextVar("delivered_task", default=None)
-#: The applications whose own worker has its main process here.
+#: The applications for which this process is the main process of a ``celery worker``.
 workers: set[Any] = set()
 
 
 def run_of(task_id: Any) -> Run | None:
-    """The attempt that this thread is making at the task of this id."""
+    """Return this thread's running attempt if it has this task id, and otherwise None."""
     this = current.get()
     return this if this and this.request["id"] == task_id else None
 
@@ -198,7 +208,7 @@ def is_in_worker() -> bool:
 
 
 def has_backend(task: Any) -> bool:
-    """Whether the project keeps results itself."""
+    """Return whether the project has configured a result backend for the task."""
     return not isinstance(task.backend, DisabledBackend)
 
 
@@ -212,7 +222,7 @@ def stores_errors(task: Any, request: Any) -> bool:
 
 
 def next_call(payload: dict[str, Any], note: str | None) -> dict[str, Any]:
-    """The call of an operation that has made an attempt: that of its last ``retry()``, if any."""
+    """Return the payload for a call's next attempt: that of its last retry, or the original."""
     return AttemptNote.read(note).next or payload
 
 
@@ -225,7 +235,7 @@ def was_requeued(claim: "Claim") -> bool:
 
 
 def replays(claim: "Claim") -> int:
-    """Return how often operators have replayed the operation."""
+    """Return how often operators have replayed the call."""
     if claim.row.prior_epoch is None:
         return 0
     if delivery := delivered.get():
@@ -255,9 +265,9 @@ def query(statements: Callable[[], T], *, in_outage: Callable[[DatabaseUnavailab
 
 
 def own_connection() -> AbstractContextManager[object]:
-    """Return a context that uses Sekali's connection, if this is the project's worker.
+    """Return a context that uses Sekali's own connection, if this is a ``celery worker``.
 
-    It is for a call that the running task makes, which has deadlines of its own.
+    The context is for storing a call that the running task makes. That code sets its own deadlines.
     """
     return borrowed() if delivered.get() else nullcontext()
 

@@ -16,7 +16,7 @@ BROKER, BACKEND, BOTH = "the broker", "the result backend", "the broker and the 
 
 
 def run(servers: str, step: Callable[[], T]) -> T | None:
-    """Like ``helper_threads.run()``. The step gets this thread's current application too."""
+    """Call ``helper_threads.run()``, and give the step this thread's current application."""
     set_current = current_app.set_current
 
     def with_current_app() -> T:

@@ -8,7 +8,7 @@ MARK = "sekali_chord"
 
 
 def mark_of(body: Any) -> dict[str, Any]:
-    """Empty for a chord that only Celery counts."""
+    """Return the data by which Sekali identifies a body's chord; empty if only Celery counts it."""
     return _member(options_of(body), MARK)
 
 
@@ -30,27 +30,27 @@ def body_of(chord: Any) -> dict[str, Any]:
 
 
 def tasks_of(signature: Any) -> list[Any]:
-    """The links of a chain, the members of a group, or the header of a chord."""
+    """Return the tasks of a chain, the members of a group, or the header of a chord."""
     tasks = _member(signature, "kwargs").get("header" if type_of(signature) == "chord" else "tasks")
     return tasks_of(tasks) if type_of(tasks) == "group" else listed(tasks)
 
 
 def name_of(signature: Any) -> str:
-    """The name of its first task."""
+    """Return the name of the signature's task, or of the first task of a canvas."""
     while type_of(signature) and (tasks := tasks_of(signature)):
         signature = tasks[0]
     return str(signature.get("task"))
 
 
 def listed(signatures: Any) -> list[Any]:
-    """Celery takes one signature wherever it takes several."""
+    """Return the signatures as a list. Celery accepts a single signature in place of a list."""
     if isinstance(signatures, list | tuple):
         return [each for each in signatures if isinstance(each, dict)]
     return [signatures] if isinstance(signatures, dict) else []
 
 
 def last_group(options: Mapping[str, Any]) -> str | None:
-    """The id of the last group on the way from a call with these options to its canvas's end."""
+    """Return the id of the last group between a call with these options and its canvas's end."""
     group = options.get("group_id")
     while following := listed(options.get("chord") or options.get("chain")):
         last, options = following[0], {}  # Celery keeps a chain in reverse

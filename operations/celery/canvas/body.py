@@ -21,9 +21,13 @@ Ending = Literal["sent", "refused", "failed"]
 
 
 class Body:
-    """The body of one chord. Celery's own counting gets its ``signature``, which leads back here.
+    """The body of one chord.
 
-    :param is_complete: all results are stored, so the dispatcher can send it if this process can't
+    Celery's own chord counter is given ``signature``, whose ``delay()`` is replaced by
+    :meth:`send`.
+
+    :param is_complete: all parts' results are stored, so the dispatcher can send the body if this
+        process can't
     """
 
     def __init__(self, app: Any, marked: Any, *, is_complete: bool = False) -> None:
@@ -66,20 +70,24 @@ class Body:
         self._record("failed")
 
     def catch_up(self) -> bool:
-        """Record an ending that only the result backend knows of, and return whether it has one.
+        """Copy the chord's outcome from the result backend, and return whether there was one.
 
-        A worker has then finished the chord during an outage, and was lost before that was over.
+        :meth:`_record` leaves the outcome there during a database outage. PostgreSQL lacks it if
+        that worker was lost before the outage ended.
         """
         ending = self._backend.get_task_meta(self._marker_id(), cache=False)["result"]
-        if ending is None or (ending == "failed" and self._is_complete):  # a replay repaired it
+        # Ignore a recorded failure if all parts have succeeded since: a replay has repaired the
+        # chord.
+        if ending is None or (ending == "failed" and self._is_complete):
             return False
         self._write_of(ending)()
         return True
 
     def _reserve(self, begin: Callable[[str], bool]) -> bool:
-        """Return whether this process may finish the chord.
+        """Reserve the chord in the database, and return whether this process may finish it.
 
-        Without the database, Celery goes on as it would alone, unless the dispatcher will.
+        In a database outage, return True, so that Celery goes on as it would alone. The exception
+        is a chord whose results are all stored, since the dispatcher will finish it.
         """
         if not self._is_reserved:
             self._is_reserved = not self._is_complete

@@ -1,7 +1,9 @@
-"""Listens to what Celery tells its result backend about chords.
+"""Wraps the chord methods of Celery's result backend, to count each chord in PostgreSQL too.
 
-The caller only marks the body, of which every part carries a copy. A part that ends is counted in
-PostgreSQL first, and reaches Celery's own count only the first time.
+A *part* is a call in the chord's header. The caller only adds a *mark*, an option that identifies
+the chord, to the body, of which every part carries a copy. A part that ends is counted in
+PostgreSQL first. If the part ends again, as after a lost worker, Celery does not count it a second
+time.
 """
 
 import uuid
@@ -31,7 +33,8 @@ from sekali import lazy
 
 #: The chords whose headers this thread is sending, innermost last: each one's mark and results.
 _unsized: ContextVar[tuple[tuple[dict[str, Any], Any], ...]] = ContextVar("unsized", default=())
-#: A header that has raised stays there, until so many others have followed.
+#: Limits the length of ``_unsized``. A chord whose header has raised an error stays in that list,
+#: until so many later chords have pushed it out.
 _DEEPEST = 100
 #: The attribute of a request whose part PostgreSQL has counted, while Celery has not.
 IS_COUNTED = "sekali_is_counted"
@@ -41,7 +44,7 @@ def install(app: Any) -> None:
     """Wrap the methods of the application's result backends."""
     duties.add("operations.celery.canvas.overdue.finish", every=1)
     duties.add("operations.celery.canvas.overdue.review", every=10)
-    # Celery makes a backend for each thread, when that first needs one.
+    # Wrap each new backend too, because Celery creates one for each thread at its first use.
     make = app._get_backend
     app._get_backend = lambda: _listen_to(make())
     if app._backend is not None:
@@ -49,7 +52,7 @@ def install(app: Any) -> None:
 
 
 def _listen_to(backend: Any) -> Any:
-    # Other backends count nothing. They poll with the task ``celery.chord_unlock``.
+    # Wrap only a backend that counts parts. The others poll with the task ``celery.chord_unlock``.
     if getattr(backend.apply_chord, "__func__", None) is not Backend.apply_chord:
         for name, hook in _HOOKS.items():
             setattr(backend, name, partial(hook, backend, getattr(backend, name)))
@@ -68,11 +71,13 @@ def _begin(
         body.options[signatures.MARK] = mark
         is_redis = lazy.is_instance(backend, "celery.backends.redis:RedisBackend")
         if is_redis and type(results) is not list:
-            results = ()  # they are a generator, which this backend neither reads nor nests
+            # Don't consume a generator of results. The Redis backend neither reads nor nests those.
+            results = ()
         _unsized.set((*_unsized.get()[-_DEEPEST:], (mark, results)))
     if not (running.current.get() or places.origin.get()):
         return celerys(header, body, **options)
-    # django-celery-results refuses a chord that a lost worker has already begun.
+    # Ignore the ``IntegrityError`` that django-celery-results raises for a chord which a lost
+    # worker has already begun.
     savepoint = transaction.atomic() if connection.in_atomic_block else nullcontext()
     with suppress(IntegrityError), savepoint:
         return celerys(header, body, **options)
@@ -82,7 +87,8 @@ def _begin(
 def _new_id(group: str) -> uuid.UUID:
     """Return the id of a chord that is being sent.
 
-    Each call of a frozen chord gets a new one, unless it repeats the call of a lost worker.
+    A frozen chord keeps its group id, but gets a new chord id each time it is called. Only a repeat
+    after a lost worker gets the same chord id.
     """
     if sender := places.origin.get():
         return uuid.uuid5(uuid.UUID(sender.keys), group)
@@ -94,9 +100,10 @@ def _new_id(group: str) -> uuid.UUID:
 
 
 def _set_size(_backend: Any, celerys: Callable[..., Any], group_id: Any, chord_size: int) -> Any:
-    """Add size and layout to the mark.
+    """Add the number of parts, and the nesting of their results, to the chord's mark.
 
-    Celery sends the last part next, so only that one carries what grows with the header.
+    Celery sends the last part next, so only that part's message carries the layout, which grows
+    with the header.
     """
     unsized = _unsized.get()
     if unsized and unsized[-1][0]["group"] == str(group_id):
@@ -120,7 +127,8 @@ def _add_part(backend: Any, celerys: Callable[..., Any], *args: Any, **options: 
         with recording.outage_logged(task.name):
             recording.now(partial(chords.add_part, _chord(mark, task)))
             return
-        # With a size that is too small, the body would run early. Leave the chord to Celery.
+        # The added part could not be stored, so remove the mark and leave the chord to Celery. With
+        # too small a size in PostgreSQL, the body would run early.
         del task.request.chord["options"][signatures.MARK]
 
 
@@ -146,10 +154,10 @@ class Count(NamedTuple):
 
 
 def count(backend: Any, request: Any, state: str, result: Any) -> Count:
-    """Count the ending of a chord's part in PostgreSQL, if its task is durable."""
+    """Count a finished part of a chord in PostgreSQL, if the part's task is durable."""
     mark = None if getattr(request, IS_COUNTED, False) else _mark_of(backend, request)
     if mark and (task := _durable_task(backend.app, request)):
-        # Celery has its own response to a result that cannot be encoded.
+        # If the result cannot be encoded, skip the count and let Celery handle that error.
         with recording.outage_logged(task.name), suppress(EncodeError):
             part = _part(backend, task, request, state, result)
             write = partial(chords.count_part, _chord(mark, task), part)
@@ -160,7 +168,8 @@ def count(backend: Any, request: Any, state: str, result: Any) -> Count:
 
 def _mark_of(backend: Any, request: Any) -> dict[str, Any] | None:
     mark = signatures.mark_of(request.chord)
-    # A worker without these hooks passes the mark of one chord on to the next.
+    # Use the mark only if it names this request's group. A worker without ``make_durable()`` passes
+    # the mark of one chord on to the next.
     is_own = mark.get("group") == str(request.group) and request.id
     return mark if is_own and not left_out.why_without_store(backend.app) else None
 
@@ -192,14 +201,15 @@ def _part(backend: Any, task: Any, request: Any, state: str, result: Any) -> cho
     position, lifetime = request.group_index or 0, report.lifetime_of_results(task)
     part = chords.Part(str(request.id), position, succeeded, encoded, lifetime, context)
     if "size" in signatures.mark_of(request.chord):
-        # No other serializer restores the class.
+        # A body that is a ``Signature`` object is pickled, since no other serializer restores its
+        # class.
         part.serializer = "pickle" if isinstance(request.chord, Signature) else task.serializer
         part.body = ensure_bytes(serialization.dumps(request.chord, part.serializer)[2])
     return part
 
 
 class _WithBody:
-    """A request with another ``chord``."""
+    """A proxy for a task's request that replaces only the attribute ``chord``."""
 
     def __init__(self, request: Any, chord: Any) -> None:
         self._request, self.chord = request, chord

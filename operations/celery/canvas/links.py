@@ -1,6 +1,7 @@
-"""Sends a task's link so that an outage leaves none of it sent or stored.
+"""Sends a task's link completely or not at all, even during an outage.
 
-The rest of a chord would get another group id when it is sent again, and its body would never run.
+If half of a linked chord were sent, the rest would get another group id at the next try, and the
+body would never run.
 """
 
 from collections.abc import Callable, Iterator
@@ -45,7 +46,7 @@ def _types_in(link: Any) -> set[str]:
 def all_or_none(backend: Any, on_drop: Callable[[int], object] | None = None) -> Iterator[None]:
     """Hold back the calls that the block makes, and drop them if a server can't be reached.
 
-    Calls that are not durable, or that may join another call, are not held back.
+    Calls that are not durable, or that may be merged into another call, are not held back.
 
     :param on_drop: gets the number of dropped calls
     """

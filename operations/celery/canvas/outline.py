@@ -1,4 +1,7 @@
-"""A canvas as boxes: the calls that are stored, and the links that they have not sent yet."""
+"""Lays out a canvas as boxes, for the admin and the command line.
+
+A box stands for stored calls, or for links that those calls have not sent yet.
+"""
 
 import uuid
 from collections import Counter, defaultdict
@@ -21,10 +24,12 @@ from sekali.stored_call import StoredCall
 
 #: More calls than this after the same predecessor share one box.
 SIDE_BY_SIDE = 5
-#: A task that calls itself has a canvas without end.
+#: The most calls that an outline reads, and the most boxes that it shows. A task that calls itself
+#: has an endless canvas.
 MOST_CALLS, MOST_BOXES = 25_000, 100
 NOT_SENT = "not sent"
-#: The first that a box has gives it its colour.
+#: The states in order of importance. A box gets the colour of the first state that one of its calls
+#: has.
 STATES = ("dead", "failed", "cancelled", "running", "pending", "done", NOT_SENT)
 
 _COLUMNS = f"""
@@ -38,7 +43,8 @@ END AS seconds
 _CALLS = (
     f"SELECT {_COLUMNS} FROM operations_operation WHERE {IN_CANVAS} ORDER BY seq LIMIT %(most)s"  # noqa: S608
 )
-#: It was a plain call, until it called others.
+#: Finds the canvas's first call if its ``canvas`` column is empty. That happens when a plain call
+#: makes further calls.
 _ROOT = f"""
 SELECT {_COLUMNS} FROM operations_operation WHERE {OF_TASK} AND canvas IS NULL
 ORDER BY seq DESC LIMIT 1
@@ -85,7 +91,10 @@ class Box:
         return len(self.calls) + self.unsent
 
     def summary(self, label: Callable[[CallRow], str] = lambda call: call.state) -> str:
-        """Say how many calls are in each state, which ``label`` names."""
+        """Return the box's status, such as "1 dead, 9 done".
+
+        A single call also shows its run time.
+        """
         if self.size > 1:
             return ", ".join(f"{count:,} {state}" for state, count in self.counts(label).items())
         if not self.calls:
@@ -98,10 +107,11 @@ class Box:
 class Join:
     """A chord whose body has no stored call."""
 
-    #: None if only Celery counts it.
+    #: The chord's id; None if only Celery counts the chord's parts.
     id: str | None
     body: str
-    #: The first boxes of the body share this list as their ``after``.
+    #: The boxes that the body waits for. The first boxes of the body share this list as their
+    #: ``after``.
     parts: list[Box]
 
 
@@ -147,7 +157,7 @@ class Outline:
         return is_full
 
     def _add_unsent(self) -> None:
-        """Add the links that are not sent yet, as the first unfinished call of a box has them."""
+        """Add boxes for the links that are not sent yet, from each box's first unfinished call."""
         stored = self.boxes.copy()
         for box in stored:
             if unfinished := [call for call in box.calls if call.state != State.DONE]:
@@ -157,7 +167,10 @@ class Outline:
             self._add_named_bodies(box)
 
     def _add_named_bodies(self, box: Box) -> None:
-        """Add the bodies that are known only by name, since their parts are pickled or erased."""
+        """Add the chord bodies of which only the task name is known.
+
+        A body's signature cannot be read if the payloads of its parts are pickled or erased.
+        """
         bodies = {call.place.get("part_of"): call.place.get("body", "") for call in box.calls}
         bodies = {id: name for id, name in bodies.items() if id and id not in self._sent_bodies}
         if len(new := [id for id in bodies if id not in self.joins]) > SIDE_BY_SIDE:
@@ -166,7 +179,10 @@ class Outline:
             self._join({"task": name, "options": {signatures.MARK: {"id": id}}}, [box])
 
     def _follow(self, options: Row, ends: list[Box], count: int) -> list[Box]:
-        """Add what these options of a call send after it. Returns the last boxes of its chain."""
+        """Add boxes for the links, chord and chain in a call's options.
+
+        Return the chain's last boxes.
+        """
         for link in signatures.listed(options.get("link")):
             self._expand(link, ends, count)
         for body in signatures.listed(options.get("chord")):
@@ -189,7 +205,8 @@ class Outline:
     ) -> list[Box]:
         """Add the boxes of a signature, and return the last ones.
 
-        :param joins: False inside a signature that names the chord's body itself
+        :param joins: whether to follow the option ``chord``. False for the members of a group or
+            chord, whose enclosing signature adds the body
         """
         options, type = signatures.options_of(signature), signatures.type_of(signature)
         tasks = signatures.tasks_of(signature)
@@ -216,7 +233,10 @@ class Outline:
         return self.boxes[-1:]
 
     def in_order(self) -> dict[Box, set[Box]]:
-        """Each box with all that lead to it. It follows those, and one branch follows the other."""
+        """Return the boxes in the order for printing, each with all the boxes that lead to it.
+
+        A box comes after those that lead to it, and one branch is finished before the next begins.
+        """
         ordered: dict[Box, set[Box]] = {}
         stack = [box for box in reversed(self.boxes) if not box.after]
         while stack:
@@ -232,14 +252,15 @@ def canvas_of(operation: Operation) -> str | None:
 
 
 def task_id_of(operation: Operation) -> str | None:
-    """Return a call's task id in the form in which the places of other calls have it."""
+    """Return a call's task id in the form that the ``canvas`` column of other calls uses."""
     call = StoredCall(operation.payload) if celery_kinds.is_task(operation.kind) else None
     return request_id_of(str(call.task_id)) if call and call.has_request else None
 
 
 def _stages(calls: list[CallRow]) -> list[list[tuple[list[CallRow], list[CallRow]]]]:
     """Group calls by their distance from the start, and then by the calls that led to them."""
-    latest: dict[str, CallRow] = {}  # a replacement has the id of the task that it replaces
+    # The latest call for each task id. A replacement has the id of the task that it replaces.
+    latest: dict[str, CallRow] = {}
     parts: dict[Any, dict[str, CallRow]] = defaultdict(dict)
     depth: dict[CallRow, int] = {}
     families: dict[Any, tuple[int, list[CallRow], list[CallRow]]] = {}

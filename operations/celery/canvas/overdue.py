@@ -1,4 +1,4 @@
-"""The dispatcher finishes the chords that Celery has not, and deletes those that nothing needs."""
+"""Lets the dispatcher finish the chords that Celery has not finished, and delete unneeded ones."""
 
 import time
 from contextlib import suppress
@@ -32,7 +32,7 @@ def finish() -> None:
     """Send the body, or report the failure, of each chord whose parts have all ended."""
     if not chords.may_be_due():
         return
-    may_unpickle = bool(running.workers)  # only a worker of the project may
+    may_unpickle = bool(running.workers)  # only a ``celery worker`` may unpickle
     tasks = {
         task.name: task
         for task in list(declaration.tasks.values())
@@ -81,7 +81,8 @@ def _finish(app: Any, chord: Row) -> None:
 def _send(body: Body, mark: Row, parts: list[tuple[str, Any]], ids: dict[str, str]) -> None:
     log.info("chord_body_overdue", extra={"task": body.signature.task})
     results = [result for _, result in parts]
-    with suppress(KeyError):  # it has no layout, or a part was replaced under another id
+    # Keep the flat list if the chord has no nested groups, or a part was replaced under another id.
+    with suppress(KeyError):
         results = _arranged(mark["layout"], dict(parts))
     try:
         body.send(results, **ids)

@@ -1,4 +1,7 @@
-"""Says in words where a canvas stands, and what a replay would set off."""
+"""Tells operators in words what a canvas is waiting for, and what would follow from a replay.
+
+A *part* is a call in a chord's header.
+"""
 
 import uuid
 from collections import Counter, defaultdict
@@ -13,9 +16,10 @@ from operations.choices import OPEN, LetterState, State
 from operations.controls.call_marks import marks_of
 from operations.models import Chord, ChordPart, DeadLetter, Operation
 
-#: A preview reads so many canvases, which it finds among so many dead letters.
+#: The preview of a replay describes ``PREVIEWED`` canvases, which it looks for among the first
+#: ``SEARCHED`` dead letters.
 PREVIEWED, SEARCHED = 3, 1_000
-#: Failed calls that are listed by name.
+#: The most calls that a list names one by one, such as the dead calls of a box.
 LISTED = 20
 
 
@@ -83,7 +87,9 @@ def _of_chord(outline: Outline, join: Join, replayed: Collection[uuid.UUID] = ()
 def _of_uncounted(outline: Outline, join: Join, body: str) -> Prospect:
     calls = set(_awaited(join))
     others = {call.state for call in outline.calls if call not in calls}
-    if join.id and others & {*OPEN, State.DEAD}:  # their links may be pickled
+    # Other unfinished calls may still send the missing parts. Their links can't be read if they are
+    # pickled.
+    if join.id and others & {*OPEN, State.DEAD}:
         return Prospect(
             f"{body} also needs parts that have no stored call yet.", needs_attention=False
         )
@@ -96,7 +102,7 @@ def _of_uncounted(outline: Outline, join: Join, body: str) -> Prospect:
 
 
 def _awaited(join: Join) -> list[CallRow]:
-    """The stored parts, and the calls that have yet to send the others."""
+    """Return the calls that a chord waits for: its stored parts, and those that send the rest."""
     calls, seen = [], set()
     stack = [(box, True) for box in join.parts]
     while stack:
@@ -109,7 +115,7 @@ def _awaited(join: Join) -> list[CallRow]:
 
 
 def _can_count(join: Join, count: Chord | None) -> bool:
-    """Whether the results that are stored, and those that may still come, are all."""
+    """Return whether Sekali can still get the result of every part, and so could send the body."""
     if join.id is None or any(box.unsent for box in join.parts):
         return join.id is not None
     parts = _awaited(join)
@@ -123,7 +129,7 @@ def _calls(count: int, adjective: str = "") -> str:
 
 
 def after_replay(letters: QuerySet[DeadLetter]) -> list[str]:
-    """What follows if these dead letters are replayed with success."""
+    """Return sentences on how the canvases go on if a replay of these dead letters succeeds."""
     letters = letters.filter(state=LetterState.OPEN)
     first = Operation.objects.filter(pk__in=letters.values("operation")[:SEARCHED])
     places = first.filter(canvas__isnull=False).values_list("canvas", flat=True)
@@ -161,7 +167,10 @@ def failed_in(box: Box) -> list[CallRow]:
 
 
 def marked_in(outline: Outline) -> list[str]:
-    """A sentence for each of the first calls that have a mark, for which a box has no room."""
+    """Return notes for the canvas, such as "ship <task id> is done after a lost attempt."
+
+    After ``LISTED`` notes, a last one counts the remaining calls.
+    """
     marks = marks_of(outline.calls)
     marked = [call for call in outline.calls if call.id in marks]
     sentences = [
@@ -175,7 +184,10 @@ def marked_in(outline: Outline) -> list[str]:
 
 
 def tree(operation: Operation) -> list[str]:
-    """The lines that show its canvas at the command line. ``+`` begins a parallel branch."""
+    """Return the lines that show a call's canvas at the command line.
+
+    A line that begins a parallel branch starts with ``+``, and that of any other box with ``>``.
+    """
     if (outline := Outline.of(operation)) is None:
         return []
     lines, siblings = [f"Canvas {outline.id}"], defaultdict(set)

@@ -1,9 +1,9 @@
-"""How Celery's hooks write to a chord's count, and what happens to a write during an outage.
+"""Runs the writes to a chord's count in PostgreSQL, and keeps those that fail in an outage.
 
 Celery must not wait for the database, so a worker tries each write once. A failed write is kept
-with the ending of the running task, and is repeated just before that ending is stored. So the
-database never has the ending of a part without its count. If the worker dies first, it has neither,
-and the part runs again.
+with the running attempt, and is repeated just before that attempt's outcome is stored. So the
+database never has the outcome of a chord's part without having counted that part. If the worker
+dies first, the database has neither, and the part runs again.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,29 +19,32 @@ from operations.observability import logs
 log = logs.get_logger(__name__)
 T = TypeVar("T")
 
-#: The key of the waiting writes in an attempt's details, which reach whoever stores the ending.
+#: The key of the failed writes in ``Claim.details``. The details are passed to whichever process
+#: stores the attempt's outcome.
 _DEFERRED = "chord_writes"
 
 
 def now(write: Callable[[], T]) -> T:
-    """Try a write once.
+    """Try a write once, and return its result.
 
-    :raises DatabaseUnavailable: its outcome is unknown
+    :raises DatabaseUnavailable: the write has failed, or it is unknown whether it has committed
     """
     try:
         if running.is_in_worker():
             return own_connection.query(write, in_outage=own_connection.reraise)
         with own_connection.briefly():
             return persistently(write)
-    except Error as error:  # such as a missing table, which must not fail a task either
+    # Treat any database error, such as a missing table, like an outage, so that it doesn't fail the
+    # task.
+    except Error as error:
         raise DatabaseUnavailable(str(error)) from error
 
 
 def now_or_with_ending(write: Callable[[], T]) -> T:
-    """Try a write, and repeat it with the running task's ending if that fails.
+    """Try a write. If that fails, also keep it to be repeated with the attempt's outcome.
 
     :param write: must be safe to repeat, and to pickle
-    :raises DatabaseUnavailable: its outcome is unknown so far
+    :raises DatabaseUnavailable: it is unknown so far whether the write has committed
     """
     try:
         return now(write)
@@ -59,7 +62,7 @@ def store_deferred(details: dict[str, Any]) -> None:
     except (Error, DatabaseUnavailable) as error:
         if is_outage(error):
             raise
-        # It would never succeed, and the ending must be stored all the same.
+        # Drop the writes. They would never succeed, and the attempt's outcome must still be stored.
         log.warning("chord_not_counted", extra={"reason": str(error)})
     details.pop(_DEFERRED, None)
 

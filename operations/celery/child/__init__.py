@@ -1,6 +1,7 @@
-"""What runs where the project's worker executes a task: a child, a thread or a greenlet.
+"""The code that runs where ``celery worker`` executes a task: a child, a thread or a greenlet.
 
-Start with ``executor``, which is one attempt from its claim to its ending.
+Start with ``executor``, which makes one attempt from its claim to its stored outcome. The *tracer*
+is Celery's function that runs a task, sends its links and stores its result.
 
 1. The call is claimed:
 
@@ -16,7 +17,7 @@ Start with ``executor``, which is one attempt from its claim to its ending.
 
 3. The attempt ends:
 
-   - ``run_endings`` turns what the tracer has seen into an ending.
-   - ``handing_over`` leaves an ending to the main process if the database has not taken it.
+   - ``run_endings`` turns what the tracer has seen into a success, a retry or a dead letter.
+   - ``handing_over`` leaves that outcome to the main process if the child could not store it.
    - ``kept_sessions`` keeps the connection for the next task, with ``reuse_connections``.
 """

@@ -1,8 +1,9 @@
-"""Ends the result backend's retries before they cost a task that has returned its time limit.
+"""Stops the result backend's retries before a task that has returned reaches its time limit.
 
 With ``result_backend_always_retry``, Celery tries to store a success until the limit kills the
-child, which nobody can tell from a task that has hung. These wrappers raise the backend's error
-instead of a pause that is too long, so ``reporting`` leaves the success to the dispatcher.
+child, which looks the same as a task that has hung. These wrappers raise the backend's error
+instead of a pause that is too long. ``reporting`` then leaves it to the dispatcher to store the
+result.
 """
 
 import sys
@@ -17,7 +18,7 @@ from operations.celery.caller import hooks
 from operations.celery.calls import own_connection
 
 #: The part of the task's remaining time in which the backend may try again. The last try can take
-#: as long once more, and the task's hooks need the rest.
+#: as long once more, and handlers such as ``on_success()`` need the rest.
 SHARE = 1 / 3
 
 _began: ContextVar[float | None] = ContextVar("limited_since", default=None)
@@ -25,7 +26,7 @@ _began: ContextVar[float | None] = ContextVar("limited_since", default=None)
 
 @contextmanager
 def limited(backend: Any) -> Iterator[None]:
-    """In this block, the backend tries again only within its share of the task's time."""
+    """Limit the backend's retries in this block to ``SHARE`` of the task's remaining time."""
     cls: type = backend.__class__
     _install(cls)
     token = _began.set(time.monotonic())
@@ -57,7 +58,7 @@ def _choose_pause(choose: Callable[[], float], _backend: Any, _args: Any, _optio
 
 
 def _give_up_if_too_long(pause: float) -> None:
-    """Raise the error that the backend is handling, if the pause would exceed its share."""
+    """Raise the error that the backend is handling, if this pause would exceed ``SHARE``."""
     began, error = _began.get(), sys.exception()
     if began is None or error is None:
         return

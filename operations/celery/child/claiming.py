@@ -1,7 +1,8 @@
-"""Claims an operation inside the project's own worker, around the tracer of its task.
+"""Claims a stored call in ``celery worker``, just before Celery would run its task.
 
-Celery's public hooks are not enough for that: ``task_prerun`` cannot stop a run, and a duplicate
-must send no signal.
+A *claim* marks the call's row as running, so that no other worker runs the call. This module wraps
+the *tracer*, Celery's function that runs a task. Celery's signals are not enough: ``task_prerun``
+cannot stop a task, and a duplicate message must send no signal.
 """
 
 import os
@@ -65,7 +66,8 @@ class _Tracer:
 def _deliver(delivery: running.DeliveredMessage) -> Unstored | Start | NotRun | None:
     """Claim and run a call, and return what is left for the main process to do.
 
-    The call keeps its place in the pool during a short outage, so that none overtakes it.
+    During a short outage the claim is tried again. The call keeps its place in the pool meanwhile,
+    so that no other call overtakes it.
     """
     start = delivery.start
     only_claims = start.has_failed and start.row is None
@@ -102,14 +104,16 @@ def _attempt(
 def _left_undone(
     attempt: ProjectExecutor, delivery: running.DeliveredMessage, error: Exception
 ) -> Unstored | Start | NotRun | None:
-    """Log an attempt's error, and return what is left to do.
+    """Log an attempt's error, and return what is left for the main process to do, or None.
 
-    With None, a call that has not run counts as lost, and is sent less and less often.
+    If the result is None and the task has not run, the dispatcher takes the message for lost, and
+    sends it again with growing delays.
     """
     will_pass = is_outage(error) or isinstance(error, SoftTimeLimitExceeded)
     can_repeat = will_pass and delivery.outcome is None and not attempt.unstored
     if can_repeat and isinstance(error, own_connection.NoFreeConnection):
-        # Waiting in line is no outage. The call lines up again while no time limit is running.
+        # All connections were busy, which is no outage. Hand the call back, so that the main
+        # process lets it wait again without a time limit.
         delivery.start.has_failed, delivery.start.row = True, None
         return delivery.start
     if not (can_repeat and delivery.start.has_failed):
@@ -129,12 +133,12 @@ def _as_the_pool_delivers(delivery: running.DeliveredMessage) -> Any:
 @cache
 def _collect_logs(_process: int) -> None:
     stored_log.listen()
-    # Celery has its own line for each task.
+    # Drop Sekali's ``attempt_finished`` line, because Celery logs the end of each task itself.
     executor.log.logger.addFilter(lambda record: record.msg != "attempt_finished")
 
 
 def _ignored() -> Any:
-    """What makes the worker acknowledge a message, and report nothing."""
+    """Return a tracer's result that makes the worker acknowledge the message and report nothing."""
     try:
         raise Ignore
     except Ignore as error:

@@ -1,7 +1,7 @@
-"""One attempt in the project's worker. It tries the database once for each of its two ends.
+"""One attempt in ``celery worker``, with one try to claim the call and one to store the outcome.
 
-``claiming`` repeats an attempt whose task has not begun. An ending that is left unstored goes to
-the main process, because Celery's time limit is running; see ``handing_over``.
+If the claim fails, ``claiming`` tries again. An outcome (an *ending*) that could not be stored goes
+to the main process, because Celery's time limit is running; see ``handing_over``.
 """
 
 import math
@@ -32,20 +32,23 @@ from operations.states.claimed_row import ClaimedRow
 from operations.states.delivery import wait_for_commit
 from operations.states.ending_types import Defer, Done, Retry
 
-#: With fewer seconds until a time limit, the main process stores the ending. Even giving up on a
-#: database that hangs takes a moment, and the task would then be reported as timed out.
+#: If fewer seconds than this are left until a time limit, the main process stores the outcome
+#: instead of the child. Even giving up on a database that hangs takes a moment, and the task would
+#: then be reported as timed out.
 TOO_CLOSE = 0.6
-#: Seconds that a claim waits for a locked row. Sekali's own statements are done sooner, but a
-#: ``revoke()`` may stay uncommitted for long.
+#: Seconds that a claim waits for a locked row. Sekali's own statements release a row sooner, but a
+#: project's ``revoke()`` may stay uncommitted for long.
 LOCKED_ROW = 0.25
-#: Seconds by which a log so far is put off where connections are scarce, since tasks need them.
+#: Seconds by which storing a running task's log is delayed if the server has few free connections,
+#: since tasks need those.
 LOG_DELAY_IF_SCARCE = 60
 
 
 class Claimed(Exception):
     """The call is claimed and may start, but must first return to the main process.
 
-    That process starts its time limits anew, and knows whether it was revoked while it waited.
+    The main process restarts the task's time limits, and knows whether the call was revoked while
+    it waited.
     """
 
 
@@ -58,14 +61,15 @@ def _seconds_to_spare() -> float:
 
 
 class _Heartbeat(Heartbeat):
-    """A heartbeat that keeps no connection open where connections are scarce.
+    """A heartbeat that closes its connection after each use if the server has few free ones.
 
-    The main process renews the claim too.
+    The claim doesn't depend on this heartbeat, because the main process renews it too.
     """
 
     @staticmethod
     def connected() -> AbstractContextManager[None]:
-        # If it borrowed the child's connection, a task that needs that would open and keep another.
+        # Use a connection that closes with the heartbeat. If the heartbeat borrowed the child's
+        # connection, a task that needs that one would open a second and keep it.
         return own_connection.unshared()
 
     def store_log(self) -> None:
@@ -76,10 +80,11 @@ class _Heartbeat(Heartbeat):
             super().store_log()
 
     def tend(self) -> None:
-        # The settlement waits for a report of progress that is being stored.
+        # Limit the wait, because the attempt's outcome cannot be stored while progress is being
+        # written.
         with deadline.within(own_connection.brief_wait([own_connection.seconds_left()])):
             super().tend()
-        connection.queries_log.clear()  # it grows with DEBUG
+        connection.queries_log.clear()  # with ``DEBUG``, the query log would keep growing
         if own_connection.server.is_nearly_full:
             self.renewed = time.monotonic()
             connection.close()
@@ -96,7 +101,7 @@ class ProjectExecutor(Executor):
         self, delivery: running.DeliveredMessage, limits: list[float], *, only_claims: bool
     ) -> None:
         super().__init__("", session.ProjectSession(), delivery.ticket.claimed_by)
-        #: Set from the end of the task until its ending is stored.
+        #: The task's outcome, from the end of the task until that outcome is stored.
         self.unstored: Unstored | None = None
         self._delivery, self._start, self._database = delivery, delivery.start, ExitStack()
         self._limits, self._only_claims = limits, only_claims
@@ -145,24 +150,28 @@ class ProjectExecutor(Executor):
 
     def run(self, claim: Claim) -> AnyEnding:
         if self._only_claims or self._may_be_revoked():
-            self._start.row = replace(claim.row, unique_key=None)  # ``admit()`` has dropped it
+            # Keep the claimed row for the next pass, without the unique key that ``admit()`` has
+            # already dropped.
+            self._start.row = replace(claim.row, unique_key=None)
             raise Claimed
         self._database.close()
         try:
             with self._reusing_connections(), session.kept_for_middleware():
                 return self._final(claim, super().run(claim))
         finally:
-            # Half of the time is left for the statements of the ending.
+            # Wait at most half of the spare time for a connection, and leave the rest for storing
+            # the outcome.
             by = time.monotonic() + _seconds_to_spare() / 2 if self.unstored else math.inf
             self._database.enter_context(own_connection.borrowed(by=by))
 
     def _may_be_revoked(self) -> bool:
-        """Whether the call has waited for the database, and may have been revoked meanwhile.
+        """Return whether the call has waited for the database, and may have been revoked meanwhile.
 
         In an outage only the main process learns of a revocation, so a prefork child cannot tell.
         """
         if not self._start.has_failed or self._start.row is not None:
-            return False  # the main process has just checked
+            # The call has not waited, or the main process has just checked for a revocation.
+            return False
         request = self._delivery.request
         may_match_stamps = bool(state.revoked_stamps and request.get("stamps"))
         return _is_prefork() or request.get("id") in state.revoked or may_match_stamps
@@ -172,9 +181,9 @@ class ProjectExecutor(Executor):
         return session.reused() if _is_prefork() and chosen.reuse_connections else nullcontext()
 
     def _final(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
-        """Return the ending to store, taking into account how the task itself has ended.
+        """Return the outcome to store, preferring the task's own outcome to a later error.
 
-        Middleware or a soft time limit may have raised since then.
+        Middleware or a soft time limit may have raised after the task has ended.
         """
         if own := self._delivery.ending:
             if isinstance(own, Done):
@@ -185,9 +194,10 @@ class ProjectExecutor(Executor):
         return ending
 
     def is_fatal(self, error: BaseException) -> bool:
-        """Whether it is no ending of the task, so that the main process must decide.
+        """Return whether the error must propagate, instead of being stored as the task's failure.
 
-        Either the pool is ending the task, or an outage has kept the task from starting.
+        That is so if the pool is ending the task, or if an outage has kept the task from starting.
+        The main process then decides.
         """
         has_not_begun = isinstance(error, DatabaseUnavailable) and self._delivery.outcome is None
         return has_not_begun or not isinstance(error, Exception)

@@ -1,4 +1,4 @@
-"""What a child leaves to the main process, when the database has not taken it at the first try."""
+"""What a child passes to the main process if it could not claim a call or store its outcome."""
 
 import enum
 from contextlib import suppress
@@ -24,22 +24,25 @@ from operations.states.ending_types import Dead, Done, Failure, Refusal, Retry
 
 log = logs.get_logger(__name__)
 
-#: The key of the ``Start`` in a request that goes to the pool again.
+#: The key under which a request that goes to the pool again carries its :class:`Start`, the state
+#: of its claim.
 START = "sekali_start"
 
 
 @dataclass
 class Unstored:
-    """The ending of a task that has returned or raised."""
+    """The outcome of a task that has returned or raised, which is not in the database yet."""
 
     row: ClaimedRow
     ending: AnyEnding
     details: dict[str, Any]
 
     def store(self) -> None:
-        """Store the ending, or a minimal one if the database will never take all of it."""
+        """Store the outcome, or a version without details if the database rejects the full one."""
         claim = Claim(self.row, registry.get(self.row.kind), ProjectSession())
-        with suppress(ClaimLost):  # an earlier try has committed after all, for example
+        # Nothing is left to store if the claim is gone, for example because an earlier try has
+        # committed after all.
+        with suppress(ClaimLost):
             try:
                 claim.details = self.details
                 settle(claim, self.ending)
@@ -62,12 +65,16 @@ class NotRun(enum.Enum):
 
 @dataclass
 class Handover:
-    """Takes the place of a failed task's ``ExceptionInfo``, which every pool delivers."""
+    """Carries unfinished work from a child to the main process.
 
-    #: What the pool would have delivered: a result, or the ``ExceptionInfo`` of a broken tracer.
+    It is returned in place of a failed task's ``ExceptionInfo``, because every pool delivers that.
+    """
+
+    #: What the pool would have delivered: the task's result, or an ``ExceptionInfo`` if Celery's
+    #: own handling has raised.
     outcome: Any
     left: Unstored | Start | NotRun
-    #: Celery reads this before it passes the object on.
+    #: Exists only because Celery reads ``ExceptionInfo.exception`` before it passes the object on.
     exception: None = None
 
 

@@ -1,10 +1,13 @@
 """Keeps a task's database session for the next task of the same prefork child.
 
+A *session* here is the open connection to PostgreSQL, as opposed to the Python objects around it.
 Celery closes Django's connections after each task, and a new one costs more than a short task. So
-the session is reset instead, and the next ``connect()`` gets it in a new object of psycopg. Django,
+the session is reset instead, and the next ``connect()`` gets it in a new psycopg object. Django,
 its backends and the receivers of ``connection_created`` all do what they do for a new connection.
 
-A task must not be able to tell, so in any doubt the session is closed as Celery has asked.
+A task must not be able to tell. So a session is kept only if all its statements were *harmless*,
+which means that the reset undoes their effect on the session. In any doubt the session is closed as
+Celery has asked.
 """
 
 import math
@@ -30,24 +33,27 @@ from operations.database.connecting import Connect, intercept
 
 Raw = psycopg.Connection[Any]
 
-#: Seconds for which a session waits for the next task, and after which none is used again.
+#: A kept session is closed after ``LONGEST_IDLE`` seconds without a task, and is not reused once it
+#: is ``OLDEST`` seconds old.
 LONGEST_IDLE, OLDEST = 1.0, 60.0
-#: Reading the catalogue costs as much as several connections. So a child does it only after it has
-#: made ``IN_A_ROW`` connections at most ``BUSY`` seconds apart, which a kept session would outlast.
+#: A child starts to keep sessions only after it has made ``IN_A_ROW`` connections at most ``BUSY``
+#: seconds apart, a gap that a kept session would outlast. The child must first read PostgreSQL's
+#: catalogue, which costs as much as several connections.
 IN_A_ROW, BUSY = 5, 0.75
-#: If one of these changes, a new connection may lead to another server.
+#: A session is not reused if one of these server parameters has changed, because a new connection
+#: may then lead to another server.
 _SERVER_STATE = (b"default_transaction_read_only", b"in_hot_standby")
 
 
 @dataclass
 class _Database:
-    """What this process knows of one set of parameters. Times are on the monotonic clock."""
+    """What this process knows about one set of connection parameters. Times are monotonic."""
 
     connected_at: float = -math.inf
     #: How many connections have quickly followed one another, up to the latest.
     in_a_row: int = 0
     known_until: float = -math.inf
-    #: Judges a statement. With None, no session is kept.
+    #: Returns whether a session can be kept after this statement. If None, no session is kept.
     is_harmless: Callable[[str], bool] | None = None
 
     def note_connection(self, now: float) -> None:
@@ -58,10 +64,12 @@ class _Database:
 
 @dataclass
 class _Session:
-    #: Weak, so that a connection which the project drops is still closed.
+    #: Django's connection object. The reference is weak, so that a connection which the project
+    #: drops is still closed.
     db: ref[Any]
     database: _Database
-    #: As psycopg has connected, so with the address that the host's name had.
+    #: The connection string that psycopg has used, including the address to which the host's name
+    #: resolved.
     conninfo: str
     server_state: list[bytes | None]
     until: float
@@ -70,7 +78,7 @@ class _Session:
 
 @dataclass
 class _Connecting:
-    """Passes a kept session to psycopg, and learns how psycopg connects."""
+    """Offers a kept session to one ``connect()``, and records psycopg's connection string."""
 
     offer: tuple[Raw, _Session] | None
     conninfo: str = ""
@@ -79,10 +87,12 @@ class _Connecting:
 _databases: dict[tuple[Any, ...], _Database] = {}
 #: The open connections whose sessions may still be kept.
 _harmless: WeakKeyDictionary[Raw, _Session] = WeakKeyDictionary()
-#: By alias. Whoever pops a session owns it.
+#: The sessions that wait for the next task, by database alias. The thread that pops a session owns
+#: it.
 _kept: dict[str, tuple[Raw, _Session]] = {}
 _has_kept = threading.Event()
-#: The process and the thread of the running task. Its forks and its other threads keep nothing.
+#: The ids of the process and the thread that run the task. The task's forks and other threads keep
+#: no sessions.
 _task: ContextVar[tuple[int, int] | None] = ContextVar("keeping_task", default=None)
 _is_keeping: ContextVar[bool] = ContextVar("is_keeping", default=False)
 _connecting: ContextVar[_Connecting | None] = ContextVar("connecting", default=None)
@@ -98,13 +108,16 @@ def _set(variable: ContextVar[Any], value: object) -> Iterator[None]:
 
 
 def for_task() -> AbstractContextManager[None]:
-    """In this block, new connections take the kept sessions."""
+    """Return a context in which this thread's new connections reuse the kept sessions."""
     _install()
     return _set(_task, (os.getpid(), threading.get_ident()))
 
 
 def instead_of_closing(fixup: Any) -> AbstractContextManager[None]:
-    """In this block Celery closes connections. A task that closes its own means it."""
+    """Return a context in which closing a connection keeps its session.
+
+    It surrounds only Celery's clean-up. If a task closes a connection itself, the session ends.
+    """
     return _set(_is_keeping, _is_in_task() and not getattr(fixup, "db_reuse_max", None))
 
 
@@ -130,7 +143,7 @@ def _connect(connect: Connect, db: Any, parameters: dict[str, Any]) -> Any:
         if connecting.offer:
             connecting.offer[0].close()
     if type(raw) is not psycopg.Connection or not connecting.conninfo:
-        return raw  # another library stands in between
+        return raw  # another library wraps the connection, so its session is never kept
     if kept and raw is kept[0]:
         _harmless[raw] = kept[1]
         return raw
@@ -138,7 +151,7 @@ def _connect(connect: Connect, db: Any, parameters: dict[str, Any]) -> Any:
         database.is_harmless = None
         if database.in_a_row >= IN_A_ROW:
             database.known_until, database.is_harmless = now + OLDEST, _inspect(raw)
-    if raw.closed:  # the inspection has taken too long
+    if raw.closed:  # the inspection has timed out and closed the connection
         return connect(db, parameters)
     if database.is_harmless:
         state, until = _server_state(raw), database.known_until
@@ -149,7 +162,8 @@ def _connect(connect: Connect, db: Any, parameters: dict[str, Any]) -> Any:
 def _database_of(parameters: dict[str, Any]) -> _Database:
     given = [each for each in parameters.items() if isinstance(each[1], str | int)]
     key = (*given, *[(name, os.environb[name]) for name in os.environb if name[:2] == b"PG"])
-    if key not in _databases:  # a password may be new for each connection
+    # Drop old entries before adding one. They would pile up if each connection has a new password.
+    if key not in _databases:
         for old, database in list(_databases.items()):
             if database.connected_at < time.monotonic() - OLDEST:
                 del _databases[old]
@@ -157,7 +171,10 @@ def _database_of(parameters: dict[str, Any]) -> _Database:
 
 
 def _inspect(raw: Raw) -> Callable[[str], bool] | None:
-    """Learn which statements are harmless, unless the server has a pooler or few connections."""
+    """Return a function that tells which statements are harmless on this database.
+
+    Return None, so that no session is kept, behind a pooler or if few connections are free.
+    """
     autocommit, raw.autocommit, is_harmless = raw.autocommit, True, None
     with suppress(psycopg.Error), _briefly():
         ask = psycopg.ClientCursor(raw).execute
@@ -173,10 +190,10 @@ def _server_state(raw: Raw) -> list[bytes | None]:
 
 
 def _take(alias: str, database: _Database) -> tuple[Raw, _Session] | None:
-    """Return the kept session if it has been reset, and still responds.
+    """Return the alias's kept session if it has been reset and still responds, or else None.
 
-    If the alias has none, the oldest session makes room for the new connection. Otherwise a project
-    with a database for each tenant would fill its server.
+    If the alias has no kept session, the oldest session of another alias is closed to make room.
+    Otherwise a project with a database for each tenant would fill its server.
     """
     if (kept := _kept.pop(alias, None)) is None:
         _end_session_of(next(iter(_kept.copy()), alias))
@@ -186,7 +203,8 @@ def _take(alias: str, database: _Database) -> tuple[Raw, _Session] | None:
         if its.database is database and time.monotonic() < its.until:
             with suppress(psycopg.Error), _briefly():
                 reset = raw.wait(generators.execute(raw.pgconn))[-1]
-                # Before the releases of November 2024, the reset loses the login's default role.
+                # Restore the login's default role, which ``DISCARD ALL`` loses in PostgreSQL's
+                # releases before November 2024.
                 session.send(raw, "RESET ROLE")
                 is_reset = reset.status == pq.ExecStatus.COMMAND_OK
                 is_usable = is_reset and _server_state(raw) == its.server_state
@@ -197,7 +215,7 @@ def _take(alias: str, database: _Database) -> tuple[Raw, _Session] | None:
 
 
 def _keep(raw: Raw) -> None:
-    """Take the session out of a connection that is being closed, unless it must end."""
+    """Take the session out of a connection that is being closed, if the session can be reused."""
     its, pgconn = _harmless.pop(raw, None), raw.pgconn
     if not (its and (db := its.db()) and db.connection is raw and not db.errors_occurred):
         return
@@ -205,8 +223,10 @@ def _keep(raw: Raw) -> None:
     if not is_idle or own_connection.server.is_nearly_full or time.monotonic() >= its.until:
         return
     with suppress(psycopg.Error):
-        pgconn.send_query(b"DISCARD ALL")  # the task that has ended does not wait for it
-        # Whatever the task still holds, such as a cursor, now belongs to a closed connection.
+        # Send the reset without waiting. :func:`_take` reads the response.
+        pgconn.send_query(b"DISCARD ALL")
+        # Make the old object look closed, so that a cursor which the task still holds can't reach
+        # the kept session.
         raw.pgconn, raw._closed = _ended(), True
         its.idle_since = time.monotonic()
         _end_session_of(db.alias)
@@ -216,13 +236,14 @@ def _keep(raw: Raw) -> None:
 
 @cache
 def _ended() -> Any:
-    pgconn = pq.PGconn.connect_start(b"=")  # this is invalid, so it reaches no server
+    # An invalid connection string gives a connection object without contacting a server.
+    pgconn = pq.PGconn.connect_start(b"=")
     pgconn.finish()
     return pgconn
 
 
 def _end(raw: Raw) -> None:
-    is_alive(raw)  # with an unread response, the server would log a broken connection
+    is_alive(raw)  # read any pending response, or the server would log a broken connection
     raw.close()
 
 
@@ -247,7 +268,11 @@ def _end_idle() -> None:
 
 
 def _keep_none(**_: Any) -> None:
-    """After a failure, and before a fork, which would share the sessions with later tasks."""
+    """Close the kept sessions, and keep none of those that are now in use.
+
+    This runs after a failure or retry, and at shutdown. It also runs before a fork, which would
+    share the sessions with later tasks.
+    """
     _harmless.clear()
     _end_kept()
 
@@ -271,7 +296,7 @@ def _judging(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _offered(conninfo: str) -> Raw | None:
-    """Note where psycopg is about to log in, and return the offered session if it is from there."""
+    """Note psycopg's connection string, and return the offered session if it has the same one."""
     if connecting := _connecting.get():
         connecting.conninfo = conninfo
         if (offer := connecting.offer) and offer[1].conninfo == conninfo:
@@ -281,11 +306,13 @@ def _offered(conninfo: str) -> Raw | None:
 
 
 def _wrap_login() -> None:
-    """Let psycopg take the offered session. Older versions, such as 3.3.9, use a generator.
+    """Patch psycopg's private login method, so that it returns the offered session.
 
-    Wrapping the public ``connect()`` would not do, because a kept session must pass through it. It
-    resolves the host's name, which may lead to another server by now. It also installs Django's
-    adapters, for which a connection has no public method.
+    In older versions, such as 3.3.9, that method is a generator.
+
+    Wrapping the public ``connect()`` would not do, because a kept session must pass through it.
+    ``connect()`` resolves the host's name, which may lead to another server by now. It also
+    installs Django's adapters, for which a connection has no public method.
     """
     is_generator = not hasattr(psycopg.Connection, "_connect_attempt")
     name = "_connect_gen" if is_generator else "_connect_attempt"
@@ -302,7 +329,11 @@ def _wrap_login() -> None:
 
 @cache
 def _install() -> None:
-    """Patch the classes, so that no cursor gets past them, however the task has made it."""
+    """Patch psycopg, and start the thread that closes idle sessions.
+
+    The classes themselves are patched, so that the statements of every cursor are checked, however
+    the task has made it.
+    """
     close = psycopg.Connection.close
 
     @wraps(close)

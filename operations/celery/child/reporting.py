@@ -1,9 +1,10 @@
-"""Follows Celery's tracer after a task's function has returned.
+"""Keeps an outage of the broker or the result backend from failing a task that has returned.
 
-The tracer sends the task's links one by one, and then calls the backend's ``mark_as_done()``. It
-takes an error of either for the task's own. If a server can't be reached, these wrappers put the
-rest into a :class:`Report` instead. The tracer then goes on as after a success, so its hooks run
-once, and the report commits with the call's ending.
+The *tracer*, Celery's function that runs a task, sends the task's links one by one and then calls
+the backend's ``mark_as_done()``. It treats an error in either as the task's failure. If a server
+can't be reached, these wrappers put what remains into a :class:`Report` instead, which the
+dispatcher delivers later. The tracer then goes on as after a success, so handlers such as
+``on_success()`` run once, and the report commits with the call's outcome.
 """
 
 from collections.abc import Callable, Iterator
@@ -35,7 +36,7 @@ _OF_TRACER = frozenset({"parent_id", "root_id", "priority"})
 
 
 def prepare(run: Run) -> None:
-    """Call this before the tracer."""
+    """Install the wrappers, and note that no link is sent yet. Call this before the tracer."""
     _install()
     if run.request.get("callbacks") or run.request.get("chain"):
         run.claim.links_sent = LinksSent.NONE
@@ -50,7 +51,10 @@ def _install() -> None:
 
 
 def _apply_signature(send: Callable[[], Any], signature: Any, args: Any, options: Any) -> Any:
-    """Wrap a signature's ``apply_async()``, which the project's own code calls too."""
+    """Wrap a signature's ``apply_async()``, to intercept the links that the tracer sends.
+
+    A signature that the project's own code calls is sent as usual.
+    """
     if (run := running.current.get()) is None:
         return send()
     if run.reporting.is_under_way:
@@ -60,7 +64,9 @@ def _apply_signature(send: Callable[[], Any], signature: Any, args: Any, options
         return result
     match args:
         case [[value]] if options.get("parent_id") == run.request["id"]:
-            unawaited.refuse(run.request["id"], value)  # an immutable link would drop it and start
+            # Fail the task if it has returned an unawaited coroutine. An immutable link would
+            # ignore the value and start.
+            unawaited.refuse(run.request["id"], value)
             is_errback = run.reported[0] == states.FAILURE
             if options.keys() >= _OF_TRACER and not is_errback:
                 return _send_link(run, send, [signature, options], value)
@@ -76,7 +82,7 @@ def _send_link(run: Run, send: Callable[[], Any], link: list[Any], value: Any) -
     state.has_links, state.calls_made = True, 0
     claim.links_sent = claim.links_sent or LinksSent.NONE
     try:
-        if state.report:  # the links keep their order
+        if state.report:  # an earlier link is waiting, so this one must not overtake it
             _keep_link(run, _encoded(run, link), value)
             return None
         return _try_link(run, send, link, value)
@@ -91,7 +97,8 @@ def _try_link(run: Run, send: Callable[[], Any], link: list[Any], value: Any) ->
     state, can_wait = run.reporting, not _has_own_sending(run.task)
     is_canvas = bool(signatures.type_of(link[0]))
     follow_ups, children, encoded = run.follow_ups.copy(), run.children.copy(), None
-    if is_canvas and can_wait:  # Celery changes a canvas while it sends it
+    # Encode a canvas before trying to send it, because Celery changes it while sending.
+    if is_canvas and can_wait:
         try:
             encoded = _encoded(run, link)
         except EncodeError:
@@ -103,7 +110,8 @@ def _try_link(run: Run, send: Callable[[], Any], link: list[Any], value: Any) ->
     whole = links.all_or_none(run.task.backend, on_drop) if encoded else nullcontext()
     in_time = backend_retries.limited(run.task.backend) if can_wait else nullcontext()
     try:
-        if can_wait and running.is_in_worker():  # a project's test may have only a mock
+        # Check the servers only in a worker, because a project's test may have only mocks.
+        if can_wait and running.is_in_worker():
             links.check_servers(run.task, link[0])
         with _under_way(run), in_time, whole:
             result = send()
@@ -119,9 +127,10 @@ def _try_link(run: Run, send: Callable[[], Any], link: list[Any], value: Any) ->
 
 
 def _has_own_sending(task: Any) -> bool:
-    """Whether the application overrides ``send_task()``, which may read the running task's state.
+    """Return whether the application overrides ``send_task()``, so links can't be sent later.
 
-    That of tenant-schemas-celery does, so the dispatcher would call a link for another tenant.
+    An override may read the running task's state. That of tenant-schemas-celery does, so the
+    dispatcher would send a link for the wrong tenant.
     """
     classes = type(selection.app_of(task)).__mro__
     return any("send_task" in vars(cls) for cls in classes if cls is not Celery)
@@ -135,11 +144,14 @@ def _keep_link(run: Run, link: str, value: Any) -> None:
 
 
 def _mark_as_done(mark: Callable[[], Any], backend: Any, args: Any, _options: Any) -> Any:
-    """Wrap ``Backend.mark_as_done()``, which the tracer calls even if it stores no result."""
+    """Wrap ``Backend.mark_as_done()``, and put the result into the report in an outage.
+
+    The tracer calls that method even if it stores no result.
+    """
     if len(args) < 2 or (run := running.run_of(args[0])) is None:
         return mark()
     unawaited.refuse(*args[:2])
-    if len(args) != 4 or args[2] is not run.task.request:  # the project's own code has called it
+    if len(args) != 4 or args[2] is not run.task.request:  # called by the project, not the tracer
         return mark()
     state, claim = run.reporting, run.claim
     claim.has_finished = True
@@ -163,7 +175,8 @@ def _keep_result(run: Run, backend: Any, value: Any, request: Any, stores_result
     if kept.stores_result or request.chord:
         kept.result = report.encode_result(backend, value)
     kept.children = backend.current_task_children(request) or []
-    # With its count in PostgreSQL, the chord outlasts a backend that returns without its data.
+    # Count the chord's part in PostgreSQL now, so that the chord survives if the backend comes back
+    # without its data. Celery's own count is left to the dispatcher.
     if request.chord and (
         run.reporting.is_new_part or chords.count(backend, request, states.SUCCESS, value).is_new
     ):
@@ -180,7 +193,9 @@ def _under_way(run: Run) -> Iterator[None]:
 
 
 def _is_outage(run: Run, error: Exception) -> bool:
-    if isinstance(error, SoftTimeLimitExceeded):  # it has ended the wait for a server that hangs
+    # The soft time limit has interrupted the wait for a server that hangs. That counts as an
+    # outage, unless the task's savepoint is still open.
+    if isinstance(error, SoftTimeLimitExceeded):
         return run.savepoint is None
     return report.is_unreachable(run.task.backend, error) and not database.is_doomed()
 
@@ -205,7 +220,7 @@ def _begin_report(run: Run, error: Exception) -> None:
 
 
 def left_to_report(run: Run) -> Unreported | None:
-    """Return what the dispatcher must report of a run that has succeeded."""
+    """Return what the dispatcher must still send for an attempt that has succeeded, or None."""
     if (kept := run.reporting.report) is None:
         return None
     task, reason = run.task, run.reporting.reason

@@ -1,7 +1,8 @@
-"""Turns what Celery's tracer has seen into the ending of an attempt.
+"""Decides the *ending* of an attempt at a task: a success, a retry, a refusal or a dead letter.
 
-The state, the exception and the call that ``retry()`` made are kept in the attempt's details. So
-they commit with the end of the attempt, and a lost worker uses up no retry.
+The input is a :class:`Run`, which has what Celery has seen of the attempt. The state, the exception
+and the call that ``retry()`` made are kept as a *note* in the attempt's details. So they commit
+with the end of the attempt, and a lost worker uses up no retry.
 """
 
 import json
@@ -51,15 +52,15 @@ class ReportedFailure(Exception):
 
 
 def ending_of_run(run: Run, value: Any = None) -> Done:
-    """Return the ending of a run, and note what has happened in the attempt's details.
+    """Return the ending of a successful attempt, and note what has happened in its details.
 
-    :raises Decided: it failed, or asked for a retry
+    :raises Decided: the task has failed, or has asked for a retry
     """
     try:
         ending = _full_ending(run, value)
     except Exception as error:
         if run.claim.session.in_transaction and not run.claim.kind.runs_on_celery_worker:
-            raise  # the task's changes roll back with its ending
+            raise  # the error rolls back the task's changes too, so the task can run again
         log.exception("ending_not_described", extra={"task": run.task.name})
         ending = _minimal_ending(run, error)
     if isinstance(ending, Done) and (unreported := reporting.left_to_report(run)):
@@ -69,8 +70,9 @@ def ending_of_run(run: Run, value: Any = None) -> Done:
     if not isinstance(ending, Decided):
         return ending
     if has_steps(run.task) and run.error is not None:
-        # This chain decides which caught steps are tried again. So it must lead to what the task
-        # has raised, which is not always the error that is recorded.
+        # Chain the ending to what the task has raised, which is not always the recorded error. The
+        # chain of exceptions decides which steps, whose errors the task has caught, are tried
+        # again.
         ending.__context__ = run.error
         raise ending from _cause(run)
     raise ending from ending.error
@@ -84,7 +86,8 @@ def _full_ending(run: Run, value: Any) -> Done | Decided:
     if _is_requeued(run) and run.next_call is None:
         run.next_call = stored_call(run.claim)
     if run.wait and run.next_call is None:
-        # It leaves no note, so that the dispatcher tells Celery if the call has waited too long.
+        # Store no note for a deferred call. The dispatcher then reports the failure to Celery if
+        # the call has waited too long.
         return Decided(run.wait, waits=True)
     keeps_children = run.children and not has_backend(run.task)
     if run.state != states.SUCCESS or not _is_done(run) or keeps_children:
@@ -129,7 +132,8 @@ def _failed(run: Run) -> Decided:
         return Decided(cause, is_expected=True, payload=_erased(run))
     if isinstance(cause, Refused) and not outcomes.is_retried_by_name(run.task, type(cause)):
         return Decided(cause, is_expected=True)
-    gave_up = type(cause) is type(run.gave_up_with)  # Celery may have copied it
+    # Compare types, because Celery may have copied the exception.
+    gave_up = type(cause) is type(run.gave_up_with)
     origin = cause.__context__ if isinstance(cause, MaxRetriesExceededError) else None
     return Decided(cause, gave_up=gave_up, origin=origin)
 
@@ -140,16 +144,17 @@ def _adopt_separate_retry(run: Run) -> None:
     if retry is None or run.state != states.RETRY or run.will_run_again:
         return
     if retry.postponed:
-        if retry.postponed not in run.postponed:  # an atomic task has committed it
+        if retry.postponed not in run.postponed:  # an atomic task has already stored the retry
             return
         run.postponed.remove(retry.postponed)
     run.retry_with(retry.call, retry.eta)
 
 
 def withdraw_separate_retry(claim: Claim, ending: ending_types.Retry) -> Ending:
-    """Delete the own row of a retry that is now the next attempt, and return the ending to store.
+    """Delete the separate row of a retry that is now the next attempt, and return the ending.
 
-    If that row has been sent, it runs instead of a next attempt. This can be repeated.
+    If that row has already been sent, it runs instead, and this call gets no next attempt. This
+    function is safe to repeat.
     """
     note = AttemptNote.of(claim.details)
     id = note.retry_row
@@ -182,12 +187,14 @@ def _reported_error(run: Run) -> ReportedFailure:
 
 
 def _minimal_ending(run: Run, problem: Exception) -> Done | Decided:
-    """Return an ending without details, for a run whose full ending could not be built.
+    """Return an ending without details, because building the full ending has raised ``problem``.
 
-    The task has returned or raised, so our own problem is no reason to run it again.
+    The task has returned or raised, so Sekali's own error is no reason to run it again.
     """
     cause = run.error if isinstance(run.error, BaseException) else problem
-    if run.postponed:  # a call of the task is not stored, which an operator must see
+    # A call that the task has made could not be stored. Make a dead letter, so that an operator
+    # sees that.
+    if run.postponed:
         return Decided(problem)
     if _is_done(run):
         return Done(None, payload=_erased(run))
@@ -202,10 +209,11 @@ def _is_done(run: Run) -> bool:
 
 
 def _is_handed_over(run: Run) -> bool:
-    """Whether the task has raised ``Retry``, and another call does its work.
+    """Return whether the task has raised ``Retry``, and the retry has become another call.
 
-    The retry of a task that is no longer selected has gone to Celery. A base class that sends
-    calls from ``on_commit`` may have lost the retry in a rollback, which needs a dead letter.
+    If the task is no longer durable, its retry has gone to plain Celery, which counts too. Without
+    any sign of a sent call, the result is False and the call becomes a dead letter: a base class
+    that sends calls from ``on_commit`` may have lost the retry in a rollback.
     """
     may_have_sent = bool(run.children) or not is_durable(run.task)
     has_sent_a_call = run.has_sent_retry or (may_have_sent and run.error is not run.inner_retry)
@@ -213,7 +221,7 @@ def _is_handed_over(run: Run) -> bool:
 
 
 def _is_requeued(run: Run) -> bool:
-    """Whether the task has raised ``Reject(requeue=True)``, and that takes effect.
+    """Return whether the task has raised ``Reject(requeue=True)``, and that takes effect.
 
     Celery cannot requeue a message that it has acknowledged.
     """
@@ -226,7 +234,7 @@ def _cause(run: Run) -> Any:
 
 
 def _reason_for_retry(run: Run) -> Any:
-    """Return the error of a retried attempt. Without ``exc``, that is the one being handled."""
+    """Return the error to record for a retry: its ``exc``, or else the exception being handled."""
     cause = _cause(run)
     if isinstance(cause, Retry):
         return cause.__context__ or cause
@@ -270,9 +278,13 @@ def _note(run: Run) -> AttemptNote:
 
 
 def _erased(run: Run) -> str | None:
-    """The payload of a task that nobody will replay; None if it keeps its arguments."""
+    """Return the payload without its arguments, as JSON, for a call that won't be replayed.
+
+    Return None if the task has ``keep_arguments``.
+    """
     payload = _erased_payload(run.task, run.claim)
-    # The project's worker erases the retries under the deadline of its settlement.
+    # Erase the arguments of earlier retries too. ``celery worker`` does that later instead, under
+    # the deadline for storing the outcome.
     if payload and not delivered.get():
         with suppress(DatabaseUnavailable):
             erase_retries(run.claim)
@@ -294,9 +306,13 @@ def _done(run: Run, value: Any) -> Done:
         log.warning("task_result_not_stored", extra={"task": task.name})
     try:
         result, returned = invocation.store_result(data)
-    except BadResult:  # too large to show, or with NaN or NUL. Only the caller needs it.
+    # The result is too large, or contains NaN or NUL. Operators don't see it, and it is stored as
+    # text only if the caller has no result backend to read it from.
+    except BadResult:
         result, returned = None, None if has_backend(task) else json.dumps(json.dumps(data))
-    quoted = redaction.places_in(result)  # the caller needs the true result, so only pages hide it
+    # Note where the result quotes a secret, so that the admin can hide that. The caller needs the
+    # result unchanged.
+    quoted = redaction.places_in(result)
     return Done(result, returned, _erased(run), _lifetime_of_result(run), quoted=quoted)
 
 
@@ -304,7 +320,9 @@ def _lifetime_of_result(run: Run) -> float | None:
     key = run.claim.row.idempotency_key
     if (seconds := report.lifetime_of_results(run.task)) is None:
         return None
-    if key and not re.fullmatch(FOLLOW_UP_KEY, key):  # a repeated call would wait for it in vain
+    # Keep the result for as long as the caller's idempotency key. Otherwise a duplicate call would
+    # wait for the result in vain.
+    if key and not re.fullmatch(FOLLOW_UP_KEY, key):
         return max(seconds, run.claim.kind.key_retention.total_seconds() * (1 + EXTRA_RETENTION))
     return seconds
 

@@ -15,12 +15,13 @@ from operations.middleware import chain
 
 T = TypeVar("T")
 
-#: The fixups that have asked to close connections, while middleware still needs them.
+#: The instances of Celery's Django fixup whose closing of connections is postponed until Sekali's
+#: middleware has finished.
 _waiting: ContextVar[set[Any] | None] = ContextVar("waiting_fixups", default=None)
 
 
 class ProjectSession(Session):
-    """The connection belongs to the project. Sekali neither sets nor resets anything there."""
+    """A :class:`Session` on the project's connection, where Sekali sets and resets nothing."""
 
     def run(self, handler: Callable[[], T]) -> T:
         return handler()
@@ -38,21 +39,25 @@ class ProjectSession(Session):
         return bool(self.db.needs_rollback)
 
     def before_fence(self, *, is_last: bool) -> None:
-        """There is no time-out to restore."""
+        """Do nothing, because Sekali has changed no timeout that it would have to restore."""
 
     def keep_alive(self) -> None:
-        """The project's own time-outs apply."""
+        """Do nothing, because only the project's own timeouts apply to this connection."""
 
 
 def reused() -> AbstractContextManager[None]:
-    """Inside this block, Celery's closing of a connection keeps its session for the next task."""
+    """Return a context in which a connection that Celery closes is kept for the next task."""
     _wrap_closing()
     return kept_sessions.for_task()
 
 
 @contextmanager
 def kept_for_middleware() -> Iterator[None]:
-    """Celery closes connections around a task, which is inside middleware. Close them after it."""
+    """Postpone Celery's closing of database connections until the end of this block.
+
+    Celery closes them before and after a task. Sekali's middleware runs around that, and still
+    needs them.
+    """
     if not chain.surrounds_attempts():
         yield
         return

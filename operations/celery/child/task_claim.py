@@ -1,7 +1,7 @@
-"""The part of a claim that ``current_claim()`` gives to a running task.
+"""The object that ``current_claim()`` gives to a running task, for steps and progress.
 
-Celery's tracer treats every ``Exception`` as the task's failure, and calls ``link_error``. A lost
-claim and a cancellation are no failures, so they pass the tracer as a ``BaseException``.
+Celery treats every ``Exception`` as the task's failure, and calls ``link_error``. A lost claim and
+a cancellation are not failures, so they are raised as a ``BaseException``.
 """
 
 from collections.abc import Callable, Iterator
@@ -25,7 +25,10 @@ T = TypeVar("T")
 
 
 class Abandoned(BaseException):
-    """Unwinds a task whose claim is lost. Another attempt goes on with its call."""
+    """Stops a task whose worker has lost the right to run the call.
+
+    Another attempt continues it.
+    """
 
 
 def claim_of(job: RunningJob) -> CurrentClaim:
@@ -41,17 +44,22 @@ def claim_of(job: RunningJob) -> CurrentClaim:
 
 
 def _is_nested(task: Any, run: running.Run | None) -> bool:
-    """Whether the job's own code has called the task, without a message."""
-    if run is None:  # the job is an operation
+    """Return whether the running task or operation has called ``task`` directly or eagerly."""
+    if run is None:  # an ``@operation`` is running
         return bool(task.request.called_directly or task.request.is_eager)
-    # Each call adds a request. So may the ``super().__call__()`` of a base class.
+    # A task that calls itself has extra requests on its stack. A base class's
+    # ``super().__call__()`` may add one too, which is not a nested call.
     has_own_call = sum("__call__" in vars(cls) for cls in task.__class__.__mro__) > 1
     own_requests = 2 if has_own_call else 1
     return task.name != run.task.name or len(task.request_stack) > own_requests
 
 
 class _StoredClaim(CurrentClaim):
-    """:param run: None in an operation, whose claim needs no guard"""
+    """What ``current_claim()`` returns during the attempt at a stored call.
+
+    :param run: the task's attempt; None in an ``@operation``, whose claim is used without further
+        checks
+    """
 
     def __init__(self, claim: Claim, run: running.Run | None) -> None:
         self._claim, self._run = claim, run
@@ -73,7 +81,8 @@ class _StoredClaim(CurrentClaim):
         if self._run is None:
             self._claim.check_cancelled()
             return
-        # An outage must not fail a task that needs no database for its own work.
+        # In a database outage, assume that the call is not cancelled. The outage must not fail a
+        # task that needs no database for its own work.
         ask = partial(steps.is_cancelled, self._claim.row)
         is_cancelled = blocking.query(lambda: running.query(ask, in_outage=lambda _: False))
         with self._hiding_loss():

@@ -1,4 +1,8 @@
-"""Runs a task through Celery's own tracer, with its hooks, signals and callbacks."""
+"""Runs a claimed call through the *tracer*, Celery's own function for running a task.
+
+So the task's signals, its links and its handlers, such as ``on_failure()``, work as in plain
+Celery.
+"""
 
 import inspect
 import json
@@ -53,10 +57,10 @@ from sekali.stored_call import StoredCall
 def run(
     task: Any, claim: Claim, run_instead: Callable[[Run, Any, Any], Done] | None = None
 ) -> Done:
-    """Make one attempt at a task. This is the handler of its kind.
+    """Make one attempt at a task. This is the handler of the task's :class:`Kind`.
 
-    :param run_instead: takes the run with its args and kwargs, and calls :func:`trace_task` itself
-    :raises Decided: it failed, or asked for a retry
+    :param run_instead: takes the :class:`Run`, args and kwargs, and calls :func:`trace_task` itself
+    :raises Decided: the task has failed, or has asked for a retry
     """
     install_for_attempts()
     delivery = delivered.get()
@@ -83,7 +87,8 @@ def _read(
     task: Any, claim: Claim, delivery: DeliveredMessage | None
 ) -> tuple[Any, Any, dict[str, Any]]:
     row = claim.row
-    # An older message may have other arguments than the operation has now.
+    # Use the message's arguments only if it is the call's latest message. An older message may have
+    # other arguments than the row has now.
     is_latest = delivery and row.queued_at and row.queued_at.timestamp() == delivery.ticket.sent
     if delivery and is_latest and not (claim.kind.debounce or StoredCall(row.payload).is_merged):
         args, kwargs, request = delivery.args, delivery.kwargs, delivery.request
@@ -107,7 +112,8 @@ def trace_task(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | N
     if delivery and not (this.awaits_function or invalidates):
         tracer = delivery.tracer
     else:
-        # A worker keeps its tracers, as Celery's does. Tests patch their tasks between calls.
+        # A worker caches its tracers, as plain Celery does. A test builds a new one each time,
+        # because it may patch its task between calls.
         build = _kept_tracer if is_in_worker() else _tracer
         tracer = build(this.task, this.request.get("hostname"))
     try:
@@ -125,8 +131,11 @@ def trace_task(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | N
     finally:
         this.claim.forget_interruption()
     if this.first_error is not None and report.is_unreachable(this.task.backend, this.error):
-        this.error = this.first_error  # Celery could not store that one as the task's failure
-    if isinstance(this.error, BaseException):  # ``Retry`` and ``Ignore`` end here
+        # Record the task's own error, and not the outage that kept Celery from storing that error.
+        this.error = this.first_error
+    # Give the exception to the claim, which frees its traceback later. ``Retry`` and ``Ignore`` go
+    # no further than this.
+    if isinstance(this.error, BaseException):
         this.claim.note_raised(this.error)
     if delivery:
         delivery.outcome = outcome
@@ -141,7 +150,7 @@ def _tracer(task: Any, hostname: str | None) -> Any:
         task.run = _committing(task, task.run)
     elif _must_invalidate(task) and not hasattr(task.run, "invalidates"):
         task.run = _invalidating(task, task.run)
-    # Sentry replaces this function of the module.
+    # Look up ``build_tracer`` in its module at each call, because Sentry replaces it there.
     return trace.build_tracer(task.name, task, hostname=hostname, app=task.app, Info=_on_error)
 
 
@@ -149,9 +158,10 @@ _kept_tracer = cache(_tracer)
 
 
 def _must_invalidate(task: Any) -> bool:
-    """Whether neither a commit nor ``@leased`` deletes its entries when its function ends.
+    """Return whether the task needs a wrapper to delete the cache entries in ``invalidates``.
 
-    An ``async def`` is left as it is, since the libraries that await one must recognize it.
+    The commit of an atomic task deletes them, and so does ``@leased``. An ``async def`` gets no
+    wrapper, since the libraries that await one must recognize it.
     """
     options, function = options_of(task), function_of(task)
     return bool(options.get("invalidates")) and not (
@@ -160,9 +170,10 @@ def _must_invalidate(task: Any) -> bool:
 
 
 def _invalidating(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Delete the task's cache entries before Celery stores its result or sends a link.
+    """Wrap the function to delete the task's cache entries before Celery sends a link or result.
 
-    The wrapper keeps the function's form, because a base class may inspect ``run``.
+    The wrapper keeps the function's signature, and a method stays a method, because a base class
+    may inspect ``run``.
     """
     if inspect.ismethod(function):
         return MethodType(_invalidating(task, function.__func__), function.__self__)
@@ -180,9 +191,10 @@ def _invalidating(task: Any, function: Callable[..., Any]) -> Callable[..., Any]
 
 
 def _on_error(state: str, error: BaseException) -> Any:
-    """Note the task's exception, and roll back its savepoint unless that is ``Ignore``.
+    """Note the task's exception, and roll back the task's savepoint unless it is ``Ignore``.
 
-    The tracer calls this before the hooks and ``link_error``, whose effects must stay.
+    The tracer calls this before ``on_failure()`` and ``link_error``, whose writes must not be
+    rolled back.
     """
     this = current.get()
     assert this is not None
@@ -233,7 +245,8 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
             is_in_function = True
             try:
                 returned = [function()]
-            except Ignore as error:  # as raised by ``replace()``, which is no failure
+            # Commit despite ``Ignore``, which is no failure. ``replace()`` raises it, for example.
+            except Ignore as error:
                 returned, ignored = [], error
             is_in_function = False
             is_unfinished = this.will_run_again or any(map(unawaited.is_unawaited, returned))
@@ -241,10 +254,13 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
                 while this.postponed:
                     this.postponed.pop(0)()
                 keep_returned(this, returned)
-            has_hooks = len(commit_hooks(this.claim.session.db)) > 1  # the fence has one
+            # Whether the task has registered ``on_commit`` callbacks. ``fenced()`` registers one
+            # itself.
+            has_hooks = len(commit_hooks(this.claim.session.db)) > 1
     except Error as error:
-        # If the COMMIT has succeeded, a retry only finds the kept value. It would not run the
-        # ``on_commit`` hooks, and nobody would notice.
+        # Apply ``autoretry_for`` to a failed commit, unless ``on_commit`` callbacks could be lost.
+        # If the COMMIT has succeeded after all, a retry only finds the stored return value, and
+        # would silently skip those callbacks.
         may_lose_hooks = this.claim.effects_began or (has_hooks and not refuses_commit(error))
         if is_in_function or may_lose_hooks or this.will_run_again:
             raise
@@ -255,9 +271,9 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
 
 
 def keep_returned(this: Run, returned: list[Any]) -> None:
-    """Store the task's return value in its transaction, so that it does not run again.
+    """Store the return value in the task's transaction, so that a later attempt skips the task.
 
-    :param returned: the task's value, or nothing if it has raised ``Ignore``
+    :param returned: a list with the task's value, which is empty if the task has raised ``Ignore``
     """
     kept: Any = [as_data(this.task, value) for value in returned]
     if not returned and (failure := reported_failure(this)) is not None:
@@ -271,7 +287,7 @@ def _kept(this: Run) -> Any:
 
 
 def kept_returned(this: Run) -> list[Any] | None:
-    """Return the list that an earlier attempt has committed as its result, or None."""
+    """Return the list that an earlier attempt has stored with :func:`keep_returned`, or None."""
     kept = _kept(this)
     if not isinstance(kept, list):
         return None
@@ -279,7 +295,10 @@ def kept_returned(this: Run) -> list[Any] | None:
 
 
 def _kept_failure(this: Run) -> str | None:
-    """Return the failure that a lost attempt has reported and committed. A replay starts anew."""
+    """Return the failure that a lost attempt has reported and committed, or None.
+
+    A failure from before the latest replay is ignored, so that a replay runs the task again.
+    """
     kept = _kept(this)
     if isinstance(kept, dict) and kept["replays"] == replays(this.claim):
         return str(kept["failure"])

@@ -1,1 +1,1 @@
-"""What runs in the dispatcher: it sends calls that have waited, and reports unseen endings."""
+"""The dispatcher's code for tasks: it sends waiting calls, and tells Celery about outcomes."""

@@ -1,8 +1,8 @@
-"""The dispatcher's work for Celery tasks. It publishes the calls of the project's own workers.
+"""The dispatcher's work for Celery tasks, which is mainly to publish unsent calls.
 
 A call is ``unsent`` after a delay, a retry, a rescue or a replay, and when its caller could not
-publish it; see ``states.delivery``. An outage of the database ends the round, and the next one
-finds the same work.
+publish it; see ``states.delivery``. The dispatcher works in rounds. An outage of the database ends
+a round, and the next round finds the same work.
 """
 
 import math
@@ -38,7 +38,11 @@ class _Memory:
     waits_until: float = 0
 
     def has_been_away(self) -> bool:
-        """Whether an outage may have just ended, so that workers have yet to hold their calls."""
+        """Return whether the rounds have just resumed after a gap, such as a database outage.
+
+        The search for lost messages then waits, so that workers can first record which messages
+        they hold.
+        """
         now = time.monotonic()
         if now > self.last_round + conf.SEKALI_LOST_MESSAGE_AGE / 2 and not self.waits_until:
             self.waits_until = now + conf.SEKALI_LOST_MESSAGE_INTERVAL
@@ -52,9 +56,9 @@ _memory = _Memory()
 
 
 def step() -> None:
-    """Run one round: publish due and lost calls, and report endings to Celery.
+    """Run one round: publish due and lost calls, and tell Celery about calls that have ended.
 
-    :raises BrokerUnavailable: at its end, if this process cannot reach a broker
+    :raises BrokerUnavailable: after the round, if this process cannot reach a broker
     """
     known = [kind for kind in registry.kinds() if kind.task]
     if not known:
@@ -77,7 +81,7 @@ def step() -> None:
 
 
 def _look_after_brokers(kinds: list[str]) -> None:
-    """Close the connections that are no longer used, and send the lost calls of these kinds."""
+    """Close the broker connections that are no longer used, and send these tasks' lost calls."""
     connections.close_kept(idle_for=connections.KEPT_FOR)
     if kinds and resend_lost(kinds) >= BATCH:
         _memory.next_search = 0
@@ -111,5 +115,5 @@ def send_woken(woken: Sequence[Envelope]) -> None:
 
 
 def resend_lost(kinds: list[str]) -> int:
-    """Publish again what has left its queue and was not claimed. Returns how many."""
+    """Publish again the calls whose messages have left their queues unclaimed. Return how many."""
     return _memory.search.resend(kinds)

@@ -1,7 +1,7 @@
-"""What the dispatcher does for tasks that have ended.
+"""Tells Celery about calls that have ended while no worker was running them.
 
-No tracer sees a task expire, be cancelled while it waits, or lose its last worker. The result
-backend, the task's chord and its ``link_error`` learn of that from here, once; see
+Such a call has expired, was cancelled while it waited, or has lost its last worker. The result
+backend, the call's chord and its ``link_error`` learn of that from the dispatcher, once; see
 ``states.announcements``.
 """
 
@@ -35,7 +35,7 @@ log = logs.get_logger(__name__)
 
 
 def announce(kinds: list[str]) -> None:
-    # Only a worker of the project may unpickle.
+    # Only a ``celery worker`` may unpickle, so any other dispatcher skips pickled calls.
     found = announcements.find_unannounced(kinds, may_unpickle=bool(running.workers))
     work = ((declaration.tasks[row["kind"]], row["id"]) for row in found)
     servers.run_by_app(servers.BOTH, _announce_each, work)
@@ -57,13 +57,14 @@ def _is_news(row: Row) -> bool:
         return False
     if row["traced"] != "dead":
         return True
-    # Celery reports a rejection in the main process of its own worker.
+    # Celery has seen this failure itself. Only a ``Reject`` on ``sekali_worker`` is still
+    # unreported, because Celery reports that in the main process of a ``celery worker``.
     is_rejected = AttemptNote.read(row["note"]).state == states.REJECTED
     return is_rejected and not selection.runs_on_celery_worker(declaration.tasks[row["kind"]])
 
 
 def _try_to_tell(row: Row) -> bool:
-    """Report an ending to Celery. Return False if the result backend is down."""
+    """Tell Celery how a call has ended. Return False if the result backend is down."""
     task = declaration.tasks[row["kind"]]
     if not publishing.is_backend_up(task):
         return False
@@ -80,7 +81,9 @@ def _try_to_tell(row: Row) -> bool:
                 return False
         persistently(partial(announcements.finish, row))
         if send_signal:
-            send_signal()  # last, since nothing could make its repetition harmless
+            # Send the signal only after the report is recorded, because receivers must not get it
+            # twice.
+            send_signal()
     return True
 
 
@@ -94,7 +97,7 @@ def _responds(task: Any, row: Row) -> bool:
 
 
 def _tell_backend(task: Any, row: Row) -> Callable[[], None]:
-    """Report an ending to the result backend, and return a function that sends Celery's signal.
+    """Store the call's outcome in the result backend, and return a function to send its signal.
 
     The backend also tells the chord and ``link_error``.
     """
@@ -127,7 +130,7 @@ def _signal_revocation(task: Any, request: Any, *, is_expired: bool) -> None:
 def _signal_failure(task: Any, request: Any, error: Exception) -> None:
     call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
     try:
-        raise error  # receivers may read ``sys.exc_info()``
+        raise error  # raised again, because receivers may read ``sys.exc_info()``
     except Exception:  # noqa: BLE001
         signals.task_failure.send(
             task, exception=error, traceback=None, einfo=ExceptionInfo(), **call

@@ -1,4 +1,4 @@
-"""Sends Celery's event for an ending that no worker has seen, or Flower would never show it."""
+"""Sends Celery's event for a call that has ended outside a worker, so that Flower shows it."""
 
 from typing import Any
 
@@ -23,7 +23,7 @@ def send(task: Any, type: str, **fields: Any) -> None:
             if producer := producers.of(app):
                 options = {"enabled": False, "buffer_while_offline": False}
                 sender = app.events.Dispatcher(producer.connection, **options)
-                # The kept connection may have died since its last use.
+                # Retry once, because the kept connection may have died since its last use.
                 once = {"max_retries": 1, "interval_start": 0}
                 sender.publish(type, fields, producer, retry=True, retry_policy=once)
     except Exception as error:  # noqa: BLE001  (each transport has its own)
@@ -31,9 +31,11 @@ def send(task: Any, type: str, **fields: Any) -> None:
 
 
 def _are_wanted(app: Any) -> bool:
-    """Whether workers may be sending events. Neither ``-E`` nor Flower changes the setting.
+    """Return whether task events may be switched on.
 
-    Outside a worker there is no way to tell, and the broker drops what nobody listens to.
+    The worker in this process is asked too, because ``-E`` and Flower switch events on without
+    changing the setting. Outside a worker there is no way to tell, so the result is True. The
+    broker drops events that nobody listens to.
     """
     return bool(app.conf.worker_send_task_events) or all(map(_sends_events, list(workers)))
 

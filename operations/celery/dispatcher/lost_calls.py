@@ -1,16 +1,19 @@
 """Finds the calls whose message has left its queue without a claim, and sends them again.
 
-Each queue and priority is judged by itself, by the rule of ``broker.lost_messages``. A message is
-published before its row's ``due_at``, so only one that was sent after that time can overtake it.
-A message of a lower priority overtakes it even if it was sent earlier, because the broker delivers
-such a message only when no higher priority waits.
+A message has left its queue if the queue is empty, or if another message has overtaken it; see
+``broker.lost_messages``. Workers show that with *receipts*, which record the latest message that
+they have received for each queue and priority.
+
+A message is published before its row's ``due_at``, so only a message that was sent after that time
+can overtake it. A message of a lower priority overtakes it even if it was sent earlier, because the
+broker delivers such a message only when no higher priority waits.
 
 A worker without ``make_durable()`` claims nothing, and would run the task for each message. So a
-call is sent again only to a queue that one of our workers reads. Any other queue gets a probe,
-which runs nothing, but makes an autoscaler start a worker.
+call is sent again only to a queue that a worker with ``make_durable()`` reads. Any other queue gets
+a *probe*, a message that runs nothing, but makes an autoscaler start a worker.
 
 No call is ever given up here. Its message may wait in a busy worker, or its workers may be cut off
-from the database. ``doctor`` reports the calls that keep coming back.
+from the database. ``doctor`` reports the calls that are sent again and again.
 """
 
 from collections import Counter
@@ -33,8 +36,9 @@ log = logs.get_logger(__name__)
 
 #: How many calls of one queue and priority a search reads.
 BATCH = 200
-#: One of so many searches reads a batch of every queue. Calls that are stored under one queue and
-#: priority may have gone different ways, for example to the brokers of two applications.
+#: One search in this many reads a whole batch for every queue, and not only the oldest call. Calls
+#: that are stored under one queue and priority may have gone different ways, for example to the
+#: brokers of two applications.
 THOROUGH_EVERY = 12
 
 _SENT_AGAIN = "are sent again"
@@ -73,7 +77,10 @@ class _Overdue(NamedTuple):
 
 
 def _delay_in_broker(headers: dict[str, Any], options: dict[str, Any]) -> float:
-    """The seconds for which SQS or RabbitMQ's plug-in holds a message, which no queue counts."""
+    """Return the seconds for which SQS or RabbitMQ's delay plug-in holds a message back.
+
+    The queue's length doesn't include the message during that time.
+    """
     with suppress(TypeError, ValueError):
         seconds = options.get("delay_seconds") or options.get("DelaySeconds")
         milliseconds = 1000 * float(seconds) if seconds else float(headers.get("x-delay") or 0)
@@ -82,15 +89,16 @@ def _delay_in_broker(headers: dict[str, Any], options: dict[str, Any]) -> float:
 
 
 class Search:
-    """The searches of one dispatcher."""
+    """One dispatcher's search for lost messages, which remembers what the previous search saw."""
 
     def __init__(self) -> None:
-        #: The receipts at the last search. Workers have since claimed or held what they had then.
+        #: The receipts as of the previous search. Since then, workers have had time to claim those
+        #: messages, or to record that they hold them.
         self._receipts: _Receipts | None = None
         self._count = 0
 
     def resend(self, kinds: list[str]) -> int:
-        """Publish again what is lost. Returns how many."""
+        """Publish again the calls of these tasks whose messages are lost, and return how many."""
         earlier, latest = self._receipts, receipts.read()
         self._count += 1
         # A queue that still has its oldest message has the later ones too, so one row is enough.
@@ -129,9 +137,9 @@ def _find_lost(
 
 
 def _has_durable_worker(with_workers: set[str], latest: _Receipts, call: _Overdue) -> bool:
-    """Whether a worker that claims its calls reads the call's queue.
+    """Return whether a worker with ``make_durable()`` reads the call's queue.
 
-    The broker may pass a queue's messages on to another queue. Only a receipt shows that.
+    A recent receipt counts too, because the broker may forward a queue's messages to another queue.
     """
     sent = call.row["due_at"].timestamp() - call.row["delay"]
     return call.queue in with_workers or any(
@@ -147,7 +155,8 @@ def _is_overtaken(call: _Overdue, queue: QueueState, earlier: _Receipts, latest:
     own = publishing.route_of(call.queue, call.priority)
     if any(earlier.get((each, own), 0) > call.row["due_at"].timestamp() for each in receivers):
         return True
-    # What workers have received from its queue since the last search.
+    # The ranks of the priorities that workers have received from the call's queue since the last
+    # search.
     received = [
         queue.precedence(priority)
         for (receiver, route), sent in latest.items()
@@ -159,7 +168,10 @@ def _is_overtaken(call: _Overdue, queue: QueueState, earlier: _Receipts, latest:
 
 
 def _mark(calls: list[_Overdue], consequence: str) -> list[_Overdue]:
-    """Give the calls a later time to be overdue, and return those that no other process took."""
+    """Log the calls as lost, and postpone their next check.
+
+    Return the calls that this process has marked. Another dispatcher may have taken the rest.
+    """
     delays = {call.row["id"]: lost_messages.next_delay(call.row["delay"]) for call in calls}
     ids = delivery.mark_resent(delays) if calls else set()
     marked = [call for call in calls if call.row["id"] in ids]
@@ -176,10 +188,14 @@ def _send_probes(calls: list[_Overdue]) -> None:
 
 
 def _states_of_queues(calls: list[_Overdue]) -> dict[tuple[Any, str], QueueState]:
-    """The states of the calls' queues that can be asked now. An unknown queue counts as empty."""
+    """Return the state of each call's queue, leaving out those that the broker can't report now.
+
+    A queue whose name is unknown counts as empty.
+    """
     states = {}
     with stored_calls.Producers() as producers, ExitStack() as channels:
-        # A kept channel could still lead to the former server after a failover.
+        # Open a new channel for each search. After a failover, a kept channel could still lead to
+        # the former server.
         channel = cache(lambda producer: channels.enter_context(producer.connection.channel()))
         for (app, queue), task in {(call.app, call.queue): call.task for call in calls}.items():
             if not (producer := producers.of(app)):
@@ -193,7 +209,10 @@ def _states_of_queues(calls: list[_Overdue]) -> dict[tuple[Any, str], QueueState
 
 
 def _correct(calls: list[_Overdue]) -> None:
-    """Move calls to their own queue and time. A row of release 0.5 does not have its queue."""
+    """Store each call's actual queue, and postpone its ``due_at`` by the broker's delay.
+
+    A row of release 0.5, for example, has no queue.
+    """
     if calls:
         ids = [call.row["id"] for call in calls]
         delivery.correct(ids, [call.queue for call in calls], [call.held for call in calls])

@@ -19,12 +19,13 @@ from sekali.stored_call import StoredCall
 
 #: How many payloads are in memory at once.
 BATCH = 200
-#: A round of discarding is one transaction. After so many seconds it leaves the rest to the next.
+#: The seconds for which one round discards dead letters, since a round is one transaction. The rest
+#: is left to the next round.
 LONGEST_ROUND = 10.0
 
 
 def enforce() -> None:
-    """Apply both options to the tasks that this process knows."""
+    """Erase old arguments and discard old dead letters, for the tasks that this process knows."""
     for kind, age in _ages("keep_arguments").items():
         _erase_arguments(kind, age)
     if ages := _ages("dead_letter_retention"):
@@ -45,9 +46,9 @@ def _erase_arguments(kind: str, age: timedelta) -> None:
 
 
 def _erased(kind: str, row: Row) -> Row:
-    """Return what is left of a payload, with the places where the result quotes a secret.
+    """Return the payload without its arguments, noting where the result quotes a secret.
 
-    Workers of release 0.7 have not noted those places.
+    Those places are computed here because workers of release 0.7 have not noted them.
     """
     payload = row["payload"]
     with Filter(registry.find(kind), payload).applied():

@@ -1,4 +1,7 @@
-"""Publishes calls that are marked as sent, and decides what becomes of those that are refused."""
+"""Publishes the calls that the dispatcher has marked as sent, and handles the broker's errors.
+
+Each message gets a *ticket*, the header that names the call's row.
+"""
 
 import uuid
 from collections.abc import Callable, Iterator
@@ -57,7 +60,7 @@ class Producers(ExitStack):
         return self._producers[app]
 
     def begin_to_confirm(self) -> bool:
-        """Replace the producers by confirming ones. Return False if they confirm already."""
+        """Switch to producers with publisher confirms. Return False if those are already in use."""
         if self._connect is confirming:
             return False
         self.close()
@@ -79,7 +82,10 @@ def publish(
 
 
 def send_probes(ids: list[uuid.UUID]) -> None:
-    """Publish a probe in the place of each call. After a failure, the call is found lost again."""
+    """Publish a probe, a message that runs nothing, in place of each call.
+
+    A failure is only logged, because a later search finds the call lost again.
+    """
     with Producers(confirming) as producers:
         for app, message, ticket in _read(ids, is_resent=True):
             try:
@@ -99,20 +105,25 @@ def _read(ids: list[uuid.UUID], *, is_resent: bool) -> Iterator[tuple[Any, Messa
         except Exception as error:  # noqa: BLE001  (the payload may be anything)
             _give_up(row["id"], task.name, "UnreadableCall", f"It makes no message: {error!r}")
             continue
-        if message.queue and message.queue != row["queue"]:  # as after retry(queue=...)
+        # Update the row if the call's queue has changed, as after retry(queue=...).
+        if message.queue and message.queue != row["queue"]:
             delivery.set_queue(ticket.id, message.queue)
         yield app_of(task, message.app, row["deployment"]), message, ticket
 
 
 def _try(app: Any, producers: Producers, message: Message, ticket: Ticket) -> bool:
-    """Try to publish a message. Return False if it is still unsent, and keeps its place."""
+    """Try to publish a message. Return False if the caller must mark the call as unsent.
+
+    True means that the call was published, has become a dead letter, or was postponed.
+    """
     if message.queue in publishing.paused_queues(app) or not (producer := producers.of(app)):
         return False
     try:
         publishing.publish(app, producer, message, ticket)
         publishing.count(ticket.kind)
     except Exception as error:  # noqa: BLE001  (each transport has its own)
-        # Unless it confirms each message, RabbitMQ reports a refusal at some later one.
+        # Try again with publisher confirms. Without them, RabbitMQ's error may be about an earlier
+        # message.
         if not refusals.is_outage(error) and producers.begin_to_confirm():
             return _try(app, producers, message, ticket)
         task = message.headers["task"]
@@ -123,7 +134,8 @@ def _try(app: Any, producers: Producers, message: Message, ticket: Ticket) -> bo
         report_failure(app, task, message.queue, error)
         if not refusals.is_outage(error):
             return False
-        # This very message may be what breaks the connection, so the others go first.
+        # Postpone this call, so that the others go first. Its message may be what breaks the
+        # connection.
         delivery.mark_unsent({ticket.id: message.queue}, delay=conf.SEKALI_LOST_MESSAGE_AGE)
     return True
 
@@ -166,14 +178,20 @@ def message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticket
 
 
 def missing_route(task: Any, queue: str, route: dict[str, Any]) -> dict[str, Any]:
-    """The task's own route if the call has none, as from a stored schedule. Otherwise empty."""
+    """Return the task's default route if the call has no route, and otherwise ``{}``.
+
+    A call from a stored schedule has none, for example.
+    """
     if queue or route.get("exchange"):
         return {}
     return {"exchange": "", "routing_key": routes.own_queue(task), "priority": task.priority}
 
 
 def app_of(task: Any, name: str, deployment: str | None) -> Any:
-    """The application whose broker gets a call, since a ``shared_task`` is in all of them."""
+    """Return the application whose broker gets a call.
+
+    A ``shared_task`` is in every application.
+    """
     own = selection.app_of(task)
     if not (others := [app for app in list(selection.applications) if app is not own]):
         return own

@@ -1,7 +1,8 @@
-"""The dispatcher reports the successes that workers could not; see ``child.reporting``.
+"""Sends the links and results that workers could not send in an outage; see ``child.reporting``.
 
-It sends the links that are left, and then tells the result backend, as Celery's tracer does. The
-stored links get the keys that they would have got from their task, so each is stored once.
+To *report* a success, the dispatcher sends the remaining links and then tells the result backend,
+as a Celery worker does. The links get the idempotency keys that they would have got from their
+task, so each is stored once.
 """
 
 import time
@@ -35,20 +36,22 @@ log = logs.get_logger(__name__)
 #: Seconds after which a backlog waits for the next round.
 ROUND = 2.0
 
-#: The calls that this process is reporting. A stalled step may outlast its reservation.
+#: The calls that this process is reporting, which the next round skips. The reservation in the
+#: database is not enough, because a stalled report may outlast it.
 _in_progress: set[uuid.UUID] = set()
 
 
 def report_due() -> None:
-    """Report the successes that wait."""
+    """Report the successes that are due, and give up those that have expired."""
     kinds = [kind.name for kind in registry.kinds() if kind.task]
-    # Only a worker of the project may unpickle.
+    # Only a ``celery worker`` may unpickle, so any other dispatcher skips pickled calls.
     due = unreported.find_due(kinds, may_unpickle=bool(running.workers)) if kinds else []
     if expired := [row["id"] for row in due if row["has_expired"]]:
         _give_up(expired)
     report_each = partial(_report_each, until=time.monotonic() + ROUND)
     waiting = [row for row in due if not row["has_expired"] and row["id"] not in _in_progress]
-    # Links may need only the broker, so they don't queue behind the results.
+    # Run the reports with links in a step of their own. Links may need only the broker, and should
+    # not wait behind results.
     for needed, has_links in ((servers.BOTH, True), (servers.BACKEND, False)):
         rows = [row for row in waiting if row["has_links"] == has_links]
         work = ((declaration.tasks[row["kind"]], row["id"]) for row in rows)
@@ -85,7 +88,8 @@ def _try_to_report(row: Row) -> bool:
         if is_outage := report.is_unreachable(task.backend, error):
             delay, reason = 0.0, report.reason_of(error)
         else:
-            # Its text may quote secrets, which only an attempt knows how to hide.
+            # Store only the error's type. Its text may quote secrets, which can be redacted only
+            # during an attempt.
             delay, reason = conf.SEKALI_CLAIM_TTL, type(error).__name__
             about = {"task": task.name, "operation_id": str(row["id"]), "reason": str(error)}
             log.exception("success_not_reported", extra=about)
@@ -97,7 +101,7 @@ def _try_to_report(row: Row) -> bool:
 
 @dataclass
 class _EndedTask(Origin):
-    """The sender of the links of a task that has ended."""
+    """Gives the links of an ended task the idempotency keys that the running task would give."""
 
     replays: int = 0
     retries: int | None = None
@@ -109,7 +113,7 @@ class _EndedTask(Origin):
 
 @dataclass
 class _Child:
-    """Stands for a result, which would subscribe to the backend."""
+    """Replaces a child call's ``AsyncResult``, which would subscribe to the result backend."""
 
     data: Any
 
@@ -158,7 +162,10 @@ def _store_result(task: Any, row: Row, left: Report, request: Any) -> None:
 
 @contextmanager
 def _as_current_task(task: Any, row: Row, left: Report) -> Iterator[Any]:
-    """Yield the task's request. Celery reads it for the parent of a call, and adds its children."""
+    """Make the ended task Celery's current task inside the block, and yield its request.
+
+    Celery reads the request for the parent of a new call, and adds that call to its children.
+    """
     args, kwargs, headers = Message.stored(task, left.call).request(task.app)
     own = {
         "args": args,

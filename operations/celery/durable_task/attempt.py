@@ -20,18 +20,21 @@ from sekali.conf import conf
 
 
 def run(task: Any, claim: Claim) -> Done:
-    """The handler of the task's kinds. It differs from the usual one only for an atomic task.
+    """Make one attempt at a ``DurableTask``.
 
-    :raises Decided: it failed, or asked for a retry
+    Only an atomic task needs more than ``tracing.run()``.
+
+    :raises Decided: the task has failed, or has asked for a retry
     """
-    # The project's worker may have received a call that was stored before ``make_durable()``.
+    # ``delivered`` is set in a ``celery worker``, which may receive a call that was stored before
+    # ``make_durable()``. That worker runs the task in its usual way.
     if claim.kind.atomic and not delivered.get():
         return tracing.run(task, claim, _run_in_transaction)
     return tracing.run(task, claim)
 
 
 def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
-    """Run an atomic task on ``sekali_worker``, where its transaction also holds its hooks."""
+    """Run an atomic task in one transaction with its handlers, such as ``on_success()``."""
     claim, task = this.claim, this.task
     if returned := tracing.kept_returned(this):
         request = Context(this.request, args=args, kwargs=kwargs)
@@ -46,11 +49,15 @@ def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
         with ExitStack() as this.savepoint:
             this.savepoint.enter_context(transaction.atomic())
             value = tracing.trace_task(this, args, kwargs, None)
-        store_calls_on_commit(claim.session.db)  # the ending lists them as its children
+        # Store the task's ``delay_on_commit()`` calls now, so that its outcome lists them as
+        # children.
+        store_calls_on_commit(claim.session.db)
         try:
             ending = ending_of_run(this, value)
         except Decided as decided:
-            ending = decided  # what the hooks have done must commit
+            # Raise this only after the commit, so that the writes of handlers such as
+            # ``on_failure()`` stay.
+            ending = decided
             if this.state == states.IGNORED and not this.will_run_again:
                 tracing.keep_returned(this, [])
         else:
@@ -82,7 +89,9 @@ def _postpone_success(backend: Any) -> None:
             write()
             return
         unawaited.refuse(task_id, result)
-        if store_result:  # a value that it cannot take fails the task, as it would have
+        # Encode the result now, so that a value which the backend can't store fails the task, as in
+        # Celery.
+        if store_result:
             backend.encode(backend.prepare_value(result))
         this.success = write
 
@@ -94,5 +103,7 @@ def _report_success(this: Run) -> None:
     try:
         if this.success:
             this.success()
-    except Exception as error:  # the task has committed, so it must not end as a failure
+    # The task has committed, so retry instead of failing. The next attempt only reports the stored
+    # result.
+    except Exception as error:
         raise Decided(error, retry_in=conf.SEKALI_CLAIM_TTL) from error

@@ -79,7 +79,7 @@ class DurableTask(DjangoTask):
     def _publishes_at_once(
         self, /, args: Any = None, kwargs: Any = None, *_: Any, **options: Any
     ) -> bool:
-        """Whether this call's route leaves it to Celery. ``delay_on_commit()`` must then wait."""
+        """Return whether this call is left to Celery, and so must not be made before the commit."""
         if selection.runs_on_celery_worker(self):
             return False
         return bool(not_stored.why(self, routes.of_call(self, options, args, kwargs)))
@@ -96,5 +96,8 @@ class DurableTask(DjangoTask):
 
     @property
     def is_operation(self) -> bool:
-        """Tells the worker that an attempt is running, whose connection and limits it manages."""
+        """Whether the task is running as the attempt at a stored call.
+
+        ``sekali_worker`` then leaves the database connection and the time limits to that attempt.
+        """
         return running.run_of(self.request.id) is not None

@@ -14,7 +14,7 @@ _durable_names: set[str] = set()
 
 
 def why(task: Any, options: Mapping[str, Any]) -> str:
-    """Why this call of a ``DurableTask`` cannot be an operation; empty if it can."""
+    """Return why this call of a ``DurableTask`` cannot be stored, or "" if it can."""
     queue = options["queue"]
     if selection.is_incompatible_library(task):
         return f"its library serializes it with {task.serializer}"
@@ -37,7 +37,7 @@ def why(task: Any, options: Mapping[str, Any]) -> str:
 
 
 def watch(name: str) -> None:
-    """Notice this task's messages that are published without its ``apply_async()``."""
+    """Log a warning whenever a message for this task bypasses the task's ``apply_async()``."""
     if not _durable_names:
         signals.after_task_publish.connect(_on_publish)
     _durable_names.add(name)

@@ -1,4 +1,4 @@
-"""A task's parameters as the input of an endpoint."""
+"""Turns a task's parameters into a ``SubmitView``'s serializer, and valid input into arguments."""
 
 import typing
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -25,7 +25,8 @@ from sekali.annotations import type_hints
 from sekali.type_markers import is_marker
 
 _JSON_TYPES = (str, int, float, bool, NoneType, Any)
-#: A value of each further type that some of kombu's serializers restore.
+#: A sample of each type that JSON lacks, but that some of kombu's serializers restore. A round trip
+#: of the sample shows whether the task's serializer does.
 _SAMPLES = (Decimal(1), UUID(int=1), date.min, datetime.fromordinal(1), time.min, b"")
 _NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 
@@ -69,7 +70,7 @@ def _problem_with(task: Any, parameter: Parameter) -> str:
 
 
 def _is_carried(hint: Any, serializer: str, parents: tuple[Any, ...] = ()) -> bool:
-    """Whether the task receives a value of this type if its caller sends one."""
+    """Return whether a value of this type still has that type when the task receives it."""
     if hint in _JSON_TYPES or hint in parents:
         return True
     if (parts := _parts_of(hint)) is not None:
@@ -141,7 +142,11 @@ def mismatches(
 
 
 def _accepted_parameters(task: Any) -> Mapping[str, Parameter]:
-    """Return what the view's call must fit. A project's base class may add or remove keywords."""
+    """Return the parameters that the view's call must fit.
+
+    If a project's base class overrides ``apply_async()`` or ``__call__()``, any keyword fits,
+    because that class may add or remove keywords.
+    """
     modules = (getattr(task, method).__module__ for method in ("apply_async", "__call__"))
     if all(module.startswith(("celery.", "operations.")) for module in modules):
         return arguments.accepted_parameters(task).parameters
@@ -158,9 +163,9 @@ def _takes(parameters: Mapping[str, Parameter], name: str) -> bool:
 def keyword_arguments(
     task: Any, validated: Mapping[str, Any], url: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the arguments of a call.
+    """Return the keyword arguments for the task, from the validated input and the URL.
 
-    :param url: the URL parameters that are no fields. The task gets those that it takes
+    :param url: the URL parameters that are not serializer fields. The task gets those that it takes
     :raises ValidationError: a worker would decode a part of the input as another type
     """
     parameters = arguments.parameters(task).parameters

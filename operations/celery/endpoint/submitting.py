@@ -27,9 +27,9 @@ _VERSIONS = "expected_versions"
 
 
 def kind_of(task: Any) -> Kind:
-    """Return the kind of a view's task.
+    """Return the :class:`Kind` of a view's task.
 
-    :raises ImproperlyConfigured: it is no task, or its calls are not stored
+    :raises ImproperlyConfigured: the object is not a task, or its calls are not stored
     """
     if not isinstance(task, Task):
         raise ImproperlyConfigured(
@@ -100,7 +100,11 @@ class TaskEndpoint:
 
 @dataclass(kw_only=True)
 class TaskSubmission(Submission):
-    """A request for a task. It is compared by what the client sent, and stored as a call."""
+    """An HTTP request for a task, which is stored as a call.
+
+    A duplicate request is compared with the first by what the client sent, and not by the call's
+    payload.
+    """
 
     endpoint: TaskEndpoint
     _kwargs: dict[str, Any] | None = None
@@ -113,7 +117,8 @@ class TaskSubmission(Submission):
     def _input_of(self, serializer: Any, sent: Payload, url: Mapping[str, Any]) -> Input:
         validated = passed = serializer.validated_data
         if self.endpoint.uses_annotations:
-            # Python supplies the defaults, which a message may be unable to carry.
+            # Pass only what the client has sent. The task's function supplies its own defaults,
+            # which a message may be unable to carry.
             passed = {name: value for name, value in validated.items() if name in sent}
         else:
             validated = {**url, **validated}
@@ -141,7 +146,8 @@ class TaskSubmission(Submission):
         try:
             task.apply_async((), kwargs, key=self.key, scope=self.scope, owner=self.owner)
         except KeyReused:
-            # A simultaneous request was faster, and may be another spelling of this request.
+            # A simultaneous request has taken the key first. Compare again, since it may have the
+            # same input in another spelling.
             if earlier := self.earlier():
                 return earlier
             raise

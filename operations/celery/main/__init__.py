@@ -1,22 +1,22 @@
-"""What runs in the main process of the project's worker.
+"""The code that runs in the main process of ``celery worker``.
 
 Start with ``consuming``, which every message passes before Celery handles it.
 
 1. A message arrives:
 
-   - ``verdicts`` decides whether it goes on to Celery, or is a duplicate.
-   - ``missing_rows`` stores its call if that has no row.
+   - ``verdicts`` decides whether the message goes on to Celery, or is a duplicate.
+   - ``missing_rows`` stores the message's call if the call has no row.
 
-2. The pool has it:
+2. The pool has the message:
 
-   - ``requests`` stores the ending of a child that was killed, timed out or terminated.
+   - ``requests`` stores the outcome for a child that was killed, timed out or terminated.
    - ``requeueing`` puts back a message whose call could not be claimed.
 
 3. Threads work beside Celery's event loop:
 
-   - ``membership`` lists the worker among the nodes, renews its claims, and lets it dispatch.
+   - ``membership`` records that the worker is alive, renews its claims, and lets it dispatch.
    - ``upkeep`` stores what the worker has received, and what the event loop could not wait for.
-   - ``tickets`` lets them read which calls the worker holds.
+   - ``tickets`` lets those threads read which calls the worker holds.
 
 ``writes`` is how the main process reaches the database, and says what happens in an outage.
 ``shared_memory`` prepares the main process for its first fork.

@@ -1,4 +1,7 @@
-"""Stands between the consumer of the worker's main process and Celery's handling of a message."""
+"""Checks each message in the worker's main process, before Celery handles it.
+
+The check wraps each task's *strategy*, Celery's function that passes a message to the pool.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -36,7 +39,8 @@ class Claims(bootsteps.Step):
         update = parent.update_strategies
 
         def update_strategies() -> None:
-            # A renamed task may be registered under its old name too.
+            # Keep the registry's names, because a renamed task may be registered under its old name
+            # too.
             tasks = {
                 name: task
                 for name, task in parent.app.tasks.items()
@@ -79,7 +83,7 @@ def _judging(task: Any, strategy: Callable[..., Any], consumer: Any) -> Callable
 
 
 def _verdict(task: Any, message: Any, consumer: Any) -> Verdict:
-    """Judge a message, or see whether the write that it has been waiting for is done."""
+    """Return what to do with a message. That is ``LATER`` while it waits for a database write."""
     verdict = vars(message).pop("sekali_write", None) or verdicts.judge(task, message)
     write = None
     if isinstance(verdict, writes.Write):
@@ -89,14 +93,18 @@ def _verdict(task: Any, message: Any, consumer: Any) -> Verdict:
             write, verdict = verdict, Verdict.LATER
     if verdict is Verdict.LATER and requeueing.put_back_if_held_long(consumer, message):
         if write:
-            write.is_done = True  # the copy gets its own
+            write.is_done = True  # cancel the write, since the requeued copy gets its own
         return Verdict.DROP
     message.sekali_write = write
     return verdict
 
 
 def _after_failed_write(task: Any, message: Any) -> Verdict:
-    """A task must not run without its options. ``writes`` has logged that it was not stored."""
+    """Return what to do with a message whose database write has failed for good.
+
+    The message runs, unless its call has no row and the task has options that need one. ``writes``
+    has already logged the failure.
+    """
     lacks_row = unconfirmed_id(message.headers) and selection.options_needing_row(task)
     return Verdict.DROP if lacks_row else Verdict.RUN
 
@@ -122,7 +130,7 @@ def _on_unknown_task(
 
 
 def _postpone(ticket: Ticket, headers: Any) -> bool:
-    """Postpone the call of an unknown task. Return False if it has no operation."""
+    """Postpone the call of an unknown task. Return False if the call has no row."""
     if delivery.find(ticket.id) is None:
         return False
     unknown_kinds.postpone(ticket.id, requests.kind_of_message(ticket, headers))
@@ -130,14 +138,16 @@ def _postpone(ticket: Ticket, headers: Any) -> bool:
 
 
 def _receive_later(consumer: Any, message: Any, *, holds_up_others: bool = False) -> None:
-    """Keep a message unacknowledged meanwhile, as Celery keeps its delayed ones.
+    """Handle the message again after ``_POLL`` seconds.
 
-    :param holds_up_others: it counts for the worker's limit of prefetched messages
+    The message stays unacknowledged meanwhile, as Celery's delayed messages do.
+
+    :param holds_up_others: the message counts towards the worker's prefetch limit
     """
     connection, qos = consumer.connection, consumer.qos
 
     def receive() -> None:
-        if consumer.connection is connection:  # otherwise the broker has taken it back
+        if consumer.connection is connection:  # after a reconnect, the broker redelivers it
             if not holds_up_others:
                 qos.decrement_eventually()
             consumer.create_task_handler()(message)

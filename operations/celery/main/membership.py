@@ -1,8 +1,9 @@
-"""Lists the project's ``celery worker`` among the nodes, and lets it dispatch in its turn.
+"""Records that a ``celery worker`` is alive, and lets it act as the dispatcher when needed.
 
-One thread and one connection carry both the worker's sign of life and the claims of its tasks. So
-a worker that others see alive has renewed its claims, even while new connections are refused. A
-child cannot do that, because its task may hold the GIL.
+One thread and one connection update the worker's row, and renew its *claims*, which keep other
+workers from taking over its running calls. So a worker that others see alive has renewed its
+claims, even while the database rejects new connections. A child cannot renew them reliably, because
+its task may hold the GIL.
 """
 
 import threading
@@ -71,7 +72,7 @@ class Membership(bootsteps.StartStopStep):
         self._listed.close()
 
     def _offer(self, worker: Any) -> Offer:
-        # A worker takes nothing until it has connected, and while it reconnects or shuts down.
+        # Report no queues until the worker has connected, and while it reconnects or shuts down.
         is_consuming = worker.consumer.connection and not self._is_stopping
         consumer = is_consuming and worker.consumer.task_consumer
         queues = list(consumer.queues) if consumer else []
@@ -80,12 +81,13 @@ class Membership(bootsteps.StartStopStep):
 
 
 def _send_last_counts(**_: Any) -> None:
-    """Send what a child of the pool has counted, since it ends without running ``atexit``."""
+    """Send a pool child's metrics as it exits, since it ends without running ``atexit``."""
     process_counts.send()
 
 
 def renew_claims() -> None:
-    # A child may have begun a reserved request before this process has heard so.
+    # Include reserved requests, because a child may have started one before this process hears of
+    # that.
     tickets = tickets_of(state.reserved_requests, state.active_requests)
     if tickets := tickets.union(writes.tickets()):
         heartbeats.renew_by_holder({ticket.claimed_by: ticket.id for ticket in tickets})
@@ -105,8 +107,8 @@ def _start_native_thread(target: Callable[[], None]) -> None:
 class SignOfLife(bootsteps.StartStopStep):
     """Touches ``SEKALI_ALIVE_PATH`` from the event loop, once the worker has begun to consume.
 
-    That loop also stands still while the worker reconnects or runs a task on the solo pool. A
-    restart would help in neither case, so a thread stands in then.
+    The loop also stands still while the worker reconnects or runs a task on the solo pool. A
+    restart would help in neither case, so a thread touches the file then.
     """
 
     requires = ("celery.worker.consumer:Tasks",)

@@ -1,10 +1,11 @@
-"""A message whose call has no row: the worker stores the call, and the primary key decides.
+"""Stores the call of a received message that has no row. The primary key prevents a second row.
 
-The caller may have given up on an INSERT that is still committing. The database may also have lost
-the row in a failover, or the message may come from a service with another database. Finding no row
-proves nothing in any of these cases, so no call runs without one.
+A row may be missing because the caller has given up on an INSERT that is still committing. The
+database may also have lost the row in a failover, or the message may come from a service with
+another database. A missing row doesn't show whether the call has run, so no call runs without one.
 
-A row is also missing once it was pruned. Only ended calls are, and only after their retention.
+A row is also missing once it was pruned. Only ended calls are pruned, and only after their
+retention.
 """
 
 import json
@@ -47,7 +48,9 @@ _MAY_HAVE_RUN = (
 
 
 def store(task: Any, received: Any, ticket: Ticket, *, is_sent: bool) -> None:
-    """Store the call of a message that was published after its commit, unless it has ended.
+    """Store the call of a message whose header names a row that this database doesn't have.
+
+    The message is dropped instead if it is so old that its call has probably run and been pruned.
 
     :param is_sent: the worker goes on with this message. Otherwise the dispatcher sends another
     """
@@ -56,7 +59,8 @@ def store(task: Any, received: Any, ticket: Ticket, *, is_sent: bool) -> None:
     had_row = ticket.may_be_repeated(received) or deployments.is_ours(ticket.deployment)
     call = _columns(task, kind, ticket.id, received, ticket.queue)
     retention = _retention(kind) if had_row else None
-    # Another service never learns that its call has run here, and goes on sending new messages.
+    # Judge a resent message by the age of its call. A service with another database never learns
+    # that the call has run here, and keeps sending new messages.
     sent = timestamp_of(ticket.id) if ticket.is_resent else ticket.sent
     about = {"task": task.name, "operation_id": str(ticket.id)}
     if delivery.insert_missing(call, is_sent=is_sent, sent=sent, retention=retention):
@@ -84,13 +88,16 @@ def store_unconfirmed(task: Any, received: Any, id: uuid.UUID, *, is_sent: bool)
             undeliverable.give_up(
                 "o.id = %(id)s", undeliverable.failure("MayHaveRun", _MAY_HAVE_RUN), id=id
             )
-            announcements.take(id, State.DEAD)  # the result backend may have its success
+            # Don't report this dead letter to the result backend, which may hold the call's
+            # success.
+            announcements.take(id, State.DEAD)
 
 
 def _insert(call: Row, kind: Kind, key: str | None, **options: Any) -> bool:
     """Insert a call unless it has a row or its key is taken, and return whether it was inserted.
 
-    In an outage, each beat sends its own message for a tick. Their key makes them one call.
+    In a database outage, each beat sends its own message for a due entry. The shared idempotency
+    key makes those messages one call.
     """
     if key is None:
         return delivery.insert_missing(call, **options)
@@ -105,7 +112,7 @@ def _insert(call: Row, kind: Kind, key: str | None, **options: Any) -> bool:
 
 
 def queue_of(app: Any, received: Any) -> str:
-    """Return the queue of a message without a ticket; empty if only the broker knows it."""
+    """Return a message's queue from its delivery info, or "" if only the broker knows it."""
     route = received.delivery_info or {}
     options = {"exchange": route.get("exchange") or "", "routing_key": route.get("routing_key")}
     return routes.destination(app, options) or ""

@@ -1,6 +1,7 @@
-"""The endings that the main process of the project's worker learns of.
+"""Stores the outcomes of attempts that only the main process of ``celery worker`` learns of.
 
-A child that was killed, timed out or terminated cannot end its own attempt.
+A child that was killed, timed out or terminated cannot end its own attempt. A request's *ticket* is
+the message header that names the call's row, so a request without one is not a stored call.
 """
 
 import os
@@ -51,12 +52,13 @@ from operations.states.next_up import wake_on_commit
 
 log = logs.get_logger(__name__)
 
-#: Time limits for a child that only claims. Without any, the pool would apply the task's limits.
+#: The time limits for a child that only claims a call, and doesn't run it. Without explicit limits,
+#: the pool would apply the task's.
 _LIMITS_OF_CLAIM = (600, 600)
 
 
 class StoredRequest:
-    """A mixin for each task's ``Request`` class, which stores the endings that Celery reports."""
+    """A mixin for each task's ``Request`` class, which stores the outcomes that Celery reports."""
 
     request_dict: dict[str, Any]
     _request_dict: dict[str, Any]
@@ -77,7 +79,8 @@ class StoredRequest:
         super().__init__(*args, **options)
         self.ticket = Ticket.read(self.request_dict)
         if self.ticket:
-            # Named here, so that this process can renew and end the claim of its child.
+            # Choose the claim's name here, and not in the child, so that this process can renew and
+            # end the claim.
             self.ticket = _for_worker(self.ticket, self.request_dict, self.hostname)
             self.request_dict[OWN] = self.ticket.header()
 
@@ -100,7 +103,7 @@ class StoredRequest:
         if not self.ticket or options.get("return_ok") or isinstance(error, Terminated):
             return as_celery()
         is_lost = isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt)
-        # Celery 5.6 ignores this option.
+        # Check that Celery knows ``retry_on_worker_lost``. Celery 5.6 ignores that option.
         is_retried = hasattr(Task, "retry_on_worker_lost") and self.task.retry_on_worker_lost
         if is_lost and not is_retried and self._rescue(error):
             return self._report_retry(error)
@@ -124,7 +127,8 @@ class StoredRequest:
             self.on_success(handover.outcome)
         else:
             self._celery.on_failure(handover.outcome)
-        # Only now that Celery has forgotten the request, or the next one would be a duplicate.
+        # Put the message back only after Celery has forgotten the request. Otherwise this worker
+        # would drop the copy as a duplicate.
         if left is NotRun.OUTAGE:
             requeueing.put_back(task.app, self.message, ticket)
 
@@ -133,7 +137,8 @@ class StoredRequest:
         consumer = self.message.sekali_consumer
         if consumer.blueprint.state != RUN or state.should_stop is not None:
             return False
-        # It waits for a child now, so that ``terminate`` does not kill the one that it had.
+        # Mark the request as not started, so that ``terminate`` does not kill the child that had it
+        # before.
         state.active_requests.discard(self)
         self.time_start, self._has_started = None, True
         requeueing.start_again(consumer, partial(self._submit, consumer.pool, start))
@@ -157,13 +162,16 @@ class StoredRequest:
             self._celery.send_event(type, **fields)
 
     def _store(self, statements: Callable[[], bool | None]) -> bool | None:
-        """Store an ending. Return None if that is left for later."""
+        """Run statements that store an outcome. Return their result, or None if they must wait."""
         write = writes.now_or_later(self.task.name, statements, self.ticket, is_ending=True)
         result: bool | None = write.result
         return result
 
     def _callers_context(self) -> AbstractContextManager[None]:
-        """The caller's context, for a ``link_error`` that Celery sends here without middleware."""
+        """Return a context that restores the call's captured context, such as its tenant.
+
+        Celery may send a ``link_error`` from this process, where no middleware runs.
+        """
         if self.ticket and chain.installed():
             find = partial(delivery.find, self.ticket.id)
             if call := writes.if_possible(self.task.name, find, otherwise=None):
@@ -171,10 +179,15 @@ class StoredRequest:
         return nullcontext()
 
     def _report_retry(self, error: BaseException) -> Any:
-        """Report that the task runs again. Celery would call ``link_error`` and fail its chord."""
+        """Acknowledge the message, and report a retry instead of a failure.
+
+        For a failure, Celery would call ``link_error`` and fail the chord, although the call runs
+        again.
+        """
         state.task_ready(self)
         self._celery.acknowledge()
-        # The dispatcher announces a final loss, and in Flower a late retry would hide that.
+        # Send no event if the call won't run again. The dispatcher reports that failure, and a late
+        # ``task-retried`` would hide it in Flower.
         if not self._is_lost_for_good:
             self._celery.send_event("task-retried", exception=repr(error), traceback="")
 
@@ -197,9 +210,10 @@ class StoredRequest:
             self._store(partial(self._take_back, self._end_stopped_claim))
 
     def _announce_cancelled(self, *args: Any, **options: Any) -> None:
-        """Go on if the result backend or ``on_retry()`` fails, since the child is stopped already.
+        """Log and ignore an error of the result backend or ``on_retry()`` during a cancellation.
 
-        Celery would leave the other children running, and take this one's end for a revocation.
+        The child is already stopped. After an error, Celery would leave the other children running,
+        and take this child's exit for a revocation.
         """
         try:
             self._celery._announce_cancelled(*args, **options)
@@ -234,20 +248,21 @@ class StoredRequest:
             with self._callers_context():
                 self._celery._announce_revoked(reason, terminated, signum, expired)
             return
-        # It has been announced, or has ended otherwise. A chord must count it only once.
+        # Only acknowledge the message. The revocation was already reported, or the call has ended
+        # otherwise, and a chord must count the call only once.
         state.task_ready(self)
         self._celery.acknowledge()
         self._already_revoked = True
 
     def _rescue(self, error: BaseException) -> bool:
-        """End the claim of this request's lost child. Return False if the call has no operation."""
+        """End the claim of this request's lost child. Return False if the call has no row."""
         message = process_exits.describe(self.worker_pid, process_exits.code_in(error))
         as_lost: Callable[[str], Any] = partial(rescue.rescue_claims_of, message=message)
         end = self._end_stopped_claim if state.should_terminate else as_lost
         return self._store(partial(self._take_back, end)) is not False
 
     def _take_back(self, end: Callable[[str], tuple[Any, Any]]) -> bool:
-        """End the claim of a child that is gone. Return False if the call has no operation."""
+        """End the claim of a child that is gone. Return False if the call has no row."""
         assert self.ticket is not None
         if delivery.find(self.ticket.id) is None:
             return False
@@ -257,17 +272,19 @@ class StoredRequest:
         return True
 
     def _end(self, error: BaseException, as_celery: Callable[[], Any]) -> Any:
-        """Let Celery handle the error, and end the attempt as it has decided."""
+        """Let Celery handle the error, and store what Celery has decided: a failure or a retry."""
         is_known = False
         if not self._has_ended:
             self._claim, is_known = writes.if_possible(
                 self.task.name, lambda: (self._find_claim(error), True), otherwise=(None, False)
             )
         if is_known and self._claim is None:
-            # The limit also runs while the child waits for its claim.
+            # The child holds no claim. A time limit may have expired while it was still waiting for
+            # one, so such a call runs again.
             is_repeated = isinstance(error, TimeLimitExceeded) and self._rescue(error)
             return self._report_retry(error) if is_repeated else as_celery()
-        # Celery reports a hard time limit twice. Within a run, ``link_error`` is stored once.
+        # Celery reports a hard time limit twice, so store the outcome only the first time. Inside
+        # ``run.entered()``, ``link_error`` gets an idempotency key and is stored once.
         is_first, self._has_ended = not self._has_ended, True
         run = self._run(self._claim, error)
         try:
@@ -300,11 +317,12 @@ class StoredRequest:
             return Claim(row, kind, ProjectSession())
         if isinstance(error, TimeLimitExceeded | WorkerLostError):
             return None
-        return _claim_unread(self.task, ticket)  # the child has failed before its claim
+        # The child has failed before it claimed the call, so claim it here in order to end it.
+        return _claim_unread(self.task, ticket)
 
 
 def _cancel(ticket: Ticket, expired: bool) -> bool:
-    """Cancel a revoked or expired call. Return whether this worker is to announce that."""
+    """Cancel a revoked or expired call. Return whether this worker must report that to Celery."""
     if delivery.find(ticket.id) is None:
         return True
     revoked = announcements.revoke(
@@ -339,7 +357,9 @@ def end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception
     """Make a dead letter of a call that Celery cannot read, or it would be sent again for ever."""
     task = consumer.app.tasks[message.headers["task"]]
     if not publishing.is_backend_up(task):
-        return  # the dispatcher sends it again, so that the caller can learn of the error then
+        # Leave the call for the dispatcher to send again, so that the result backend can get the
+        # error then.
+        return
     ticket = _for_worker(ticket, message.headers, consumer.hostname)
     claim = writes.if_possible(task.name, partial(_claim_unread, task, ticket), otherwise=None)
     if claim is None:
@@ -351,7 +371,8 @@ def end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception
     except Exception:
         about = {"task": task.name, "operation_id": str(ticket.id)}
         log.exception("ending_not_announced", extra=about)
-    # Last, because nobody would tell the backend if this process died after it.
+    # Store the dead letter last. If it came first and this process then died, nobody would tell the
+    # result backend.
     run = running.Run(task, claim, message.headers, state=FAILURE, error=error)
     writes.now_or_later(task.name, partial(_settle, run), ticket, is_ending=True)
 
@@ -364,7 +385,7 @@ def _claim_unread(task: Any, ticket: Ticket) -> Claim | None:
 
 
 def kind_of_message(ticket: Ticket, headers: dict[str, Any]) -> str:
-    """The kind of a message's row. A renamed task may have been called by its old name."""
+    """Return the ``kind`` of a message's row, which may be the old name of a renamed task."""
     return ticket.kind or declaration.kind_name(str(headers.get("task")))
 
 

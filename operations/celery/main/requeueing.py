@@ -1,12 +1,13 @@
-"""What the main process does with a message that could not be claimed.
+"""What the main process does with a message whose call could not be claimed in a database outage.
 
-In a short outage, its call keeps its place in the pool; see ``child.claiming``. After that, the
+In a short outage, the call keeps its place in the pool; see ``child.claiming``. After that, the
 worker leaves stored calls in their queues. Autoscalers and alerts then see the backlog, and workers
 that do reach the database can take it.
 
 The worker cannot simply stop consuming, because calls that are not stored may stand behind the
-stored ones, and need no database. So it puts each stored message back at the end of its queue. When
-one comes round again within ``PAUSE``, it waits unacknowledged, which keeps this from spinning.
+stored ones, and need no database. So it puts each stored call's message back at the end of its
+queue. If a message returns within ``PAUSE``, the worker holds it unacknowledged until then, to
+avoid a busy loop.
 """
 
 import time
@@ -26,43 +27,49 @@ from operations.states import delivery, rescue
 
 log = logs.get_logger(__name__)
 
-#: Seconds between two passes through a queue.
+#: The least number of seconds before the same message is put back again.
 PAUSE = 3.0
-#: Seconds for which RabbitMQ is left without an acknowledgement while a write waits.
+#: Seconds for which a RabbitMQ message may stay unacknowledged while it waits for a database write.
 LONGEST_HOLD = 5.0
-#: The header in which a copy keeps what the broker has said about the original.
+#: The header in which a copy keeps the original message's delivery info, and the fields that it
+#: keeps.
 _ORIGINAL, _KEPT = "sekali_delivery_info", ("exchange", "routing_key", "redelivered")
 
 
 def start_again(consumer: Any, submit: Callable[[], Any]) -> None:
-    """Pass a request that has just come back to the pool again, ahead of all others.
+    """Pass a request that a child has handed back to the pool again, ahead of all others.
 
-    :param submit: does so in Celery's way, and returns None if the request has been revoked
+    :param submit: passes the request to the pool, and returns None if it has been revoked
     """
     jobs = getattr(getattr(consumer.pool, "_pool", None), "outbound_buffer", None)
     if jobs is None:
-        # Such a pool blocks until a slot is free, and this callback may be holding the last one.
+        # Submit from a timer. A pool other than prefork blocks until a slot is free, and this
+        # callback may be holding the last one.
         consumer.timer.call_after(0, submit)
     elif submit():
-        # Prefork has already given the slot to the next request, but has not sent that to a child.
-        # So this one goes ahead of it, and the next free slot makes up for the one too many.
+        # Prefork has already given the freed slot to the next request, but has not sent that to a
+        # child. Move this request ahead of it. The pool then has one request too many, so take the
+        # next free slot to make up for that.
         jobs.rotate(1)
         if not (slots := consumer.controller.semaphore).acquire(lambda: None):
             slots._waiting.rotate(1)
 
 
 def can_claim() -> bool:
-    """Whether every claim that has failed is given back.
+    """Return whether the worker may take stored calls, since all failed claims are released.
 
-    One child may be refused while the others work, so only the main process's own failure counts.
+    One child may be unable to connect while the others work. So the worker stops taking calls only
+    if the main process cannot release a claim either.
     """
     return not writes.unreleased_claims()
 
 
 def note_failed_claim(task: str, ticket: Ticket) -> None:
-    """Give back the claim of a child, which may have committed although it has failed."""
+    """Release a child's failed claim, which may have committed despite the error."""
     (writes.now_or_later if can_claim() else writes.later)(task, partial(_release, ticket), ticket)
-    if not can_claim():  # new children inherit this, since each may run only one task
+    # Note the outage in the main process, so that new children inherit it and don't wait again.
+    # Each child may run only one task.
+    if not can_claim():
         own_connection.server.note_long_outage()
 
 
@@ -72,16 +79,21 @@ def _release(ticket: Ticket) -> None:
 
 
 def must_wait(received: Any, ticket: Ticket) -> bool:
-    """Whether it is too early to put this message back again. Hosts' clocks may differ."""
+    """Return whether this message was put back less than ``PAUSE`` seconds ago.
+
+    The wait never exceeds ``PAUSE``, even if the time comes from a host whose clock is ahead.
+    """
     left = min(float(ticket.requeued or 0) + PAUSE - time.time(), PAUSE)
     until: float = vars(received).setdefault("sekali_held_until", time.monotonic() + left)
     return time.monotonic() < until
 
 
 def put_back(app: Any, received: Any, ticket: Ticket, *, yields: bool = False) -> None:
-    """Publish a copy of a received message. If that fails, the dispatcher finds it lost.
+    """Publish a copy of a received message at the end of its queue.
 
-    :param yields: it also goes behind the messages of a lower priority
+    If that fails, the dispatcher later finds that the message is lost, and sends another.
+
+    :param yields: the copy also goes behind the messages of a lower priority
     """
     is_resent = ticket.may_be_repeated(received)
     ticket = replace(ticket, claimed_by="", is_resent=is_resent, requeued=repr(time.time()))
@@ -98,10 +110,10 @@ def put_back(app: Any, received: Any, ticket: Ticket, *, yields: bool = False) -
 
 
 def put_back_if_held_long(consumer: Any, received: Any) -> bool:
-    """Replace a message that waits for a write with a copy. Return whether that was done.
+    """Requeue a message that has waited too long for a write. Return whether a copy was sent.
 
-    RabbitMQ ends a worker that holds a message for longer than its ``consumer_timeout``.
-    Rejecting it would not do, because a quorum queue drops a message after a few deliveries. The
+    RabbitMQ ends a worker that holds a message for longer than its ``consumer_timeout``. Rejecting
+    the message would not do, because a quorum queue drops a message after a few deliveries. The
     call may have no row, so the broker must confirm the copy.
     """
     app, now, memory = consumer.app, time.monotonic(), vars(received)
@@ -121,13 +133,19 @@ def put_back_if_held_long(consumer: Any, received: Any) -> bool:
 
 
 def _copy(app: Any, received: Any, queue: str) -> Message:
-    """Return a copy for this queue alone. Its exchange would give one to other queues too."""
+    """Return a copy of the message that is addressed directly to this queue.
+
+    The original exchange might route the copy to other queues too.
+    """
     message, info = Message.received(app, received, queue), received.delivery_info
     message.headers[_ORIGINAL] = {name: info[name] for name in _KEPT if info.get(name)}
     names = set(app.amqp.queues.consume_from)
     if (consumer := vars(received).get("sekali_consumer")) and (tasks := consumer.task_consumer):
-        names.update(each.name for each in tasks.queues)  # Celery 5.6 omits those of add_consumer
-    if queue in names:  # otherwise the broker has forwarded the message
+        # In Celery 5.6, ``consume_from`` lacks the queues that ``add_consumer`` has added.
+        names.update(each.name for each in tasks.queues)
+    # If this worker doesn't read the queue, the broker has forwarded the message, and the copy
+    # keeps its route.
+    if queue in names:
         message.options |= {"exchange": "", "routing_key": queue}
     return message
 

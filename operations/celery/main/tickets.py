@@ -8,7 +8,7 @@ from operations.celery.calls.publishing import Ticket
 
 
 def tickets_of(*collections: Iterable[Any]) -> set[Ticket]:
-    """Return the tickets of the requests that are stored calls."""
+    """Return the ticket, the header that names a call's row, of each request that has one."""
     requests = (request for each in collections for request in snapshot(each))
     return {ticket for request in requests if (ticket := getattr(request, "ticket", None))}
 

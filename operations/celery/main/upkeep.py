@@ -33,9 +33,11 @@ from operations.states import delivery
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
-log.logger.addFilter(RepeatedLines())  # the thread tries a database that is down every second
+# Suppress repeated log lines, because in an outage the thread fails every second.
+log.logger.addFilter(RepeatedLines())
 
-#: Seconds for which a warm shutdown waits for the database, if it has endings to store.
+#: Seconds for which a warm shutdown waits for the database, if outcomes of tasks are not stored
+#: yet.
 SHUTDOWN_PATIENCE = 600
 
 _LIBRARIES = ("celery.", "kombu.")
@@ -64,12 +66,14 @@ class Upkeep(bootsteps.StartStopStep):
                     "or leave its tasks to Celery, here and in their callers: "
                     f"make_durable(app, exclude={selected!r})."
                 )
-            # The other reasons are usual in a project's tests.
+            # Warn only about the database settings. Other reasons, such as a ``memory://`` broker,
+            # are usual in a project's tests.
             report = log.warning if why == left_out.why_no_database() else log.info
             report("tasks_not_durable", extra={"reason": why})
             return False
         declaration.declare_all(app.tasks)
-        # Here, because the pool forks before this step starts.
+        # Record the time limits here, so that the children inherit them. The pool forks before
+        # ``start()``.
         declaration.worker_limits[app] = parent.time_limit, parent.soft_time_limit
         if parent.pool_cls.__module__ in _POOLS_WITHOUT_LIMITS:
             declaration.ignoring_limits.add(app)
@@ -97,9 +101,9 @@ class Upkeep(bootsteps.StartStopStep):
         running.workers.discard(parent.app)
 
     def _finish(self, **_: Any) -> None:
-        """Wait for the remaining endings to be stored, and stop the thread.
+        """Wait until the remaining outcomes of tasks are stored, and stop the thread.
 
-        The pool has stopped. A task whose ending is not stored now would run again.
+        The pool has stopped. A task whose outcome is not stored now would run again.
         """
         give_up_at = time.monotonic() + SHUTDOWN_PATIENCE
         if count := len(writes.unstored_endings()):
@@ -125,9 +129,9 @@ class Upkeep(bootsteps.StartStopStep):
         own_connection.close_idle()
 
     def step(self) -> str:
-        """Run pending writes, store the worker's state, and return what has failed, if anything.
+        """Run the waiting writes, store the worker's state, and return the first error or "".
 
-        A locked row in one part does not stop the other.
+        Both are tried, so that a locked row in one does not stop the other.
         """
         problems = [_try(writes.catch_up), _try(self._store_state)]
         return next(filter(None, problems), "")
@@ -137,7 +141,9 @@ class Upkeep(bootsteps.StartStopStep):
             self._store_at = time.monotonic() + min(1, conf.SEKALI_LOST_MESSAGE_AGE / 4)
             self._hold_messages()
             self._store_revocations()
-            if receipts.write(self._worker.app):  # so the children need connections now
+            # New receipts mean that tasks are arriving, so check whether the server has enough free
+            # connections for the children.
+            if receipts.write(self._worker.app):
                 own_connection.check_for_room()
 
     def _hold_messages(self) -> None:
@@ -145,15 +151,17 @@ class Upkeep(bootsteps.StartStopStep):
         limited = [request for each in buckets for request, _ in snapshot(each.contents)]
         scheduled = getattr(state, "scheduled_requests", ())
         waiting = tickets_of(limited, state.reserved_requests, scheduled)
-        # Not those that are about to start: a claim must wait for a row that is locked.
+        # Record that this worker holds the messages, so that they don't count as lost. Take only
+        # those that were already waiting last time: the update locks rows, and would delay the
+        # claims of calls that are about to start.
         staying, self._waiting = waiting & self._waiting, waiting
         if staying:
             delivery.hold([ticket.id for ticket in staying])
 
     def _store_revocations(self) -> None:
-        """Cancel the operations of the tasks that were revoked on this worker.
+        """Cancel the stored calls whose task ids were revoked on this worker.
 
-        Flower and ``celery control`` only tell the workers.
+        Flower and ``celery control`` tell only the workers, and not the database.
         """
         revoked = set(snapshot(state.revoked._data))
         for id in list(revoked - self._revoked)[:200]:

@@ -1,7 +1,8 @@
-"""Whether a message that the main process has received goes on to Celery.
+"""Decides whether a message that the main process has received goes on to Celery.
 
-Only the claim keeps a call from running twice. This spares Celery the duplicates, for which it
-would send signals and events. An ordinary message needs no query.
+A stored call's message has a *ticket*, the header that names its row. Only the child's claim of
+that row keeps a call from running twice. Duplicates are dropped here so that Celery sends no
+signals and events for them. An ordinary message needs no query.
 """
 
 import enum
@@ -35,14 +36,14 @@ WHERE o.id = %(id)s GROUP BY o.id
 class Verdict(enum.Enum):
     RUN = enum.auto()
     DROP = enum.auto()
-    #: Judge it again in a moment.
+    #: Hold the message, and decide again in a moment.
     LATER = enum.auto()
-    #: Leave it in its queue; see ``requeueing``.
+    #: Put the message back into its queue; see ``requeueing``.
     PUT_BACK = enum.auto()
 
 
 def judge(task: Any, message: Any) -> Verdict | writes.Write:
-    """Return the verdict, or the write whose result it will be."""
+    """Return what to do with the message, or a database write whose result will say that."""
     ticket = Ticket.read(message.headers)
     write = writes.later if requeueing.restore(message, ticket) else writes.now_or_later
     if ticket is None:
@@ -59,12 +60,15 @@ def judge(task: Any, message: Any) -> Verdict | writes.Write:
     receipts.note(ticket)
     if _is_in_this_worker(message, ticket):
         return Verdict.DROP
-    # A message that was put back is not checked: a slow database would then fail each claim.
+    # Ask the database about a possible duplicate. Skip that for a message that was put back,
+    # because on a slow database the check would make each claim fail.
     if ticket.may_be_repeated(message) and not ticket.requeued:
         is_awaited = partial(_is_awaited, task, message, ticket)
-        if not writes.if_possible(task.name, is_awaited, otherwise=True):  # the claim will decide
+        # If the database can't tell, let the message through. The child's claim then decides.
+        if not writes.if_possible(task.name, is_awaited, otherwise=True):
             return Verdict.DROP
-    if ticket.is_replay:  # the worker remembers an id that has expired
+    # Celery remembers the id of an expired call as revoked, and would drop the replay.
+    if ticket.is_replay:
         state.revoked.discard(message.headers.get("id"))
     return Verdict.RUN
 
@@ -77,7 +81,10 @@ def _is_awaited(task: Any, message: Any, ticket: Ticket) -> bool:
 
 
 def _confirm(task: Any, message: Any, id: uuid.UUID) -> Verdict:
-    """Give an unconfirmed message a row and a ticket, so that it is claimed like any other."""
+    """Give a row and a ticket to a message whose caller could not confirm that it is stored.
+
+    The call is then claimed like any other.
+    """
     can_have_ticket = "task" in message.headers  # Celery ignores the headers of protocol 1
     missing_rows.store_unconfirmed(task, message, id, is_sent=can_have_ticket)
     call = delivery.find(id)
@@ -90,7 +97,7 @@ def _confirm(task: Any, message: Any, id: uuid.UUID) -> Verdict:
 
 
 def _rejections(headers: Any) -> int:
-    """How often RabbitMQ has given the message to a dead letter exchange after a rejection."""
+    """Return how often RabbitMQ has moved the rejected message to a dead letter exchange."""
     with suppress(KeyError, TypeError):
         return sum(each["count"] for each in headers["x-death"] if each["reason"] == "rejected")
     return 0
@@ -102,7 +109,7 @@ def _reopen(ticket: Ticket, headers: Any, rejections: int) -> Verdict:
     if call is None or call["state"] == "pending":
         return Verdict.RUN
     if call["state"] == "running":
-        return Verdict.LATER  # its ending is not stored yet
+        return Verdict.LATER  # the outcome of the rejected attempt is not stored yet
     with transaction.atomic():
         is_new = call["open"] and rejections > call["returns"]
         if not (is_new and dead_letters.replay(call["open"], by=None, reason=_RETURNED)):
@@ -113,7 +120,7 @@ def _reopen(ticket: Ticket, headers: Any, rejections: int) -> Verdict:
 
 
 def _is_in_this_worker(message: Any, ticket: Ticket) -> bool:
-    """Whether this worker already holds a message for the same attempt.
+    """Return whether this worker already holds a message for the same attempt.
 
     Celery would announce a copy, and then lose track of the request that has the same id.
     """
@@ -121,7 +128,8 @@ def _is_in_this_worker(message: Any, ticket: Ticket) -> bool:
     held = getattr(request, "ticket", None)
     if not held or (held.id, held.epoch) != (ticket.id, ticket.epoch):
         return False
-    # When it reconnects, Celery 5.6 discards prefetched requests, but still finds them by id.
+    # Check that the request is still waiting or running. When it reconnects, Celery 5.6 discards
+    # prefetched requests, but leaves them in ``state.requests``.
     scheduled = getattr(state, "scheduled_requests", ())
     return any(
         request in each for each in (state.reserved_requests, state.active_requests, scheduled)

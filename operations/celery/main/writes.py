@@ -1,8 +1,8 @@
-"""How the main process reaches the database.
+"""How the main process of ``celery worker`` reaches the database.
 
-Its event loop also enforces time limits and answers pings, so it waits only briefly. Each use says
-what happens in an outage: :func:`if_possible` goes on without the database, and
-:func:`now_or_later` leaves the statements to a thread, which keeps trying them.
+The main process's event loop also enforces time limits and responds to pings, so it waits only
+briefly. Each use says what happens in an outage: :func:`if_possible` goes on without the database,
+and :func:`now_or_later` leaves the statements to a thread, which keeps trying them.
 """
 
 import time
@@ -33,13 +33,15 @@ class Write:
 
     task: str
     store: Callable[[], Any]
-    #: They end the attempt of this message. Its claim is renewed until then.
+    #: Names the call whose attempt the statements end, if any. That call's claim is renewed until
+    #: they have run.
     ticket: Ticket | None = None
-    #: Its task has run, and would run again without them. So a warm shutdown waits for them.
+    #: Whether the statements store the outcome of a task that has run. Without them the task would
+    #: run again, so a warm shutdown waits for them.
     is_ending: bool = False
-    #: They have run, or nobody needs them any more.
+    #: Whether the statements have run, or are no longer needed.
     is_done: bool = False
-    #: What they have returned. It stays None if they can never succeed.
+    #: What the statements have returned. It stays None if they can never succeed.
     result: Any = None
     #: The longest wait for a response. It grows, so that a slow database is reached in the end.
     seconds: float = deadline.USUAL
@@ -49,7 +51,12 @@ waiting: deque[Write] = deque()
 
 
 def if_possible(task: str, statements: Callable[[], T], *, otherwise: U) -> T | U:
-    """Return what the statements return. Their error must not end the worker."""
+    """Run the statements and return their result.
+
+    After any error, log it and return ``otherwise``.
+
+    An exception here would end the worker.
+    """
     try:
         return own_connection.query(statements, in_outage=own_connection.reraise, seconds=_wait())
     except Exception as error:  # noqa: BLE001
@@ -58,10 +65,10 @@ def if_possible(task: str, statements: Callable[[], T], *, otherwise: U) -> T | 
 
 
 def _wait() -> float:
-    """The seconds for which the event loop may stand still.
+    """Return the seconds for which the event loop may wait for the database.
 
-    Afterwards it enforces time limits before it reads results, so it must be back before the next
-    limit. Otherwise a task that has returned meanwhile would be reported as timed out.
+    After the wait, the loop enforces time limits before it reads results. So the wait must end
+    before the next limit, or a task that has returned meanwhile would be reported as timed out.
     """
     now, seconds_left = time.time(), []
     for request in snapshot(state.active_requests):
@@ -76,7 +83,9 @@ def now_or_later(
 ) -> Write:
     write = Write(task, store, ticket, is_ending)
     if is_ending and any(each.ticket == ticket for each in unstored_endings()):
-        return write  # the first ending counts: a terminated child is then also reported as lost
+        # Only an attempt's first outcome counts. For example, a terminated child is also reported
+        # as lost.
+        return write
     result = if_possible(task, store, otherwise=write)
     if result is write:
         waiting.append(write)
@@ -88,7 +97,7 @@ def now_or_later(
 def later(
     task: str, store: Callable[[], Any], ticket: Ticket | None = None, *, is_ending: bool = False
 ) -> Write:
-    """Leave the statements to the thread, since the database has just been tried in vain."""
+    """Leave the statements to the thread without trying them, since the database just failed."""
     waiting.append(write := Write(task, store, ticket, is_ending))
     return write
 
@@ -98,12 +107,12 @@ def unstored_endings() -> list[Write]:
 
 
 def unreleased_claims() -> list[Write]:
-    """The writes that give back a claim whose task has not run."""
+    """Return the waiting writes that release the claim of a call whose task has not run."""
     return [write for write in waiting.copy() if write.ticket and not write.is_ending]
 
 
 def tickets() -> list[Ticket]:
-    """The tickets of the attempts that wait for a write."""
+    """Return the ``ticket`` of each waiting write that has one."""
     return [write.ticket for write in waiting.copy() if write.ticket]
 
 
@@ -119,7 +128,7 @@ def catch_up() -> None:
             if is_outage(error):
                 if deadline.has_expired(error):
                     write.seconds = min(2 * write.seconds, _LONGEST_WAIT)
-                waiting.rotate(-1)  # its row alone may be locked
+                waiting.rotate(-1)  # try the others first, since only this row may be locked
                 raise
             _report_lost(write, str(error), exc_info=True)
         write.is_done = True
@@ -127,7 +136,7 @@ def catch_up() -> None:
 
 
 def give_up() -> None:
-    """Report the endings that the worker leaves behind as it exits."""
+    """Log each outcome of a task that is still not stored as the worker exits."""
     for write in unstored_endings():
         _report_lost(write, "The worker has stopped first. The task will run again.")
 

@@ -1,4 +1,4 @@
-"""A new call of a task, or a new operation, whose arguments an operator has typed.
+"""Makes a new call of a task or an operation, with arguments that an operator has typed.
 
 The admin and ``manage.py sekali_tasks run`` use the same form, with a field for each argument.
 """
@@ -35,13 +35,17 @@ from operations.observability.redaction import HIDDEN
 from operations.submission import Submission
 from sekali.task_ids import operation_id_of, task_id_of
 
-#: Begins the name of an argument's field, since an argument may be called ``reason``.
+#: The prefix for the name of an argument's form field. It avoids a clash with other fields, such as
+#: ``reason``.
 PREFIX = "argument-"
 ACTION = "operation.start"
 
 
 def runnable_kinds() -> Iterator[Kind]:
-    """The kinds that an operator may call. A task must be durable, so that a key can be stored."""
+    """Yield the tasks and operations that an operator may call.
+
+    A task must be durable, because the call needs an idempotency key.
+    """
     for kind in registry.kinds():
         task = declaration.tasks.get(kind.name)
         if kind.alias_of or kind.is_follow_up or kind_names.is_built_in(kind.name):
@@ -53,7 +57,7 @@ def runnable_kinds() -> Iterator[Kind]:
 
 
 class CallForm(forms.Form):
-    """The arguments of one kind. An empty field leaves its argument out.
+    """A form for the arguments of one task or operation. An empty field leaves its argument out.
 
     :param warn: in a command, takes the name of an argument and a warning about its value
     """
@@ -102,7 +106,7 @@ class CallForm(forms.Form):
         return {n.removeprefix(PREFIX): v for n, v in values.items() if v is not LEFT_OUT}
 
     def preview(self) -> dict[str, str] | None:
-        """Each argument's value and type, as the call would get it. None: the form has an error."""
+        """Return each argument's value and type as text, or None if the form has an error."""
         if not self.is_valid():
             return None
         given, fields = self._given, {}
@@ -117,12 +121,13 @@ class CallForm(forms.Form):
                 return None
             seen = Filter(self.kind, json.loads(valid.payload), valid.validated).payload()
             hidden = {name for name in given if _has_hidden_part(seen, name)}
-        # The output of a command may end up in a log, so it has no hidden values either.
+        # Mask hidden values even though the operator has typed them, because a command's output may
+        # end up in a log.
         texts = {name: with_type(value, fields.get(name)) for name, value in given.items()}
         return texts | {name: f"{HIDDEN} ({type(given[name]).__name__})" for name in hidden}
 
     def _hidden_of_task(self, given: dict[str, Any]) -> set[str]:
-        """The names of the arguments in which the call's page would hide something."""
+        """Return the names of the arguments that the admin would hide, wholly or in part."""
         data = json.loads(json.dumps(given, default=plain))
         declared = arguments.parameters(self.task).parameters
         further = {n: data[n] for n in data if declared[n].kind == inspect.Parameter.VAR_KEYWORD}
@@ -143,13 +148,16 @@ class CallForm(forms.Form):
         return user.pk
 
     def start(self, author: Author, reason: str, token: uuid.UUID) -> uuid.UUID | None:
-        """Make the call, and return the id of its operation. None: the form now has an error.
+        """Make the call, and return the id of its row.
 
-        :param token: the same token with the same arguments makes one call
+        On failure, add a form error and return None.
+
+        :param token: the same token with the same arguments makes only one call
         """
         given, key = self._given, f"by-hand:{self.digest(token)}"
         try:
-            # The call must not run without its entry in the audit log.
+            # Commit the call together with its audit entry, even if the task has
+            # ``transactional=False``.
             with transaction.atomic(), separate.suspended():
                 id = self._call(given, key) if self.task else self._submit(given, key)
                 subject = f"operation:{id}"
@@ -176,7 +184,10 @@ class CallForm(forms.Form):
         return id
 
     def _submit(self, data: dict[str, Any], key: str | None) -> Any:
-        """Return the operation's id. Without a key, only validate the input."""
+        """Store a call of the operation, and return its id.
+
+        Without a key, only return the validated input.
+        """
         owner = self.cleaned_data["owner"]
         submission = Submission(self.kind, owner=owner, key=key, has_quota=False)
         try:
@@ -200,9 +211,10 @@ class CallForm(forms.Form):
         return errors
 
     def digest(self, token: uuid.UUID) -> str:
-        """Return a salted hash of the token and the input, for the call's key.
+        """Return a salted hash of the token and the input, for the call's idempotency key.
 
-        The key is shown, so nobody must be able to test a guess of a hidden value against it.
+        The key is shown to operators. The salt keeps them from testing a guess of a hidden value
+        against it.
         """
         typed = repr((token, self._given, self.cleaned_data.get("owner")))
         return salted_hmac("sekali.by_hand", typed).hexdigest()
@@ -214,7 +226,7 @@ def _has_hidden_part(seen: dict[str, Any], name: str) -> bool:
 
 
 def _as_call(signature: inspect.Signature, given: dict[str, Any]) -> tuple[list[Any], Any]:
-    """Pass arguments by name, unless the task takes some only by position."""
+    """Return ``args`` and ``kwargs``. Arguments go by name, unless one can only go by position."""
     kinds = {name: each.kind for name, each in signature.parameters.items()}
     bound = signature.bind_partial()
     bound.arguments.update(given)

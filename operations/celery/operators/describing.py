@@ -1,4 +1,4 @@
-"""A stored call in Celery's words, for pages and commands. Hidden arguments stay hidden."""
+"""Describes a stored call in Celery's terms, for the admin and commands, without hidden values."""
 
 from dataclasses import dataclass
 from functools import cached_property
@@ -26,7 +26,7 @@ class Call:
 
     @classmethod
     def of(cls, operation: Operation | None) -> "Call | None":
-        """Describe the operation, or return None unless it is the call of a Celery task."""
+        """Return a description of the row, or None unless it is the call of a Celery task."""
         return cls(operation) if operation and celery_kinds.is_task(operation.kind) else None
 
     @property
@@ -76,7 +76,7 @@ class Call:
 
 
 def arguments_line(operation: Operation) -> str:
-    """The arguments of a Celery call or of an operation in one line, as viewers may see them."""
+    """Return the arguments of any call in one line, with hidden values masked."""
     call = Call.of(operation)
     if call:
         return call.in_line(call.brief)
@@ -85,7 +85,7 @@ def arguments_line(operation: Operation) -> str:
 
 
 def erases_arguments() -> bool:
-    """Whether a task of the project loses its arguments as soon as it succeeds."""
+    """Return whether any task of the project erases a call's arguments once it succeeds."""
     return any(
         not selection.options_of(task).get("keep_arguments")
         for kind, task in declaration.tasks.items()

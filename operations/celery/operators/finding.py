@@ -1,8 +1,8 @@
-"""The search for calls and operations by an argument's value, and by an id in their canvas.
+"""Searches for calls by an argument's value, and by an id in their canvas.
 
 An index of values would slow down every call, and would hold secrets. So the search reads the calls
-that still have their arguments, newest first and a window at a time. When its time is up, it says
-where the next search continues.
+that still have their arguments, newest first, one *window* of consecutive ids at a time. When its
+time is up, it says where the next search continues.
 """
 
 import json
@@ -23,16 +23,19 @@ from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED, IS_READY, NOT_DONE
 from sekali.celery_kinds import CELERY_PREFIX
 
-#: Seconds for one search. It begins no further window after four fifths of them.
+#: The seconds that one search may take. After four fifths of that time, the search begins no
+#: further window.
 TIME_LIMIT = 10.0
-#: Calls in the first and in the largest window.
+#: The number of calls in the first window, and in the largest.
 WINDOWS = 500, 50_000
-#: Up to so many open operations are read at once, since no index has them in order.
+#: Up to this many pending and running calls are searched in one query, since no index has just
+#: those in order.
 FEW_OPEN = 100_000
 #: Milliseconds for each of the two queries for a link that has not been sent.
 UNSENT_TIME = 2_000
 
-# Each repeats the predicate of a partial index.
+# Each of these conditions repeats the predicate of a partial index, so that PostgreSQL can use the
+# index.
 _KEPT = HAS_ENDED & Q(payload__celery__has_key="delivery_info")
 _OPEN = (
     (IS_READY & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False)))
@@ -44,14 +47,14 @@ _FIRST, _LAST = UUID(int=0), UUID(int=2**128 - 1)
 
 @dataclass
 class Found:
-    #: Newest first.
+    #: The ids of the matching calls, newest first.
     ids: list[UUID] = field(default_factory=list)
-    #: The calls before this id have not been searched. None: all have.
+    #: Calls that are older than this id have not been searched. None if the search is complete.
     before: UUID | None = None
 
     @property
     def back_to(self) -> datetime | None:
-        """The time of ``before``, with which an id begins."""
+        """How far back the search has come: the time that is encoded in the id ``before``."""
         return time_of(self.before)
 
 
@@ -63,9 +66,9 @@ def find(
     before: UUID | None = None,
     since: UUID = _FIRST,
 ) -> Found:
-    """Find the calls and operations that have this value in an argument that is not hidden.
+    """Find the calls that have this value in an argument that is not hidden.
 
-    :param text: a value, or arguments with their names as a list prints them
+    :param text: a value, or arguments with their names, such as ``order_id=7``
     :param among: search only these rows
     :param before: continue an earlier search
     :param since: stop at this id
@@ -85,7 +88,8 @@ def find(
             open_calls = calls.filter(_OPEN, Q(pk__lt=before) if before else Q())
             of_open = search(open_calls, limit=limit + 1)
             parts = [_KEPT, *_ended_operations()]
-    # Only the primary key has the rows of several parts in one order.
+    # With several conditions, take the windows' bounds from all rows. Only the primary key's index
+    # has the rows of several partial indexes in one order.
     walked = parts[0] if len(parts) == 1 else Q()
     with bounded.suppress_timeout():
         while top > since and len(found) <= limit:
@@ -109,23 +113,24 @@ def find(
 
 
 def _ended_operations() -> list[Q]:
-    """Return a condition for each index that holds ended operations, other than Celery calls."""
+    """Return a condition for each partial index that holds ended calls of an ``@operation``."""
     kinds = [kind.name for kind in registry.kinds() if not kind.task]
     parts = [Q(state, kind__in=kinds) for state in (STATES["done"], NOT_DONE)]
     return [part for part in parts if Operation.objects.filter(part).exists()]
 
 
 def in_canvas_with(id: str) -> list[Operation]:
-    """A call whose canvas has this root, group or unsent link, if there is one."""
+    """Return a list with one call whose canvas has this root, group or unsent link, or ``[]``."""
     calls = Operation.objects.order_by("seq")
     first = calls.filter(in_canvas(id) | in_group(id))[:1]
     return list(first or calls.filter(pk__in=senders_of(id, limit=1)))
 
 
 def senders_of(id: str, *, limit: int) -> list[UUID]:
-    """The calls that have yet to send this task or group, or only the broken ones if any are.
+    """Return the ids of the calls that have yet to send the task or group with this id.
 
-    The caller of a chain or chord holds the id of its end, which has no row until it is sent.
+    If some of them have ended without success, return only those. The caller of a chain or chord
+    holds the id of its last task, which has no row until it is sent.
     """
     text = json.dumps(id)
     path = f"strict $.celery.** ? (@.options.task_id == {text} || @.options.group_id == {text})"

@@ -28,14 +28,15 @@ _WITHOUT_CONTROL = ("sqs",)
 
 
 def worker_of(operation: Operation) -> str:
-    """Celery's name for the worker that holds its claim."""
+    """Return Celery's name for the worker that is running the call."""
     return operation.claimed_by.partition("/")[0]
 
 
 def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
-    """Why it cannot be terminated, and what would stop it; empty if it can.
+    """Return why the call cannot be terminated and what to do instead, or "" if it can be.
 
-    :param ask_worker: if this process has remote control switched off, the worker may still have it
+    :param ask_worker: if this process has remote control switched off, ask whether the worker has
+        it
     """
     if operation.state != State.RUNNING:
         return "It is not running."
@@ -44,7 +45,8 @@ def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
     if kind.compensates:
         return "A compensation must run to its end."
     name = worker_of(operation)
-    # The worker knows a batch, even of one item, by a message that may name any other item.
+    # Even a batch of one item cannot be terminated. The worker knows a batch by its message's id,
+    # which may be that of any other item.
     if kind.batch:
         return (
             "Its handler takes batches, so that would stop other items too. Cancel it, so that it "
@@ -72,7 +74,7 @@ def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
 
 
 def _obeys(app: Any, name: str) -> bool:
-    """Whether the worker accepts an order to revoke nothing."""
+    """Return whether the worker allows remote control, by asking it to revoke an empty list."""
     try:
         return "ok" in _revoke(app, name, {"task_id": []})
     except Exception:  # noqa: BLE001  (each transport has its own)
@@ -80,7 +82,7 @@ def _obeys(app: Any, name: str) -> bool:
 
 
 def _revoke(app: Any, name: str, order: dict[str, Any]) -> dict[str, Any]:
-    """Return the worker's reply, which is empty if none came in time."""
+    """Send ``revoke`` to one worker, and return its reply, or ``{}`` if none came in time."""
     with connections.new_producer(app) as producer:
         replies = app.control.broadcast(
             "revoke", order, [name], producer.connection, reply=True, timeout=REPLY_TIME
@@ -91,10 +93,10 @@ def _revoke(app: Any, name: str, order: dict[str, Any]) -> dict[str, Any]:
 def terminate(
     operation: Operation, author: Author, reason: str, tell: Callable[[bool, str], object]
 ) -> None:
-    """Cancel it, so that it cannot run again, and have its worker stop it.
+    """Cancel the call, so that it cannot run again, and have its worker stop the running attempt.
 
-    :param tell: learns whether the worker has confirmed that, and gets a sentence about it. It is
-        called after the commit, because the worker must be able to change the row
+    :param tell: gets whether the worker has confirmed that, and a message for the operator. The
+        worker is asked only after the commit, because it must be able to change the row
     :raises interventions.NotPossible: the text says why
     """
     if why := obstacle(operation, ask_worker=True):
@@ -107,7 +109,8 @@ def terminate(
 def _ask_worker(operation: Operation, tell: Callable[[bool, str], object]) -> None:
     (app, id), name = _address(operation), worker_of(operation)
     unsure = "It may still be running, but it will not start again."
-    # A task can catch any other signal, and a blocked C call does not notice one.
+    # Use SIGKILL, because a task can catch any other signal, and a blocked C call does not notice
+    # one.
     order = {"task_id": id, "terminate": True, "signal": "SIGKILL"}
     try:
         reply = _revoke(app, name, order)
@@ -121,8 +124,9 @@ def _ask_worker(operation: Operation, tell: Callable[[bool, str], object]) -> No
 
 
 def _address(operation: Operation) -> tuple[Any, str]:
-    """The application whose worker runs it, and the id by which that worker knows it."""
+    """Return the application whose worker runs the call, and the call's task id in that worker."""
     if registry.get(operation.kind).runs_on_celery_worker:
         return selection.app_of(declaration.tasks[operation.kind]), Call(operation).task_id
-    # Importing it makes a second application, which a project with only tasks does not need.
+    # Import Sekali's own Celery application only now, since a project with only tasks does not need
+    # it.
     return resolve_name("sekali.celery:app"), str(operation.pk)

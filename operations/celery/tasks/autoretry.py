@@ -16,7 +16,7 @@ def retry_if_listed(task: Any, error: Exception) -> NoReturn:
 
 
 class _FailingTask:
-    """The task, with a function that only raises the error and is not wrapped yet."""
+    """A proxy for the task whose ``run()`` only raises the error, for autoretry to wrap."""
 
     def __init__(self, task: Any, error: Exception) -> None:
         self._task, self._error = task, error
@@ -25,6 +25,8 @@ class _FailingTask:
         raise self._error
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("_orig_run", "override_max_retries"):  # the wrapper's own notes on a task
+        # Hide the attributes that autoretry has set on the real task, so that it treats this proxy
+        # as a new task.
+        if name in ("_orig_run", "override_max_retries"):
             raise AttributeError(name)
         return getattr(self._task, name)

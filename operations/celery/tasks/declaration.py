@@ -1,4 +1,7 @@
-"""The kinds of a task: one for its own queue, and one for each of ``sekali["queues"]``."""
+"""Registers each Celery task as a :class:`Kind`, Sekali's record of a name and its options.
+
+A task has one ``Kind`` for its own queue, and one for each queue in ``sekali["queues"]``.
+"""
 
 import hashlib
 import re
@@ -28,12 +31,12 @@ from sekali.stored_call import MEMBERS, REQUEST, StoredCall
 if TYPE_CHECKING:
     from operations.attempts.claim import Claim
 
-#: What ``sekali=`` takes.
+#: The names of the options that ``sekali=`` takes.
 OPTIONS = frozenset(TaskOptions.__annotations__)
 #: The options that can name a task's parameters.
 _NAMING = frozenset({"personal", "resource", "unique", "rate_key", "invalidates"})
 
-#: The task of each kind, by the kind's name.
+#: The Celery task of each :class:`Kind`, by ``Kind.name``.
 tasks: dict[str, Any] = {}
 #: The hard and soft time limits of each application's worker, which its command line may set.
 worker_limits: WeakKeyDictionary[Any, tuple[float | None, float | None]] = WeakKeyDictionary()
@@ -42,12 +45,16 @@ ignoring_limits: WeakSet[Any] = WeakSet()
 
 
 def kind_of(task: Any, queue: str | None = None) -> Kind | None:
-    """The task's kind in this queue, or in its own; None if it has none there."""
+    """Return the task's :class:`Kind` for this queue, by default for the task's own queue.
+
+    Return None if a ``DurableTask`` has not declared that queue.
+    """
     try:
         own = registry.get(kind_name(task.name))
     except UnknownKind:
         own = declare(task)
-    if selection.runs_on_celery_worker(task):  # its message has the queue
+    # On ``celery worker``, one ``Kind`` serves all queues, because each message names its queue.
+    if selection.runs_on_celery_worker(task):
         return own if own.runs_on_celery_worker else declare(task)
     if queue in (None, own.queue):
         return own
@@ -59,7 +66,10 @@ def kind_of(task: Any, queue: str | None = None) -> Kind | None:
 
 
 def stored_kind(task: Any, name: str) -> Kind:
-    """The kind of a stored call. ``DurableTask`` may have left it in one of the task's queues."""
+    """Return the :class:`Kind` that a stored call names, or else the task's usual one.
+
+    The two differ if a ``DurableTask`` has stored the call for one of its further queues.
+    """
     own = kind_of(task)
     assert own is not None
     if name and name not in tasks:
@@ -68,7 +78,7 @@ def stored_kind(task: Any, name: str) -> Kind:
 
 
 def declare_all(by_name: Mapping[str, Any]) -> None:
-    """Declare the tasks of an application. A renamed one may also be there under old names."""
+    """Register the tasks of an application. The old names of a renamed task become aliases."""
     ours = {
         name: task
         for name, task in list(by_name.items())
@@ -82,7 +92,10 @@ def declare_all(by_name: Mapping[str, Any]) -> None:
 
 
 def kinds_by_name(app: Any) -> dict[str, dict[str, str]]:
-    """Each task of an application. Those that its workers claim have their kind and queue."""
+    """Map each task name of the application to its ``kind`` and ``queue``.
+
+    The value is empty for a task whose calls ``celery worker`` doesn't claim.
+    """
     found: dict[str, dict[str, str]] = {name: {} for name in list(app.tasks)}
     for name, details in found.items():
         if (kind := registry.find(kind_name(name))) and kind.runs_on_celery_worker:
@@ -91,7 +104,7 @@ def kinds_by_name(app: Any) -> dict[str, dict[str, str]]:
 
 
 def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
-    """Register the task's kinds, and return the kind of its own queue.
+    """Register a :class:`Kind` for each of the task's queues, and return that of its own queue.
 
     :raises ImproperlyConfigured: the task cannot be durable as it is
     """
@@ -101,8 +114,10 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     options: Any = {"atomic": False, "incidental": [REQUEST], **options_of(task)}
     options["atomic"], others = bool(options["atomic"]), options.pop("queues", ())
     for name in ("keep_arguments", "dead_letter_retention", "steps", *selection.SWITCHES):
-        options.pop(name, None)  # these are read from the task, and are no options of a kind
-    if not described.runs_on_celery_worker:  # which would enforce them itself
+        options.pop(name, None)  # these are read from the task, and ``Kind`` doesn't take them
+    # Copy the time and rate limits only for ``sekali_worker``. ``celery worker`` enforces them
+    # itself.
+    if not described.runs_on_celery_worker:
         options |= _limits(task, options)
     fields: Any = dict.fromkeys({"time_limit", "soft_time_limit"} - options.keys(), NO_LIMIT)
     personal = frozenset(options.get("personal", ()))
@@ -111,7 +126,8 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
         options["personal"] = [*options["personal"], *MEMBERS]
 
     def handler(claim: "Claim", **_: Any) -> Any:
-        # By name, since both stand above this package, and callers need not import them.
+        # Import by name, because both modules are in a higher layer, and a process that only calls
+        # tasks needs neither.
         if claim.kind.runs_on_celery_worker:
             return import_string("operations.celery.child.tracing.run")(task, claim)
         return import_string("operations.celery.durable_task.attempt.run")(task, claim)
@@ -140,7 +156,8 @@ def _described(task: Any) -> Task:
         reruns_lost=selection.is_switched_on(task, "rerun_lost"),
         has_steps=selection.has_steps(task),
         max_retries=partial(_max_retries, task),
-        # ``autoretry_for``, ``atomic`` and Sentry wrap ``run`` on the instance.
+        # Take ``run`` from the class, because ``autoretry_for``, ``atomic`` and Sentry wrap it on
+        # the instance.
         function=task.__class__.run,
         members=(*MEMBERS, *sorted(_copied(task))),
         for_templates=partial(_for_templates, task, _copied(task)),
@@ -154,7 +171,7 @@ def _described(task: Any) -> Task:
 
 
 def _max_retries(task: Any) -> Any:
-    """In ``retry_kwargs``, None stands for the task's own value."""
+    """Return ``max_retries`` from ``retry_kwargs``, or else the task's own value."""
     given = (getattr(task, "retry_kwargs", None) or {}).get("max_retries")
     return task.max_retries if given is None else given
 
@@ -175,7 +192,7 @@ def _limits(task: Any, options: dict[str, Any]) -> dict[str, Any]:
 
 
 def problems_with(task: Any) -> Iterator[str]:
-    """Why a task cannot be durable."""
+    """Yield each reason why the task cannot be durable."""
     if not (selection.app_of(task) in selection.applications or codec.is_json(task.serializer)):
         if selection.is_incompatible_library(task):
             yield f"it stays with Celery, since its library serializes it with {task.serializer}."
@@ -204,7 +221,7 @@ def problems_with(task: Any) -> Iterator[str]:
 
 
 def _problems_with_parameters(task: Any) -> Iterator[str]:
-    """What is wrong with the options that name the task's parameters."""
+    """Yield each error in the options that name the task's parameters."""
     try:
         for option, value in options_of(task).items():
             if option in _NAMING and value != "":
@@ -220,9 +237,9 @@ def _problems_with_parameters(task: Any) -> Iterator[str]:
 
 
 def time_limits(task: Any) -> tuple[float | None, float | None]:
-    """Return the task's hard and soft time limits.
+    """Return the task's hard and soft time limits, or else those of the worker or the settings.
 
-    Celery 5.6 does not copy the settings to the task.
+    The fallback is needed because Celery 5.6 does not copy the settings to the task.
     """
     conf = task.app.conf
     hard, soft = worker_limits.get(task.app) or (conf.task_time_limit, conf.task_soft_time_limit)
@@ -239,14 +256,15 @@ def enforced_limits(task: Any, request: Mapping[str, Any]) -> list[float]:
 
 
 def named_arguments(task: Any, args: Any, kwargs: Any) -> dict[str, Any]:
-    """The values for templates such as ``resource``, as JSON data. The payload gets a copy."""
+    """Return the arguments that options such as ``resource`` name, as JSON data for the payload."""
     if not (names := _copied(task)):
         return {}
     signature = arguments.parameters(task)
     try:
         bound = signature.bind(*args, **kwargs)
     except TypeError:
-        # Celery has accepted the call. A base class may add a keyword, and remove it in the worker.
+        # Ignore unknown keywords, since Celery has accepted the call. A base class may add a
+        # keyword, and remove it in the worker.
         known = {name: value for name, value in kwargs.items() if name in signature.parameters}
         bound = signature.bind(*args, **known)
     bound.apply_defaults()

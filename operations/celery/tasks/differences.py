@@ -1,4 +1,4 @@
-"""What would differ for one task, beyond what differs for all."""
+"""Describes how a particular task behaves differently under Sekali, for ``sekali_tasks``."""
 
 import sys
 from collections.abc import Iterator
@@ -36,7 +36,7 @@ def _if_async(task: Any) -> Iterator[str]:
 
 
 def _is_for_projects_worker(task: Any) -> bool:
-    # Such a task needs a Celery worker in any case.
+    # A task with its own strategy, as with celery-batches, always needs a ``celery worker``.
     return selection.runs_on_celery_worker(task) or selection.has_own_strategy(task)
 
 
@@ -73,7 +73,7 @@ def _on_sekali_worker(task: Any) -> Iterator[str]:
 
 
 def lost_on_sekali_worker(app: Any) -> Iterator[str]:
-    """What the project's own worker does for all tasks, and ``sekali_worker`` does not."""
+    """Yield each feature that tasks have on ``celery worker``, but not on ``sekali_worker``."""
     for step in sorted(map(_name_of, (*app.steps["worker"], *app.steps["consumer"]))):
         if not step.startswith("operations."):
             yield f"the bootstep {step}"

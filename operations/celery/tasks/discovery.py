@@ -1,4 +1,4 @@
-"""Finds the project's durable tasks. Workers, dispatchers and the admin must know their kinds."""
+"""Finds and registers the project's durable tasks, for workers, dispatchers and the admin."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -22,7 +22,8 @@ from sekali import discovery
 
 log = logs.get_logger(__name__)
 
-#: The modules of ``shared_task`` and ``app.task``, whose callbacks may run twice.
+#: The modules of ``shared_task`` and ``app.task``. Their callbacks, which create the tasks, are
+#: safe to run early and again at ``finalize()``.
 _DECORATORS = ("celery.app", "celery.app.base")
 #: The applications for which this process has imported what their workers import.
 _searched: WeakSet[Any] = WeakSet()
@@ -38,12 +39,12 @@ def add(app: Any) -> None:
 
 
 def declare_at_start(*, is_imported: bool) -> None:
-    """Declare what is known while Django starts.
+    """Register the durable tasks that are already known while Django starts.
 
     :param is_imported: the project has imported ``operations.celery``
     """
-    # A shared ``DurableTask`` has a copy in each application. Callers use that of the current
-    # application, so that copy must be the first to declare the kind and its queue.
+    # Start with the current application. A shared ``DurableTask`` has a copy in each application,
+    # and callers use the current one's, so that copy must decide the task's queue.
     _declare_current_application(is_imported=is_imported)
     for app in list(selection.applications):
         for module in (*app.conf.imports, *app.conf.include):
@@ -68,20 +69,24 @@ def _declare_current_application(*, is_imported: bool) -> None:
 
 
 def _create_tasks(app: Any) -> dict[str, Any]:
-    # finalize() would also send ``on_after_finalize``, too early for the modules that beat has yet
-    # to import, and they would lose their schedules.
+    # Create the tasks without finalize(), which would also send ``on_after_finalize``. Modules that
+    # beat has yet to import would miss that signal, and lose their schedules.
     if app.autofinalize and not app.finalized:
         for create in list(_state._on_app_finalizers):
             if create.__module__ in _DECORATORS:
                 create(app)
-        # A task with ``shared=False`` has no such callback.
+        # A task with ``shared=False`` has no callback in that list, so evaluate its proxy.
         for task in list(app._pending):
             maybe_evaluate(task)
     return dict(app._tasks)
 
 
 def find(app: Any, name: str) -> Any:
-    """The task of this name, or None. A process may send one that it has never imported."""
+    """Return the task of this name, or None.
+
+    At the first unknown name, the project's task modules are imported, because a process may send a
+    task that it has never imported.
+    """
     if name not in app._tasks and app not in _searched and apps.ready:
         try:
             _listed_tasks(app)
@@ -107,13 +112,13 @@ def all_tasks(app: Any = None) -> dict[str, Any]:
 def _without_django_fixup(app: Any) -> Iterator[None]:
     """Disconnect Celery's Django fixup from ``import_modules`` inside the block.
 
-    It would set Django up again, which resets logging, and run the system checks again.
+    The fixup would set Django up again, which resets logging, and run the system checks again.
     """
     removed = [
         (fixup.on_import_modules, sender)
         for each in list(_state._get_active_apps())
         for fixup in each._fixups
-        for sender in (app, None)  # Celery 5.6 names no sender
+        for sender in (app, None)  # Celery 5.6 connects the receiver without a sender
         if isinstance(fixup, DjangoFixup)
         and signals.import_modules.disconnect(fixup.on_import_modules, sender=sender)
     ]
@@ -127,7 +132,7 @@ def _without_django_fixup(app: Any) -> Iterator[None]:
 def _listed_tasks(app: Any) -> dict[str, Any]:
     """Import and return the tasks of ``autodiscover_tasks()``, ``imports`` and ``include``.
 
-    No hook of a worker runs.
+    Unlike :func:`all_tasks`, this runs no signal receiver that is meant for a worker.
     """
     _searched.add(app)
     _autodiscover(app)
@@ -140,7 +145,8 @@ def _listed_tasks(app: Any) -> dict[str, Any]:
 def _autodiscover(app: Any) -> None:
     """Do what ``autodiscover_tasks()`` has put off until a worker sends ``import_modules``.
 
-    The other receivers of that signal prepare a worker, which this process may not be.
+    The signal itself is not sent, because its other receivers prepare a worker, which this process
+    may not be.
     """
     for receiver in signals.import_modules._live_receivers(app):
         if getattr(receiver, "fun", None) == app._autodiscover_tasks:
@@ -148,9 +154,10 @@ def _autodiscover(app: Any) -> None:
 
 
 def tasks_to_choose_from(app: Any) -> dict[str, Any]:
-    """The tasks to which ``only=`` and ``exclude=`` apply, by name.
+    """Return the tasks to which ``only=`` and ``exclude=`` apply, by name, for the system checks.
 
-    Every management command runs the checks, so modules are imported only to match a pattern.
+    Task modules are imported only if there is a pattern to match, because every management command
+    runs the checks.
     """
     chosen = selection.applications[app]
     if chosen.only or chosen.exclude:
@@ -161,7 +168,7 @@ def tasks_to_choose_from(app: Any) -> dict[str, Any]:
 
 
 def unmatched_patterns(app: Any, tasks: Iterable[str]) -> list[tuple[str, str, str]]:
-    """The option, the pattern and the nearest task name, for each pattern that matches no task."""
+    """Return the option, pattern and nearest task name for each pattern that matches no task."""
     chosen = selection.applications[app]
     patterns = [("only", each) for each in chosen.only or ()]
     patterns += [("exclude", each) for each in chosen.exclude]
@@ -174,9 +181,10 @@ def unmatched_patterns(app: Any, tasks: Iterable[str]) -> list[tuple[str, str, s
 
 
 def _nearest(pattern: str, names: list[str]) -> str:
-    """Return the task name that is most similar to a pattern; empty if none is close.
+    """Return the task name that is most similar to a pattern, or "" if none is close.
 
-    A wildcard stands for any length, so only the end that the pattern spells is compared.
+    A wildcard stands for any length. So ``"billing.*"`` is compared only with the start of each
+    name, and ``"*.send"`` only with the end.
     """
     spelled = pattern.strip("*")
     part = slice(None)
@@ -188,7 +196,8 @@ def _nearest(pattern: str, names: list[str]) -> str:
 
 def _declare_all(app: Any) -> None:
     if hasattr(app, "has_project_tasks"):
-        # Sekali's own application is about to import its modules, and then fixes its list of kinds.
+        # This is Sekali's own application, so import nothing. It is about to import its modules
+        # itself, and then fixes its list of tasks and operations.
         declaration.declare_all(app._tasks)
     else:
         declaration.declare_all(

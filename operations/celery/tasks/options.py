@@ -8,7 +8,7 @@ from locks.cache.invalidation_target import Target
 
 
 class TaskOptions(TypedDict, total=False):
-    """For retries, time limits and schedules, Celery's own options apply."""
+    """The options of ``sekali=``. Retries, time limits and schedules use Celery's own options."""
 
     atomic: bool
     steps: bool
@@ -38,9 +38,12 @@ class TaskOptions(TypedDict, total=False):
 
 
 class Keywords(TypedDict):
-    """Has ``sekali``, but declares no key, so that a type checker sees only Celery's keywords.
+    """The type of ``{"sekali": ...}``.
 
-    A plain dictionary might supply ``bind`` or ``base``, and the task would lose its type.
+    It declares no key, so a type checker sees no extra keyword.
+
+    With a plain ``dict``, the checker would assume that ``bind`` or ``base`` may be passed, and the
+    task would lose its type.
     """
 
 

@@ -22,13 +22,13 @@ def without_make_durable() -> list[Any]:
 
 
 def _is_of_project(app: Any) -> bool:
-    """Whether the application is the project's, and neither Sekali's nor Celery's fallback."""
+    """Return whether the application is the project's, and not Sekali's or Celery's fallback."""
     is_fallback = app is _state.default_app and app.main == "default"
     return not is_fallback and getattr(app, "has_project_tasks", True)
 
 
 def shares_broker(app: Any) -> bool:
-    """Whether a worker of this application would read a broker to which stored calls are sent."""
+    """Return whether this application's workers read a broker to which stored calls are sent."""
     address = addresses.address_of(app)
     return not address.startswith("memory:") and address in map(
         addresses.address_of, list(selection.applications)
@@ -36,7 +36,7 @@ def shares_broker(app: Any) -> bool:
 
 
 def bypassing(task: Any) -> Any:
-    """The application without ``make_durable()`` through which the project calls this task.
+    """Return the application without ``make_durable()`` through which this task is called.
 
     :returns: None if there is none, or if the task would not be stored in any case
     """
@@ -47,12 +47,15 @@ def bypassing(task: Any) -> Any:
 
 
 def _declaring(task: Any) -> Any:
-    """The application of the object that callers import from the task's module, or None."""
+    """Return the application of the task object that callers import from its module, or None."""
     declared = getattr(sys.modules.get(task.__module__), type(task).__name__, None)
-    if type(declared) is Proxy:  # a ``shared_task``; asking it would finalize its application
+    # A ``shared_task`` uses the current application. Reading its ``app`` would finalize that
+    # application.
+    if type(declared) is Proxy:
         return _state.get_current_app()
     if type(declared) is PromiseProxy or hasattr(type(declared), "apply_async"):
-        with suppress(RuntimeError):  # its application has autofinalize=False, and is not ready
+        # Raised if the task's application has autofinalize=False, and is not finalized yet.
+        with suppress(RuntimeError):
             return selection.app_of(declared)
     return None
 

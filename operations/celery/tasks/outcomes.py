@@ -1,8 +1,9 @@
-"""Notes what a running task asks for, at the moment when it does so.
+"""Wraps Celery's methods to note when a running task asks for a retry, or reports a failure.
 
-Celery's final state does not tell a retry from a wait, or a plain ``Ignore`` from one that follows
-a reported failure. ``caller.hooks`` installs these wrappers, and ``child.run_endings`` turns their
-notes into the ending of the attempt. A call that is not stored is left to Celery.
+Celery's final state does not tell a retry from a wait after ``NotReady``, or a plain ``Ignore``
+from one that follows a reported failure. ``caller.hooks`` installs these wrappers, and
+``child.run_endings`` turns their notes into the outcome of the attempt. A call that is not stored
+is left to Celery.
 """
 
 import sys
@@ -20,12 +21,16 @@ from operations.celery.tasks.selection import has_steps
 from operations.errors import DependencyError, NotReady, Refused
 
 _RETRY_PARAMETERS = ("args", "kwargs", "exc", "throw", "eta", "countdown", "max_retries")
-#: With any other argument, ``retry()`` changes the call.
+#: The arguments with which ``retry()`` repeats the same call. Any other argument changes the call.
 _SAME_CALL = frozenset(_RETRY_PARAMETERS) - {"args", "kwargs"}
 
 
 def retry(original: partial[Any], task: Any, args: Any, options: Any) -> Any:
-    """Wrap ``Task.retry()``. ``NotReady`` and ``Refused`` pass it, unless it changes the call."""
+    """Wrap ``Task.retry()``, so that ``NotReady`` and ``Refused`` keep their meaning as ``exc``.
+
+    ``NotReady`` defers the call without using a retry, and ``Refused`` is raised again. Both make
+    an ordinary retry if ``retry()`` changes the call, or if ``autoretry_for`` names them.
+    """
     run = run_of(task.request.id)
     if run is None:
         return _retry_unstored(original, task.request)
@@ -57,7 +62,11 @@ def retry(original: partial[Any], task: Any, args: Any, options: Any) -> Any:
 
 
 def _retry_unstored(original: Callable[[], Any], request: Any) -> Any:
-    """Leave the retry to Celery. If that sends nothing, tell the durable task around this one."""
+    """Let Celery retry a task that is not running as a stored call.
+
+    If a durable task has called this task directly or eagerly, Celery sends no message. The
+    ``Retry`` is then noted on the durable task's attempt.
+    """
     try:
         return original()
     except Retry as raised:
@@ -98,7 +107,8 @@ def _check_retry_with_steps(run: Run, given: dict[str, Any]) -> None:
             "another call, which would repeat them. Use 'raise self.retry()'."
         )
     if run.will_run_again:
-        # The task has caught its own ``Retry``. A second retry would become another call too.
+        # The task has caught its first ``Retry``. Raise one again without sending anything, since a
+        # second retry would become another call.
         raise Retry(exc=given.get("exc"), when=run.delay)
 
 
@@ -120,7 +130,10 @@ def handle_error(original: Callable[[], Any], info: Any, args: Any, _options: An
 
 
 def mark_as_failure(original: Callable[[], Any], _backend: Any, args: Any, options: Any) -> Any:
-    """Wrap ``Backend.mark_as_failure()``, which some tasks call before they raise ``Ignore``."""
+    """Wrap ``Backend.mark_as_failure()``, to note a failure that the task reports itself.
+
+    Some tasks call that method and then raise ``Ignore``.
+    """
     given = dict(zip(("task_id", "exc"), args, strict=False)) | options
     if run := run_of(given.get("task_id")):
         run.reported = states.FAILURE, given.get("exc")
@@ -128,18 +141,22 @@ def mark_as_failure(original: Callable[[], Any], _backend: Any, args: Any, optio
 
 
 def is_retried_by_name(task: Any, error_type: type) -> bool:
-    """Whether ``autoretry_for`` names this ``NotReady`` or ``Refused``, so that it uses a retry."""
+    """Return whether ``autoretry_for`` names this ``NotReady`` or ``Refused`` class.
+
+    Such an error then uses up an ordinary retry.
+    """
     return any(
         issubclass(listed, NotReady | Refused) and issubclass(error_type, listed)
         for listed in getattr(task, "autoretry_for", ())
-        if isinstance(listed, type)  # Celery accepts anything there until the task raises
+        if isinstance(listed, type)  # Celery accepts anything in the list until the task raises
     )
 
 
 def waits_for_dependencies(run: Run) -> bool:
-    """Whether a ``Dependency`` may make the call wait.
+    """Return whether an unavailable ``Dependency`` may defer the call.
 
-    The task then starts again from its first line, so it must have shown that it expects that.
+    A deferred task starts again from its first line, so it must show that it expects that: by
+    ``autoretry_for``, by an earlier retry, or by declaring ``dependencies``.
     """
     task = run.task
     retries = getattr(task, "autoretry_for", ()) or run.request.get("retries")

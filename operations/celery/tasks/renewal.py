@@ -19,32 +19,37 @@ from sekali.stored_call import StoredCall
 
 log = logs.get_logger(__name__)
 
-#: In the order of the header ``timelimit``.
+#: The names of the two time limits, in the order in which the header ``timelimit`` has them.
 _LIMITS = ("time_limit", "soft_time_limit")
 _ROUTE = ("queue", "exchange", "routing_key", "router", "route_name")
 _OPTIONS = _LIMITS + _ROUTE
 
 
 def chosen_in(task: Any, options: Mapping[str, Any]) -> list[str]:
-    """The options that a caller has chosen. Celery has already added those of the task to them."""
+    """Return the names of the time limit and routing options that the caller has chosen.
+
+    Celery has already added the task's defaults to ``options``, so only a different value counts.
+    """
     usual = task._get_exec_options()
     given = [name for name in _OPTIONS if options.get(name)]
-    # The != of kombu's Queue and Exchange is wrong when the other side has another type.
+    # Use ``not ==``, because the ``!=`` of kombu's Queue and Exchange is wrong when the other side
+    # has another type.
     return [name for name in given if not options[name] == usual.get(name)]  # noqa: SIM201
 
 
 def changes(
     task: Any, limits: tuple[float | None, ...], payload: dict[str, Any], deployment: str | None
 ) -> dict[str, Any]:
-    """Return the members of a stored request that a new call would have otherwise.
+    """Return the changes to a stored request that give it the task's present limits and queue.
 
     :param limits: the hard and the soft limit that a worker applies to a call without any
-    :param deployment: that of the call
+    :param deployment: the call's deployment
     """
     call = StoredCall(payload)
     chosen, renewed, queue = call.chosen, [], None
     for name, old, present in zip(_LIMITS, call.time_limits, limits, strict=False):
-        # A call without the note gets the longer limit.
+        # A call of an earlier release doesn't say what its caller chose, so it gets the longer of
+        # the two limits.
         is_longer = bool(old and present and old > present)
         is_kept = is_longer if chosen is None else name in chosen
         renewed.append(old if is_kept else getattr(task, name))
@@ -55,20 +60,24 @@ def changes(
 
 
 def _has_routes_of(task: Any, deployment: str | None) -> bool:
-    """Another deployment may have a task of the same name, with queues of its own."""
+    """Return whether the call is from this deployment, so that this process's routes apply.
+
+    Another deployment may have a task of the same name, with queues of its own.
+    """
     own = addresses.deployment_of(selection.app_of(task))
     return not deployment or own in deployments.with_synonyms({deployment})
 
 
 def _present_queue(task: Any, payload: dict[str, Any]) -> str | None:
-    """The queue of a new call with these arguments, unless that is unknown or a broadcast."""
+    """Return the queue for a new call with these arguments, or None if unknown or a broadcast."""
     app = task.app
     args = kwargs = None
     try:
         if not StoredCall(payload).is_opaque:
             args, kwargs, _ = Message.stored(task, payload).request(app)
         elif not all(isinstance(each, MapRoute) for each in prepare(app.conf.task_routes)):
-            return None  # a router function may need the arguments, which only a worker reads
+            # A router function may need the pickled arguments, which only a worker may read.
+            return None
         route = routes.of_call(task, {}, args, kwargs)
     except Exception as error:  # noqa: BLE001  (a router is the project's code)
         log.warning("route_not_renewed", extra={"task": task.name, "reason": type(error).__name__})

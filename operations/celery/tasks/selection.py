@@ -11,9 +11,10 @@ from weakref import WeakKeyDictionary
 from operations.celery.calls import codec
 from sekali.discovery import is_installed
 
-#: The options that switch off a difference from plain Celery. Each is True unless it is given.
+#: The options that restore plain Celery's behaviour when set to False. Each is True by default.
 SWITCHES = ("rerun_lost", "transactional")
-#: A task with other options than these relies on its operation.
+#: The options with which a task may still run if its call is not stored. Any other option needs the
+#: call's row.
 _HARMLESS = {"keep_arguments", "personal", "queues", "critical", "retry_failed_steps"}
 _HARMLESS |= {"retention", "key_retention", "dead_letter_retention", *SWITCHES}
 
@@ -49,9 +50,9 @@ def has_base_class(task: Any) -> bool:
 
 
 def runs_on_celery_worker(task: Any) -> bool:
-    """Whether the project's own workers run the task's operations, and not ``sekali_worker``.
+    """Return whether ``celery worker`` runs the task's stored calls, and not ``sekali_worker``.
 
-    They do so also for a task that is no longer selected, since earlier calls may be waiting.
+    That also holds for a task that is no longer selected, since earlier calls may be waiting.
     """
     selection = applications.get(app_of(task))
     if selection is None or not can_be_claimed(task):
@@ -66,12 +67,12 @@ def can_be_claimed(task: Any) -> bool:
 
 
 def has_own_strategy(task: Any) -> bool:
-    """Whether the task reads its messages by itself, as one of celery-batches does."""
+    """Return whether the task reads its messages by itself, as one of celery-batches does."""
     return bool(task.Strategy != "celery.worker.strategy:default")
 
 
 def wrapper_of_calls(task: Any) -> type | None:
-    """The task's base class with an ``apply_async()`` of its own, if it has one.
+    """Return the task's base class that overrides ``apply_async()`` or ``delay()``, or None.
 
     The base class of celery-once takes a lock there, for example, which no rollback releases.
     """
@@ -83,7 +84,7 @@ def wrapper_of_calls(task: Any) -> type | None:
 
 
 def is_durable(task: Any) -> bool:
-    """Whether new calls of the task are stored."""
+    """Return whether new calls of the task are stored."""
     if runs_on_celery_worker(task):
         return wants_to_be_durable(task) and applications[app_of(task)].includes(task.name)
     return has_base_class(task) and should_be_durable(task) and not is_incompatible_library(task)
@@ -94,14 +95,14 @@ def wants_to_be_durable(task: Any) -> bool:
 
 
 def should_be_durable(task: Any) -> bool:
-    """Whether a ``DurableTask`` is meant to be stored and run on ``sekali_worker``."""
+    """Return whether a ``DurableTask`` is meant to be stored and run on ``sekali_worker``."""
     return wants_to_be_durable(task) and is_of_project(task) and not has_own_strategy(task)
 
 
 def is_incompatible_library(task: Any) -> bool:
-    """Whether the task belongs to an installed library, and its serializer is not JSON.
+    """Return whether the task belongs to an installed library, and its serializer is not JSON.
 
-    A project can't change such a task, so it is left to Celery and not refused.
+    A project can't change such a task, so it is left to Celery instead of causing an error.
     """
     if codec.is_json(task.serializer):
         return False
@@ -109,7 +110,7 @@ def is_incompatible_library(task: Any) -> bool:
 
 
 def is_of_project(task: Any) -> bool:
-    """Whether the task is neither Celery's nor Sekali's own.
+    """Return whether the task is neither Celery's nor Sekali's own.
 
     Their tasks are in every application, and inherit its base class.
     """
@@ -121,13 +122,13 @@ def _is_sekalis(task: Any) -> bool:
 
 
 def own_options_of(task: Any) -> Mapping[str, Any]:
-    """The task's ``sekali=``, without the options of ``make_durable()``."""
+    """Return the task's ``sekali=``, without the defaults from ``make_durable()``."""
     own = getattr(task, "sekali", None)
     return own if isinstance(own, Mapping) else {}
 
 
 def options_of(task: Any) -> Mapping[str, Any]:
-    """The task's ``sekali=``, over the options of ``make_durable()``."""
+    """Return the task's ``sekali=``, with the options of ``make_durable()`` as defaults."""
     own = own_options_of(task)
     selection = applications.get(app_of(task))
     if selection is None or not selection.defaults:
@@ -145,7 +146,7 @@ def has_steps(task: Any) -> bool:
 
 
 def options_needing_row(task: Any) -> set[str]:
-    """The task's options that change how it runs, and work only if its call is stored."""
+    """Return the task's options that change how it runs, and work only if its call is stored."""
     return options_of(task).keys() - _HARMLESS
 
 
@@ -156,14 +157,14 @@ def ignored_options(task: Any) -> str:
 
 
 def problems_with_switches(options: Mapping[str, Any]) -> Iterator[str]:
-    """What is wrong with the values of the :data:`SWITCHES`."""
+    """Yield an error message for each of the :data:`SWITCHES` that is not a bool."""
     for name in SWITCHES:
         if not isinstance(options.get(name, True), bool):
             yield f"{name} takes True or False, not {options[name]!r}."
 
 
 def problems_with_keeping(options: Mapping[str, Any]) -> Iterator[str]:
-    """What is wrong with the options that say how long something is kept."""
+    """Yield an error message for each invalid option that says how long something is kept."""
     for name in ("keep_arguments", "retention", "dead_letter_retention"):
         if isinstance(value := options.get(name), timedelta):
             if not timedelta(0) < value <= timedelta(days=365_000):

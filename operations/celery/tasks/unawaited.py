@@ -1,9 +1,9 @@
 """Fails a task that is ``async def``, unless something awaits it.
 
 Celery takes the coroutine for the task's result. A decorator, a base class or a pool may await it
-first, so only the value that the tracer passes on shows whether the body has run. It goes to the
-task's links and then to the result backend, and the tracer treats their ``EncodeError`` as the
-task's failure. ``child.reporting`` checks the value on both ways.
+first, so only the final return value shows whether the body has run. Celery passes that value to
+the task's links and then to the result backend, and treats an ``EncodeError`` there as the task's
+failure. ``child.reporting`` checks the value in both places.
 """
 
 import inspect
@@ -18,7 +18,7 @@ REMEDY = "Make it a plain function that calls async_to_sync(), or declare an @op
 
 
 def is_async(task: Any) -> bool:
-    """Whether the task's function is ``async def`` below its decorators."""
+    """Return whether the task's function is ``async def`` below its decorators."""
     function = inspect.unwrap(task.run)
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
@@ -28,9 +28,7 @@ def is_unawaited(value: object) -> bool:
 
 
 def refuse(task_id: Any, value: object) -> None:
-    """
-    :raises EncodeError: the running task of this id has returned a value that nothing has awaited
-    """
+    """Raise ``EncodeError`` if the running task of this id has returned an unawaited value."""
     if is_unawaited(value) and (run := run_of(task_id)):
         if inspect.iscoroutine(value):
             value.close()
