@@ -1,6 +1,7 @@
-"""Wakes a worker when a batch has waited for ``batch_wait``.
+"""Wakes a worker when an incomplete batch has waited for ``batch_wait``.
 
-The dispatcher does that too, but only in its next round. So an alarm may be lost with its process.
+The dispatcher does that too, but only in its next round. So an alarm that is lost with its process
+only delays the batch.
 """
 
 import math
@@ -12,12 +13,15 @@ from operations.broker import after_commit
 from operations.kinds import Kind
 from operations.states.messages import Envelope
 
-#: Seconds by which two readings of the same moment may differ.
+#: Alarm times that are less than this many seconds apart count as the same time.
 TOLERANCE = 0.01
 
 
 class Alarm:
-    """Only the earliest time counts: the worker that it wakes finds the next one."""
+    """A timer that publishes a wake-up message for the batches of one operation.
+
+    Only the earliest time is kept, because the worker that is woken then finds the next one.
+    """
 
     def __init__(self, kind: Kind) -> None:
         self._kind, self._at = kind, -math.inf

@@ -1,7 +1,7 @@
-"""Recovers the claim of a child that has died, and bounds the shutdown.
+"""Recovers the call of a child process that has died, and limits how long a shutdown takes.
 
-Celery only marks such a task as failed, and waits for running tasks without limit. A thread does
-the work, because the event loop stands still during a shutdown and while the broker is down.
+Celery only marks a dead child's task as failed, and waits for running tasks without limit. A thread
+does the work, because the event loop stands still during a shutdown and while the broker is down.
 """
 
 import enum
@@ -25,14 +25,15 @@ from sekali.conf import conf
 log = logs.get_logger(__name__)
 
 INTERVAL = 0.1
-#: Seconds for which a worker that stops tries to recover its claims.
+#: Seconds for which a stopping worker tries to hand back the calls of its children.
 RECOVERY_PATIENCE = 3.0
-#: Seconds for which code that also enforces limits waits for a silent database.
+#: Seconds to wait for a database that doesn't respond. The wait is short because the same thread
+#: enforces deadlines.
 DATABASE_PATIENCE = 2.0
 
 
 class ExitReason(enum.Enum):
-    """Why the main process stops a child. Only a time-out counts against the operation."""
+    """Why the main process stops a child. Only a timeout counts as a failure of the call."""
 
     TIMED_OUT = enum.auto()
     REVOKED = enum.auto()
@@ -48,10 +49,12 @@ def kill_child(pid: int | None, reason: ExitReason) -> None:
 
 
 def recover_claims(process: str, reason: ExitReason | None, message: str = "") -> bool:
-    """End the attempts of a process, or one attempt. Without a reason they count as lost.
+    """End in the database the attempts of a process that is gone, or one attempt.
 
-    :param message: what the history says about lost attempts
-    :returns: False if the database failed. The dispatcher rescues them once their claims expire
+    :param reason: why the process was stopped. With None, the attempts count as lost
+    :param message: what a call's history says about a lost attempt
+    :returns: False if the database failed. The dispatcher rescues the calls once their claims
+        expire
     """
     try:
         with deadline.unless_busy(DATABASE_PATIENCE):
@@ -74,7 +77,7 @@ class ChildWatch(bootsteps.StartStopStep):
     requires = ("celery.worker.components:Pool",)
 
     def include_if(self, parent: Any) -> bool:
-        """A process with threads has a supervisor instead."""
+        """Run only with the prefork pool. A worker with threads has a supervisor instead."""
         return issubclass(parent.pool_cls, prefork.TaskPool)
 
     def start(self, parent: Any) -> None:

@@ -1,8 +1,9 @@
-"""Replaces Celery's consumer: no message and no outage ends or blocks the worker.
+"""Replaces Celery's consumer, so that no message and no outage ends or blocks the worker.
 
-Celery acknowledges a message that it cannot read, and so loses it. Here it is rejected, which moves
-it to the dead letter queue on every broker. Celery also drops a task that is not registered. Here
-the task ``DEFER_UNKNOWN_KIND`` runs in its place, since a newer version may know the kind.
+Celery acknowledges a message that it cannot read, and so loses it. This consumer rejects the
+message, which moves it to the dead letter queue on every broker. Celery also drops a task that is
+not registered. Here the task ``DEFER_UNKNOWN_KIND`` runs in its place, since a newer version of the
+project may know the operation.
 """
 
 import time
@@ -35,7 +36,8 @@ class Consumer(stock.Consumer):
     """Celery's consumer, which survives bad messages and outages."""
 
     class Blueprint(stock.Consumer.Blueprint):
-        # Without Gossip, and without the queues for delayed delivery: rows store what is due when.
+        # Leave out Celery's steps for Gossip and for delayed delivery. Delays are stored in
+        # PostgreSQL, and need no queues.
         default_steps = (
             "celery.worker.consumer:Heart",
             "celery.worker.consumer:Tasks",
@@ -48,7 +50,8 @@ class Consumer(stock.Consumer):
         task_events.events.open()
         self._unusable: set[str] = set()
         self._collects_events = self._has_events = False
-        # After a lost connection Celery warns about the default of a setting that we have set.
+        # Silence Celery's warning after a lost connection, which is about the default of a setting
+        # that Sekali has set.
         warnings.filterwarnings(
             "ignore", category=CPendingDeprecationWarning, module=stock.__name__
         )
@@ -60,7 +63,7 @@ class Consumer(stock.Consumer):
         timers = [
             self.timer.call_repeatedly(liveness.INTERVAL, liveness.show_life),
             self.timer.call_repeatedly(LONGEST_PAUSE, self._resume_repaired_queues),
-            # By itself Celery may take five seconds to give a dead child's place to another one.
+            # Replace a dead child within half a second. By itself, Celery may take five seconds.
             self.timer.call_repeatedly(0.5, self.pool.maintain_pool),
             self.timer.call_repeatedly(EVENT_INTERVAL, self._publish_events),
         ]
@@ -104,7 +107,10 @@ class Consumer(stock.Consumer):
         return [queue.name.removeprefix(prefix) for queue in queues]
 
     def _capacity(self) -> running_workers.Capacity:
-        """A child has one connection for its attempt, and one for heartbeats."""
+        """Return how many attempts the worker can make at once, and its database connections.
+
+        A prefork child has one connection for its attempt, and one for heartbeats.
+        """
         children = running_workers.Capacity(self.pool.limit, 2 * self.pool.limit)
         return self.app.conf.get(running_workers.THREADS_CAPACITY) or children
 
@@ -123,7 +129,7 @@ class Consumer(stock.Consumer):
         return self.ensure_connected(self.app.connection_for_write(*args, **options))
 
     def ensure_connected(self, conn: Any) -> Any:
-        """Try to connect without end."""
+        """Connect to the broker, and keep trying until that succeeds or the worker shuts down."""
 
         def on_error(error: BaseException, interval: float) -> None:
             log.error(
@@ -146,8 +152,8 @@ class Consumer(stock.Consumer):
                     callback=while_waiting,
                 )
             except (*conn.connection_errors, *conn.channel_errors) as error:
-                # RabbitMQ refuses the password or the virtual host. Kombu gives up then, and stays
-                # with this node.
+                # RabbitMQ has rejected the password or the virtual host. kombu then neither retries
+                # nor fails over, so do both here.
                 on_error(error, LONGEST_PAUSE)
                 conn.maybe_switch_next()
                 for _ in range(LONGEST_PAUSE):
@@ -161,7 +167,8 @@ class Consumer(stock.Consumer):
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Any:
         handle = super().create_task_handler(*args, **kwargs)
-        # Kombu counts KeyError as one. Here it means that the message lacks something.
+        # kombu lists KeyError as a connection error. Leave it out, because here it means that the
+        # message lacks a field.
         connection_errors = tuple(e for e in self.connection_errors if e is not KeyError)
 
         def on_message(message: Any) -> None:
@@ -182,7 +189,7 @@ class Consumer(stock.Consumer):
             log.error("message_failed_after_answer", extra={"reason": repr(reason)})
             return
         log.error("message_rejected", extra={"reason": repr(reason)})
-        with suppress(AttributeError):  # only Redis keeps a reason
+        with suppress(AttributeError):  # only the Redis transport can store a reason
             message.why_rejected = repr(reason)
         message.reject_log_error(log, self.connection_errors)
 
@@ -190,7 +197,10 @@ class Consumer(stock.Consumer):
         self.reject_message(message, exc)
 
     def on_unknown_task(self, body: Any, message: Any, exc: Exception) -> None:
-        """Let a child look for the operation. The message is acknowledged only afterwards."""
+        """Replace an unknown task by ``DEFER_UNKNOWN_KIND``, so a child looks for its call.
+
+        The message is acknowledged only afterwards.
+        """
         name = message.headers.get("task")
         if body is not None or not isinstance(name, str):
             self.reject_message(message, exc)
@@ -216,7 +226,10 @@ def _check(message: Any) -> None:
 
 
 class EventDispatcher(dispatcher.EventDispatcher):
-    """Celery retries a heartbeat event without limit, so a frozen broker would block the worker."""
+    """Celery's event dispatcher, with only one retry for each event.
+
+    Celery retries a heartbeat event without limit, so a frozen broker would block the worker.
+    """
 
     def send(self, type: str, **fields: Any) -> Any:
         return super().send(type, retry_policy={"max_retries": 1, "interval_start": 0}, **fields)

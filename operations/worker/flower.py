@@ -1,4 +1,4 @@
-"""Every hook into Flower, which has no option for any of them. ``test_flower.py`` covers them."""
+"""All of Sekali's patches to Flower, which has no options for them; see ``test_flower.py``."""
 
 import asyncio
 import secrets
@@ -31,15 +31,15 @@ from sekali import discovery, env
 from sekali.celery import app as sekali_app
 from sekali.celery_settings import name_prefix
 
-#: What leads here through a tunnel, such as that of ``kubectl port-forward``. No website can have
-#: one of these names.
+#: The host names that are always allowed, for a tunnel such as ``kubectl port-forward``. No website
+#: can have one of these names.
 _LOOPBACK = ("localhost", "127.0.0.1", "[::1]")
 
 
 def prepare() -> list[str]:
-    """Check the host and the login of every request, and ask our broker for the queues.
+    """Patch Flower to check each request's host and login, and to let Sekali count the queues.
 
-    Returns the logins in ``FLOWER_BASIC_AUTH``, or else a random one, which is printed.
+    Return the logins in ``FLOWER_BASIC_AUTH``, or else a random login, which is printed.
     """
     for handler in (BaseHandler, BaseApiHandler):
         handler.prepare = _after_checks(handler.prepare)
@@ -55,11 +55,12 @@ def _after_checks(prepare: Callable[[Any], None]) -> Callable[[Any], None]:
     def checked(handler: Any) -> None:
         if isinstance(handler, Healthcheck):
             return
-        # Otherwise a website could let its name point to this host, and read the answers.
+        # Check the Host header against DNS rebinding. Otherwise a website could point its own name
+        # at this host, and read the responses.
         host, _ = split_domain_port(handler.request.host)
         if not validate_host(host, (*_LOOPBACK, *settings.ALLOWED_HOSTS)):
             raise HTTPError(400, "Unknown host. Add it to ALLOWED_HOSTS.")
-        # The only page with data that Flower shows to everybody.
+        # Require a login for the metrics, the only page with data that Flower shows to everybody.
         if isinstance(handler, Metrics) and not handler.current_user:
             raise HTTPError(401)
         prepare(handler)
@@ -103,14 +104,15 @@ def _applications() -> list[Celery]:
 
 
 class Queues:
-    """Counts what waits in PostgreSQL too: the backlog of operations, and open dead letters.
+    """Replaces Flower's broker object, and also counts pending calls and open dead letters.
 
-    Flower itself would count the few wake-ups. It also needs the management plugin of RabbitMQ, and
-    knows only queues that a worker has named.
+    Those wait in PostgreSQL, so Flower itself would count only the few messages that wake workers.
+    Flower also needs the management plugin of RabbitMQ, and knows only queues that a worker has
+    named.
     """
 
     async def queues(self, names: Iterable[str]) -> list[dict[str, Any]]:
-        """What waits in each queue: these, and all of the platform."""
+        """Return how much waits in each of these queues, and in every queue that Sekali knows."""
         return await asyncio.to_thread(_count, set(names))
 
 
@@ -122,7 +124,8 @@ def _count(names: set[str]) -> list[dict[str, Any]]:
     of_tasks |= {name for name in names if not name.startswith(prefix)}
     own = {name.removeprefix(prefix) for name in names if name.startswith(prefix)}
     own |= {*registry.queues(), HOUSEKEEPING, DEAD_LETTER}
-    if not prefix:  # all applications then share their queues
+    # Without a prefix, the project and Sekali share their queues, so count each only once.
+    if not prefix:
         of_tasks -= own
     try:
         counts = _count_task_queues(of_tasks)
@@ -149,7 +152,10 @@ def _count_own_queues(names: Iterable[str]) -> dict[str, int]:
 
 
 def _count_task_queues(names: set[str]) -> Counter[str]:
-    """Ask the project's brokers, where each call has a message, whether or not it is stored."""
+    """Return the length of each queue in the project's brokers.
+
+    The brokers are enough here, because a task's call has a message whether or not it is stored.
+    """
     counts = Counter[str]()
     by_broker = {addresses.address_of(app): app for app in list(deployments.applications)}
     for address, app in by_broker.items():

@@ -1,7 +1,8 @@
-"""The Celery task of each kind: its request in the main process, and its run in a child.
+"""The Celery task that ``sekali_worker`` registers for each operation, and its request class.
 
-Celery carries messages and runs processes. The operation's row decides everything else, so nothing
-in a message can delay, expire or chain an attempt.
+Celery only carries messages and runs processes. The call's row decides everything else, so nothing
+in a message can delay, expire or chain an attempt. A *tracer* is Celery's function that runs a task
+between the task signals.
 """
 
 import signal as signals
@@ -35,16 +36,18 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: The task that runs in place of an unknown one, and the header with that one's name.
+#: The name of the task that runs in place of an unknown task, and the header that keeps the unknown
+#: name.
 DEFER_UNKNOWN_KIND, UNKNOWN_TASK = "operations.defer_unknown_kind", "sekali_unknown_task"
-#: Set by the main process, never by a sender: remote control has revoked the task; and somebody
-#: listens to task events.
+#: Keys of a request that only the main process sets, never a sender. ``REVOKED`` says that remote
+#: control has revoked the task, and ``REPORTED`` that task events are switched on.
 REVOKED, REPORTED = "sekali_revoked", "sekali_reported"
-#: In the request that a tracer gets: the function that the task calls.
+#: The key of a request that holds the function for :meth:`KindTask.run` to call.
 _WORK = "sekali_work"
 
 _AFTER_TASK: tuple[Any, ...] = (task_success, task_failure, task_retry, task_postrun)
-#: The modules whose receivers of these signals every worker has.
+#: The modules of Celery and Sekali that receive the ``_AFTER_TASK`` signals in every worker. Any
+#: other receiver is the project's.
 _OWN_RECEIVERS = ("celery.fixups.django", "operations.worker.startup")
 
 #: Signals that end a child, as remote control may name them. None stands for SIGTERM.
@@ -55,7 +58,10 @@ _DEADLY = (
 
 
 class PlainRequest(Request):
-    """Ignores callbacks, chains and groups. Celery never acknowledges one that it cannot run."""
+    """A request that ignores the callbacks, chains and groups in its message.
+
+    Celery would never acknowledge a message that has one which it cannot run.
+    """
 
     known_headers: tuple[str, ...] = (
         *("task", "id", "root_id", "parent_id", "origin", "lang", "shadow", "argsrepr"),
@@ -78,7 +84,10 @@ class OperationRequest(PlainRequest):
         self.request_dict[REPORTED] = task_events.are_wanted(self.eventer)
 
     def revoked(self) -> bool:
-        """Let the task cancel its operation. Celery would drop the message and leave the row."""
+        """Note a revocation in the request and return False, so that the child cancels the call.
+
+        Celery would only drop the message, and leave the row pending.
+        """
         self.request_dict[REVOKED] = self.id in state.revoked
         return False
 
@@ -101,7 +110,7 @@ class OperationRequest(PlainRequest):
 
 
 class OperationFailed(Exception):
-    """What receivers of ``task_failure`` get for an operation that is refused or dead."""
+    """What receivers of ``task_failure`` get for a call that is refused or dead."""
 
 
 def _executor(node: str) -> Executor:
@@ -109,22 +118,26 @@ def _executor(node: str) -> Executor:
 
 
 def use_threads(executor: Callable[[str], Executor], per_connection: float) -> None:
-    """This process runs its tasks itself. The executor gets the name of the node."""
+    """Make the tasks run on this process's threads, instead of in prefork children.
+
+    :param executor: takes the worker's name, and returns the executor for one attempt
+    """
     KindTask.executor, KindTask.threads_per_connection = staticmethod(executor), per_connection
 
 
 class KindTask(Task):
-    """Takes a message of its kind. If it names no operation, it goes to the dead letter queue.
+    """The Celery task that receives the messages for one operation.
 
-    The worker gives each task a tracer, which runs it between Celery's signals. Here the tracer
-    runs once for each attempt, under the id of its operation, and not once for the message.
+    A message that names no stored call goes to the dead letter queue. Any other message may lead to
+    several attempts. So the tracer runs once for each attempt, with the call's id as the task id,
+    and not once for the message.
     """
 
     Request = OperationRequest
     is_operation = acks_late = acks_on_failure = ignore_result = True
     reject_on_worker_lost = send_events = False
     throws = (OperationFailed,)
-    #: Zero in a child of the prefork pool.
+    #: How many threads share each database connection; zero in a child of the prefork pool.
     threads_per_connection = 0.0
     executor: Any = staticmethod(_executor)
 
@@ -140,7 +153,7 @@ class KindTask(Task):
         return self.request.get(_WORK)()
 
     def _take(self, task_id: str, args: Any, kwargs: Any, request: dict[str, Any]) -> Any:
-        """Return what a tracer does: the result, the failure, the run time and a text."""
+        """Handle a message, and return a tracer's tuple: result, failure, run time and text."""
         try:
             (text,) = [] if kwargs else args
             id = uuid.UUID(text)
@@ -152,7 +165,7 @@ class KindTask(Task):
         except Exception as error:
             fields = {"operation_id": str(id), "kind": self.name, "reason": text_of(error)}
             log.exception("message_failed", extra=fields)
-            outcome = None  # the dispatcher sends another one
+            outcome = None  # drop the message, since the dispatcher sends another
         if outcome is DeliveryOutcome.UNKNOWN:
             return self._reject(task_id, request, "there is no such operation of this kind")
         return None, None, 0.0, repr(outcome and outcome.value)
@@ -167,14 +180,19 @@ class KindTask(Task):
         kind, sent_at = registry.get(self.name), sent_at_of(request.get(SENT_AT))
         new_executor = partial(self.executor, request["hostname"])
         turn = pulling.Turn(kind, new_executor, partial(self._attempt, request))
-        # The kind may have moved to a queue that this worker does not consume.
+        # Take further calls only if the message came through the operation's present queue. The
+        # operation may have moved to a queue that this worker does not consume.
         is_at_home = request["delivery_info"].get("routing_key") == self.queue
         if not is_at_home or self._needs_message_per_attempt():
             return turn.only(id, sent_at, name_next=is_at_home)
         return turn.pull(id, sent_at, pulling.length_of_turn(kind, self.threads_per_connection))
 
     def _needs_message_per_attempt(self) -> bool:
-        """Whether the main process watches, counts or may revoke operations."""
+        """Return whether each attempt needs a message of its own.
+
+        That is so if the main process, which sees only messages, watches, counts or may revoke
+        attempts.
+        """
         return bool(
             conf.WORKER_REMOTE_CONTROL
             or task_received.receivers
@@ -190,7 +208,8 @@ class KindTask(Task):
 
         def work() -> str:
             nonlocal outcome
-            # A handler may wait for a task of the project's workers.
+            # Allow ``get()``, because a handler may wait for a task that runs on the project's
+            # ``celery worker``.
             with prefork.attempt(), allow_join_result():
                 outcome = executor.attempt(claim)
             return outcome.value
@@ -199,7 +218,7 @@ class KindTask(Task):
         if is_reported := message.get(REPORTED):
             events.started(claim.id, self.name)
         if celery_kinds.is_task(self.name):
-            work()  # the handler runs the project's task through that one's tracer
+            work()  # a ``DurableTask`` runs through its own tracer, which sends the signals
         else:
             own = {
                 "id": id,
@@ -208,7 +227,9 @@ class KindTask(Task):
                 "request_id": claim.row.request_id,
             }
             if is_followed := self._is_followed_by_receivers():
-                claim.next_claim = None  # they may take any time, or cancel the next operation
+                # Don't claim the next call with this commit. The receivers may take any time, or
+                # cancel that call.
+                claim.next_claim = None
             self._tracer(id, [id], {}, {**message, **own, _WORK: lambda: self._signalled(work())})
             if is_followed:
                 executor.session.clean_up()
@@ -219,7 +240,7 @@ class KindTask(Task):
         return outcome
 
     def _is_followed_by_receivers(self) -> bool:
-        """Whether the tracer runs code of the project after the attempt."""
+        """Return whether the tracer runs code of the project after the attempt."""
         return any(
             getattr(receiver, "__module__", None) not in _OWN_RECEIVERS
             for signal in _AFTER_TASK
@@ -228,7 +249,10 @@ class KindTask(Task):
         )
 
     def _signalled(self, outcome: str) -> str:
-        """A project that shares this application may watch operations through Celery's signals."""
+        """Return the outcome, or raise the exception that makes Celery send the matching signal.
+
+        A project that shares this application may watch operations through Celery's signals.
+        """
         is_watched = task_failure.receivers or task_retry.receivers or task_success.receivers
         if is_watched and self.app.has_project_tasks and outcome != DeliveryOutcome.DONE.value:
             errors = {"task-retried": Retry, "task-failed": OperationFailed}
@@ -243,18 +267,21 @@ class KindTask(Task):
 
 
 def register(app: Celery) -> None:
-    """Add a task for each kind."""
+    """Register a Celery task for each operation and ``DurableTask`` that ``sekali_worker`` runs."""
     tasks: dict[str, dict[str, Any]] = {DEFER_UNKNOWN_KIND: {}}
     for kind in registry.pulled_kinds():
         limits = {"soft_time_limit": kind.soft_time_limit, "time_limit": kind.time_limit}
         tasks[kind.name] = {"queue": name_prefix() + kind.queue, **limits}
     for name, options in tasks.items():
-        app.tasks.pop(name, None)  # a kind may be named like a task of the project
+        app.tasks.pop(name, None)  # an operation replaces a project's task of the same name
         app.register_task(type("KindTask", (KindTask,), {"name": name, **options}))
 
 
 def remove_other_tasks(app: Celery) -> None:
-    """Celery adds its own tasks and every ``shared_task`` to every application."""
+    """Unregister the tasks that this worker must not run.
+
+    Celery adds its built-in tasks and every ``shared_task`` to every application.
+    """
     if not conf.WORKER_BUILTIN_TASKS:
         app.Task.Request = PlainRequest
     for name, task in list(app.tasks.items()):

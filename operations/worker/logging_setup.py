@@ -19,12 +19,12 @@ from sekali.reporting import logging_kept
 PATIENCE = 1.0
 
 _is_level_chosen = False
-#: The listeners that ran at the last fork.
+#: The ``QueueListener`` objects that were running at the last fork.
 _listeners: list[Any] = []
 
 
 def choose_level(level: str | None) -> None:
-    """Set the root logger's level: this one, else the project's, else INFO."""
+    """Set the root logger's level once: to ``level``, or else the project's level, or else INFO."""
     global _is_level_chosen  # noqa: PLW0603
     if _is_level_chosen:
         return
@@ -41,7 +41,10 @@ def choose_level(level: str | None) -> None:
 
 @contextmanager
 def kept() -> Iterator[None]:
-    """Surrounds Celery's Django fixup, and undoes what Celery does to loggers after it."""
+    """Keep the project's logging configuration while Celery's Django fixup runs in this block.
+
+    Celery's later changes to the loggers are undone too.
+    """
     _guard_loggers()
     restart_listeners_in_forks()
     with logging_kept("celery", "kombu"):
@@ -50,7 +53,10 @@ def kept() -> Iterator[None]:
 
 @cache
 def _guard_loggers() -> None:
-    """Celery sets its own level, and gives ``get_task_logger()`` an output of its own."""
+    """Restore the root logger and the task logger after Celery has set up its logging.
+
+    Celery sets its own level, and gives ``get_task_logger()`` a handler of its own.
+    """
     choose_level(None)
     root, tasks = logging.getLogger(), logging.getLogger("celery.task")
     root_level, level, propagate = root.level, tasks.level, tasks.propagate
@@ -69,29 +75,36 @@ def _guard_loggers() -> None:
 
 @cache
 def restart_listeners_in_forks() -> None:
-    """The thread of a ``QueueListener`` does not survive a fork, and its queue would fill."""
+    """Restart each ``QueueListener`` in a forked process.
+
+    A listener's thread does not survive a fork, so its queue would fill up.
+    """
     os.register_at_fork(before=_find_listeners, after_in_child=_restart_listeners)
 
 
 def _find_listeners() -> None:
-    # The standard library keeps no list of them.
+    # Find the listeners through their threads, because the standard library keeps no list of them.
     targets = (getattr(thread, "_target", None) for thread in threading.enumerate())
     owners = (getattr(target, "__self__", None) for target in targets)
     _listeners[:] = set(filter(_is_local_listener, owners))
 
 
 def _is_local_listener(owner: object) -> bool:
-    """A queue of ``multiprocessing`` needs no help: it leads to the original's listener."""
+    """Return whether the object is a ``QueueListener`` whose queue is local to the process.
+
+    A ``multiprocessing`` queue needs no restart, because it still leads to the parent's listener.
+    """
     return isinstance(owner, QueueListener) and isinstance(
         owner.queue, queue.Queue | queue.SimpleQueue
     )
 
 
 def _restart_listeners() -> None:
-    # The project may have a hook of its own.
+    # Skip a listener that is running, since the project may restart it after a fork itself.
     stopped = [each for each in _listeners if not (each._thread and each._thread.is_alive())]
     for listener in stopped:
-        # The original writes the records that wait. Its threads may hold or await the locks.
+        # Empty the queue, because the parent writes the waiting records. Renew its locks too, which
+        # the parent's threads may have held or awaited at the fork.
         if isinstance(listener.queue, queue.Queue):
             queue.Queue.__init__(listener.queue, listener.queue.maxsize)
         while not listener.queue.empty():
@@ -102,7 +115,7 @@ def _restart_listeners() -> None:
 
 
 def stop_listeners() -> None:
-    """In a fork that ends, and so runs no ``atexit`` functions: write the records that wait."""
+    """Let the listeners write their waiting records, in a fork that exits without ``atexit``."""
     for listener in _listeners:
         if thread := listener._thread:
             with suppress(queue.Full):

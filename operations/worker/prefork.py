@@ -1,6 +1,6 @@
-"""The children of the prefork pool, with every hook into Celery's and billiard's pool classes.
+"""The children of the prefork pool, with every override of Celery's and billiard's pool classes.
 
-``test_misbehaving_handlers.py`` and ``test_lost_child.py`` fail if one of the hooks stops working.
+``test_misbehaving_handlers.py`` and ``test_lost_child.py`` fail if an override stops working.
 """
 
 import os
@@ -26,34 +26,41 @@ from operations.attempts import soft_time_limit
 from operations.database import forks
 from operations.kinds.kind import NO_LIMIT
 
-#: How the main process ends a child. Billiard would use SIGTERM, and handles both alike.
+#: The signal with which the main process ends a child, since children ignore billiard's usual
+#: SIGTERM. Billiard handles both signals alike.
 _STOP = signal.SIGQUIT
 #: In the main process: the children whose end has not been handled yet.
 children: list[Any] = []
-#: In a child: what the handler had started when its soft time limit expired.
+#: In a child: the processes that the handler had started when its soft time limit expired. They are
+#: killed after the attempt.
 _overdue: list[psutil.Process] = []
 
 
 class Child(asynpool.Worker):
     def workloop(self, *args: Any, **kwargs: Any) -> Any:
-        """``worker_process_init`` is too early: billiard sets its signal handlers after it."""
+        """Install the child's signal handlers, and run billiard's loop.
+
+        ``worker_process_init`` would be too early, because billiard sets its own handlers after it.
+        """
         _prepare_child()
         signal.signal(SIG_SOFT_TIMEOUT, _on_soft_time_limit)
-        # Leave SIGTERM to the main process. Heroku and systemd send it to every process.
-        # Not SIG_IGN, which the programs that a handler starts would inherit.
+        # Ignore SIGTERM, and leave the shutdown to the main process. Heroku and systemd send that
+        # signal to every process. Don't use SIG_IGN, which the programs that a handler starts would
+        # inherit.
         exit_at_once = signal.signal(signal.SIGTERM, lambda *_: None)
         signal.siginterrupt(signal.SIGTERM, False)
         try:
             return super().workloop(*args, **kwargs)
         finally:
-            # Billiard confirms the last message of a child with it.
+            # Restore the handler, because billiard confirms a child's last message with SIGTERM.
             signal.signal(signal.SIGTERM, exit_at_once)
 
 
 def _prepare_child() -> None:
     soft_time_limit.watch_queries()
     detach_forks()
-    # multiprocessing refuses children to a daemon, and cannot pass billiard's key to them.
+    # Let handlers use ``multiprocessing``. It forbids a daemon process to have children, and cannot
+    # pass billiard's type of ``authkey`` to them.
     process = current_process()
     process.daemon = False
     vars(BaseProcess)["authkey"].fset(process, bytes(process.authkey))
@@ -63,7 +70,10 @@ class Pool(asynpool.AsynPool):
     Worker = Child
 
     def WorkerProcess(self, worker: Child) -> Any:  # noqa: N802
-        """Celery has no signal that reports the start or the death of a child to its parent."""
+        """Create a child process, and add it to ``children``.
+
+        Celery has no signal that reports the start or the death of a child to its parent.
+        """
         process = super().WorkerProcess(worker)
         process.created, process.exit_reason = time.time_ns() // 1000, None
         process.terminate = partial(_stop, process)
@@ -71,7 +81,11 @@ class Pool(asynpool.AsynPool):
         return process
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
-        """Set no timer for ``NO_LIMIT``. Billiard would replace None by the pool's default."""
+        """Submit a task, without a timer for a time limit of ``NO_LIMIT``.
+
+        The pool's default limit is cleared meanwhile, because billiard would use it in place of
+        None.
+        """
         lifted = {
             name: getattr(self, name)
             for name in ("soft_timeout", "timeout")
@@ -90,7 +104,10 @@ class Pool(asynpool.AsynPool):
         super().terminate_job(pid, _STOP if sig in (None, signal.SIGTERM) else sig)
 
     def process_flush_queues(self, proc: Any) -> None:
-        """A killed child may have written half a result, on which Celery would crash or block."""
+        """Read a child's remaining results only if it has exited normally.
+
+        A killed child may have written half a result, on which Celery would crash or block.
+        """
         if proc.exitcode in (EX_OK, EX_RECYCLE):
             super().process_flush_queues(proc)
 
@@ -106,18 +123,25 @@ def _stop(child: Any) -> None:
 
 
 def name_of(child: Any, node: str) -> str:
-    """How claims name a child. The time distinguishes it from a later one with the same pid."""
+    """Return the name under which a child claims calls: ``<worker>/<pid>.<creation time>``.
+
+    The time distinguishes the child from a later one with the same pid.
+    """
     return f"{node}/{child.pid}.{child.created}"
 
 
 @contextmanager
 def attempt() -> Iterator[None]:
-    """Contain the processes that a handler starts."""
+    """Clean up after the attempt in this block.
+
+    A fork that returns from the handler exits, the processes that were running at the soft time
+    limit are killed, and output is flushed.
+    """
     pid = os.getpid()
     try:
         yield
     finally:
-        if os.getpid() != pid:  # a fork would report the same task a second time
+        if os.getpid() != pid:  # the handler's fork would report the same task a second time
             os._exit(0)
         kill(_overdue)
         _overdue.clear()
@@ -125,9 +149,10 @@ def attempt() -> Iterator[None]:
 
 
 def flush_streams() -> None:
-    """A child ends without doing so, and output to a pipe or file is buffered."""
+    """Flush stdout and stderr, because a child exits without writing its buffered output."""
     for stream in (sys.stdout, sys.stderr):
-        with suppress(AttributeError, OSError, ValueError):  # missing, broken or closed
+        # The stream may be missing, broken or closed.
+        with suppress(AttributeError, OSError, ValueError):
             stream.flush()
 
 
@@ -146,34 +171,42 @@ def kill(processes: Iterable[psutil.Process]) -> None:
 
 def kill_with_descendants(pid: int) -> None:
     started = descendants(pid)
-    # The child first, or its handler would go on as if a subprocess had failed.
+    # Kill the child before its subprocesses, or its handler would go on as if a subprocess had
+    # failed.
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
     kill(started)
 
 
 def _on_soft_time_limit(*_: object) -> None:
-    """billiard raises wherever the child is. In an attempt only the handler may be interrupted."""
+    """Handle the signal of the soft time limit.
+
+    billiard would raise the exception wherever the child is. In an attempt, only the handler may be
+    interrupted, and not Sekali's own code.
+    """
     if not current_task:
-        return  # the signal is late
-    # A plain task that a handler calls like a function becomes the current one.
+        return  # the task has ended before the signal arrived
+    # Outside an attempt, raise as billiard does. The timer is checked too, because a plain task
+    # that a handler calls like a function becomes ``current_task``.
     if not (getattr(current_task, "is_operation", False) or soft_time_limit.timer().recording):
         raise SoftTimeLimitExceeded
     interrupt_handler()
 
 
 def interrupt_handler() -> None:
-    # Listed now, because the exception may end a shell and leave its children without a parent.
+    # List the subprocesses before raising, because the exception may end a shell and leave its
+    # children without a parent.
     _overdue.extend(descendants(os.getpid()))
     soft_time_limit.expire()
 
 
 def detach_forks() -> None:
-    """A handler's forks leave its connections alone, and end at SIGTERM."""
+    """Make a handler's forks leave the parent's database connections alone, and exit at SIGTERM."""
     own = threading.local()
 
     def before() -> None:
-        # Otherwise the inherited handler would swallow a signal that comes at once.
+        # Block SIGTERM during the fork. Otherwise the inherited signal handler would swallow a
+        # SIGTERM that comes at once.
         own.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
     def after() -> None:

@@ -1,8 +1,12 @@
-"""What a worker's slot does with a message: it pulls operations of that kind for a short turn.
+"""After a message for an operation, a worker runs that operation's due calls for a short time.
+
+The message only wakes a *slot*, which is a child process or a thread. The slot then *pulls* calls
+from the table, for a time called its *turn*.
 
 Each attempt has its own claim and transaction. The next claim is sent with the commit at the
-earliest, so a slow job delays no other, and a handler's crash costs no other an attempt. At the end
-of its turn the slot sends the message on, which lets the other kinds of the worker have theirs.
+earliest, so a slow call delays no other, and a handler's crash costs no other call an attempt. If
+calls are left after the turn, the slot publishes a new message, so that other operations get their
+turns first.
 """
 
 import time
@@ -28,11 +32,11 @@ from operations.worker.batch_alarm import Alarm
 
 #: Seconds after which a slot claims nothing more for its message.
 TURN = 0.25
-#: Threads also wait for connections, so they get that time for each thread that shares one, but
-#: no more than this.
+#: The longest turn of a thread. Threads also wait for database connections, so their turn is
+#: ``TURN`` times the number of threads that share one.
 LONGEST_TURN = 2.0
 
-#: No operation could be claimed.
+#: The outcome that means that no call could be claimed.
 _NOTHING = DeliveryOutcome.BUSY
 _known: dict[str, Candidates] = {}
 
@@ -40,7 +44,8 @@ _known: dict[str, Candidates] = {}
 def length_of_turn(kind: Kind, threads_per_connection: float) -> float:
     if threads_per_connection:
         return min(TURN * max(threads_per_connection, 1), LONGEST_TURN)
-    # Celery's limits count from the start of the task. No attempt loses more than 1% of its own.
+    # Celery's time limits count from the start of the turn. Keep the turn so short that no attempt
+    # loses more than 1% of its limit.
     return min(TURN, kind.soft_time_limit / 200, kind.time_limit / 200)
 
 
@@ -49,9 +54,11 @@ def _new_candidates(kind: Kind) -> Candidates:
 
 
 class Turn:
-    """
-    :param new_executor: returns one for each attempt
-    :param attempt: makes the attempt for a claim, as a Celery task. None: it raised an exception
+    """The attempts that a slot makes for one message.
+
+    :param new_executor: returns a new executor, and is called for each attempt
+    :param attempt: makes the attempt for a claim, as a Celery task. It returns None after an
+        exception
     """
 
     def __init__(
@@ -66,13 +73,16 @@ class Turn:
         )
         #: When the turn ends, on the monotonic clock.
         self._until = 0.0
-        #: The executor of the next attempt, once the current one has begun to settle.
+        #: The executor of the next attempt, once the current attempt has begun to store its
+        #: outcome.
         self._following: Executor | None = None
 
     def pull(
         self, id: uuid.UUID, sent_at: datetime | None, seconds: float
     ) -> DeliveryOutcome | None:
-        """Make attempts at the next operations, which need not include the one that is named.
+        """Run the next due calls for ``seconds``.
+
+        They need not include the call that ``id`` names.
 
         :returns: the outcome of the last attempt, or why there was none
         """
@@ -93,10 +103,12 @@ class Turn:
                 why = DeliveryOutcome.BUSY if named["is_due"] else DeliveryOutcome.DUPLICATE
                 return without_attempt(id, kind.name, why, is_expected=True)
         while True:
-            # What was claimed behind a commit must run, whatever has happened since.
+            # A call that was claimed together with the last commit must run, even if the turn is
+            # over.
             if self._following and self._following.may_have_claimed:
                 outcome = self._next()
-            # While a dependency recovers, the dispatcher sends one message for each call.
+            # Stop also if a circuit breaker is not closed. While a dependency recovers, the
+            # dispatcher sends one message for each call.
             elif outcome in (None, _NOTHING) or self._breaker() != "closed":
                 return outcome
             elif self._has_time():
@@ -109,7 +121,8 @@ class Turn:
         return time.monotonic() < self._until and state.should_stop is None
 
     def _claim_early(self) -> Pipelined | None:
-        # Asking a breaker may mean waiting for Redis, and this runs inside a transaction.
+        # Don't claim early if the operation has dependencies. Checking their circuit breakers may
+        # mean waiting for Redis, and this runs inside a transaction.
         if not self._has_time() or self._kind.dependencies:
             return None
         self._following = self._new_executor()
@@ -125,18 +138,21 @@ class Turn:
             self._wake(wake_ups.most())
         claim.next_claim = self._claim_early
         outcome = self._attempt(executor, claim)
-        if claim.row.is_limited:  # the next one has waited for this one's place
+        # A limit has kept the next call waiting for this call's place, so count that call as held
+        # back until this one started.
+        if claim.row.is_limited:
             candidates.held_at = claim.row.created_at.astimezone(UTC) + claim.row.age
         return outcome
 
     def only(
         self, id: uuid.UUID, sent_at: datetime | None, *, name_next: bool = False
     ) -> DeliveryOutcome | None:
-        """Make an attempt at the operation that the message names, and at no other.
+        """Make an attempt at the call that the message names, and at no other.
 
-        :param name_next: send the messages of the next operations
+        :param name_next: also publish a message for each of the next due calls
         """
-        if name_next and self._kind.batch:  # a message for each item would leave no batch
+        # Pull one batch instead, because with a message for each item no batch would form.
+        if name_next and self._kind.batch:
             return self.pull(id, sent_at, seconds=0)
         name_next = name_next and self._breaker() == "closed"
         if name_next and patiently(lambda: self._would_overtake(id)):
@@ -150,7 +166,11 @@ class Turn:
         return self._attempt(executor, claim)
 
     def _would_overtake(self, id: uuid.UUID) -> bool:
-        """A limit keeps a backlog out of the queue, so a new call's message finds that empty."""
+        """Return whether another call should start before the one that the message names.
+
+        A rate limit or an operator's limit keeps waiting calls out of the broker's queue. A new
+        call's message then finds the queue empty, and would overtake them.
+        """
         kind = self._kind
         if not (kind.rate or kind.name in kind_controls.held_kinds()):
             return False
@@ -162,7 +182,7 @@ class Turn:
         return any(first["id"] != id for first in next_up.choose(kind, 1).rows)
 
     def _breaker(self) -> str:
-        """The state of the least available dependency."""
+        """Return the circuit breaker state of the operation's least available dependency."""
         known = dependencies.registered(self._kind.dependencies)
         found = {each.breaker_state().state for each in known} - {"closed"}
         return "open" if "open" in found else next(iter(found), "closed")
@@ -183,4 +203,4 @@ class Turn:
             if room > 0:
                 broker.try_publish_all(outbox.enqueue_due([self._kind.name], room))
         except (BrokerUnavailable, Error):
-            return  # the dispatcher sends them
+            return  # the dispatcher sends those messages later

@@ -20,9 +20,11 @@ log = logs.get_logger(__name__)
 
 #: Seconds until the mailbox is tried again.
 RETRY_INTERVAL = 15.0
-#: Celery counts these as reading. But ``hello`` revokes tasks; the others write files or are slow.
+#: Commands that Celery counts as read-only, but that Sekali restricts. ``hello`` revokes tasks, and
+#: the others write files or are slow.
 _NOT_ONLY_READING = {"hello", "objgraph", "memdump", "memsample"}
-#: Always allowed, so that Flower can ask for the events of its task list.
+#: The control commands that are always allowed, so that Flower can switch on the events for its
+#: task list.
 _EVENTS = {"enable_events", "disable_events"}
 
 
@@ -44,7 +46,7 @@ class _Mailbox(pidbox.Pidbox):
 
 
 class Control(stock.Control):
-    """The step that replaces Celery's."""
+    """Celery's bootstep for remote control, changed so that its failure stops no work."""
 
     def __init__(self, c: Any, **kwargs: Any) -> None:
         super().__init__(c, **kwargs)
@@ -53,7 +55,10 @@ class Control(stock.Control):
 
 
 def restrict() -> None:
-    """Anyone who can write to the broker can send commands, so most need a setting."""
+    """Disable the commands that change the worker, unless ``SEKALI_WORKER_REMOTE_CONTROL`` is set.
+
+    Anyone who can write to the broker can send commands.
+    """
     inspect_command()(stats)
     control._find_requests_by_id = _find_requests
     if not conf.WORKER_REMOTE_CONTROL:
@@ -63,7 +68,11 @@ def restrict() -> None:
 
 
 def _find_requests(ids: Iterable[str]) -> Iterator[Any]:
-    """Celery keeps one request for each id, so a duplicate message would hide a running attempt."""
+    """Yield the request for each task id, preferring one that is running.
+
+    Celery's own lookup keeps one request for each id, so a duplicate message would hide a running
+    attempt.
+    """
     for id in ids:
         found = running(id) or _with_id(reserved_requests, id)
         if request := found[0] if found else requests.get(id):
@@ -71,12 +80,13 @@ def _find_requests(ids: Iterable[str]) -> Iterator[Any]:
 
 
 def running(id: str) -> list[Any]:
-    """The requests with this id that the pool has begun. Any of them may have the attempt."""
+    """Return the started requests with this task id. Any of them may be making the attempt."""
     return _with_id(active_requests, id)
 
 
 def _with_id(held: Any, id: str) -> list[Any]:
-    # Threads change these weak sets, and only the inner set can be copied in one step.
+    # Copy the weak set's inner set, since only that can be copied atomically while other threads
+    # change it.
     alive = (reference() for reference in held.data.copy())
     return [request for request in alive if request is not None and request.id == id]
 
@@ -86,7 +96,7 @@ def _refuse(_state: Any, **_: Any) -> dict[str, str]:
 
 
 def stats(state: Any, **_: Any) -> dict[str, Any]:
-    """Celery's command, without the broker's options, which may contain passwords."""
+    """Return Celery's ``stats`` without the broker's options, which may contain passwords."""
     numbers: dict[str, Any] = state.consumer.controller.stats()
     if isinstance(numbers.get("broker"), dict):
         numbers["broker"] |= {"transport_options": {}, "alternates": []}

@@ -35,14 +35,19 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: Tasks after which Celery's Django fixup closes the database connection. Its default is one.
+#: The number of tasks after which Celery's Django fixup closes the database connection. By default,
+#: Celery closes it after each task.
 CONNECTION_REUSE = 10_000
-#: In Celery's configuration: ``sekali_worker`` keeps this worker's row in the record of nodes.
+#: A key in Celery's configuration. It is set if the command ``sekali_worker`` already records this
+#: worker as running, so that this module need not.
 IS_LISTED = "sekali_is_listed"
 
 
 class Amqp(AMQP):
-    """Adds the queues of all kinds. RabbitMQ needs the same arguments from every process."""
+    """Adds the queues of all operations to the application's queues.
+
+    RabbitMQ requires every process to declare a queue with the same arguments.
+    """
 
     Connection = Connection
 
@@ -50,49 +55,62 @@ class Amqp(AMQP):
         found, broker = super().Queues(queues, *args, **kwargs), get_broker()
         for queue in (*registry.queues(), HOUSEKEEPING):
             name, arguments = broker.prefix + queue, broker.arguments(queue)
-            # A list needs no declaration, and a full Redis would refuse it.
+            # Don't declare a queue on Redis. A list needs no declaration, and a full Redis would
+            # reject it.
             options = {"queue_arguments": arguments} if arguments else {"no_declare": True}
             found.select_add(Queue(name, routing_key=name, **options))
         return found
 
 
 def prepare_program(app: Celery) -> None:
-    """Called as a worker, beat or Flower starts, before Celery's Django fixup."""
+    """Find the operations and run Sekali's checks, as a worker, beat or Flower starts.
+
+    This runs before Celery's Django fixup.
+    """
     celery_hooks.require(celery_hooks.SEKALI_WORKER, app=app)
     discovery.finish()
     _reuse_connections(app)
     checks.exit_on_error()
-    # The fixup would load all URLs for the other checks, and ignore the result.
+    # Skip Django's other system checks. The fixup would load all URLs for them, and ignore the
+    # result.
     os.environ["CELERY_SKIP_CHECKS"] = "1"
     app.events.dispatcher_cls = "operations.worker.consumer:EventDispatcher"
 
 
 def _reuse_connections(app: Celery) -> None:
-    """In Celery 5.6, the Django fixup of every application acts in this worker."""
+    """Keep Celery's Django fixup from closing the database connection after each task.
+
+    Every application gets the setting, because in Celery 5.6 all their fixups act in this worker.
+    """
     for each in (app, current_app, *_state._get_active_apps()):
         each.conf["CELERY_DB_REUSE_MAX"] = CONNECTION_REUSE
-        # A fixup has read the setting already if the project's tasks were imported.
+        # Make each fixup read the setting again. It has already done so if the project's tasks were
+        # imported.
         for fixup in each._fixups:
             if isinstance(fixup, DjangoFixup):
                 fixup.worker_fixup = None
 
 
 class Setup(bootsteps.Step):
-    """Celery creates all steps before it starts one, and so before the pool forks."""
+    """A bootstep that checks and prepares the worker before the pool forks.
+
+    The work is in the constructor, because Celery creates all steps before it starts any.
+    """
 
     def __init__(self, parent: Any, **options: Any) -> None:
         super().__init__(parent, **options)
         if issubclass(parent.pool_cls, prefork.TaskPool):
             set_pool(int(parent.concurrency or 1))
         elif not getattr(parent.pool_cls, "is_supervised", False):
-            # Only a process can be stopped when an attempt hangs.
+            # Reject any other pool, because an attempt that hangs can be stopped only by killing a
+            # process.
             raise SystemExit(
                 "A Sekali worker needs --pool=prefork. For threads, use sekali_worker --threads."
             )
         if reason := get_broker().unsupported():
             raise SystemExit(reason)
         session.configure("worker")
-        log_refusals(besides=("BROKER_URL",))  # the consumer reports the broker
+        log_refusals(besides=("BROKER_URL",))  # the consumer logs the broker's errors itself
         if not getattr(parent.pool_cls, "is_supervised", False):
             wait_for_migrations()
         with suppress(Error, DatabaseUnavailable), traces.unrecorded(), deadline.unless_busy():
@@ -100,7 +118,8 @@ class Setup(bootsteps.Step):
         connections.close_all()
         _allow_for_size_at_start(parent)
         prepare_attempts(str(parent.hostname))
-        # For ``kind_tasks``, since Celery's command line does not change the setting.
+        # Copy ``--max-tasks-per-child`` to the setting, which ``kind_tasks`` reads. Celery's
+        # command line does not do that.
         parent.app.conf.worker_max_tasks_per_child = parent.max_tasks_per_child
         kind_tasks.remove_other_tasks(parent.app)
         _consume_alias_queues(parent.app.amqp.queues)
@@ -109,7 +128,8 @@ class Setup(bootsteps.Step):
         remote_control.restrict()
         signals.worker_ready.connect(lambda **_: tell_ready(), weak=False)
         signals.task_postrun.connect(_after_task)
-        # Otherwise each child's garbage collector would copy the memory that they share.
+        # Freeze the existing objects before the fork. Otherwise each child's garbage collector
+        # would touch the shared memory, and so copy it.
         gc.freeze()
 
 
@@ -123,22 +143,28 @@ def _list_while_running(worker: Any) -> None:
 
 
 def _allow_for_size_at_start(worker: Any) -> None:
-    """Otherwise a large project would get a new process for every attempt."""
+    """Raise the default ``SEKALI_CHILD_MEMORY`` to at least twice this process's present size.
+
+    Otherwise a large project would exceed the limit from the start, and get a new process for every
+    attempt.
+    """
     if conf.is_given("SEKALI_CHILD_MEMORY"):
         return
     limit = conf.SEKALI_CHILD_MEMORY
     conf.SEKALI_CHILD_MEMORY = max(limit, 2 * psutil.Process().memory_info().rss >> 20)
-    if worker.max_memory_per_child == limit << 10:  # Celery's command line has set none
+    # Keep a different limit from ``--max-memory-per-child``.
+    if worker.max_memory_per_child == limit << 10:
         worker.max_memory_per_child = conf.SEKALI_CHILD_MEMORY << 10
 
 
 def prepare_attempts(node: str) -> None:
-    """For this process or its forks, before Celery's ``worker_process_init``."""
+    """Prepare this process and its forks for attempts. Call it before ``worker_process_init``."""
     set_process_name(node)
-    # An attempt logs its own line, with more fields.
+    # Silence Celery's log lines for each task. An attempt logs its own line, with more fields.
     for name in ("celery.worker.strategy", "celery.app.trace"):
         logging.getLogger(name).setLevel(logging.WARNING)
-    # Celery makes the worker's application the default in each child.
+    # Keep the present application as the default in each child. Celery would make the worker's
+    # application the default.
     set_default = current_app.set_default
     signals.worker_process_init.connect(lambda **_: set_default(), weak=False)
     signals.worker_process_init.connect(lambda **_: stored_log.listen(), weak=False)
@@ -146,7 +172,7 @@ def prepare_attempts(node: str) -> None:
 
 
 def _consume_alias_queues(queues: Queues) -> None:
-    """A worker that was given a kind's queue also takes the messages under its former names."""
+    """Also consume the queues for the former names of each operation that this worker serves."""
     prefix = get_broker().prefix
     for kind in registry.kinds():
         if kind.alias_of and prefix + registry.get(kind.alias_of).queue in queues.consume_from:
@@ -154,11 +180,15 @@ def _consume_alias_queues(queues: Queues) -> None:
 
 
 def _after_task(sender: Task, state: str, retval: object, **_: object) -> None:
-    """Connections are kept, so the next task must not inherit a broken one."""
+    """Clean up after a plain task: close connections that are broken, too old or in a transaction.
+
+    This worker keeps its connections, so the next task would inherit them.
+    """
     if sender.request.is_eager or _is_durable_run(sender):
         return
     if isinstance(retval, BaseException):
-        retval.__traceback__ = None  # a cycle that holds billiard's large copy of the frames
+        # Break a reference cycle, which would keep billiard's large copy of the frames in memory.
+        retval.__traceback__ = None
     if isinstance(sender, kind_tasks.KindTask):
         return
     prefork.flush_streams()
@@ -170,12 +200,12 @@ def _after_task(sender: Task, state: str, retval: object, **_: object) -> None:
 
 
 def _is_durable_run(task: Task) -> bool:
-    """Its attempt is not over yet, and cleans up by itself."""
+    """Return whether this is a ``DurableTask`` inside an attempt, which will clean up itself."""
     return getattr(task, "is_operation", False) and not isinstance(task, kind_tasks.KindTask)
 
 
 def _flush(**_: object) -> None:
-    """A child runs no ``atexit`` functions."""
+    """Flush metrics, traces and logs as a child exits, since it runs no ``atexit`` functions."""
     process_counts.send()
     traces.flush()
     logging_setup.stop_listeners()

@@ -1,7 +1,8 @@
-"""An attempt that shares its process with others, and one that must run alone.
+"""The executors for an attempt that shares its process with others, and for one that runs alone.
 
-When a process with many attempts dies, nobody can tell which one killed it. So that loss makes no
-operation dead (``states.rescue``). The last try of each runs in a process of its own instead.
+When a process with many attempts dies, nobody can tell which attempt killed it. So that loss makes
+no call a dead letter (``states.rescue``). Instead, each call's last attempt runs in a process of
+its own.
 """
 
 import uuid
@@ -37,7 +38,11 @@ class AmongOthers(Executor):
         self._held, self._is_passed_on = ExitStack(), False
 
     def claim(self, which: Any, kind: Kind, *args: Any, **kwargs: Any) -> Claim | None:
-        """An atomic operation stays pending, for any worker, until it has its connection."""
+        """Claim a call, and pass it to the supervisor if it must run alone.
+
+        For an atomic operation, a database connection is reserved first. The call stays pending
+        during that wait, so another worker can take it.
+        """
         with ExitStack() as held:
             if kind.atomic:
                 reserve = partial(
@@ -65,7 +70,8 @@ class AmongOthers(Executor):
             return super().attempt(claim)
 
     def settle(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
-        if self.session.is_cut_off and claim.ended is None:  # the watchdog stores the ending
+        # The watchdog has given this attempt up, and stores the outcome itself.
+        if self.session.is_cut_off and claim.ended is None:
             raise ClaimLost(claim.id)
         return super().settle(claim, ending)
 
@@ -74,14 +80,16 @@ class AmongOthers(Executor):
 
 
 class Alone(Executor):
-    """Continues the claim that a process with threads has passed on."""
+    """Runs one call in its own process, after a process with threads has claimed the call."""
 
     def __init__(self, process: str, row: ClaimedRow) -> None:
         super().__init__(process, Session())
         self._row = row
 
     def claim(self, which: Any, kind: Kind, sent_at: datetime | None) -> Claim | None:  # noqa: ARG002
-        soft_time_limit.reset()  # the supervisor's timer has run since the worker started
+        # Restart the timer. This fork has inherited the supervisor's, which has run since the
+        # worker started.
+        soft_time_limit.reset()
         row = persistently(lambda: rescue.take_over(self._row, self.claimed_by))
         return None if row is None else claim_for(row, kind, self.session)
 

@@ -1,8 +1,8 @@
-"""Django's connection object for a thread that shares a pool with others.
+"""Django's connection object for a thread that shares a pool of connections with others.
 
 The thread borrows a connection when Django needs one, and returns it as soon as no cursor and no
-transaction is open, unless the session has state. Django's own pool would lend it until the end of
-the attempt.
+transaction is open. It keeps a connection on which it has left state, such as a changed setting.
+Django's own pool would lend the connection until the end of the attempt.
 """
 
 import re
@@ -25,12 +25,13 @@ from operations.attempts import session, session_changes, soft_time_limit, tenan
 from operations.database.swapping import make_default
 from operations.worker.threads.connection_pool import Checkout, Pool, Use
 
-#: On a connection that was just borrowed, these would return the value of another attempt.
+#: Matches ``lastval()`` and ``currval()``. On a connection that was just borrowed, they would
+#: return the value of another attempt.
 _READS_SESSION = re.compile(r"\b(?:lastval|currval)\s*\(", re.IGNORECASE)
 
 
 def join(pool: Pool) -> None:
-    """From now on the calling thread borrows its connection to the default database."""
+    """Make the calling thread borrow its connections to the default database from this pool."""
     settings = connections.settings[DEFAULT_DB_ALIAS]
     db = _borrower_class(settings["ENGINE"])(settings, DEFAULT_DB_ALIAS)
     db.lender, db.thread, db.autocommit = pool, threading.get_ident(), True
@@ -43,20 +44,21 @@ def _borrower_class(engine: str) -> Any:
 
 
 class Borrower(DatabaseWrapper):
-    """Django's connection object of one thread. It comes before the project's own backend."""
+    """One thread's Django connection object. It is mixed in ahead of the project's own backend."""
 
     lender: Pool
     thread: int
     checkout: Checkout | None = None
     #: The statements come from a handler, not from Sekali.
     for_handler = False
-    #: Inside :meth:`briefly`.
+    #: Whether the thread is inside :meth:`briefly`.
     is_brief = False
-    #: The handler's queries have the project's time-outs, and not the worker's.
+    #: Whether the handler's queries have the project's timeouts, and not the worker's.
     is_lifted = False
-    #: Raises if the attempt may not have another connection.
+    #: A function that is called after each borrowing, and raises if the attempt may make no more
+    #: queries.
     guard: Callable[[], None] | None = None
-    #: Between :meth:`reserve` and :meth:`give_back`.
+    #: Whether the connection is reserved, which lasts from :meth:`reserve` until :meth:`give_back`.
     _is_reserved = False
     _holds = 0
     _has_wrappers = False
@@ -68,7 +70,8 @@ class Borrower(DatabaseWrapper):
         self.for_handler, self.is_brief = False, True
         self._holds += 1
         try:
-            # Without time-outs it may wait long for a row, like any query of the handler.
+            # Without the worker's timeouts, the statement may wait long for a row. It then counts
+            # as a handler's query, and leaves Sekali's own connection free.
             self._borrow(Use.QUERY if self.is_lifted else Use.OWN)
             yield
         finally:
@@ -79,7 +82,8 @@ class Borrower(DatabaseWrapper):
     def reserve(self, kind: object = None) -> None:
         """Wait for the connection of an atomic operation, and keep it until :meth:`give_back`.
 
-        :param kind: from which the operation is pulled, unless a message names it
+        :param kind: identifies the operation if any of its calls will do; None if a message names
+            the call
         :raises NotAdmitted: this thread should not wait any longer
         """
         self._borrow(Use.ADMISSION, kind)
@@ -92,7 +96,7 @@ class Borrower(DatabaseWrapper):
             session_changes.of(self.connection).is_used = True
 
     def _wait_for_checkout(self, use: Use, kind: object) -> None:
-        if self._is_reserved:  # it has lost the connection with which it was admitted
+        if self._is_reserved:  # the reserved connection was lost, and needs a replacement
             use = Use.TRANSACTION
         with soft_time_limit.postponed(), soft_time_limit.timer().stopped():
             with self.wrap_database_errors:
@@ -100,7 +104,7 @@ class Borrower(DatabaseWrapper):
             self.connection, self.autocommit = checkout.raw, True
             self.closed_in_transaction = self.needs_rollback = self.errors_occurred = False
             try:
-                if self.guard is not None:  # only now, since it may change during the wait
+                if self.guard is not None:  # check after the wait, since the attempt may have ended
                     self.guard()
             except BaseException:
                 self.give_back()
@@ -120,7 +124,8 @@ class Borrower(DatabaseWrapper):
         while checkout.abandoned:
             with suppress(psycopg.Error):
                 checkout.abandoned.pop().close()
-        # The handler may have begun a transaction by its own SQL.
+        # Keep the connection if the handler has begun a transaction in raw SQL, which Django
+        # doesn't know of.
         has_begun = checkout.raw.pgconn.transaction_status in session.IN_TRANSACTION
         if not has_begun and all(cursor.closed for cursor in checkout.cursors):
             self.give_back()
@@ -133,7 +138,8 @@ class Borrower(DatabaseWrapper):
             checkout, self.checkout = self.checkout, None
             self.connection, self.autocommit = None, True
             if checkout is not None:
-                # An open cursor on the server would be closed later, in another's transaction.
+                # Don't reuse a connection with an open server-side cursor. That cursor would be
+                # closed later, inside another thread's transaction.
                 has_cursor = any(
                     hasattr(each, "name") and not each.closed for each in checkout.cursors
                 )
@@ -141,7 +147,10 @@ class Borrower(DatabaseWrapper):
                 self.lender.take_back(checkout)
 
     def note(self, sql: object) -> None:
-        """A cursor is about to run this statement."""
+        """Note that the handler is about to run this statement on the borrowed connection.
+
+        :raises TransactionManagementError: the first statement calls ``lastval()`` or ``currval()``
+        """
         if (checkout := self.checkout) is None or checkout.is_used or not self.for_handler:
             return
         text = session_changes.text_of(sql, checkout.raw)
@@ -154,7 +163,10 @@ class Borrower(DatabaseWrapper):
 
     @contextmanager
     def handling(self, guard: Callable[[], None] | None = None) -> Iterator[None]:
-        """Surrounds code of the project. Whatever it leaves open ends with the block."""
+        """Run the project's code in this block.
+
+        Afterwards, end any open transaction and return the connection.
+        """
         self.for_handler, self.guard = True, guard
         if self.connection is not None:
             session_changes.of(self.connection).is_used = True
@@ -170,22 +182,30 @@ class Borrower(DatabaseWrapper):
     # --- Django's methods -------------------------------------------------------------
 
     def copy(self, alias: str | None = None) -> Any:
-        """A connection of its own, outside the pool."""
+        """Return an ordinary Django connection with the same settings, outside the pool."""
         return type(self).__bases__[1](deepcopy(self.settings_dict), alias or self.alias)
 
     def connect(self) -> None:
-        """Whoever asks for the connection itself may keep a reference to it."""
+        """Borrow a connection. If a handler has asked for it, keep it until the attempt ends.
+
+        A handler that connects explicitly may hold a reference to the raw connection.
+        """
         self.in_atomic_block = False
         self._borrow(Use.TRANSACTION if self.for_handler else Use.OWN)
         if self.checkout is not None and self.for_handler:
             self.checkout.is_kept = True
 
     def _close(self) -> None:
-        """Inside a transaction, Django expects to keep a closed connection until the end."""
+        """Have the pool close the borrowed connection.
+
+        Inside ``atomic()``, the transaction's state stays, because Django expects to keep a closed
+        connection until the block ends.
+        """
         with soft_time_limit.postponed():
             checkout, self.checkout = self.checkout, None
             if checkout is not None:
-                # As in a process of its own, this ends the session with its locks and cursors.
+                # Really close the connection, as without threads, so that its locks and cursors are
+                # released.
                 checkout.is_spoilt = True
                 self.lender.take_back(checkout)
             if not self.in_atomic_block:
@@ -209,7 +229,9 @@ class Borrower(DatabaseWrapper):
         return self.autocommit or (self.connection is None and not self.in_atomic_block)
 
     def set_autocommit(self, autocommit: bool, *args: Any, **kwargs: Any) -> None:
-        self._holds += 1  # this runs the ``on_commit`` hooks, which must not queue again
+        # Keep the connection while Django runs the ``on_commit`` callbacks here, so that they don't
+        # wait for another.
+        self._holds += 1
         try:
             self._borrow(Use.TRANSACTION if self.for_handler else Use.OWN)
             super().set_autocommit(autocommit, *args, **kwargs)
@@ -246,8 +268,9 @@ class _Cursor(CursorWrapper):
             finally:
                 self.db.return_if_idle()
         elif self._checkout is not None and hasattr(self.cursor, "name"):
-            # The garbage collector closes an abandoned iterator in any thread, even the watchdog.
-            # That thread must not wait for this attempt's connection.
+            # Leave the server-side cursor for its own thread to close. The garbage collector closes
+            # an abandoned iterator in any thread, even the watchdog, which must not wait for this
+            # attempt's connection.
             self._checkout.abandoned.append(self.cursor)
         else:
             self.cursor.close()

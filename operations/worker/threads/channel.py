@@ -1,4 +1,4 @@
-"""What a process tells its supervisor."""
+"""What a process of ``sekali_worker --threads`` tells its supervisor, through a pipe."""
 
 import enum
 import os
@@ -9,13 +9,13 @@ from operations.states.claimed_row import ClaimedRow
 
 
 class News(enum.Enum):
-    #: Its threads still get their turns.
+    #: The process is not frozen: its threads still get to run.
     ALIVE = enum.auto()
-    #: It takes messages.
+    #: The process has begun to take messages.
     READY = enum.auto()
-    #: It should be replaced, but takes messages until the supervisor stops it.
+    #: The process should be replaced, but takes messages until the supervisor stops it.
     WORN = enum.auto()
-    #: It takes no more, and ends when its attempts have ended.
+    #: The process takes no more messages, and exits when its attempts have ended.
     RETIRING = enum.auto()
 
 
@@ -24,11 +24,9 @@ class Channel:
         self._pipe, self._lock = pipe, threading.Lock()
 
     def tell(self, news: News | ClaimedRow) -> None:
-        """
-        :param news: a claim asks for a process in which its attempt runs alone
-        """
+        """Send news to the supervisor, or a claimed call that must run in a process of its own."""
         try:
             with self._lock:
                 self._pipe.send(news)
-        except OSError:  # nobody would replace or stop this process any more
+        except OSError:  # the supervisor is gone, so nobody would replace or stop this process
             os._exit(1)

@@ -1,10 +1,13 @@
 """The database connections that the threads of one process share.
 
-Handlers may hold all connections but one, which is left for Sekali's own short statements.
+Handlers may hold all connections but one, which is left for Sekali's own short statements. A thread
+first waits for a *place*, the right to one connection. An *admission* is that wait for an atomic
+operation whose call is not claimed yet.
 
-That size is no hard limit for an attempt that has begun. It may hold a lock, such as logging's, for
-which the holders of all connections wait. So when no connection has come back for a moment, the
-pool opens one more, and closes it later. Psycopg's pool can do neither.
+The pool's size is no hard limit for an attempt that has begun. Such an attempt may hold a lock,
+such as logging's, for which the holders of all connections wait. So when no connection has come
+back for a moment, the pool opens an additional one, and closes it later. Psycopg's pool can do
+neither.
 """
 
 import enum
@@ -42,36 +45,43 @@ CONNECT_PATIENCE = 10.0
 TICK = 0.1
 #: Seconds for which an additional connection may serve single queries without another wait.
 LINGER = 10.0
-#: Seconds after which an unused connection is closed: an additional one, and any but the last.
+#: Seconds after which an unused connection is closed: ``SURPLUS_IDLE`` beyond the pool's size, and
+#: otherwise ``MAX_IDLE``. The last connection stays open.
 SURPLUS_IDLE, MAX_IDLE = 1.0, 60.0
-#: Ticks without an admission, after which only one thread keeps waiting for each kind.
+#: After this many ticks without an admission, only one thread keeps waiting for each operation.
 CROWD_PATIENCE = 10
 #: Ticks for which a queue must stall before it gets the first additional connection.
 STALL_PATIENCE = 2
-#: It waits so many times as long if the cause seems to be a slow server.
+#: The factor by which a stalled queue waits longer for an additional connection, if the cause seems
+#: to be a slow server.
 SLOW_SERVER_FACTOR = 10
 
 
 class Use(enum.Enum):
-    """Threads wait in one queue for each of these, and the queues take turns."""
+    """What a thread needs a connection for. Each use has a queue, and the queues take turns."""
 
     #: One of Sekali's statements.
     OWN = enum.auto()
-    #: A handler's query outside a transaction. It needs no other thread in order to end.
+    #: A handler's query outside a transaction. Such a query ends without waiting for another
+    #: thread.
     QUERY = enum.auto()
     TRANSACTION = enum.auto()
-    #: An atomic operation that is not claimed yet. It can wait, so it gets no additional one.
+    #: A call of an atomic operation that is not claimed yet. It can wait, so it gets no additional
+    #: connection.
     ADMISSION = enum.auto()
 
 
 class NotAdmitted(Exception):
-    """The process is stopping, or another thread already waits to pull from the same kind."""
+    """The thread gets no connection for a new attempt.
+
+    Either the process is stopping, or another thread already waits to run the same operation.
+    """
 
 
 @dataclass(eq=False)
 class _Waiter:
     attempt_began: float
-    #: The kind from which it wants to pull, if any operation of it will do.
+    #: Identifies the operation that the thread wants to run, if any of its calls will do.
     kind: object = None
     #: The thread reads True when it has a place, and False if it will get none.
     answer: SimpleQueue[bool] = field(default_factory=SimpleQueue)
@@ -81,10 +91,11 @@ class _Waiter:
 class _Queue:
     waiting: deque[_Waiter] = field(default_factory=deque)
     lent: int = 0
-    #: So many may be lent although the pool is exhausted, until ``allowed_until``.
+    #: Until ``allowed_until``, this queue may have this many connections even if the pool is
+    #: exhausted.
     allowed: int = 0
     allowed_until: float = 0
-    #: For how many ticks its threads have waited while no connection came back for them.
+    #: For how many ticks this queue's threads have waited while no connection came back for them.
     stalled: int = 0
 
     def tick(self) -> None:
@@ -114,13 +125,14 @@ class Checkout:
 
     raw: Connection
     queue: _Queue
-    #: Attributes of psycopg's connection, which no reset of the session restores.
+    #: The attributes of psycopg's connection when it was lent. A reset in SQL doesn't restore them,
+    #: so the connection is closed if they have changed.
     options: tuple[Any, ...]
-    #: It has run a statement of the handler.
+    #: Whether the connection has run a statement of the handler.
     is_used: bool = False
     #: The handler has asked for the connection itself, and keeps it until the attempt ends.
     is_kept: bool = False
-    #: Nobody else gets it, for example because it had an error.
+    #: Whether the connection must be closed instead of reused, for example because it had an error.
     is_spoilt: bool = False
     cursors: WeakSet[Any] = field(default_factory=WeakSet)
     #: Cursors on the server that another thread has found unused, for the borrower to close.
@@ -132,13 +144,15 @@ def _options(raw: Connection) -> tuple[Any, ...]:
 
 
 class Pool:
-    """
-    :param is_stopping: whether the process should begin no more attempts
+    """Lends database connections to the threads of one process.
+
+    :param is_stopping: returns whether the process should begin no more attempts
     """
 
     def __init__(self, size: int, is_stopping: Callable[[], bool]) -> None:
         self._size, self._is_stopping = size, is_stopping
-        #: What the project's ``connection_created`` receivers install.
+        #: The execute wrappers that the project's ``connection_created`` receivers install. Each
+        #: thread copies them.
         self.execute_wrappers: list[Any] = []
         self._start()
 
@@ -148,18 +162,18 @@ class Pool:
         self._queues = {use: _Queue() for use in Use}
         self._own, self._admission = self._queues[Use.OWN], self._queues[Use.ADMISSION]
         self._turns = deque(self._queues.values())
-        #: The places that threads have got. Some of these threads may still be connecting.
+        #: How many places are taken. Some of the threads that have one may still be connecting.
         self._lent = 0
         self._checkouts: set[Checkout] = set()
-        #: Each with the time of its return, the oldest first.
+        #: The unused connections, each with the time of its return, the oldest first.
         self._idle: list[tuple[Connection, float]] = []
         threading.Thread(target=self._tend, name="connection-pool", daemon=True).start()
 
     def lend(self, use: Use, *, lifted: bool = False, kind: object = None) -> Checkout:
-        """Wait for a connection.
+        """Wait for a connection, and lend it to the calling thread.
 
-        :param lifted: its queries have the project's time-outs, and not the worker's
-        :raises NotAdmitted: only for an admission
+        :param lifted: the connection gets the project's timeouts, and not the worker's
+        :raises NotAdmitted: only for ``Use.ADMISSION``
         """
         if self._pid != os.getpid():
             forks.leave_to_parent(self._idle, self._checkouts)
@@ -182,7 +196,7 @@ class Pool:
 
     def take_back(self, checkout: Checkout) -> None:
         if self._pid != os.getpid() or checkout.queue not in self._queues.values():
-            return  # a fork has inherited it
+            return  # this is a fork, and the connection belongs to the parent
         raw = checkout.raw
         try:
             is_idle = raw.pgconn.transaction_status == TransactionStatus.IDLE
@@ -194,20 +208,21 @@ class Pool:
             raw.close()
         finally:
             with self._lock:
-                if checkout in self._checkouts:  # and not written off
+                if checkout in self._checkouts:  # otherwise write_off() has freed its place
                     self._checkouts.remove(checkout)
                     if not raw.closed:
                         self._idle.append((raw, time.monotonic()))
                     self._free_place(checkout.queue)
 
     def write_off(self, checkout: Checkout) -> None:
-        """End the session of a thread that is stuck, and let the others have a new one."""
+        """Disconnect a stuck thread from the database, and free its place for the others."""
         with self._lock:
             if checkout not in self._checkouts:
                 return
             self._checkouts.remove(checkout)
             checkout.is_spoilt = True
-            # The thread may be inside libpq, so the connection's memory must stay.
+            # Shut down the socket instead of closing the connection. The thread may be inside
+            # libpq, so the connection's memory must stay.
             with suppress(psycopg.Error, OSError):  # noqa: SIM117
                 with socket.socket(fileno=os.dup(checkout.raw.fileno())) as connection:
                     connection.shutdown(socket.SHUT_RDWR)
@@ -262,16 +277,21 @@ class Pool:
                 threading.Thread(target=self._report, daemon=True).start()
 
     def _relieve_a_stalled_queue(self) -> bool:
-        """Break what may be a deadlock with one more connection. Return whether there was one."""
+        """Allow one more connection if a queue has stalled, and return whether one has.
+
+        The stall may be a deadlock, which the additional connection breaks.
+        """
         for queue in self._queues.values():
             queue.tick()
         patience = self._patience()
-        # A single statement always ends, so all threads that wait for one can share the connection.
+        # For single statements, allow one more connection for the whole queue. A statement always
+        # ends, so the waiting threads can use that connection one after another.
         for queue in (self._own, self._queues[Use.QUERY]):
             if queue.stalled >= patience:
                 queue.allow_one_more()
                 return True
-        # A transaction keeps it, and then waits for the same lock, unless its thread holds that.
+        # For transactions, give the connection to the thread that probably holds the lock. Any
+        # other thread would keep the connection, and then wait for that lock too.
         queue = self._queues[Use.TRANSACTION]
         if queue.stalled >= patience:
             self._give_place(queue, queue.likely_lock_holder())
@@ -279,9 +299,10 @@ class Pool:
         return False
 
     def _patience(self) -> int:
-        """For how many ticks a queue may stall. Each additional connection adds one."""
+        """Return for how many ticks a queue may stall. Each additional connection adds a tick."""
         ticks = STALL_PATIENCE + max(self._lent - self._size, 0)
-        # Threads in a query wait for no lock of Python, and more of them would slow the server.
+        # Wait longer if every connection is running a query. Their threads are then not blocked by
+        # a Python lock, and more queries would slow the server further.
         are_all_in_queries = all(
             checkout.raw.pgconn.transaction_status == TransactionStatus.ACTIVE
             for checkout in self._checkouts.copy()
@@ -289,7 +310,11 @@ class Pool:
         return ticks * SLOW_SERVER_FACTOR if are_all_in_queries else ticks
 
     def _send_spare_threads_away(self) -> None:
-        """Wake-ups keep coming for what stays pending. They would take all threads from others."""
+        """If admissions have stalled, let only one thread keep waiting for each operation.
+
+        Messages keep coming for calls that stay pending, and would take all threads away from other
+        operations.
+        """
         if self._admission.stalled >= CROWD_PATIENCE:
             kinds = set()
             for waiter in list(self._admission.waiting):
@@ -327,7 +352,11 @@ class Pool:
                 return raw
 
     def _take_idle(self, lifted: bool) -> Connection | None:
-        """The newest connection, so that others can be closed. Equal time-outs save a query."""
+        """Remove and return a live unused connection, or None.
+
+        A connection that already has the right timeouts is preferred, which saves a query. Among
+        those the newest is taken, so that older ones stay unused and can be closed.
+        """
         while True:
             with self._lock:
                 if not self._idle:
@@ -340,11 +369,12 @@ class Pool:
             raw.close()
 
     def _open(self) -> Connection:
-        """Django opens it, so that the project's backend and receivers prepare it as any other.
+        """Open a connection through Django, so that the project's backend and receivers prepare it.
 
-        Not in another thread, where a receiver's log line might wait for the lock of this one.
+        That happens on the calling thread if possible. On another thread, a receiver's log line
+        might wait for a lock that the calling thread holds.
         """
-        if has_event_loop():  # where Django refuses to connect
+        if has_event_loop():  # Django doesn't allow connecting in an event loop
             with ThreadPoolExecutor(1) as helper:
                 return helper.submit(self._open).result()
         db = connections.create_connection(DEFAULT_DB_ALIAS)

@@ -1,4 +1,4 @@
-"""The session of an attempt on a thread."""
+"""The database access of an attempt on ``sekali_worker --threads``."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -16,7 +16,7 @@ from operations.worker.threads.connection_pool import Use
 
 
 class PooledSession(Session):
-    """The session of an attempt whose thread borrows its connections."""
+    """The :class:`Session` of an attempt whose thread borrows its connections from a pool."""
 
     db: Borrower
 
@@ -37,7 +37,10 @@ class PooledSession(Session):
         super().check_state()
 
     def clean_up(self) -> None:
-        """A connection to another database would stay open in each of the threads."""
+        """Return the borrowed connection, and close the connections to other databases.
+
+        Otherwise each thread would keep its own connection to those open.
+        """
         self.db.give_back()
         for db in connections.all(initialized_only=True):
             db.queries_log.clear()
@@ -51,7 +54,8 @@ class PooledSession(Session):
     def execute(self, sql: str, parameters: Any = None) -> psycopg.Cursor[Any]:
         if self.db.connection is not None:
             return super().execute(sql, parameters)
-        # Not through Django's object: an ``async`` handler calls this from another thread.
+        # Borrow directly from the pool. Django's connection object belongs to one thread, and an
+        # ``async`` handler calls this from another.
         with soft_time_limit.postponed(), self.db.wrap_database_errors, deadline.unless_busy():
             checkout = self.db.lender.lend(Use.OWN)
             try:
@@ -60,7 +64,10 @@ class PooledSession(Session):
                 self.db.lender.take_back(checkout)
 
     def cut_off(self, refusal: Callable[[], BaseException]) -> None:
-        """From another thread: roll back what the handler has begun, and refuse it any query."""
+        """Disconnect the attempt from another thread, which rolls back its open transaction.
+
+        :param refusal: returns the exception that the handler's further queries raise
+        """
         self._cut_off = refusal
         if (checkout := self.db.checkout) is not None:
             self.db.lender.write_off(checkout)

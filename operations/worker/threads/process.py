@@ -1,4 +1,7 @@
-"""The two kinds of process under the supervisor, with every hook into Celery's thread pool."""
+"""The processes that the supervisor forks, with every override of Celery's thread pool.
+
+:func:`run_threads` makes many attempts at a time, and :func:`run_alone` makes a single one.
+"""
 
 import faulthandler
 import os
@@ -38,7 +41,8 @@ log = logs.get_logger(__name__)
 
 
 class TaskPool(thread.TaskPool):
-    #: Celery keeps this in a global, which threads would restore for each other.
+    #: Always allow ``get()`` inside a task. Celery keeps this flag in a global, so threads that
+    #: changed and restored it would disturb each other.
     task_join_will_block = False
     is_supervised = True
     connections: Pool
@@ -49,7 +53,9 @@ class TaskPool(thread.TaskPool):
         self.executor = ThreadPoolExecutor(self.limit, "attempt", join, (self.connections,))
 
     def register_with_event_loop(self, loop: Any) -> None:
-        if kombu.VERSION < (5, 7):  # its loop sleeps on while acknowledgements wait
+        # Wake the event loop often, because an older kombu keeps sleeping while acknowledgements
+        # wait.
+        if kombu.VERSION < (5, 7):
             loop.call_repeatedly(0.02, lambda: None)
 
     def on_apply(self, target: Callable[..., Any], *args: Any, **options: Any) -> Any:
@@ -69,20 +75,30 @@ class TaskPool(thread.TaskPool):
         self.watchdog.terminate(id)
 
     def terminate_job(self, *_: object) -> None:
-        """Celery names a process. Its request calls :meth:`terminate_task` too."""
+        """Do nothing, since Celery names only a process.
+
+        The request calls :meth:`terminate_task` too.
+        """
 
     def on_stop(self) -> None:
-        """Wait for the running tasks, except those that are stuck. The supervisor bounds it."""
+        """Wait for the running tasks, except those that are stuck.
+
+        The supervisor limits the wait.
+        """
         self.executor.shutdown(wait=False, cancel_futures=True)
         while True:
-            time.sleep(0.05)  # a thread may have taken a task, and not have noted it yet
+            # Sleep first, because a thread may have taken a task and not be in ``_busy`` yet.
+            time.sleep(0.05)
             if self._busy.copy() <= self.watchdog.given_up:
                 return
 
 
 class Worker(stock.Worker):
     def install_platform_tweaks(self, worker: Any) -> None:
-        """Any other way of stopping is the supervisor's."""
+        """Install only Celery's handlers for SIGTERM and for printing stack traces.
+
+        The supervisor handles every other way of stopping.
+        """
         stock.install_worker_term_handler(worker)
         stock.install_cry_handler()
 
@@ -90,9 +106,9 @@ class Worker(stock.Worker):
 def run_threads(
     name: str, channel: Channel, *, threads: int, connections: int, **options: Any
 ) -> None:
-    """Run a Celery worker.
+    """Run a Celery worker with a thread pool in this process.
 
-    :param name: how claims name this process
+    :param name: the name under which this process claims calls
     """
     with _own_process():
         _allow_a_socket_for_each_thread()
@@ -107,7 +123,7 @@ def run_threads(
         )
         signals.worker_ready.connect(lambda **_: channel.tell(News.READY), weak=False)
         worker.start()
-        if watchdog.given_up:  # it may be waiting for a program
+        if watchdog.given_up:  # kill any subprocess that a stuck thread may be waiting for
             prefork.kill(prefork.descendants(os.getpid()))
         if worker.exitcode:
             raise SystemExit(worker.exitcode)
@@ -124,7 +140,10 @@ def run_alone(name: str, row: ClaimedRow, node: str) -> None:
 
 
 def _plain_task(name: str, db: Borrower) -> AbstractContextManager[None]:
-    """With ``make_app()``: a task of the project that is no operation, and so has no watchdog."""
+    """Return the context for a plain Celery task, which a project with ``make_app()`` may have.
+
+    The watchdog enforces no time limit for such a task, so a warning is logged once.
+    """
     _warn_once(name)
     return db.handling()
 
@@ -141,14 +160,15 @@ def _stop() -> None:
 @contextmanager
 def _own_process() -> Iterator[None]:
     platforms.set_pdeathsig("SIGKILL")
-    # Terminals and service managers signal every process. Programs would inherit SIG_IGN.
+    # Leave these signals to the supervisor, since terminals and service managers send them to every
+    # process. Don't use SIG_IGN, which subprocesses would inherit.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(number, lambda *_: None)
     prefork.detach_forks()
     soft_time_limit.watch_queries()
     with suppress(AttributeError, OSError, RuntimeError, ValueError):  # stderr may be no file
         faulthandler.enable(all_threads=False)  # shows which handler has crashed the process
-    # Readiness is the supervisor's to report.
+    # Keep this process from notifying systemd, because the supervisor reports readiness.
     os.environ.pop("NOTIFY_SOCKET", None)
     code = 1
     try:
@@ -161,11 +181,14 @@ def _own_process() -> Iterator[None]:
     finally:
         signals.worker_process_shutdown.send(sender=None, pid=os.getpid(), exitcode=code)
         prefork.flush_streams()
-        os._exit(code)  # Python would wait for a stuck thread
+        os._exit(code)  # a normal exit would wait for a stuck thread
 
 
 def _allow_a_socket_for_each_thread() -> None:
-    """The usual limit of 1,024 open files is only for programs that use select()."""
+    """Raise the limit of open files, up to 65,536.
+
+    The usual limit of 1,024 exists only for programs that use select().
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 65_536)), hard))

@@ -1,4 +1,4 @@
-"""The processes that an attempt on a thread has started, so that its time limits end them too.
+"""Tracks the subprocesses of an attempt on a thread, so that its time limits can end them too.
 
 Linux knows which thread has started a process, by whatever means. But a coroutine starts its
 processes on threads that all attempts share, so those are noted in the attempt's context.
@@ -20,7 +20,8 @@ import psutil
 
 from operations.worker import prefork
 
-#: The first attempt that needs one of these starts it for the whole process.
+#: Helper processes that belong to no attempt. The first attempt that needs one starts it for the
+#: whole worker process.
 _SHARED = ("multiprocessing.forkserver", "multiprocessing.resource_tracker")
 
 
@@ -30,7 +31,10 @@ class Programs:
         self.noted: list[psutil.Process] = []
 
     def running(self) -> list[psutil.Process]:
-        """With their descendants. Once the attempt has ended, this includes those of the next."""
+        """Return the attempt's running subprocesses, with their descendants.
+
+        Once the attempt has ended, the result includes those of the thread's next attempt.
+        """
         own = [each for each in {*self.noted, *self._of_thread()} if each.is_running()]
         return [*own, *(each for process in own for each in prefork.descendants(process.pid))]
 
@@ -44,7 +48,11 @@ class Programs:
                         yield process
 
     def _is_recent(self, pid: str) -> bool:
-        """In the kernel's ticks since the boot. Psutil's times may be wrong by a second."""
+        """Return whether the process was started after the attempt began.
+
+        This compares the kernel's ticks since boot, because psutil's times may be wrong by a
+        second.
+        """
         started = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
         began = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic() + self._began
         return started >= int(began * os.sysconf("SC_CLK_TCK"))
@@ -54,12 +62,16 @@ _current: ContextVar[Programs | None] = ContextVar("programs", default=None)
 
 
 def install() -> None:
-    """asyncio starts its processes with ``Popen`` as well."""
+    """Patch ``Popen`` and ``multiprocessing`` to note each new process for the current attempt.
+
+    That covers asyncio, which uses ``Popen`` as well.
+    """
     popen, lock = subprocess.Popen.__init__, threading.RLock()
 
     @wraps(popen)
     def without_forks(*args: Any, **kwargs: Any) -> None:
-        # A neighbour's fork would inherit the pipes, and this attempt would wait for its end.
+        # Keep other threads from forking meanwhile. Such a fork would inherit the new pipes, and
+        # this attempt would have to wait until that fork exits.
         with lock:
             popen(*args, **kwargs)
 

@@ -1,7 +1,10 @@
-"""Forks the processes of a worker with threads, replaces them, and takes back their operations.
+"""Forks the processes of a worker with threads, replaces them, and recovers their calls.
 
-Celery's thread pool has no process above it, so this one does what Celery's main process does for
-a prefork pool. It runs no handler, and so can fork safely.
+Celery's thread pool has no parent process, so the supervisor does what Celery's main process does
+for a prefork pool. The supervisor runs no handler, and so can fork safely.
+
+A process is *worn* if it uses too much memory or has a stuck thread. It then *retires*: it takes no
+more messages, and exits after its running attempts.
 """
 
 import gc
@@ -48,26 +51,29 @@ from sekali.conf import conf
 log = logs.get_logger(__name__)
 
 INTERVAL = 0.1
-#: For each process that takes messages: how many may retire, and run one attempt, beside it. A
-#: further worn process goes on taking messages until one of those has ended.
+#: For each regular process, at most ``MOST_RETIRING`` others may be retiring, and ``MOST_ALONE``
+#: may each run a single attempt. A further worn process goes on taking messages until a retiring
+#: one has exited.
 MOST_RETIRING, MOST_ALONE = 2, 4
-#: Seconds between two starts in one place, so that a process that fails at once takes no core.
+#: The least seconds between the start of a process and that of its replacement, so that a process
+#: which fails at once doesn't keep a CPU busy.
 RESTART_PAUSE = 1.0
 
 
 @dataclass(eq=False)
 class Child:
     process: BaseProcess
-    #: How its claims name it.
+    #: The name under which the process claims calls.
     name: str
     pipe: Connection | None
-    #: The number in its node's name; None if it runs one attempt.
+    #: The number in the process's worker name, as in ``celery-1@host``; None if it runs a single
+    #: attempt.
     place: int | None
     is_worn: bool = False
     is_retiring: bool = False
-    #: It has exited, and stays listed until its claims are recovered.
+    #: Whether the process has exited. It stays listed until its calls are recovered.
     has_exited: bool = False
-    #: Seconds since it said anything; None before the first time.
+    #: Seconds since the process last sent news; None before its first news.
     silence: float | None = None
     soft_deadline: float = math.inf
     deadline: float = math.inf
@@ -84,13 +90,14 @@ class Child:
 
     @property
     def has_started(self) -> bool:
-        """Only then does it handle SIGTERM."""
+        """Whether the process has sent any news. Only then does it handle SIGTERM."""
         return self.silence is not None
 
 
 class Supervisor:
-    """
-    :param options: for each process; see :func:`process.run_threads`
+    """The parent of the processes of ``sekali_worker --threads``.
+
+    :param options: are passed to :func:`process.run_threads` in each process
     """
 
     def __init__(self, node: str, processes: int, **options: Any) -> None:
@@ -107,7 +114,8 @@ class Supervisor:
         set_pool(self._processes, self._options["threads"])
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
             signal.signal(number, self._on_signal)
-        signal.signal(SIG_SOFT_TIMEOUT, lambda *_: None)  # until a fork has set its own handler
+        # Forks inherit this handler, so they ignore the signal until they have set their own.
+        signal.signal(SIG_SOFT_TIMEOUT, lambda *_: None)
         while self._deadline == math.inf or (
             self._children and time.monotonic() < self._deadline + RECOVERY_PATIENCE
         ):
@@ -115,14 +123,15 @@ class Supervisor:
             if self._deadline == math.inf:
                 self._fill_places()
             self._listen()
-            # If this process has stood still, the others may have too.
+            # Count at most one second towards a child's silence. If the supervisor has stood still,
+            # its children may have too.
             passed = min(time.monotonic() - began, 1)
             for child in list(self._children):
                 self._look_after(child, passed)
         return not self._has_failed
 
     def _on_signal(self, number: int, _: object) -> None:
-        """As with Celery, SIGQUIT and a second Ctrl-C do not wait for running attempts."""
+        """Begin the shutdown. As with Celery, SIGQUIT and a second Ctrl-C skip the grace period."""
         is_cold = number == signal.SIGQUIT or (number == signal.SIGINT and self._is_stopping)
         self._stop(0 if is_cold else conf.SEKALI_SHUTDOWN_GRACE)
 
@@ -159,7 +168,7 @@ class Supervisor:
             target(name_of(os.getpid()))
 
         connections.close_all()
-        gc.freeze()  # keeps the memory shared
+        gc.freeze()  # keeps the fork's garbage collector from copying the shared memory
         fork = multiprocessing.get_context("fork").Process(target=run)
         fork.start()
         self._children.append(Child(fork, name_of(fork.pid), pipe, place))
@@ -192,7 +201,7 @@ class Supervisor:
         if self._is_stopping or alone >= MOST_ALONE * self._processes:
             delay = conf.SEKALI_PARK_DELAY * random.uniform(0.5, 1.5)  # noqa: S311
             why = "Its worker was lost before, so it waits for a process of its own."
-            # After an error the dispatcher rescues it.
+            # If deferring fails, the dispatcher rescues the call once its claim has expired.
             with suppress(ClaimLost, Error), deadline.within(DATABASE_PATIENCE):
                 publish_woken(deferral.defer(row, Defer(delay, why, began=False)))
             return
@@ -212,7 +221,8 @@ class Supervisor:
         elif now > child.deadline:
             self._kill(child, "child_killed_at_time_limit", ExitReason.TIMED_OUT)
         elif (child.silence or 0) > conf.SEKALI_CLAIM_TTL + 5:
-            # A thread keeps the interpreter's lock, so all claims of the process have expired.
+            # The process is frozen, usually because a thread holds the GIL. All its claims have
+            # expired by now.
             self._kill(child, "child_killed_as_frozen", None)
         elif now > child.soft_deadline:
             child.soft_deadline = math.inf
@@ -246,7 +256,11 @@ class Supervisor:
 
 
 def _loss_message(child: Child) -> str:
-    """Say why a child's attempts are lost. Of the supervisor's kills, only a freeze is a loss."""
+    """Return why a child's attempts were lost, for the history of their calls.
+
+    A killed child is described as frozen, because the supervisor's other kills don't count as
+    losses.
+    """
     pid = child.process.pid
     message = process_exits.describe(pid, child.process.exitcode)
     if child.is_killed:

@@ -1,11 +1,11 @@
 """Enforces the time limits of attempts on threads, which Celery's thread pool ignores.
 
-A thread cannot be killed. At the hard limit its attempt is ended in the database, and its session
-is closed. Then the process asks to *retire*: to take no more work, and end after its other
-attempts.
+A thread cannot be killed. At the hard limit the watchdog *gives up* the attempt: it ends the
+attempt in the database, and closes the thread's connection. Then the process asks to *retire*: to
+take no more work, and exit after its other attempts.
 
-The watchdog's own thread only reads clocks. Acting on a limit may mean waiting for the database,
-or for a lock that the handler holds, so each expired limit gets a thread of its own.
+The watchdog's own thread only reads clocks. Acting on a limit may mean waiting for the database, or
+for a lock that the handler holds, so each expired limit gets a thread of its own.
 """
 
 import threading
@@ -30,11 +30,13 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: Seconds between two rounds; and between two tries to find a handler where it can be interrupted.
+#: ``TICK`` is the seconds between two checks of the limits. ``HURRIED_TICK`` is the seconds between
+#: two tries to catch a handler at a point where it can be interrupted.
 TICK, HURRIED_TICK = 0.1, 0.005
-#: Seconds after the soft limit for which the watchdog hurries.
+#: For this many seconds after the soft limit, the watchdog tries at the pace of ``HURRIED_TICK``.
 HURRY = 2.0
-#: Seconds after the soft limit at which a thread that has not moved is taken to wait for a program.
+#: A thread that has not moved this many seconds after the soft limit is taken to wait for a
+#: subprocess, so its subprocesses are killed.
 BLOCKED = 0.25
 
 
@@ -45,19 +47,21 @@ class _Watched:
     timer: soft_time_limit.Timer
     thread: int
     programs: programs.Programs
-    #: The programs that ran when the soft limit expired, with their descendants.
+    #: The attempt's subprocesses at the time when the soft limit expired, with their descendants.
     overdue: list[psutil.Process] = field(default_factory=list)
-    #: The watchdog has given it up, and has stored its ending.
+    #: Whether the watchdog has given the attempt up, and has finished trying to store that outcome.
     is_ended: bool = False
-    #: A thread is acting on its soft limit, or on its hard one.
+    #: Whether a helper thread is already acting on the attempt's soft limit, and on its hard limit.
     is_past_soft_limit: bool = False
     is_past_limit: bool = False
-    #: Keeps its thread from going on to the next attempt, which would be cut off instead.
+    #: Held while the attempt is given up. It keeps the thread from starting its next attempt, which
+    #: would be cut off instead.
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 class Watchdog:
-    """
+    """Watches the time limits and the memory of one process, and tells the supervisor it is alive.
+
     :param stop: makes the worker take no more messages
     """
 
@@ -71,7 +75,10 @@ class Watchdog:
 
     @property
     def given_up(self) -> set[int]:
-        """The threads that nobody waits for any more."""
+        """The ids of the stuck threads whose attempts are ended.
+
+        A shutdown doesn't wait for them.
+        """
         return {watched.thread for watched in self._stuck.copy() if watched.is_ended}
 
     @contextmanager
@@ -90,7 +97,7 @@ class Watchdog:
                 prefork.kill(watched.overdue)
 
     def terminate(self, id: str) -> None:
-        """End the attempt at this operation, as remote control asks."""
+        """Give up the running attempt at the call with this id, as remote control asks."""
         for watched in self._watched.copy():
             if str(watched.claim.id) == id:
                 self._give_up(watched, ExitReason.REVOKED)
@@ -104,7 +111,8 @@ class Watchdog:
             if time.monotonic() - reported >= 1:
                 reported = time.monotonic()
                 self._channel.tell(News.ALIVE)
-                # A process that is too large from its start would otherwise never work.
+                # Apply the memory limit only after a first attempt. Otherwise a process that is too
+                # large from its start would never do any work.
                 may_retire = self._has_worked and not self._is_worn
                 if may_retire and process.memory_info().rss > conf.SEKALI_CHILD_MEMORY << 20:
                     _aside(self._retire, "It uses more than SEKALI_CHILD_MEMORY.")
@@ -125,18 +133,21 @@ class Watchdog:
             watched.is_past_soft_limit = False  # after an error, another thread takes over
 
     def _interrupt(self, watched: _Watched) -> float:
-        """Return when to look again."""
+        """Try to interrupt a handler at its soft limit. Return the seconds until the next try."""
         timer = watched.timer
         overdue = timer.elapsed - watched.claim.kind.soft_time_limit
         if not timer.has_fired:
             if not timer.is_pending:
-                # Listed now, because the exception may end a shell and orphan its children.
+                # List the subprocesses first, because the exception may end a shell and orphan its
+                # children.
                 watched.overdue = watched.programs.running()
             timer.interrupt()
             return HURRIED_TICK if overdue < HURRY else TICK
-        if overdue > BLOCKED and timer.is_blocked:  # the exception arrives when its call ends
+        # The thread gets the exception only when its blocking call returns, so kill the
+        # subprocesses that it may be waiting for.
+        if overdue > BLOCKED and timer.is_blocked:
             running = watched.programs.running()
-            if timer.is_blocked:  # so they are not the next attempt's
+            if timer.is_blocked:  # check again, or the processes might be the next attempt's
                 prefork.kill([*watched.overdue, *running])
         return TICK
 
@@ -162,13 +173,20 @@ class Watchdog:
         prefork.kill(watched.overdue)
         log.error("thread_given_up", extra=fields)
         self._retire("One of its threads is stuck.")
-        if len(self._stuck) * 2 >= self._threads:  # too few are left to wait for its turn
+        # Half of the threads are stuck, so retire now instead of waiting until the supervisor
+        # allows it.
+        if len(self._stuck) * 2 >= self._threads:
             self._stop()
             self._channel.tell(News.RETIRING)
-        _aside(self._end_attempt, watched, reason)  # remote control must not wait for the database
+        # Store the outcome on another thread, because remote control must not wait for the
+        # database.
+        _aside(self._end_attempt, watched, reason)
 
     def _end_attempt(self, watched: _Watched, reason: ExitReason) -> None:
-        """If this gives up, the attempt counts as lost once its claim has expired."""
+        """Store the outcome of an attempt that was given up, trying for ``SEKALI_CLAIM_TTL``.
+
+        If that fails, the attempt counts as lost once its claim has expired.
+        """
         name, until = watched.claim.row.claimed_by, time.monotonic() + conf.SEKALI_CLAIM_TTL
         try:
             while not recover_claims(name, reason) and time.monotonic() < until:
@@ -184,7 +202,7 @@ class Watchdog:
 
 
 def _aside(function: Callable[..., None], *args: object) -> bool:
-    """Call it in a new thread. Return False if the process cannot have one now."""
+    """Call the function in a new thread. Return False if no thread can be started now."""
     try:
         threading.Thread(target=function, args=args, name="time-limit", daemon=True).start()
     except RuntimeError:
