@@ -1,9 +1,9 @@
-"""A circuit breaker for a server that does not answer.
+"""A circuit breaker for a server that doesn't respond.
 
-The call that notices the failure waits for the time-out. For a while no other call in this
-process asks the server. Then one thread tries it for all. So a request waits for one time-out
-at most, however many calls it makes. Other users of the same server, such as the rate limits
-of the API, share the breaker.
+The first call after the server fails waits for the timeout, and opens the breaker. For a while, no
+other call in this process contacts the server. Then one thread tries again on behalf of all. A
+request therefore waits for at most one timeout, however many calls it makes. Other users of the
+same server, such as the API's rate limits, share the breaker.
 """
 
 import os
@@ -15,7 +15,7 @@ from sekali.conf import conf
 
 
 class Breaker:
-    """After a failure, it stays open for ``open_time()`` seconds. Safe for threads."""
+    """A thread-safe breaker that stays open for ``open_time()`` seconds after a failure."""
 
     def __init__(self, open_time: Callable[[], float]) -> None:
         self._open_time = open_time
@@ -24,11 +24,14 @@ class Breaker:
 
     @property
     def is_open(self) -> bool:
-        """Whether the server must not be asked now. Only looks; see :meth:`may_ask`."""
+        """Whether calls must skip the server now. Unlike :meth:`may_ask`, this changes nothing."""
         return bool(self._ask_again_at) and time.monotonic() < self._ask_again_at
 
     def may_ask(self) -> bool:
-        """Whether the caller may ask the server. If so, it must report the outcome."""
+        """Return whether the caller may contact the server.
+
+        If so, the caller must then call :meth:`succeeded` or :meth:`failed`.
+        """
         if not self._ask_again_at:
             return True
         with self._lock:
@@ -40,27 +43,29 @@ class Breaker:
             return True
 
     def failed(self) -> None:
-        """The server did not answer."""
+        """Open the breaker, because the server didn't respond."""
         self._ask_again_at = time.monotonic() + self._open_time()
 
     def succeeded(self) -> None:
-        """The server answered."""
+        """Close the breaker, because the server responded."""
         if self._ask_again_at:
             self._ask_again_at = 0.0
 
 
 _breakers: dict[tuple[str, str], Breaker] = {}
 
-# At the fork, another thread of the parent may have held the lock of one.
+# A forked child starts with new breakers, because another thread of the parent may have held a
+# breaker's lock at the fork.
 os.register_at_fork(after_in_child=_breakers.clear)
 
 
 def breaker_for(
     url: str, purpose: str = "cache", open_time: Callable[[], float] = lambda: conf.CACHE_REST
 ) -> Breaker:
-    """The breaker of this process for the server at ``url``.
+    """Return this process's breaker for the server at ``url``.
 
-    Each purpose has its own, since a server that is too slow for the cache may do for the broker.
+    Each purpose has its own breaker, because a server that is too slow for the cache may still be
+    fast enough as a broker.
     """
     key = url, purpose
     return _breakers.get(key) or _breakers.setdefault(key, Breaker(open_time))

@@ -1,7 +1,7 @@
-"""How long one request may wait for the cache, over all its calls.
+"""A limit on the total time that one HTTP request waits for the cache.
 
-A server that always answers just below the time-out never opens the circuit breaker, and each call
-of a request would wait for it. When the budget is spent, the request goes on without the cache.
+A server that always responds just before the timeout never opens the circuit breaker, so every
+cache call would be slow. Once a request has spent its time budget, it goes on without the cache.
 """
 
 from collections.abc import Iterator
@@ -10,16 +10,16 @@ from contextvars import ContextVar
 
 from sekali.conf import conf
 
-#: The budget, in time-outs.
+#: A request's time budget, as a multiple of ``CACHE_TIMEOUT``.
 TIMEOUTS = 2
 
-#: Seconds that are left. None: this is no request, and there is no limit.
+#: The seconds left in the budget. The value is None outside a request, where there is no limit.
 _left: ContextVar[float | None] = ContextVar("locks_cache_budget", default=None)
 
 
 @contextmanager
 def one_request() -> Iterator[None]:
-    """Limit the calls inside the block."""
+    """Limit the total time that the block waits for the cache."""
     token = _left.set(TIMEOUTS * conf.CACHE_TIMEOUT)
     try:
         yield
@@ -28,13 +28,13 @@ def one_request() -> Iterator[None]:
 
 
 def is_spent() -> bool:
-    """Whether the request must do without the cache."""
+    """Return whether the request has used up its budget and must do without the cache."""
     left = _left.get()
     return left is not None and left <= 0
 
 
 def spend(seconds: float) -> None:
-    """Count the time that a call took."""
+    """Subtract the duration of a cache call from the request's budget."""
     left = _left.get()
     if left is not None:
         _left.set(left - seconds)

@@ -1,4 +1,4 @@
-"""System checks that refuse an unsuitable ``SEKALI_CACHE_ALIAS`` at start-up."""
+"""System checks that reject an unsuitable ``SEKALI_CACHE_ALIAS`` at start-up."""
 
 from collections.abc import Sequence
 from typing import Any, cast
@@ -15,7 +15,7 @@ from sekali.conf import conf
 from sekali.in_memory import is_in_memory
 
 _BACKEND = "django_redis.cache:RedisCache"
-#: The default of django-redis.
+#: The default serializer of django-redis.
 _PICKLE = "django_redis.serializers.pickle.PickleSerializer"
 
 

@@ -1,7 +1,7 @@
-"""Comparison of cached values with their source.
+"""An audit that compares cached values with their source.
 
-It should never find a difference. A difference means that some code changes the source of a
-value without an invalidation, or that an invalidation got lost for good.
+The audit should never find a difference. A difference means that some code changes the source
+without invalidating the value, or that an invalidation was lost for good.
 """
 
 import time
@@ -27,7 +27,7 @@ GRACE = 1.0
 
 @dataclass(frozen=True)
 class Audit:
-    """By name of the entry: how many values were compared, and how many were wrong."""
+    """The numbers of compared and of wrong values, by the name of their cache entry."""
 
     compared: dict[str, int]
     mismatched: dict[str, int]
@@ -47,14 +47,17 @@ class Comparison:
     """
 
     def __init__(self) -> None:
-        #: Both count values by the name of their entry.
+        #: ``compared`` and ``mismatched`` count values by the name of their cache entry.
         self.compared: Counter[str] = Counter()
         self.mismatched: Counter[str] = Counter()
         #: The values that have differed once, for :meth:`delete_wrong_values`.
         self.suspects: list[_Suspect] = []
 
     def compare(self, entry: EntryDefinition[Any], keys: Sequence[str]) -> None:
-        """Compare those of an entry's keys that have a value which readers may get."""
+        """Compare the keys' cached values with the source, and add differences to ``suspects``.
+
+        A key is skipped unless the cache has a value for it that readers may still get.
+        """
         served = read_fresh(entry, keys, stale=True)
         truths = _load(entry, served)
         for (key, raw), truth in zip(served.items(), truths, strict=True):
@@ -93,7 +96,7 @@ def audit(sample: int = 100) -> Audit:
 
     :param sample: number of random keys from the cache server; not all hold cached values
     """
-    if not definitions:  # the project may have no cache server
+    if not definitions:  # such a project may have no cache server to ask
         return Audit({}, {})
     comparison = Comparison()
     try:
@@ -108,10 +111,11 @@ def audit(sample: int = 100) -> Audit:
 
 
 def _is_skipped(entry: EntryDefinition[Any], totals: Mapping[str, int]) -> bool:
-    """Whether the periodic audit leaves an entry alone.
+    """Return whether the periodic audit skips a cache entry.
 
-    The values of an entry that nothing invalidates are meant to differ until they expire. A slow
-    loader costs too much to run it only for a check.
+    An entry that nothing invalidates is skipped, because its values may differ from the source
+    until they expire. An entry with a slow loader is skipped, because the check would cost too
+    much.
     """
     is_invalidated = entry.invalidated_by or totals.get("invalidated") or totals.get("reapplied")
     is_slow = totals.get("load_us", 0) > counters.SLOW_LOAD_US * totals.get("load", 0)
@@ -119,7 +123,9 @@ def _is_skipped(entry: EntryDefinition[Any], totals: Mapping[str, int]) -> bool:
 
 
 def _served(entry: EntryDefinition[Any], key: str) -> bytes | None:
-    """What readers may get for the key, as it is stored: an invalidation deletes stale copies, too.
+    """Return the stored bytes that readers may get for the key, or None.
+
+    Expired values that may still be served count too, because an invalidation also deletes those.
 
     :raises CacheUnavailable: the server does not answer
     """

@@ -27,20 +27,20 @@ Name = Literal[
     "filled",  # loaded values that were stored
     "rejected",  # loaded values not stored: the token was gone, or the cache did not respond
     "invalidated",  # keys deleted after a commit
-    "invalidation_failed",  # keys that could not be deleted then; their records repeat it
-    "reapplied",  # keys deleted again because of their records
+    "invalidation_failed",  # keys whose deletion after the commit failed and is retried later
+    "reapplied",  # keys deleted again by invalidation_records.apply_due()
     "audited",  # cached values compared with the source
     "mismatched",  # cached values that were wrong; they were deleted
 ]
 
-#: Seconds between two sendings of a process.
+#: The minimum interval at which a process normally sends its counts, in seconds.
 INTERVAL = 1.0
 #: The periodic audit skips an entry whose average load takes more microseconds than this.
 SLOW_LOAD_US = 500_000
 
 
 class _UnsentCounts(UnsentCounts[tuple[str, str]]):
-    """By name of the entry and of the counter."""
+    """The counts that this process has yet to send, by ``(entry name, counter name)``."""
 
     def _reset(self) -> None:
         super()._reset()
@@ -66,16 +66,20 @@ def add(entry: str, counts: Mapping[Name, int]) -> None:
 
 
 def add_load(entry: str, microseconds: int) -> None:
-    """Count a load. A slow one is sent along with its value, before the audit can find that."""
+    """Count one call of an entry's loader, with its duration.
+
+    After a slow load, the counts are sent with the next command, which stores the value. The audit
+    then knows to skip the slow entry by the time it can find that value.
+    """
     add(entry, {"load": 1, "load_us": microseconds})
     if microseconds > SLOW_LOAD_US:
         _unsent.make_due()
 
 
 def take_due() -> dict[str, int]:
-    """All unsent counts if it is time to send them, else none.
+    """Remove and return the unsent counts if it is time to send them, or else return ``{}``.
 
-    The caller sends them, or gives them back if that fails.
+    The caller sends the counts, and passes them to :func:`give_back` if sending fails.
     """
     return _by_field(_unsent.take_due())
 
@@ -87,7 +91,7 @@ def give_back(taken: Mapping[str, int]) -> None:
 
 
 def unsent() -> dict[str, int]:
-    """What this process has counted and not sent yet, by ``entry:name``."""
+    """Return the counts that this process hasn't sent yet, as in ``{"product:hit": 3}``."""
     return _by_field(_unsent.read())
 
 

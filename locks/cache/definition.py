@@ -12,7 +12,8 @@ from locks.cache.keys import Keys, name_of
 
 T = TypeVar("T")
 
-#: Seconds that a load may take at first. A killed loader keeps its value uncached for so long.
+#: The default time limit for a load, in seconds. If the loading process is killed, the value stays
+#: uncached for this long.
 DEFAULT_LEASE = 5
 
 #: Every definition, by name.
@@ -30,7 +31,7 @@ class EntryDefinition(Generic[T]):
         does not exist
     :param load_many: the same for several values, in the same order; without it they are
         loaded one after the other
-    :param ttl: seconds for which a value is fresh. They count from the begin of its load, and
+    :param ttl: seconds for which a value is fresh. They count from the start of its load, and
         are shortened at random by up to ``jitter`` (a fraction)
     :param stale: seconds after the TTL for which a value may still be served, while one
         process loads it again or while loading fails
@@ -46,8 +47,8 @@ class EntryDefinition(Generic[T]):
     :param revision: increase it when the form of the values changes
     :param source: the source of truth, for the documentation; by default the loader's name
     :param fallback: what happens without the cache, for the documentation
-    :param invalidated_by: events that invalidate it, for the documentation. Kinds of operation
-        that declare it are added. The periodic audit skips an entry that nothing invalidates
+    :param invalidated_by: events that invalidate it, for the documentation. Tasks and operations
+        declaring it are added. The periodic audit skips an entry that nothing invalidates
     :param hot: dimensions of the values that ``manage.py warm_cache`` loads
     :param in_transactions: use the cache inside a transaction too, as views under
         ``ATOMIC_REQUESTS`` need. A cached value may then predate the reader's own write or row
@@ -55,7 +56,7 @@ class EntryDefinition(Generic[T]):
     :raises ImproperlyConfigured: the parameters do not fit together
     """
 
-    #: Errors of a load after which no expired value is served instead, e.g. a time limit.
+    #: A loader's errors that always reach the reader, even if an expired value could be served.
     never_hides: ClassVar[tuple[type[Exception], ...]] = (SoftTimeLimitExceeded,)
 
     def __init__(
@@ -96,10 +97,10 @@ class EntryDefinition(Generic[T]):
         self.invalidated_by = list(invalidated_by)
         self.hot = hot
         self.in_transactions = in_transactions
-        #: Name of the module, for the documentation.
+        #: The name of the loader's module, for the documentation.
         self.declared_in = load.__module__
         self.keys = Keys(name, revision, key, load)
-        #: The key of the version; empty if the entry has no versions.
+        #: The cache key that holds the entry's version. Empty unless the entry is versioned.
         self.version_key = self.keys.prefix if versioned else ""
         self._load = load
         self._load_many = load_many
@@ -108,24 +109,24 @@ class EntryDefinition(Generic[T]):
         definitions[name] = self
 
     def load_from_source(self, many: Sequence[Mapping[str, Any]]) -> Sequence[T | None]:
-        """The values for these dimensions, in the same order."""
+        """Load one value for each mapping of loader arguments in ``many``, in the same order."""
         if self._load_many is not None and len(many) > 1:
             return self._load_many(many)
         return [self._load(**dimensions) for dimensions in many]
 
     def random_ttl(self, value: T | None) -> float:
-        """For how many seconds a loaded value is fresh; 0 if it must not be stored."""
+        """Return a loaded value's TTL in seconds, or 0 if it must not be stored."""
         ttl = self.negative if value is None else self.ttl
         return ttl * random.uniform(1 - self.jitter, 1)  # noqa: S311
 
     @property
     def longest_ttl(self) -> float:
-        """Seconds for which any value can be fresh."""
+        """The longest time for which a value of this entry can be fresh, in seconds."""
         return max(self.ttl, self.negative)
 
     @property
     def version_ttl(self) -> float:
-        """Seconds for which an unused version is kept: longer than any value."""
+        """The TTL of the entry's version key in seconds, which is longer than any value's."""
         return 2 * (self.ttl + self.stale + self.negative + self.lease)
 
     @property
@@ -154,7 +155,7 @@ def _seconds(time: float | timedelta) -> float:
 
 
 def definition_of(key: str) -> EntryDefinition[Any] | None:
-    """The definition to which a key belongs, or None if no entry can have this key."""
+    """Return the definition to which a key belongs, or None if no entry can have this key."""
     definition = definitions.get(name_of(key))
     if definition is None or definition.keys.parsed(key) is None:
         return None

@@ -35,9 +35,9 @@ class CacheEntry(EntryDefinition[T]):
         return EntryDefinition.random_ttl(self, value)
 
     def get(self, **dimensions: Any) -> T | None:
-        """The value, or None if it does not exist. One round trip when it is cached.
+        """Return the value, or None if it doesn't exist. A hit takes one round trip.
 
-        Inside a transaction it is read from the source, unless the entry has ``in_transactions``.
+        Inside a transaction, this reads from the source, unless the entry has ``in_transactions``.
 
         :raises Overloaded: too many loads are running, and either Redis is down or the project has
             set a limit for loads
@@ -47,7 +47,7 @@ class CacheEntry(EntryDefinition[T]):
         return cast("T | None", read(self, {key: converted})[key])
 
     def get_many(self, many: Iterable[Mapping[str, Any]]) -> list[T | None]:
-        """Several values, in the same order. One round trip when all are cached.
+        """Return several values in order. Cached values take one round trip in total.
 
         :raises Overloaded: as :meth:`get`
         """
@@ -62,11 +62,11 @@ class CacheEntry(EntryDefinition[T]):
         return [found[key] for key in order]
 
     def key(self, **dimensions: Any) -> str:
-        """The key of a value, for :func:`locks.cache.invalidate`."""
+        """Return a value's cache key, for :func:`locks.cache.invalidate`."""
         return self.keys.rendered(self.keys.converted(dimensions))
 
     def every_key(self) -> str:
-        """The key that invalidates all values, for :func:`locks.cache.invalidate`.
+        """Return the key that invalidates all values, for :func:`locks.cache.invalidate`.
 
         :raises TypeError: the entry is not versioned
         """
@@ -86,15 +86,15 @@ class CacheEntry(EntryDefinition[T]):
         invalidate(self.every_key())
 
     def on(self, **templates: str) -> Target:
-        """Declare that a kind of operation invalidates a value.
+        """Declare that a task or operation invalidates a value.
 
-        :param templates: for each dimension a template with fields of the operation
+        :param templates: for each dimension a template with fields of the call
         """
         return Target(self.name, self.keys, templates, self.invalidated_by)
 
 
 def entries() -> Iterator[CacheEntry[Any]]:
-    """All declared entries, ordered by name."""
+    """Yield all declared entries by name."""
     for _, entry in sorted(definitions.items()):
         if isinstance(entry, CacheEntry):
             yield entry

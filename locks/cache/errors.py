@@ -2,9 +2,9 @@
 
 
 class CacheUnavailable(Exception):
-    """The cache server did not answer, refused, or is not asked because it failed before.
+    """The cache server didn't respond, returned an error, or was skipped after a recent failure.
 
-    Never leaves ``locks``.
+    This exception never leaves the package ``locks``.
     """
 
 

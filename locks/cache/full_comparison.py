@@ -14,12 +14,13 @@ from sekali.database import is_outage
 RATE = 500
 #: The most values in one call of an entry's ``load_many``.
 _BATCH = 100
-#: Suspects are held in memory until there are this many, so that they share one pause.
+#: Values that differ from the source are collected up to this number before they are compared
+#: again, so that one pause serves them all.
 _MOST_SUSPECTS = 1_000
 
 
 class FullComparison(Comparison):
-    """Lists the keys of these entries. :meth:`run` then compares their values."""
+    """Compares all values of some cache entries. Creating an instance lists their keys."""
 
     def __init__(self, entries: Iterable[EntryDefinition[Any]]) -> None:
         super().__init__()
@@ -48,7 +49,10 @@ class FullComparison(Comparison):
         self.delete_wrong_values()
 
     def _compare_loadable(self, entry: EntryDefinition[Any], keys: Sequence[str]) -> None:
-        """Compare the keys. A loader that raises for one of them doesn't keep the rest unseen."""
+        """Compare the keys' values, and record loaders' exceptions in ``errors``.
+
+        If the batch raises, compare each key alone, so that one bad key doesn't hide the others.
+        """
         try:
             self.compare(entry, keys)
         except Exception as error:  # a loader may raise anything, such as DoesNotExist

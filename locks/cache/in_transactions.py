@@ -36,7 +36,8 @@ def bypassed(entry: EntryDefinition[Any], keys: Collection[str]) -> Collection[s
     connection = connections[database_alias()]
     if not (entry.in_transactions and connection.in_atomic_block):
         return keys
-    # A job names its keys only at its commit, and a test case never commits.
+    # Bypass the cache for every key if the invalidated keys can't be known. A task or operation
+    # names its keys only at its commit, and a ``TestCase`` never commits.
     if is_collecting() or is_in_test_case(connection):
         return keys
     invalidated = pending_keys()
@@ -44,9 +45,10 @@ def bypassed(entry: EntryDefinition[Any], keys: Collection[str]) -> Collection[s
 
 
 def may_store() -> bool:
-    """Whether other readers may get what this one loads. In a transaction, that costs a query.
+    """Return whether the values that this thread loads may be stored for other readers.
 
-    A broken transaction can't be asked, but its loader may not need the database.
+    Inside a transaction, that requires READ COMMITTED and no writes so far, and costs a query. A
+    broken transaction gives False instead of an error, since the loader may not need the database.
     """
     if not is_open():
         return True
@@ -59,7 +61,7 @@ def may_store() -> bool:
 
 
 def may_still_store() -> bool:
-    """Ask again after the load, since the loader may have written or locked a row.
+    """Repeat :func:`may_store` after a load, since the loader may have written or locked a row.
 
     The query bypasses Django's log of queries, which the project's tests may count.
     """

@@ -21,7 +21,7 @@ def invalidate(*keys: str) -> None:
     """Delete these keys from the cache when the current transaction commits.
 
     Nothing happens if the transaction, or the savepoint around this call, is rolled back. The
-    keys are deleted before any ``on_commit`` hook runs, also one that was registered earlier.
+    keys are deleted before any ``on_commit`` callback runs, even one registered earlier.
 
     This takes one statement for all keys, which records them. Inside a fenced transaction of
     an operation it takes none: there the last statement of the transaction records them.
@@ -42,7 +42,10 @@ def invalidate(*keys: str) -> None:
 
 
 def pending_keys() -> set[str]:
-    """The keys that the commit of the open transaction will delete, unless it is a job's."""
+    """Return the keys that will be deleted when the open transaction commits.
+
+    Keys that are invalidated inside :func:`collecting` aren't included.
+    """
     hooks = (hook[1] for hook in commit_hooks(connections[database_alias()]))
     return {key for hook in hooks if isinstance(hook, InvalidationHook) for key in hook.args[0]}
 
@@ -55,13 +58,13 @@ class Collected:
 
     def add(self, keys: tuple[str, ...]) -> None:
         def marker() -> None:
-            """Does nothing. Django removes it when the savepoint around it is rolled back."""
+            """Do nothing. Django drops this callback with its savepoint, revealing a rollback."""
 
         transaction.on_commit(marker, using=database_alias())
         self._calls.append((keys, marker))
 
     def keys(self) -> list[str]:
-        """Each key once, without those whose savepoint was rolled back."""
+        """Return each collected key once, except those whose savepoint was rolled back."""
         if not self._calls:
             return []
         markers = {hook[1] for hook in commit_hooks(connections[database_alias()])}
@@ -87,20 +90,21 @@ def collecting() -> Iterator[Collected]:
 
 
 def is_collecting() -> bool:
-    """Whether this thread is inside :func:`collecting`, as in the transaction of a job."""
+    """Return whether this thread is in :func:`collecting`, as in an operation's transaction."""
     return getattr(_current, "collected", None) is not None
 
 
 def drop_early(keys: Sequence[str]) -> None:
-    """Delete keys ahead of their invalidation, which records and counts them."""
+    """Delete keys before their regular invalidation, which will record and count them."""
     with suppress(CacheUnavailable):
         CacheServer().delete(keys)
 
 
 def drop(keys: Sequence[str]) -> None:
-    """Delete recorded keys from the cache after the commit.
+    """Delete keys from the cache, after the commit that recorded their invalidation.
 
-    If the cache does not answer, this only logs it: the records will repeat the delete.
+    If the cache doesn't respond, only log a warning. The dispatcher will repeat the deletion from
+    the records in the database.
     """
     try:
         CacheServer().delete(keys)

@@ -26,14 +26,15 @@ from sekali.database import sql_cursor
 
 CacheServer = lazy.function("locks.cache.server:CacheServer")
 
-#: Records that are applied together, and how many such batches follow each other.
+#: The number of records in a batch, and the most batches that one ``apply_due()`` handles.
 BATCH, BATCHES = 1000, 10
 #: Seconds until a record that could not be applied is tried again.
 RETRY = 1.0
 #: A record that waits for this many seconds after it became due is a sign of a problem.
 LATE = 10.0
 
-# Becomes due at the next full second, so that all records of a key in that second meet.
+# ``due_at`` is rounded up to a full second, so that all records of a key within that second are
+# applied together.
 _INSERT = """
 INSERT INTO locks_invalidation (key, recorded_at, due_at)
 SELECT key, statement_timestamp(),
@@ -44,7 +45,7 @@ FROM {source}unnest({keys}::text[]) AS key
 
 
 def insert_statement(keys: str, delay: str, source: str = "") -> str:
-    """The statement that records keys. It can be a part of another statement.
+    """Return SQL that records invalidations, alone or as a part of another statement.
 
     :param keys: SQL for a ``text[]`` of keys
     :param delay: SQL for the number of seconds that :func:`repair_delay` returns
@@ -54,7 +55,7 @@ def insert_statement(keys: str, delay: str, source: str = "") -> str:
 
 
 def repair_delay() -> float:
-    """Seconds until a record becomes due: ``settings.CACHE_REPAIR_DELAY``."""
+    """Return the seconds after which a new record becomes due."""
     return conf.CACHE_REPAIR_DELAY
 
 
@@ -83,7 +84,7 @@ def apply_due() -> int:
 
 
 _DUE = "SELECT id FROM locks_invalidation WHERE due_at <= statement_timestamp() ORDER BY due_at"
-#: For a caller that asks often, and can keep the plan.
+#: Finds out whether any record is due. A caller that polls can prepare this statement.
 ANY_DUE = f"{_DUE} LIMIT 1"
 _TAKE_DUE = f"""
 WITH due AS ({_DUE} LIMIT %s FOR UPDATE SKIP LOCKED)
@@ -122,7 +123,7 @@ class Pending:
 
     @property
     def is_late(self) -> bool:
-        """Whether they wait so long that the cache, or every dispatcher, must be down."""
+        """Whether a record has waited so long that the cache, or every dispatcher, must be down."""
         return self.oldest > repair_delay() + LATE
 
 
@@ -133,7 +134,7 @@ FROM locks_invalidation
 
 
 def pending() -> Pending:
-    """The waiting records. One statement."""
+    """Return the number of waiting records and the age of the oldest, with one query."""
     with sql_cursor(connections[database_alias()]) as cursor:
         cursor.execute(_PENDING)
         number, oldest = cursor.fetchone()

@@ -1,4 +1,4 @@
-"""The cached value that an operation of some kind invalidates."""
+"""The template for the cache key that each call of a task or operation invalidates."""
 
 import string
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ from locks.cache.keys import Keys
 class Target:
     """A template of a key, made by ``PRODUCT.on(sku="{sku}")``.
 
-    Its fields are filled from the payload of the operation, its ``owner`` and its ``id``.
+    Its fields are filled from the payload of the call, its ``owner`` and its ``id``.
     """
 
     def __init__(
@@ -39,9 +39,10 @@ class Target:
         }
 
     def key(self, fields: Mapping[str, Any]) -> str:
-        """The key for one operation.
+        """Return the cache key for one call, whose values are in ``fields``.
 
-        :raises ValueError: its values make no key. The message quotes none, as they may be personal
+        :raises ValueError: the values give no valid key. The message quotes no value, because
+            values may be personal data
         """
         try:
             texts = {name: template.format(**fields) for name, template in self._templates.items()}
@@ -60,6 +61,6 @@ class Target:
         return f"The key needs {types}, which this call's values don't give: {values}."
 
     def declared_by(self, kind: str) -> None:
-        """Add this kind of operation to the list of what invalidates the entry."""
+        """Add this task or operation to the cache entry's ``invalidated_by``."""
         if kind not in self._invalidated_by:
             self._invalidated_by.append(kind)

@@ -1,4 +1,7 @@
-"""Keys of cached values. A key contains everything that the value depends on."""
+"""Keys of cached values.
+
+A key contains the value's *dimensions*: the arguments of its loader, such as ``sku``.
+"""
 
 import re
 import uuid
@@ -58,7 +61,8 @@ class Keys:
             raise ImproperlyConfigured(
                 f"Cache entry {name!r}: key {template!r} is not like '{{owner}}:{{id}}'."
             )
-        #: The begin of all keys of the entry, and the key of the entry's version.
+        #: The start of all keys of the entry. On its own, the prefix is the key of the entry's
+        #: version.
         self.prefix = f"{name}@{revision}"
         hints = {name: type for name, type in type_hints(load).items() if name != "return"}
         self.dimensions = tuple(re.findall(r"\w+", template))
@@ -77,10 +81,10 @@ class Keys:
             ) from None
 
     def converted(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        """The dimensions, converted to their types.
+        """Return the dimensions, converted to the types of the loader's parameters.
 
-        :raises TypeError: one is missing, or does not belong to this entry
-        :raises ValueError: one does not have its type
+        :raises TypeError: a dimension is missing, or does not belong to this entry
+        :raises ValueError: a dimension can't be converted to its type
         """
         if len(given) == len(self._types):
             try:
@@ -90,12 +94,12 @@ class Keys:
         raise TypeError(f"{self.prefix} takes {list(self.dimensions)}, not {sorted(given)}.")
 
     def rendered(self, dimensions: Mapping[str, Any]) -> str:
-        """The key of converted dimensions."""
+        """Return the key, such as ``product@1:sku-1``, for the result of :meth:`converted`."""
         values = [quote(str(dimensions[name]), safe="") for name in self.dimensions]
         return ":".join([self.prefix, *values])
 
     def parsed(self, key: str) -> dict[str, Any] | None:
-        """The dimensions of a key, or None if the key does not belong to this entry."""
+        """Return the dimensions of a key, or None if the key does not belong to this entry."""
         prefix, *values = key.split(":")
         if prefix != self.prefix or len(values) != len(self._types):
             return None
@@ -110,25 +114,25 @@ class Keys:
 
 
 def token_of(key: str) -> str:
-    """The key of the token of the reader that loads the value of ``key``."""
+    """Return the key that holds a reader's token while that reader loads the value of ``key``."""
     return key + "!fill"
 
 
 def revisions_of(key: str) -> str:
-    """The key that lists the revisions of which the entry of ``key`` may have values."""
+    """Return the key that lists which revisions of ``key``'s entry may have cached values."""
     return name_of(key) + "!revisions"
 
 
 def lease_of(key: str) -> str:
-    """The key that says how much time the slow loads of the entry of ``key`` need."""
+    """Return the key that holds the extended time limit for slow loads of ``key``'s entry."""
     return name_of(key) + "!lease"
 
 
 def prefix_of(key: str) -> str:
-    """The entry's name and revision, with which a key begins."""
+    """Return the entry's name and revision, such as ``product@1``, with which a key begins."""
     return key.partition(":")[0]
 
 
 def name_of(key: str) -> str:
-    """The name of the entry to which a key belongs."""
+    """Return the name of the entry to which a key belongs."""
     return key.partition("@")[0]

@@ -35,7 +35,7 @@ class _ProcessSlots:
 
     def __init__(self) -> None:
         self._reset()
-        # Threads that had a slot in the parent do not exist in the child.
+        # Free all slots in a forked child, where the threads that held them don't exist.
         os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
@@ -107,7 +107,7 @@ _process_slots = _ProcessSlots()
 
 
 def is_loading() -> bool:
-    """Whether this thread is inside a load."""
+    """Return whether this thread is inside a load."""
     return _process_slots.has_own
 
 
@@ -124,12 +124,13 @@ def slot_without_cache(server: CacheServer) -> AbstractContextManager[None]:
 
     :raises Overloaded: no slot became free in time
     """
-    # A request can use up its time for the cache with many calls to a healthy server.
+    # If only the request's time budget is spent, the cache doesn't count as down. Many calls to a
+    # healthy server can use up that budget.
     return _process_slots.one(is_cache_down=server.breaker_is_open or not budget.is_spent())
 
 
 def extra_slot() -> AbstractContextManager[None]:
-    """Count as inside a load, without waiting for a slot and without taking one from others."""
+    """Mark this thread as loading, without waiting for a slot or using one up."""
     return _process_slots.extra()
 
 
@@ -155,7 +156,7 @@ def shared_slot(server: CacheServer, lease: float) -> Iterator[None]:
         with _process_slots.one(waited=0 if _has_own_limits() else time.monotonic() - began):
             yield
     finally:
-        with suppress(CacheUnavailable):  # the slot then ends with its lease
+        with suppress(CacheUnavailable):  # otherwise the slot expires after ``lease`` seconds
             server.free_load_slot(name)
 
 

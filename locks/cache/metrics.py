@@ -23,9 +23,9 @@ def totals() -> dict[str, dict[str, int]]:
 
 
 def shared_totals() -> dict[str, dict[str, int]]:
-    """Like :func:`totals`, for a caller that must know whether the cache has answered.
+    """Return the same as :func:`totals`, without falling back to this process's counts.
 
-    :raises CacheUnavailable: it has not
+    :raises CacheUnavailable: the cache server didn't respond
     """
     summed = Counter(counters.unsent())
     summed.update(CacheServer().totals())
@@ -33,7 +33,7 @@ def shared_totals() -> dict[str, dict[str, int]]:
 
 
 def process_totals() -> dict[str, dict[str, int]]:
-    """The counters that this process has not sent yet."""
+    """Return the counts that this process has not sent yet, by cache entry."""
     return _by_entry(counters.unsent())
 
 

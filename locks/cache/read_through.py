@@ -37,22 +37,23 @@ from sekali.reporting import GuardedLogger
 log = GuardedLogger(__name__)
 
 Entry = EntryDefinition[Any]
-#: Converted dimensions by key.
+#: The loader's arguments for each cache key.
 Wanted = dict[str, dict[str, Any]]
 #: Values by key.
 Found = dict[str, Any]
 
-#: Seconds between two looks of a waiting reader: at first, and at most.
+#: The first and the longest polling interval, in seconds, while a reader waits for another's load.
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.005, 0.05
-#: Looks a second of all waiting readers of a process. More would keep the loader from running.
+#: The limit on polls per second for all waiting readers of a process together. More polling would
+#: starve the thread that loads.
 _MOST_LOOKS = 1000
-#: The tokens of those readers.
+#: The tokens of this process's readers that are waiting for another reader's load.
 _waiting: set[str] = set()
 os.register_at_fork(after_in_child=_waiting.clear)
 
 
 def read(entry: Entry, wanted: Wanted) -> Found:
-    """The values of all wanted keys.
+    """Return the values of all wanted keys, from the cache or else from their source.
 
     :raises Overloaded: too many loads are running
     """
@@ -94,7 +95,7 @@ def _read(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
         missing = {key: wanted[key] for key in wanted if key not in found}
         if in_transactions.may_store():
             found |= _load_or_wait(entry, server, missing, expired)
-        else:  # nobody could use its values, so it must make nobody wait
+        else:  # load without a token, so that no reader waits for values that won't be stored
             counters.add(entry.name, {"miss": len(missing)})
             with extra_slot():
                 found |= _load(entry, server, missing)
@@ -102,9 +103,9 @@ def _read(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
 
 
 def read_fresh(entry: Entry, keys: Sequence[str], *, stale: bool = False) -> dict[str, bytes]:
-    """The fresh values that the cache has for these keys, as they are stored.
+    """Return the stored bytes of each key that has a fresh value in the cache.
 
-    :param stale: also those that have expired and may still be served
+    :param stale: also return values that have expired but may still be served
     :raises CacheUnavailable: the server does not answer
     """
     raws, version = CacheServer().read(keys, entry.version_key)
@@ -213,7 +214,7 @@ def _load_and_store(
     except BaseException as error:
         _abandon(server, granted, token)
         may_hide = isinstance(error, Exception) and not isinstance(error, entry.never_hides)
-        if may_hide and not in_transactions.is_open():  # which the error may have aborted
+        if may_hide and not in_transactions.is_open():  # the error may have broken a transaction
             for key in granted:
                 if key in expired:
                     _decode_into(found, key, expired[key], server)
@@ -224,7 +225,7 @@ def _load_and_store(
         counters.add(entry.name, {"stale": len(granted)})
         return found
     counters.add(entry.name, {"miss": len(granted)})
-    # The age counts from before the load, because the source may have been read at its begin.
+    # The age counts from before the load, because the loader may have read the source at its start.
     age = time.monotonic() - asked
     fills, not_stored = [], []
     for key, value in found.items():
@@ -248,13 +249,14 @@ def _store(entry: Entry, server: CacheServer, fills: list[Fill], token: str, age
         stored = 0
     counters.add(entry.name, {"filled": stored, "rejected": len(fills) - stored})
     if entry.learns_lease and age > entry.lease:
-        # A load that takes longer than the TTL is never stored, so more time would not help.
+        # Give later loads twice this load's time, up to the TTL. More would not help, because a
+        # value whose load takes longer than the TTL is never stored.
         with suppress(CacheUnavailable):
             server.lengthen_lease([fill.key for fill in fills], min(2 * age, entry.longest_ttl))
 
 
 def _abandon(server: CacheServer, keys: Iterable[str], token: str) -> None:
-    with suppress(CacheUnavailable):  # the tokens then expire
+    with suppress(CacheUnavailable):  # without the server, the tokens expire by themselves
         server.abandon_loads(list(keys), token)
 
 
@@ -291,12 +293,12 @@ def _decode_into(found: Found, key: str, value: StoredValue, server: CacheServer
     """Decode a value. If it cannot be decoded, it is deleted, and counts as missing."""
     try:
         found[key] = server.decoded(value.body)
-    except Exception:  # other code wrote it, and the serializer may raise anything
+    except Exception:  # other code may have written the value, and serializers raise anything
         log.exception("cached_value_not_decodable", extra={"key": key})
         with suppress(CacheUnavailable):
             server.delete([key])
 
 
 def _us_since(started: float) -> int:
-    """Microseconds since this ``time.perf_counter()``."""
+    """Return the microseconds since ``started``, a value of ``time.perf_counter()``."""
     return int((time.perf_counter() - started) * 1_000_000)

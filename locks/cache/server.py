@@ -49,7 +49,8 @@ log = GuardedLogger(__name__)
 
 _LOADS = "loads"
 _COUNTS = "cache-counts"
-#: Seconds for which a lengthened lease applies, so that one slow spell doesn't count for ever.
+#: An extended time limit for loads expires after this many seconds, so that one slow period doesn't
+#: change the limit for ever.
 _LEASE_KEPT = 86_400
 
 _BEGIN = LuaScript(__file__, "begin")
@@ -122,7 +123,8 @@ class CacheServer:
             pool = self._client.get_client(write=True).connection_pool
             self._pool = in_turns(pool, conf.CACHE_TIMEOUT)
         else:
-            # django-redis shares its pools by URL, which would mix our time-outs with the host's.
+            # Use Sekali's own pool. django-redis shares pools by URL, which would mix Sekali's
+            # timeouts with the project's.
             url = conf.CACHE_URL
             self._client, self._pool = _own_client(url), shared_pool(url, conf.CACHE_TIMEOUT)
         self._full_key: Callable[[str], str] = self._client.make_key
@@ -134,7 +136,7 @@ class CacheServer:
     def read(
         self, keys: Sequence[str], version_key: str = ""
     ) -> tuple[list[bytes | None], bytes | None]:
-        """The values of keys, and the version of their entry.
+        """Return the stored bytes of the keys, and the version of their entry.
 
         The version is ``b"-"`` for an entry without versions, and None if it is missing.
         """
@@ -204,7 +206,7 @@ class CacheServer:
         )
 
     def abandon_loads(self, keys: Sequence[str], token: str) -> None:
-        """Let other readers load these values."""
+        """Remove this reader's token from the keys, so that other readers can load the values."""
         self._pipeline([_ABANDON.command([self._full_key(token_of(key))], token) for key in keys])
 
     def delete(self, keys: Sequence[str]) -> None:
@@ -231,12 +233,12 @@ class CacheServer:
         return "DEL", *(self._full_key(name) for key in keys for name in (key, token_of(key)))
 
     def encoded(self, value: Any) -> bytes:
-        """A value in the form in which django-redis stores it."""
+        """Serialize a value as django-redis stores it."""
         body = self._client.encode(value)
         return body if isinstance(body, bytes) else b"%d" % body
 
     def decoded(self, body: bytes) -> Any:
-        """The value that :meth:`encoded` got, as far as the serializer preserves types."""
+        """Reverse :meth:`encoded`, as far as the serializer preserves types."""
         return self._client.decode(body)
 
     # --- loads whose values are not stored ----------------------------------------------
@@ -293,7 +295,7 @@ class CacheServer:
 
     @property
     def breaker_is_open(self) -> bool:
-        """Whether every call would raise at once."""
+        """Whether the circuit breaker is open, so that every call raises at once."""
         return self._breaker.is_open
 
     # --- sending ------------------------------------------------------------------------
@@ -332,7 +334,7 @@ class CacheServer:
         return answers
 
     def _answers(self, commands: list[Command], counts: Mapping[str, int]) -> list[Any]:
-        """The answers to the commands; the counts are sent with them."""
+        """Send the commands and return their replies. ``counts`` go in the same round trip."""
         name = self._full_key(_COUNTS)
         sent = [*commands, *(("HINCRBY", name, *count) for count in counts.items())]
         return send_or_reconnect(self._pool, sent)[: len(commands)]

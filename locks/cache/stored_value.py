@@ -22,17 +22,17 @@ class StoredValue(NamedTuple):
     body: bytes
 
     def is_fresh(self, ttl: float) -> bool:
-        """Whether it is fresh by the clock of this host.
+        """Return whether the value is fresh by the clock of this host.
 
         If that clock is wrong, ``begin.lua`` decides by the clock of the server.
 
-        :param ttl: longest TTL of the entry in seconds. A value that claims to be fresh for
-            longer is refused: other code has written it, or a clock was set back
+        :param ttl: the entry's longest TTL in seconds. A value that claims to be fresh for longer
+            is rejected, because other code has written it or a clock was set back
         """
         return 0 < self.fresh_until / 1000 - time.time() <= ttl + _CLOCK_SKEW
 
     def may_be_served(self, stale: float) -> bool:
-        """Whether its TTL ended, but at most ``stale`` seconds ago."""
+        """Return whether the value has expired, but less than ``stale`` seconds ago."""
         return -stale < self.fresh_until / 1000 - time.time() <= 0
 
 

@@ -14,7 +14,7 @@ BATCH = 100
 
 @dataclass(frozen=True)
 class Warmed:
-    """Numbers of values: ``hot`` were wanted, ``before`` were cached already, ``cached`` are now.
+    """The numbers of values that warming an entry has dealt with.
 
     ``nothing`` do not exist in the source, and the entry does not cache that. With ``memory://``
     every value counts as such.
