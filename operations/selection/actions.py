@@ -1,6 +1,7 @@
-"""The four actions: cancel and run again for calls, replay and discard for dead letters.
+"""The four bulk actions: cancel and run again for calls, replay and discard for dead letters.
 
-Everything in which their previews and runs differ is here.
+Everything in which they differ, in a preview or when carried out, is here. An *item* is one
+selected call or dead letter, and a *scan* (see ``plan``) finds the items.
 """
 
 from abc import ABC, abstractmethod
@@ -35,7 +36,7 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: Milliseconds in which a cancel must find that none of its calls is due.
+#: The time limit for the query of ``Cancel.has_due_calls()``, in milliseconds.
 _DUE_CHECK_TIME = 2_000
 _ENDED = (State.DONE, State.FAILED, State.CANCELLED)
 #: The states that a filter of calls may have, by action.
@@ -46,7 +47,7 @@ ALLOWED_STATES = {
 
 
 def check(action: str, calls: CallFilter) -> None:
-    """:raises InvalidFilter: the action does not apply to calls in the filter's state"""
+    """Raise :class:`InvalidFilter` if the action doesn't apply to calls in the filter's state."""
     if calls.state and calls.state not in ALLOWED_STATES[action]:
         text = f"Choose from: {', '.join(ALLOWED_STATES[action])}."
         if calls.state == State.DEAD:
@@ -62,19 +63,21 @@ class Action(ABC):
     """What is done with the items of one selection."""
 
     name: ClassVar[str]
-    #: What people call an item, an item that has failed, and an item on which the run has acted.
+    #: The words in messages for an item ("call"), a failed item ("dead again") and an item that was
+    #: acted on ("replayed").
     unit: ClassVar[str]
     failed: ClassVar[str]
     acted: ClassVar[str]
-    #: Follows "3 of 10" in the reason why a run has paused itself.
+    #: The words after "3 of 10" in the reason why a bulk action has paused itself.
     failures: ClassVar[str]
-    #: The error for a start without a reason; empty if none is needed.
+    #: The error message for starting without a reason, or empty if no reason is needed.
     needs_reason: ClassVar[str] = ""
-    #: The error for a start without items; empty if such a run may start.
+    #: The error message for starting without any items, or empty if that is allowed.
     nothing_to_do: ClassVar[str] = ""
-    #: The states, besides ``dead``, in which an operation that the run has started has failed.
+    #: The states, besides ``dead``, that count as a failure of a call that the action has started.
     failing_states: ClassVar[Sequence[str]] = ()
-    #: The action starts operations, so its run has a canary and a rate.
+    #: Whether the action starts calls. If so, it tries a few first (the canary) and keeps to a
+    #: rate.
     is_paced: ClassVar[bool] = True
 
     def __init__(self, selection: Selection) -> None:
@@ -82,36 +85,38 @@ class Action(ABC):
 
     @abstractmethod
     def rows(self) -> QuerySet[Any]:
-        """The calls or letters to which the action applies, before a scan compares arguments."""
+        """Return the calls or dead letters to act on, before a scan compares their arguments."""
 
     @abstractmethod
     def columns(self) -> dict[str, Any]:
-        """The expressions from which a scan fills the fields of each :class:`Item`."""
+        """Return the query expression for each field of :class:`Item` that a scan fills in."""
 
     def existed_at(self, _confirmed: datetime, /) -> Q:
-        """The condition for the rows that were there to select when a run was confirmed."""
+        """Return a condition for the rows that were eligible when the action was confirmed."""
         return Q()
 
     @abstractmethod
     def why_not(self, items: Sequence[Item]) -> dict[Any, str]:
-        """Tell by id why the action cannot be applied to items now. An empty reason is none.
+        """Return, by item id, why an item must be skipped now. An empty reason is ignored.
 
-        A preview asks this, and a run asks again just before :meth:`apply`.
+        The preview calls this, and the bulk action calls it again just before :meth:`apply`.
         """
 
     def needing_their_kind(self, items: Sequence[Item]) -> Sequence[Item]:
-        """Return the items on which only a process that knows their kind can act."""
+        """Return the items that a process can handle only if it knows their task or operation."""
         return items
 
     def started_kinds(self, _items: Sequence[Item], /) -> list[str]:
-        """The kind of each operation that the action starts for these items."""
+        """Return the task or operation name of each call that acting on these items starts."""
         return []
 
     @abstractmethod
     def apply(self, items: Sequence[Item], author: Author, reason: str) -> str:
-        """Act on the items, and give each its new state. Those that stay waiting are tried again.
+        """Act on the items, and give each its new state.
 
-        :returns: why the run must pause; or nothing
+        Items that stay waiting are tried again.
+
+        :returns: why the bulk action must pause, or ``""``
         :raises OperationalError: the database does not answer, or a row is locked
         """
 
@@ -146,14 +151,16 @@ class Cancel(_OnCalls):
     def rows(self) -> QuerySet[Operation]:
         calls = self.selection.calls
         if self.selection.counted is not None:
-            # A call may have gone from one sort of waiting to another since it was counted.
+            # Drop the rest of the filter, because a call that the preview counted may since have
+            # changed state, such as from scheduled to queued.
             calls = CallFilter(calls.kinds)
         return self._matching(calls, UNFINISHED).filter(cancel_requested=False)
 
     def has_due_calls(self) -> bool:
-        """Whether a call could run before a cancel that leaves time to undo it would reach it.
+        """Return whether a selected call could start while the cancel waits for its undo time.
 
-        If in doubt, one could. So the arguments of calls that no preview has counted are ignored.
+        In doubt, the answer is True. A filter by argument is therefore ignored, unless a preview
+        has already counted the calls.
         """
         delay = timedelta(seconds=conf.SEKALI_UNDO_TIME + conf.SEKALI_DISPATCH_INTERVAL)
         with bounded.suppress_timeout(), bounded.within(_DUE_CHECK_TIME):
@@ -168,7 +175,7 @@ class Cancel(_OnCalls):
         return dict.fromkeys(ids, "A compensation cannot be cancelled.")
 
     def apply(self, items: Sequence[Item], author: Author, reason: str) -> str:
-        """A call whose row is locked keeps waiting for a later step."""
+        """Cancel the calls. A call whose row is locked stays waiting, and is tried again later."""
         applies = UNFINISHED if self.selection.calls.state in ("", "running") else STATES["pending"]
         rows = call_filter.with_ids([item.id for item in items]).filter(cancel_requested=False)
         pairs = rows.annotate(applies=applies).values_list("pk", "applies")
@@ -193,7 +200,7 @@ class RunAgain(_OnCalls):
     failing_states = (State.FAILED.value, State.CANCELLED.value)
 
     def rows(self) -> QuerySet[Operation]:
-        """Successes run again only if the filter asks for them."""
+        """Return the refused and cancelled calls, or those in the filter's state if it has one."""
         return self._matching(self.selection.calls, Q(NOT_DONE, state__in=run_again.STATES))
 
     def columns(self) -> dict[str, Any]:
@@ -208,7 +215,7 @@ class RunAgain(_OnCalls):
         }
 
     def existed_at(self, confirmed: datetime) -> Q:
-        """A call that has ended since then has run the present code."""
+        """Leave out calls that ended after the confirmation, since they ran the current code."""
         return Q(finished_at__lte=confirmed)
 
     def why_not(self, items: Sequence[Item]) -> dict[Any, str]:
@@ -249,7 +256,7 @@ class _OnLetters(Action):
         return {"id": F("id"), "kind": F("kind"), "scope": Coalesce("operation__scope", Value(""))}
 
     def why_not(self, items: Sequence[Item]) -> dict[Any, str]:
-        """This loads the ``letter`` of each item."""
+        """Return the reasons for skipping items, and load each item's ``letter`` on the way."""
         rows = DeadLetter.objects.select_related("operation__record", "operation__owner")
         letters = rows.defer("traceback", "body").in_bulk([item.id for item in items])
         reasons, open_letters = {}, []
@@ -266,7 +273,7 @@ class _OnLetters(Action):
         return reasons
 
     def started_kinds(self, items: Sequence[Item]) -> list[str]:
-        """A waiting letter about which somebody else has decided starts nothing."""
+        """Return the names of the calls to start, except for dead letters closed by others."""
         begun = [item.id for item in items if item.state == ItemState.IN_PROGRESS]
         letters = DeadLetter.objects.select_related("operation").filter(
             Q(state=LetterState.OPEN) | Q(pk__in=begun), pk__in=[item.id for item in items]
@@ -283,7 +290,7 @@ class _OnLetters(Action):
                 item.skip(str(refusal))
             except (OperationalError, InterfaceError):
                 raise
-            except Exception as error:  # a letter that always fails must not stop the others
+            except Exception as error:  # one broken dead letter must not stop the others
                 about = {"letter": item.id, "run": author.run}
                 log.exception("dead_letter_not_decided", extra=about)
                 item.skip(unexpected(error))
@@ -293,11 +300,11 @@ class _OnLetters(Action):
 
     @abstractmethod
     def _started_kind(self, letter: DeadLetter) -> str:
-        """The kind of the operation that the decision starts; empty if it starts none."""
+        """Return the task or operation that acting on this dead letter calls, or ``""``."""
 
     @abstractmethod
     def _decide(self, item: Item, letter: DeadLetter, author: Author, reason: str) -> None:
-        """Act on one letter. The item stays waiting if the letter is no longer open."""
+        """Replay or discard one dead letter. If that is no longer open, the item stays waiting."""
 
 
 class Replay(_OnLetters):
@@ -338,5 +345,5 @@ class Discard(_OnLetters):
 
 
 _ALL: tuple[type[Action], ...] = Cancel, RunAgain, Replay, Discard
-#: The actions by the name that a run stores.
+#: The action classes, by the name that is stored in ``ReplayRun.action``.
 ACTIONS = {action.name: action for action in _ALL}

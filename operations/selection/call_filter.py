@@ -1,4 +1,4 @@
-"""Which calls or operations a person means, in any state. Every list and action uses this."""
+"""The filter with which an operator selects calls in any state, for lists and bulk actions."""
 
 import math
 import sys
@@ -25,11 +25,12 @@ from sekali import celery_kinds, hidden_text
 
 #: The fewest and the most payloads that one statement loads for a comparison.
 LOADED = 4, 500
-#: More are loaded next time if that, with the comparison, has taken fewer seconds than these.
+#: If loading and comparing a batch of payloads takes fewer seconds than this, the next batch is
+#: larger.
 QUICK = 0.1
-#: Consecutive operations whose payloads one statement searches, before the clock is read.
+#: How many consecutive calls one statement searches before the time limit is checked.
 SEARCHED_AT_ONCE = 20_000
-#: Why an action leaves a loop alone.
+#: The reason for skipping a ``map()`` or chunk in which only some of the calls match.
 MIXED = "It is a chunk or a map that also holds calls with other arguments."
 
 Where = tuple[tuple[str, str], ...]
@@ -37,12 +38,12 @@ Where = tuple[tuple[str, str], ...]
 
 @dataclass(frozen=True)
 class CallFilter:
-    """An operation matches when it matches every value. An empty value matches all.
+    """A filter that matches a call if every field matches. An empty field matches all calls.
 
-    :param kinds: a task stands for its calls inside ``map()`` and ``chunks()`` too
+    :param kinds: names of tasks and operations. A task also matches in ``map()`` and ``chunks()``
     :param state: a key of ``STATES``
-    :param since: the earliest time of acceptance
-    :param until: the time of acceptance must be before it
+    :param since: only calls accepted at or after this time
+    :param until: only calls accepted before this time
     :param scope: the tenant
     :param where: the names of arguments, each with the text of its value
     :param confirm_names: an operator has confirmed that no decorator of a task moves its arguments
@@ -60,11 +61,11 @@ class CallFilter:
     cancelled_by: int | None = None
 
     def rows(self) -> QuerySet[Operation]:
-        """The operations that match all but ``where``, for which PostgreSQL is not enough."""
+        """Return the calls that match all fields but ``where``, which :func:`find` checks."""
         return Operation.objects.filter(self.conditions()).order_by()
 
     def conditions(self) -> Q:
-        """The conditions that :meth:`rows` applies."""
+        """Return the conditions that :meth:`rows` applies."""
         since, until = (None if at is None else at.timestamp() for at in (self.since, self.until))
         kinds, found = self.kinds, Q(scope=self.scope) if self.scope else Q()
         if self.cancelled_by:
@@ -77,20 +78,24 @@ class CallFilter:
         return found & selecting(self.state, kinds, since, until, self.queue)
 
     def remarks(self, rows: QuerySet[Any]) -> list[str]:
-        """Sentences about those of the rows that ``where`` passes over, but may have meant."""
+        """Return remarks on calls that ``where`` leaves out although they may have been meant."""
         return filter_remarks.remarks(
             rows, self.kinds, self.where, confirm_names=self.confirm_names
         )
 
     def _may_be_in_loops(self) -> bool:
-        """An index has the successes of one kind in order, so add no other kind needlessly."""
+        """Return whether the query must also search the rows of ``map()`` and ``chunks()``.
+
+        For successful calls, do so only if such rows exist. An index has the successes of one task
+        in order, which doesn't help a query for several tasks.
+        """
         if not any(map(celery_kinds.is_task, self.kinds)):
             return False
         done = Operation.objects.filter(STATES["done"], kind__in=loops.KINDS)
         return self.state != "done" or done.exists()
 
     def as_query(self) -> dict[str, str]:
-        """The values that are set, as the fields of a list, which has one kind and one argument."""
+        """Return the filter as query parameters for a list, with ``kinds`` and ``where`` joined."""
         texts = self.as_json()
         texts["kind"] = ", ".join(texts.pop("kinds", ()))
         texts["where"] = ", ".join(map("=".join, self.where))
@@ -98,7 +103,7 @@ class CallFilter:
         return {name: text for name, text in texts.items() if text}
 
     def as_json(self) -> dict[str, Any]:
-        """The values that are set, for a run and for the audit log."""
+        """Return the fields that are set as JSON data, for a bulk action and the audit log."""
         times = {"since": self.since, "until": self.until}
         values = vars(self) | {name: at and at.isoformat() for name, at in times.items()}
         values |= {"kinds": list(self.kinds), "where": [list(pair) for pair in self.where]}
@@ -108,7 +113,7 @@ class CallFilter:
 
     @classmethod
     def of(cls, run: ReplayRun) -> "CallFilter":
-        """The filter of a bulk run."""
+        """Read the filter of a stored bulk action on calls."""
         data = run.selection or {}
         values = {**data, "kinds": tuple(data.get("kinds", ()))}
         values["where"] = tuple(map(tuple, data.get("where", ())))
@@ -192,10 +197,11 @@ def _errors_of_cancel(run: int | None, state: str | None) -> dict[str, list[str]
 
 
 def with_argument(kinds: Collection[str], name: str, *, field: str) -> tuple[str, ...]:
-    """Those of the kinds, or of all kinds, whose calls can show an argument of this name.
+    """Return the tasks and operations that have a visible argument of this name.
 
-    :param field: the input that has named the argument
-    :raises InvalidFilter: there are none
+    :param kinds: the names to choose from, or empty for all
+    :param field: the form field or option under which to report an error
+    :raises InvalidFilter: none has such an argument
     """
     known: list[Kind] = [kind for kind in registry.kinds() if kind.name in kinds or not kinds]
     having = [kind for kind in known if argument_values.has_parameter(kind, name)]
@@ -212,18 +218,18 @@ def with_argument(kinds: Collection[str], name: str, *, field: str) -> tuple[str
 
 @dataclass(frozen=True)
 class Limits:
-    """How many matches are read for somebody who waits for the answer, and for how long."""
+    """Limits on the rows and the time of a search, for when a user is waiting for the result."""
 
     rows: int | None = None
     seconds: float = math.inf
 
 
-#: What one page or REST request reads.
+#: The limits of a search for one admin page or REST request.
 FOR_A_PAGE = Limits(rows=200_000, seconds=8)
 
 
 def with_ids(ids: list[UUID]) -> QuerySet[Operation]:
-    """These operations. The ids are one parameter, since there may be a million."""
+    """Return the calls with these ids, passed as one array since there may be a million."""
     return Operation.objects.filter(
         pk__in=RawSQL("SELECT unnest(%s::uuid[])", [array(ids)])
     ).order_by()
@@ -231,11 +237,11 @@ def with_ids(ids: list[UUID]) -> QuerySet[Operation]:
 
 @dataclass(frozen=True)
 class Found:
-    """The operations that have the wanted arguments.
+    """The calls that have the wanted arguments.
 
-    :param mixed: further ones, in whose loop only some of the calls have them
+    :param mixed: further rows, of a ``map()`` or chunk in which only some calls match
     :param is_complete: all rows were read
-    :param reached: otherwise, the id at which the comparison of arguments has stopped
+    :param reached: the id at which the comparison stopped, if it is incomplete
     """
 
     ids: list[UUID]
@@ -247,11 +253,12 @@ class Found:
 def find(
     rows: QuerySet[Operation], wanted: CallFilter, limits: Limits, enough: float = math.inf
 ) -> Found:
-    """Compare the arguments of the rows, newest first, if any are wanted.
+    """Find the rows whose arguments match ``wanted.where``, newest first.
 
-    PostgreSQL first finds the payloads that may match, and only those count towards the limits.
+    Without ``where``, every row matches. PostgreSQL preselects the payloads that may match, and
+    only those count towards the limits.
 
-    :param enough: stop after so many matches
+    :param enough: stop after this many matches
     """
     where = wanted.where
     if not where:
@@ -295,9 +302,9 @@ def _newest_first(rows: QuerySet[Operation]) -> Iterator[tuple[QuerySet[Operatio
 
 
 def find_oldest(rows: QuerySet[Operation], wanted: CallFilter, limits: Limits) -> Found:
-    """Compare the arguments of the oldest rows, for a dispatcher that goes on in its next step.
+    """Find matching arguments among the oldest rows, so that the dispatcher can continue later.
 
-    Its statements must be short even if payloads are large, so it searches few of them at a time.
+    Only a few payloads are searched at a time, because the dispatcher's statements must be short.
     """
     deadline = time.monotonic() + limits.seconds
     ids = list(rows.order_by("pk").values_list("pk", flat=True)[: limits.rows])
@@ -315,11 +322,12 @@ def compare(
     *,
     confirm_names: bool = False,
 ) -> tuple[list[UUID], list[UUID], int]:
-    """Compare the arguments of operations, in order and at least one, until a monotonic time.
+    """Compare the calls' arguments with ``where``, in order, until the monotonic ``deadline``.
 
-    A payload may have megabytes, so more are loaded at once only while that is quick.
+    At least one call is read. A payload may have megabytes, so batches grow only while they are
+    quick.
 
-    :returns: as :class:`Found`, the ids that match and the mixed ones; and how many were read
+    :returns: ``ids`` and ``mixed`` as in :class:`Found`, and the number of calls read
     """
     whole: list[UUID] = []
     mixed: list[UUID] = []
@@ -340,7 +348,7 @@ def compare(
     return whole, mixed, read
 
 
-@hidden_text.hiding(False)  # only whole values match
+@hidden_text.hiding(False)  # comparing hidden text is safe, because only whole values match
 def _calls_that_match(row: Any, where: Where, confirm_names: bool) -> list[bool]:
     calls = argument_values.calls_in(
         row, only=[name for name, _ in where], confirm_names=confirm_names

@@ -1,4 +1,4 @@
-"""The texts of a filter as people type them, in a form, an address or a command."""
+"""Form fields that parse the values of a filter, from a form, a URL or a command."""
 
 from collections.abc import Container
 from datetime import UTC, datetime
@@ -25,13 +25,14 @@ class InvalidFilter(ValueError):
 
 
 class Instant(PrintedOrRelativeTime):
-    """A time in UTC. PostgreSQL knows fewer time zones than Python."""
+    """A field that converts a time to UTC, since PostgreSQL knows fewer zones than Python."""
 
     widget = forms.TextInput
 
     def clean(self, value: Any) -> datetime | None:
-        """
-        :raises forms.ValidationError: it is no time, or one that no calendar has in UTC
+        """Return the time in UTC, or None if the field is empty.
+
+        :raises forms.ValidationError: the text is invalid or ambiguous, or is out of range in UTC
         """
         refuse_ambiguous(value)
         instant = super().clean(value)
@@ -42,14 +43,17 @@ class Instant(PrintedOrRelativeTime):
 
 
 class KindName(forms.CharField):
-    """The name of a kind, or of a Celery task."""
+    """A field for the name of a task or operation. A task's prefix ``celery:`` is optional."""
 
     def clean(self, value: Any) -> str:
         return kind_names.resolved(super().clean(value))
 
 
 class TypedKindName(KindName):
-    """The same, with or without the module's path. REST and stored filters need whole names."""
+    """A :class:`KindName` that also accepts a name without its module's path.
+
+    The REST API and stored filters don't use this field, because they need full names.
+    """
 
     def clean(self, value: Any) -> str:
         try:
@@ -59,7 +63,7 @@ class TypedKindName(KindName):
 
 
 class CallFields(forms.Form):
-    """What every list and command asks about a call in the same words."""
+    """The filter fields for calls that all lists and commands share."""
 
     where = forms.CharField(
         label="Argument",

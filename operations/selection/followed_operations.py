@@ -1,4 +1,7 @@
-"""What becomes of the operations that a replay run has started."""
+"""Tracks the calls that a bulk action (``ReplayRun``) has started, such as by a replay.
+
+The bulk action has an *item* for each selected call or dead letter, and advances in *steps*.
+"""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -11,18 +14,20 @@ from operations.selection.stored import IS_LATER_LETTER
 from operations.states.shared_sql import BLOCKED_BY_DEAD, IS_READY, START_ORDER
 from sekali.database import sql_cursor
 
-#: The note of an item whose new call is due much later. The run has done its part.
+#: The note for an item whose new call is due much later. The bulk action doesn't wait for that
+#: call.
 SCHEDULED = "It is scheduled again."
 
 
 @dataclass(frozen=True)
 class Progress:
-    """
-    :param ended: how many have ended since the last step of the run, by the new state of the item
-    :param open: how many have not ended
-    :param queued: of these, how many wait for a worker or a limit, and not for their resource
-    :param begun: attempts that have begun since the last step
-    :param scheduled: of those that count as succeeded, how many have yet to run at their time
+    """Counts of the calls that a bulk action had in progress.
+
+    :param ended: how many calls have ended since the last step, by the new state of their item
+    :param open: how many calls have not ended
+    :param queued: how many open calls wait for a worker or a limit, and not for their resource
+    :param begun: how many calls have begun an attempt since the last step
+    :param scheduled: how many calls count as succeeded although they are only scheduled for later
     """
 
     ended: Counter[str] = field(default_factory=Counter)
@@ -32,8 +37,9 @@ class Progress:
     scheduled: int = 0
 
 
-#: An operation that has a later dead letter is dead again, whatever was decided about that since.
-#: Ending as ``failed`` settles a dead letter, but is no success for what has been run again.
+#: Updates each item in progress from the state of its call, and counts the items. An item has
+#: failed if its call has a newer dead letter, even a closed one. A refused (``failed``) call counts
+#: as a success after a replay, but as a failure after "run again".
 _FOLLOW = f"""
 WITH seen AS (
     SELECT item.id, o.asleep, o.state = 'cancelled' AS is_cancelled,
@@ -77,7 +83,7 @@ FROM seen GROUP BY state
 
 
 def follow(run: ReplayRun) -> Progress:
-    """Mark the items whose operations have ended, and count all that were in progress."""
+    """Update the items whose calls have ended, and count all items that were in progress."""
     if not run.in_progress:
         return Progress()
     action = ACTIONS[run.action]

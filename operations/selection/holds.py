@@ -1,6 +1,7 @@
-"""What a run has to wait for: a kind that is paused, or a dependency that is down.
+"""Makes a bulk action wait for a paused task or operation, or for a dependency that is down.
 
-Both will be over, so the run pauses itself, keeps its items, and later goes on by itself.
+Both conditions are temporary. The bulk action (``ReplayRun``) therefore pauses itself instead of
+skipping calls, and later resumes by itself.
 """
 
 from collections.abc import Iterable, Iterator
@@ -17,8 +18,9 @@ from operations.kinds import UnknownKind, registry
 from operations.models import ReplayRun
 from operations.selection import stored
 
-#: The runs that wait for a kind or for a dependency. Dispatchers keep making their steps. Earlier
-#: releases did not, and a run that one of them has left long ago must not start with an upgrade.
+#: Selects the paused bulk actions that resume by themselves. Dispatchers keep checking those, which
+#: updates ``advanced_at``. Earlier releases did not, so the limit of one day keeps an upgrade from
+#: resuming a bulk action that was abandoned long ago.
 GOES_ON_BY_ITSELF = Q(
     state=RunState.PAUSED,
     pause_reason__regex=f"{stored.AWAITED_KIND}|{stored.AWAITED_DEPENDENCY}",
@@ -27,7 +29,7 @@ GOES_ON_BY_ITSELF = Q(
 
 
 def reasons(kinds: Iterable[str]) -> Iterator[str]:
-    """Yield a sentence for each of these kinds whose operations cannot run now."""
+    """Yield a reason for each of these tasks and operations whose calls cannot run now."""
     paused = _paused_kinds()
 
     @cache
@@ -38,22 +40,23 @@ def reasons(kinds: Iterable[str]) -> Iterator[str]:
 
 
 def goes_on_by_itself(run: ReplayRun) -> bool:
-    """Whether this run is paused, and goes on by itself."""
+    """Return whether this bulk action is paused and will resume by itself."""
     waiting = ReplayRun.objects.filter(GOES_ON_BY_ITSELF, pk=run.pk)
     return run.state == RunState.PAUSED and waiting.exists()
 
 
 def end_wait(run: ReplayRun) -> None:
-    """Let a run go on if what it waits for is over. The caller saves it."""
+    """Resume a bulk action if the pause or outage that it waits for is over, without saving it."""
     kind, dependency = stored.awaited_kind(run), stored.awaited_dependency(run)
     if (kind and kind not in _paused_kinds()) or (dependency and _allows_calls(dependency)):
         run.state, run.pause_reason = RunState.RUNNING, ""
 
 
 def _allows_calls(dependency: str) -> bool:
-    """Whether this process knows the dependency, and its breaker is no longer open.
+    """Return whether this process knows the dependency, and its breaker is no longer open.
 
-    A half-open breaker closes only after a call, and the run may have the only calls there are.
+    Half-open is enough. The breaker closes only after a call, and the bulk action may be the only
+    source of calls.
     """
     return any(one.breaker_state().state != "open" for one in registered([dependency]))
 

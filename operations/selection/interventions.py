@@ -1,7 +1,7 @@
-"""What an operator does to operations that have not ended: run them now, cancel, or signal.
+"""What an operator can do to calls that have not ended: run them now, cancel or signal them.
 
-Each change commits with its entry in the audit log. The admin and ``manage.py operation`` call
-these functions.
+Each change commits with its entry in the audit log. The admin and ``manage.py operation`` use these
+functions.
 """
 
 import uuid
@@ -20,9 +20,10 @@ from operations.states.cancellation import cancel_for_operator
 
 
 class NotPossible(Exception):
-    """The action does not apply to this operation. The text tells the operator why.
+    """The action does not apply to this call. The message tells the operator why.
 
-    :param in_general: the same without naming an operation, so that a run can count such cases
+    :param in_general: the reason without any call's id, so that a bulk action can group equal
+        reasons
     """
 
     def __init__(self, why: str = "", in_general: str = "") -> None:
@@ -31,7 +32,8 @@ class NotPossible(Exception):
 
 
 def _run_now(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
-    # Skipping any other wait would make it time out.
+    # Skip only sleeps. Skipping any other wait, such as for a signal, would make that wait time
+    # out.
     sleeping = Operation.objects.filter(pk__in=ids, waiting__type="sleep").select_for_update()
     return outbox.run_now(ids) + steps.skip_waits(list(sleeping.values_list("pk", flat=True)))
 
@@ -45,12 +47,12 @@ def _cancel(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
 _CHANGES: dict[str, Callable[[list[uuid.UUID]], Collection[uuid.UUID]]] = {
     "run_now": _run_now,
     "cancel": _cancel,
-    "terminate": _cancel,  # the caller then asks the worker
+    "terminate": _cancel,  # the caller then also tells the worker to stop the task
 }
 
 
 def apply(action: str, ids: list[uuid.UUID], author: Author, reason: str) -> int:
-    """Apply an action, and return the number of operations that it has changed."""
+    """Apply an action, and return the number of calls that it has changed."""
     return len(apply_to(action, ids, author, reason))
 
 
@@ -58,7 +60,7 @@ def apply(action: str, ids: list[uuid.UUID], author: Author, reason: str) -> int
 def apply_to(
     action: str, ids: list[uuid.UUID], author: Author, reason: str
 ) -> Collection[uuid.UUID]:
-    """Apply an action, and return the ids of the operations that it has changed."""
+    """Apply an action, and return the ids of the calls that it has changed."""
     changed = _CHANGES[action](ids)
     # An entry outlives its call, so it names the task. It can't be erased, so it has no argument.
     entries = [
@@ -70,7 +72,7 @@ def apply_to(
 
 
 def awaited_signal(operation: Operation) -> str:
-    """The name of the signal that it waits for, also while it polls; empty if there is none."""
+    """Return the name of the signal that a call waits for, even while polling, or ``""``."""
     if not operation.is_open or operation.cancel_requested:
         return ""
     waits = operation.steps.filter(type="signal", finished_at=None).order_by("-pk")
@@ -79,12 +81,12 @@ def awaited_signal(operation: Operation) -> str:
 
 @transaction.atomic
 def send_signal(operation: Operation, name: str, value: Any, author: Author, reason: str) -> None:
-    """End the wait of an operation with this value. The audit log, which cannot be erased, has
-    only the name.
+    """Send a call the signal that it is waiting for.
 
-    Code may signal before the wait begins. An operator may not, so that a typo is an error.
+    The audit log records only the signal's name, because a value could never be erased from there.
+    Unlike code, an operator can't signal before the wait begins, so a mistyped name is an error.
 
-    :raises NotPossible: it does not wait for this signal
+    :raises NotPossible: the call is not waiting for this signal
     :raises ValueError: the value is too large
     """
     if not (awaited := awaited_signal(operation)):

@@ -1,7 +1,7 @@
-"""Which dead letters a person means: a filter of calls, and what only a dead letter has.
+"""The filter with which an operator selects dead letters, by their errors or by their calls.
 
-``parse({"kind": "purchases.purchase", "text": "timeout"})`` reads it from texts, and
-``LetterFilter.as_query`` gives the same texts back, for an address or a replay run.
+``parse({"kind": "purchases.purchase", "text": "timeout"})`` builds a filter from strings, and
+``LetterFilter.as_query`` returns the same strings, for a URL or a bulk action.
 """
 
 import re
@@ -30,28 +30,28 @@ from sekali import celery_kinds, hidden_text
 
 #: Matches dead letters in every state.
 ANY_STATE = "any"
-#: Ids as a filter names them, a thousand at most.
+#: Matches a comma-separated list of up to 1,000 ids.
 IDS = r"^[0-9]{1,18}(, ?[0-9]{1,18}){0,999}$"
 LARGEST_ID = 10**18 - 1
 
 
 @dataclass(frozen=True)
 class LetterFilter:
-    """A dead letter matches when it matches every value. An empty value matches all.
+    """A filter that matches a dead letter if every field matches. An empty field matches all.
 
     :param id: primary keys
     :param state: a state, or :data:`ANY_STATE`
-    :param owner: the user name of the operation's owner
-    :param since: the earliest time of arrival
-    :param until: the time of arrival must be before it
-    :param text: a part of the message, in any case
+    :param owner: the username of the call's owner
+    :param since: only dead letters created at or after this time
+    :param until: only dead letters created before this time
+    :param text: a part of the message, ignoring case
     :param error: a part of the error's type and message, as a list prints them
     :param group: the signature of a group
     :param canvas: the root id of a chain, group or chord
-    :param calls: the letter's call must match this
-    :param newest: the last letter that a preview or a limit has taken in
-    :param at_most: the number of that limit
-    :param limits: for reading the arguments of calls
+    :param calls: a filter that the dead letter's call must match
+    :param newest: the highest primary key to include, as set by a preview or by :meth:`first`
+    :param at_most: the count that was given to :meth:`first`
+    :param limits: the limits for reading the arguments of calls
     """
 
     id: tuple[int, ...] = ()
@@ -72,9 +72,9 @@ class LetterFilter:
     limits: Limits = field(default=call_filter.FOR_A_PAGE, compare=False)
 
     def letters(self) -> QuerySet[DeadLetter]:
-        """The dead letters that match, in no order.
+        """Return the matching dead letters, unordered.
 
-        :raises InvalidFilter: the limits do not allow to read the arguments of all their calls
+        :raises InvalidFilter: comparing the arguments of their calls would exceed ``limits``
         """
         if not self.calls.where:
             return self._candidates()
@@ -82,24 +82,24 @@ class LetterFilter:
         return self._candidates().filter(operation__in=found)
 
     def mixed(self) -> set[int]:
-        """The letters whose loop also holds calls that do not match."""
+        """Return the ids of dead letters for a ``map()`` or chunk that matches only in part."""
         if not (self.calls.where and self._compared.mixed):
             return set()
         calls = call_filter.with_ids(self._compared.mixed)
         return set(self._candidates().filter(operation__in=calls).values_list("pk", flat=True))
 
     def up_to_now(self) -> "LetterFilter":
-        """The same without the letters that arrive from now on."""
+        """Return a copy of the filter that leaves out dead letters created from now on."""
         return replace(self, newest=DeadLetter.objects.aggregate(last=Max("pk"))["last"] or 0)
 
     def first(self, count: int) -> "LetterFilter":
-        """The same with only the oldest letters."""
-        whole = self.letters().exclude(pk__in=self.mixed())  # the others stay open after a run
+        """Return a copy of the filter that matches only the oldest ``count`` dead letters."""
+        whole = self.letters().exclude(pk__in=self.mixed())  # bulk actions skip partial matches
         oldest = whole.order_by("pk").values_list("pk", flat=True)[:count]
         return replace(self, newest=max(oldest, default=0), at_most=count)
 
     def with_meant_text(self) -> "LetterFilter":
-        """The same with straight quotes in ``text``, unless a letter has its curly ones."""
+        """Return a copy with straight quotes in ``text``, unless the curly ones find a match."""
 
         def is_found(text: str) -> bool:
             return replace(self, text=text)._candidates().exists()
@@ -107,13 +107,13 @@ class LetterFilter:
         return replace(self, text=copied_text.meant(self.text, is_found)[0])
 
     def remarks(self) -> list[str]:
-        """Sentences about the calls that a filter by an argument has passed over."""
+        """Return remarks on calls that a filter by argument leaves out, perhaps unexpectedly."""
         if not self.calls.where:
             return []
         return self.calls.remarks(self._dead_calls())
 
     def _dead_calls(self) -> QuerySet[Operation]:
-        """The calls of the letters, before their arguments are compared."""
+        """Return the calls of the matching dead letters, before their arguments are compared."""
         return Operation.objects.filter(pk__in=self._candidates().values("operation"))
 
     @cached_property
@@ -137,10 +137,10 @@ class LetterFilter:
         if self.newest is not None:
             found = found.filter(pk__lte=self.newest)
         if self.owner:
-            # Looked up before, or PostgreSQL would join all letters with their operations.
+            # Look the user up first, or PostgreSQL would join all dead letters with their calls.
             user = find_user(self.owner)
             found = found.filter(operation__owner=user.pk) if user else found.filter(pk=0)
-            if self.state == LetterState.OPEN:  # implied, but lets an index skip their other work
+            if self.state == LetterState.OPEN:  # a redundant filter, so an index skips other calls
                 found = found.filter(operation__state=State.DEAD)
         if self.canvas:
             found = found.filter(operation__in=Operation.objects.filter(in_canvas(self.canvas)))
@@ -157,7 +157,7 @@ class LetterFilter:
         return found.filter(**{name: value for name, value in conditions.items() if value})
 
     def as_query(self) -> dict[str, str]:
-        """The values that are set, as texts that :func:`parse` reads."""
+        """Return the fields that are set, as strings that :func:`parse` reads."""
         own = (each for each in fields(self) if each.name in FilterForm.base_fields)
         values = ((each, getattr(self, each.name)) for each in own)
         texts = {each.name: _as_text(value) for each, value in values if value != each.default}
@@ -166,9 +166,10 @@ class LetterFilter:
 
 
 def with_error(rows: QuerySet[Any], text: str) -> QuerySet[Any]:
-    """The dead letters or attempts whose error has this text, such as ``KeyError: 'template'``.
+    """Filter dead letters or attempts by their error's text, such as ``KeyError: 'template'``.
 
-    Where messages are hidden, only the type counts. A search for parts would spell them out.
+    If messages are hidden from the user, only the error's type is compared. Repeated searches for
+    substrings could otherwise reveal a message.
     """
     if hidden_text.is_on():
         return rows.filter(error_type=re.sub(rf":? {re.escape(hidden_text.HIDDEN)}$", "", text))
@@ -177,7 +178,10 @@ def with_error(rows: QuerySet[Any], text: str) -> QuerySet[Any]:
 
 
 def _of_kind(kind: str) -> Q:
-    """Only a project with dead loops pays for reading their payloads."""
+    """Return a condition for the dead letters of ``kind``, including a ``map()`` over it.
+
+    Payloads are searched only if some ``map()`` or chunk has a dead letter, since that is costly.
+    """
     of_loops = DeadLetter.objects.filter(kind__in=loops.KINDS)
     if celery_kinds.is_task(kind) and of_loops.exists():
         over_it = of_loops.filter(operation__in=Operation.objects.filter(loops.over([kind])))
@@ -189,9 +193,7 @@ class Ids(forms.CharField):
     """Primary keys, separated by commas."""
 
     def clean(self, value: Any) -> tuple[int, ...]:
-        """
-        :raises forms.ValidationError: it is no such list
-        """
+        """Return the sorted ids, or raise ``ValidationError`` if the text is not a list of ids."""
         text = super().clean(value)
         if text and not re.fullmatch(IDS, text):
             raise forms.ValidationError("Enter up to 1000 numbers, separated by commas.")
@@ -243,7 +245,8 @@ def parse(
     """Read a filter from texts.
 
     :param where: further arguments, each as ``NAME=VALUE``
-    :param keep_quotes: for the filter of a run, whose meaning must not change as its letters close
+    :param keep_quotes: never straighten curly quotes. A bulk action needs this, because its filter
+        must not change meaning as dead letters are closed
     :raises InvalidFilter: a name is unknown, or a value is empty or invalid. A typo or an unset
         shell variable must not select every dead letter
     """
@@ -287,7 +290,10 @@ def from_cleaned(
 
 
 def _refuse_parts_of_messages(letters: LetterFilter) -> None:
-    """Leaving such a filter out would let an action take more letters than were meant."""
+    """Reject a filter by error message, for a user from whom messages are hidden.
+
+    Ignoring the filter instead would make a bulk action select more dead letters than intended.
+    """
     needs = "A filter by an error's message needs the permission view_sensitive."
     if letters.text:
         raise InvalidFilter({"text": [needs]})

@@ -1,6 +1,7 @@
-"""The scan that yields each item of a selection, or why it is skipped.
+"""Scans for the *items* of a bulk action: the selected calls or dead letters.
 
-A preview counts the scan. A run stores it: at its start, or part by part in the dispatcher.
+An item that will be skipped carries the reason. A preview only counts the items. A bulk action
+(``ReplayRun``) stores them, either at its start or part by part in the dispatcher.
 """
 
 import time
@@ -20,9 +21,10 @@ from operations.selection.actions import Action
 from operations.selection.call_filter import Limits
 from operations.selection.query import Item
 
-#: Consecutive calls among which a run looks for its items with one statement.
+#: How many consecutive calls one statement scans for a bulk action's items.
 WINDOW = 10_000
-#: Milliseconds for finding the first and the last id of a run. After that it walks the whole table.
+#: The time limit for finding a bulk action's first and last call, in milliseconds. After a timeout,
+#: the bulk action scans the whole table.
 BOUNDS_TIME = 5_000
 
 
@@ -30,8 +32,8 @@ BOUNDS_TIME = 5_000
 class Scan:
     """The items that a scan has found.
 
-    :param is_complete: otherwise the scan has stopped at its limits
-    :param reached: the primary key at which it has stopped, if it has read the rows in order
+    :param is_complete: False if the scan stopped at its limits
+    :param reached: the primary key at which the scan stopped, if it read the rows in order
     """
 
     items: list[Item]
@@ -43,8 +45,8 @@ def scan(action: Action, limits: Limits, *within: Q, run: ReplayRun | None = Non
     """Find the items of an action. Nothing is changed.
 
     :param within: further conditions for the rows
-    :param run: the run that collects the items. Its scan begins with the oldest row, so that the
-        next one can go on from there
+    :param run: the bulk action that collects the items. If given, the scan begins with the oldest
+        row, so that the next scan can continue where this one stops
     :raises InvalidFilter: the arguments of too many dead calls would have to be compared
     """
     selection = action.selection
@@ -82,7 +84,7 @@ def scan(action: Action, limits: Limits, *within: Q, run: ReplayRun | None = Non
 
 
 def collect(run: ReplayRun, action: Action, most: int, deadline: float) -> None:
-    """Store the next part of a run's scan. The caller saves the run.
+    """Find and store the next items of a bulk action. The caller saves ``run``.
 
     :param most: how many items to add at most
     :param deadline: the monotonic time after which no further arguments are compared
@@ -95,7 +97,7 @@ def collect(run: ReplayRun, action: Action, most: int, deadline: float) -> None:
 
 
 def extent(action: Action) -> dict[str, tuple[UUID, UUID]]:
-    """The first and the last id of the calls that a run has to scan, by kind."""
+    """Return the first and the last id of the calls to scan, for each task and operation."""
     as_text = Collate(Cast("pk", TextField()), "C")
     rows = action.rows().values_list("kind").annotate(first=Min(as_text))
     with bounded.suppress_timeout(), bounded.within(BOUNDS_TIME):

@@ -1,8 +1,9 @@
-"""Carries runs out, a small part in each round of the dispatcher.
+"""Carries out bulk actions (``ReplayRun``), one small step in each round of the dispatcher.
 
-One step of a run is one short transaction, which locks the row of the run: collect items, count
-operations that have ended, apply the action to the next items. A process that dies leaves the
-whole step done or not done. So nothing is decided twice, and nothing is forgotten.
+A bulk action has an *item* for each selected call or dead letter. A step collects items, counts the
+calls that have ended, and applies the action to the next items. Each step is one short transaction
+that locks the bulk action's row. If the process dies, the step is therefore done wholly or not at
+all, and no item is handled twice or forgotten.
 """
 
 import math
@@ -32,42 +33,46 @@ from sekali.crashpoints import crash_point
 
 log = logs.get_logger(__name__)
 
-#: Seconds that one round spends on runs. The others have their turn in the next one.
+#: The seconds that one dispatcher round may spend on bulk actions. The rest wait for the next
+#: round.
 SECONDS = 0.5
-#: Seconds until the next step of a run that cancels, or whose rate needs more steps than usual.
+#: The shorter interval between steps, in seconds, for a bulk cancel or a bulk action with a high
+#: rate.
 HURRIED = 0.1
-#: Seconds between two checks of the operations that a paused or cancelled run has left behind.
+#: Seconds between two checks of the calls that a paused or cancelled bulk action still has in
+#: progress.
 REST = 5
-#: Dead letters, and calls, that one scan adds to a run. A scan of calls reads their payloads.
+#: How many dead letters, and how many calls, one scan adds to a bulk action. The limit for calls is
+#: lower because their scan reads payloads.
 COLLECTED_AT_ONCE = 10_000
 CALLS_AT_ONCE = 1_000
-#: Items to which an action is applied at once, with a pace and without one.
+#: How many items are handled at once by an action with a rate, and by a cancel, which has none.
 DECIDED_AT_ONCE = 100
 CANCELLED_AT_ONCE = 500
-#: Operations of one run that may be pending or running at the same time.
+#: How many calls that one bulk action has started may be pending or running at the same time.
 WINDOW = 200
-#: Of these, so many may be in the queue, where a new operation waits behind them. More are allowed
-#: while workers take them quickly: twice as many as they have begun since the last step.
+#: How many of a bulk action's calls may wait in the queue, where they delay new calls. If workers
+#: are quick, the limit rises to twice the number of calls that they have begun since the last step.
 QUEUED = 10
-#: Seconds without a step after which a dispatcher skips what only a newer version can replay. Until
-#: then it leaves the run to a dispatcher of that version, as during a deploy.
+#: If items need newer code, as during a deploy, a dispatcher leaves the bulk action to a newer
+#: dispatcher. After this many seconds without a step, it skips those items instead.
 NEWER_VERSION = 30
-#: For each run, the step in which this process has skipped what only a newer version can replay. As
-#: long as nobody else makes a step after it, there is no use in waiting again.
+#: For each bulk action, the time of the last step in which this process skipped items that need
+#: newer code. Unless another dispatcher has made a step since, this process doesn't wait again.
 _skipped_at: dict[int, datetime] = {}
-#: The share of failures means nothing before so many operations have ended.
+#: The failure limit applies only once this many calls have ended, or all of a smaller canary.
 SMALLEST_SAMPLE = 10
 
 
 class _NeedsNewerVersion(Exception):
-    """This version of the code does not know a kind, or a payload, of the run."""
+    """This process doesn't know a task, operation or payload revision in the bulk action."""
 
 
 def advance_runs() -> float:
-    """Make one step of each run that goes on. Return the seconds after which one needs the next.
+    """Make one step of each active bulk action. Return the seconds until the next is needed.
 
-    A step that fails is made again in the next round. If the cause is not the database, the run
-    pauses.
+    The result is infinite if the next regular round will do. After a database error, the step is
+    tried again in the next round. Any other error pauses the bulk action.
     """
     deadline, wait = time.monotonic() + SECONDS, math.inf
     for id, action in _active_runs().order_by("advanced_at").values_list("pk", "action")[:100]:
@@ -79,7 +84,7 @@ def advance_runs() -> float:
 
 
 def has_active_runs() -> bool:
-    """Whether :func:`advance_runs` has anything to do. Asking costs far less."""
+    """Return whether :func:`advance_runs` has anything to do, at a much lower cost."""
     return finds_any(_active_runs)
 
 
@@ -89,7 +94,10 @@ def _active_runs() -> QuerySet[ReplayRun]:
 
 
 def advance_run(id: int, action: str) -> bool:
-    """Make one step of one run, unless another process is making one. Return whether to hurry."""
+    """Make one step of a bulk action, unless another process is making one.
+
+    :returns: whether the next step should follow sooner than usual
+    """
     is_hurried = False
     try:
         with transaction.atomic():
@@ -109,7 +117,7 @@ def advance_run(id: int, action: str) -> bool:
 
 
 def advance_for(run: ReplayRun, seconds: float) -> None:
-    """Make the first steps of a run that must not wait for a dispatcher's next round."""
+    """Advance a new bulk action for up to ``seconds``, without waiting for the dispatcher."""
     deadline, is_hurried = time.monotonic() + seconds, True
     while is_hurried and (run.waiting or not run.collected) and time.monotonic() < deadline:
         is_hurried = advance_run(run.pk, run.action)
@@ -117,7 +125,7 @@ def advance_for(run: ReplayRun, seconds: float) -> None:
 
 
 def _make_step(id: int) -> bool:
-    # Another dispatcher may be making a step of this run.
+    # Skip a locked row, which means that another process is working on this bulk action.
     locked = ReplayRun.objects.select_for_update(skip_locked=True).filter(pk=id)
     run = locked.annotate(now=Now()).first()
     if run is None:
@@ -134,7 +142,8 @@ def _advance(run: ReplayRun, now: datetime) -> None:
     progress = follow(run)
     run.in_progress = progress.open
     run.succeeded += progress.ended[ItemState.SUCCEEDED]
-    # A call that has yet to run proves nothing to the canary and the failure limit.
+    # Keep calls that are only scheduled out of the recent successes. They haven't run, so they must
+    # not count for the canary (the trial batch) or the failure limit.
     run.succeeded_before += progress.scheduled
     run.failed += progress.ended[ItemState.FAILED]
     run.skipped += progress.ended[ItemState.SKIPPED]
@@ -143,7 +152,8 @@ def _advance(run: ReplayRun, now: datetime) -> None:
         return
     action = ACTIONS[run.action](stored.selection_of(run))
     if not run.collected and action.selection.letters:
-        # Letters do not arrive in the order of their calls, so the run needs all before it acts.
+        # Collect all dead letters before acting on any. They are handled in the order of their
+        # calls, which differs from the order in which they were created.
         plan.collect(run, action, COLLECTED_AT_ONCE, math.inf)
         return
     if not run.collected:
@@ -167,7 +177,11 @@ def _advance(run: ReplayRun, now: datetime) -> None:
 
 
 def _collect_calls(run: ReplayRun, action: Action) -> None:
-    """Only a process that knows a kind can name its arguments, and tell which are hidden."""
+    """Collect calls for the bulk action until all are found or the step's time is up.
+
+    A filter by argument requires this process to know each task and operation, in order to name the
+    arguments and tell which are hidden.
+    """
     calls = action.selection.calls
     for kind in calls.kinds if calls.where else ():
         if registry.find(kind) is None:
@@ -178,12 +192,12 @@ def _collect_calls(run: ReplayRun, action: Action) -> None:
 
 
 def _recent(run: ReplayRun) -> tuple[int, int]:
-    """How many have succeeded and failed since the start or the last resume."""
+    """Return how many items have succeeded and failed since the start or the last resume."""
     return run.succeeded - run.succeeded_before, run.failed - run.failed_before
 
 
 def shortfall(run: ReplayRun) -> str:
-    """A sentence for people if the run does less than its rate or its count says; or nothing."""
+    """Return a note if a bulk action does less than its rate or its counts suggest, or ``""``."""
     if holds.goes_on_by_itself(run):
         end = "that pause ends" if stored.awaited_kind(run) else "the breaker allows calls again"
         return f"The run goes on by itself when {end}."
@@ -212,9 +226,9 @@ def _too_many_fail(run: ReplayRun) -> bool:
 
 
 def _room(run: ReplayRun, queue: int) -> int:
-    """How many operations the run may start before others of it have ended.
+    """Return how many more calls the bulk action may start before earlier ones have ended.
 
-    :param queue: how many it may add to the queue
+    :param queue: how many calls it may add to the queue
     """
     room = min(WINDOW - run.in_progress, queue)
     ended = sum(_recent(run))
@@ -224,12 +238,12 @@ def _room(run: ReplayRun, queue: int) -> int:
 
 
 def _started(run: ReplayRun) -> int:
-    """How many operations the run has started. A discard starts one only to undo effects."""
+    """Return how many calls the bulk action has started. A discard starts only compensations."""
     return run.in_progress + (run.succeeded if run.action != RunAction.DISCARD else 0)
 
 
 def _apply_without_pace(run: ReplayRun, action: Action) -> None:
-    """Act on as many items as the time allows. One that keeps waiting holds up no other."""
+    """Act on as many items as the time allows, passing over any item that has to keep waiting."""
     deadline, after = time.monotonic() + SECONDS / 2, -1
     while items := stored.read_items(run, ItemState.WAITING, CANCELLED_AT_ONCE, after=after):
         _apply(run, action, items)
@@ -239,14 +253,14 @@ def _apply_without_pace(run: ReplayRun, action: Action) -> None:
 
 
 def _apply_at_pace(run: ReplayRun, action: Action, queue: int, *, is_fresh: bool) -> bool:
-    """Act on as many items as the pace allows, or pause the run if something holds it up.
+    """Act on as many items as the rate allows, or pause the bulk action if calls can't run.
 
-    An item that starts no operation costs little, so more of them follow.
+    An item that starts no call takes no room in the queue, so further items follow.
 
-    :param queue: how many operations the run may add to the queue
-    :param is_fresh: a dispatcher of another version may have made a step of this run lately
-    :returns: whether some of the items were for another version of the code
-    :raises _NeedsNewerVersion: the run is fresh, and this step is for another version of the code
+    :param queue: how many calls the bulk action may add to the queue
+    :param is_fresh: a dispatcher with newer code may have made a step of this bulk action lately
+    :returns: whether some of the handled items needed newer code
+    :raises _NeedsNewerVersion: ``is_fresh`` is true, and the first items need newer code
     """
     deadline = time.monotonic() + SECONDS / 2
     waiting, most = run.waiting, _started(run) + queue
@@ -256,9 +270,10 @@ def _apply_at_pace(run: ReplayRun, action: Action, queue: int, *, is_fresh: bool
         limit = min(int(run.tokens), DECIDED_AT_ONCE, room)
         items = stored.read_items(run, ItemState.WAITING, max(1, limit))
         if not items:
-            run.waiting = 0  # They have been pruned.
+            run.waiting = 0  # the remaining items have been pruned
             break
-        # A run without room waits for what is in progress, so that can hold it up too.
+        # Without room, the bulk action waits for its calls in progress. So also check whether a
+        # pause or an outage holds those calls.
         awaited = [] if room else stored.read_items(run, ItemState.IN_PROGRESS, WINDOW)
         hold = next(holds.reasons(action.started_kinds(items + awaited)), "")
         if hold:
@@ -269,7 +284,7 @@ def _apply_at_pace(run: ReplayRun, action: Action, queue: int, *, is_fresh: bool
         if newer and is_fresh:
             if run.waiting == waiting:
                 raise _NeedsNewerVersion(newer)
-            break  # What is decided stays so. The next step begins with these items.
+            break  # keep the work done so far; the next step begins with these items
         has_met_newer |= bool(newer)
         run.tokens -= _apply(run, action, items)
     return has_met_newer
@@ -295,7 +310,7 @@ def _apply(run: ReplayRun, action: Action, items: list[Item]) -> int:
 
 
 def _newer_kind(items: Iterable[Item]) -> str:
-    """The kind of an item that only a newer version knows or can read; empty if there is none."""
+    """Return the first task or operation among the items that needs newer code, or ``""``."""
     for item in items:
         kind = registry.find(item.kind)
         if item.kind and (kind is None or item.payload_revision > kind.payload_revision):

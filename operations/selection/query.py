@@ -18,11 +18,11 @@ class Selection:
     """A filter, and the options that narrow or widen it.
 
     :param letters: the filter, if it selects dead letters. Their calls then match ``calls``
-    :param limit: take only so many, the oldest first
+    :param limit: take only this many, the oldest first
     :param counted: the ``seq`` of each call that a preview has counted. No other call is selected
-    :param skip_surprises: leave out the calls that ``surprises`` describes
-    :param force: replay outdated letters too
-    :param payload: the new payload of the one selected letter, from ``payload_edit``
+    :param skip_surprises: leave out revoked calls, and calls that were created by "run again"
+    :param force: replay outdated dead letters too
+    :param payload: the new payload of the one selected dead letter, from ``payload_edit``
     """
 
     calls: CallFilter
@@ -42,9 +42,10 @@ class Selection:
 
     @property
     def to_compare(self) -> Where:
-        """The arguments that a scan has to compare.
+        """The conditions on arguments that have yet to be checked.
 
-        A filter of letters compares them itself, and a preview has done so for counted calls.
+        There are none for dead letters, whose filter checks them, or for calls that a preview
+        counted.
         """
         return self.calls.where if self.letters is None and self.counted is None else ()
 
@@ -53,7 +54,7 @@ class Selection:
 class Item:
     """One selected call or dead letter, and what has become of it.
 
-    :param id: the primary key of the call, or of the letter
+    :param id: the primary key of the call, or of the dead letter
     :param seq: the place of the call in the order of acceptance
     :param kind: empty if the call has been pruned
     :param note: why the item is skipped
@@ -70,9 +71,9 @@ class Item:
     is_in_chord: bool = False
     state: str = ItemState.WAITING
 
-    #: The primary key of the item's row, once a run has stored it.
+    #: The primary key of the item's ``ReplayItem``, once a bulk action has stored the item.
     row: int = 0
-    #: The operation whose end the run waits for, and the revision of its payload.
+    #: The call whose end the bulk action waits for, and the revision of that call's payload.
     operation: UUID | None = None
     payload_revision: int = 0
     #: The dead letter, once an action has loaded it.

@@ -1,4 +1,4 @@
-"""How programs see replay runs: in the API, and with ``--json`` in commands."""
+"""The serializers of bulk actions, for the REST API and for commands with ``--json``."""
 
 from typing import Any
 

@@ -1,7 +1,7 @@
-"""Running an ended operation again, as a new one with the same input and context.
+"""Runs an ended call again, as a new call with the same input and context.
 
-The old operation keeps its ending and its idempotency key, because its client has seen them. The
-link between the two is in the audit log, which has an entry for each.
+The old call keeps its outcome and its idempotency key, because its client has seen them. The two
+calls are linked in the audit log, which has an entry for each.
 """
 
 import json
@@ -30,17 +30,18 @@ from sekali import celery_kinds, task_ids
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.stored_call import StoredCall
 
-#: An operation that has expired is ``cancelled``.
+#: The states in which a call can run again by default. An expired call is ``cancelled``.
 STATES = (State.FAILED, State.CANCELLED)
-#: The actions in the audit log, about the old operation and about the new one.
+#: The audit log's actions for the old call and for the new call.
 RUN_AGAIN, REPEAT = "operation.run_again", "operation.repeat"
 
 _LINKS = AuditEntry.objects.filter(action=RUN_AGAIN, after__isnull=False)
 _SUBJECT = Concat(Value("operation:"), Cast(OuterRef("pk"), CharField()))
 IS_REPEATED = Q(Exists(_LINKS.filter(subject=_SUBJECT)))
-#: The operations for which it is worth asking :func:`obstacle`.
+#: Preselects the calls that may be able to run again. :func:`obstacle` then decides.
 CANDIDATES = Q(~IS_REPEATED, state__in=STATES)
-#: The ended operations that have lost their arguments, as :func:`obstacle` tells it of one.
+#: Selects the ended calls whose arguments were erased. :func:`obstacle` has the same test in
+#: Python.
 IS_ERASED = Q(payload={}, validated=None) | Q(
     ~Q(payload__celery__has_key="delivery_info"),
     kind__startswith=CELERY_PREFIX,
@@ -49,31 +50,32 @@ IS_ERASED = Q(payload={}, validated=None) | Q(
     payload__kwargs={},
 )
 ERASED, REPEATED = "Its arguments are no longer stored.", "It has been run again already."
-#: The only ones of Celery's own tasks that do the project's work, and do not steer a canvas.
+#: The built-in Celery tasks that may run again after a success. These do the project's work, while
+#: the others control a canvas.
 _MAPS = (celery_kinds.of_task("celery.map"), celery_kinds.of_task("celery.starmap"))
 
 
 def has_entry(*actions: str) -> Exists:
-    """The condition that the audit log has one of these actions for an operation."""
+    """Return the condition that the audit log has one of these actions for a call."""
     return Exists(AuditEntry.objects.filter(action__in=actions, subject=_SUBJECT))
 
 
 def successor(operation: Operation) -> str:
-    """The id of the operation that has run this one again; empty if there is none."""
+    """Return the id of the call that was created by running this call again, or ``""``."""
     after = _LINKS.filter(subject=f"operation:{operation.pk}").values_list("after", flat=True)
     return str((after.first() or {}).get("operation", ""))
 
 
 def predecessor(operation: Operation) -> str:
-    """The id of the operation that this one repeats; empty if there is none."""
+    """Return the id of the call that was run again to create this call, or ``""``."""
     entry = AuditEntry.objects.filter(action=REPEAT, subject=f"operation:{operation.pk}").first()
     return str(entry.before["operation"]) if entry and entry.before else ""
 
 
 def obstacle(operation: Operation, *, successes: bool = False) -> str:
-    """Why it cannot run again; empty if it can.
+    """Return why the call cannot run again, or ``""`` if it can.
 
-    :param successes: the operator has asked for operations that have succeeded
+    :param successes: the operator has asked to include calls that have succeeded
     """
     return _obstacle(operation, successor(operation), successes)
 
@@ -84,7 +86,7 @@ def _obstacle(operation: Operation, successor: str | None, successes: bool) -> s
         return "It is dead. Replay its dead letter instead."
     if operation.state not in STATES and not (successes and has_succeeded):
         return f"It is {operation.state}. Only a failed, cancelled or expired one can run again."
-    # Once only, so that two operators or a double click do not repeat the work twice.
+    # A call runs again only once, so that two operators or a double click don't duplicate the work.
     if successor:
         return f"It has been run again already, as {successor}."
     if (operation.validated is None and not operation.payload) or _is_erased_call(operation):
@@ -95,7 +97,7 @@ def _obstacle(operation: Operation, successor: str | None, successes: bool) -> s
 
 
 def obstacle_of_kind(name: str, *, has_succeeded: bool) -> str:
-    """Why no such operation of this kind can run again; empty if it can."""
+    """Return why calls of this task or operation cannot run again, or ``""`` if they can."""
     try:
         kind = registry.get(name)
     except UnknownKind:
@@ -110,10 +112,10 @@ def _is_erased_call(operation: Operation) -> bool:
 
 
 def run_again(id: uuid.UUID, author: Author, reason: str, *, successes: bool = False) -> uuid.UUID:
-    """Enqueue the new operation, and return its id. It counts towards no quota of its owner.
+    """Enqueue a copy of the call, and return the new id. The owner's quota doesn't apply.
 
     :param successes: as for :func:`obstacle`
-    :raises NotPossible: the text says why
+    :raises NotPossible: the message says why
     """
     (outcome,) = run_all_again([task_ids.resolved(id)], author, reason, successes=successes)
     if isinstance(outcome, Exception):
@@ -125,7 +127,7 @@ def run_again(id: uuid.UUID, author: Author, reason: str, *, successes: bool = F
 def run_all_again(
     ids: Sequence[uuid.UUID], author: Author, reason: str, *, successes: bool
 ) -> list[uuid.UUID | Exception]:
-    """:func:`run_again` for several. Return for each the new id, or the error that it has raised.
+    """Run several calls again. For each, return the new call's id or the exception raised.
 
     :raises OperationalError: the database does not answer, or a row is locked
     """
@@ -158,16 +160,16 @@ def run_all_again(
 
 
 def _repeat_plain_calls(olds: Iterable[Operation]) -> dict[uuid.UUID, uuid.UUID]:
-    """Store the repeats that need no statement of their own, and return their ids by the old ones.
+    """Insert copies of all simple Celery calls in one statement. Return ``{old id: new id}``.
 
-    :func:`_repeat` takes the others, and reports their errors.
+    :func:`_repeat` handles the other calls one by one, and reports their errors.
     """
     plain = {}
     for old in olds:
         kind = registry.get(old.kind)
         if (
             kind.runs_on_celery_worker and not kind.template_names
-        ):  # making its submission runs no query
+        ):  # for such a task, _submission() runs no query
             with suppress(Exception):
                 new = _submission(old)
                 if new.is_plain and not (new.run_after or new.expires):
@@ -189,28 +191,34 @@ def _repeat(old: Operation | None, successor: str | None, successes: bool) -> uu
     except NotAccepting as error:
         raise NotPossible(str(error)) from error
     except (BadPayload, NotReady, TypeError, drf.ValidationError) as error:
-        # The error may quote an argument, which this operator may not be allowed to see.
+        # Use a general message. The error may quote an argument that this operator must not see.
         raise NotPossible(
             "Its arguments no longer fit the code, or name a row that has been deleted."
         ) from error
     if new != submission.id:
-        # The rollback matters: with `debounce`, the old arguments have replaced newer ones.
+        # The new call was merged into a waiting one. Raising rolls that back, which matters with
+        # ``debounce``, where the old arguments have just replaced newer ones.
         why = "has the same unique value, and is still waiting."
         raise NotPossible(f"Operation {new} {why}", f"Another operation {why}")
     return new
 
 
 def _submission(old: Operation) -> Submission:
-    """The caller's start and deadline still hold while they lie ahead."""
+    """Build the submission for a copy of a call.
+
+    The copy keeps the start time and the expiry that the caller gave, if they are still in the
+    future.
+    """
     submission = repetition_of(old, json.dumps(old.captured) if old.captured else None)
     submission.precondition, submission.request_id = old.precondition, old.request_id
     submission.has_quota = submission.send = False
     now = timezone.now()
-    # An operation that has started early, by "Run now", no longer waits for its time.
+    # Keep a future start time, unless "Run now" has already started the old call early.
     if old.run_after and old.run_after > now and old.started_at is None:
         submission.run_after = old.run_after
     task = submission.kind.task
-    # The option ``expires`` of a kind begins anew.
+    # Keep only an expiry that the caller gave. One from the declared option ``expires`` starts
+    # anew.
     is_callers = StoredCall(old.payload).expires if task else not submission.kind.expires
     if old.expires_at and old.expires_at > now and is_callers:
         submission.expires = old.expires_at
@@ -218,14 +226,16 @@ def _submission(old: Operation) -> Submission:
         submission.id = task_ids.new_operation_id()
         submission.deployment, submission.queue = old.deployment, old.queue
         call = StoredCall(old.payload)
-        # What follows a call has run if the call has succeeded, and otherwise has yet to.
+        # Detach a successful call from its links and chain, which have already run. Any other call
+        # keeps them.
         call = call.on_its_own() if old.state == State.DONE else call
         times = {"eta": submission.run_after, "expires": submission.expires}
         passed = [name for name, at in times.items() if at is None]
-        # The cancel of its parent, which may have stopped it, must not stop the repeat too.
+        # Drop a cancelled call's ``parent_id``, so that a cancelled parent doesn't stop the copy
+        # too.
         without = [*passed, "parent_id"] if old.state == State.CANCELLED else passed
         call = call.as_new_task(task_ids.task_id_of(submission.id), without=without)
-        # The task may have gained an option such as ``resource``.
+        # Complete the payload again, since the task may have gained an option such as ``resource``.
         call = StoredCall(task.edited(call.payload))
         if task.renewal:
             renewed = call.with_request(call.request | task.renewal(call.payload, old.deployment))
@@ -235,5 +245,5 @@ def _submission(old: Operation) -> Submission:
         payload = submission.sent = call.payload
         submission.input = Input(payload, json.dumps(payload), "", payload)
         if call.has_links:
-            submission.variant = str(submission.id)  # joining another call would lose them
+            submission.variant = str(submission.id)  # never merge this call, or its links are lost
     return submission

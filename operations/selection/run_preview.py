@@ -1,4 +1,4 @@
-"""What a run would do, before anybody starts it: the counts of its scan."""
+"""Previews a bulk action: counts the calls or dead letters that it would act on or skip."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -19,17 +19,18 @@ from operations.selection.query import Filter, Item, Selection
 from operations.selection.shown import shown_note
 from sekali import celery_kinds
 
-#: Dead letters that are counted at most.
+#: The most dead letters or calls that a preview counts by default.
 COUNTED = 100_000
-#: Dead letters that are looked at one by one. Of more, every n-th is looked at.
+#: The most dead letters that a preview examines individually. If more match, it examines every
+#: n-th.
 EXAMINED = 200
-#: How many items are examined at once. A dead letter is loaded with its payload for that.
+#: How many items are examined at once, which limits the dead letters' payloads in memory.
 LOADED = 100
 #: How many owners a preview names, and how many calls it shows.
 NAMED = 5
 BEYOND_LIMIT = "It is beyond the limit."
 
-#: The members of a preview in JSON, for dead letters and for calls.
+#: The fields of a preview's JSON, for dead letters and for calls.
 OF_LETTERS = (
     *("count", "more", "kinds", "examined", "held", "skipped", "owners", "largest_owners"),
     *("with_effects", "unknown_effects", "scopes", "remarks", "function_finished", "warnings"),
@@ -42,49 +43,53 @@ OF_CALLS = (
 
 @dataclass
 class Preview:
-    """What a run would do.
+    """What a bulk action would do.
 
-    Every call is examined, and only those on which the run would act are counted. Of dead letters
-    a sample is examined, so all that match are counted.
+    For calls, every match is examined, and the counts cover only the calls that would be acted on.
+    For dead letters, only a sample is examined, so the counts cover all matches.
     """
 
-    #: Otherwise counting has stopped at its limits, and there may be more.
+    #: False if counting stopped at its limits, so that there may be more matches.
     is_complete: bool
-    #: The time back to which arguments were compared, if that has stopped early.
+    #: If the comparison of arguments stopped early, the time of the oldest call that it reached.
     back_to: datetime | None = None
-    #: The count, for people.
+    #: The count as text, such as "at least 1,000".
     total: str = ""
-    #: The counts by kind, and by tenant if there are several.
+    #: The counts by task or operation, and by tenant if there are several.
     kinds: dict[str, int] = field(default_factory=dict)
     scopes: dict[str, int] = field(default_factory=dict)
-    #: How many were examined, and by reason how many of them would be skipped or pause the run.
+    #: How many matches were examined. Then, by reason, how many of those would be skipped, and how
+    #: many would make the bulk action pause.
     examined: int = 0
     skipped: dict[str, int] = field(default_factory=dict)
     held: dict[str, int] = field(default_factory=dict)
     #: Sentences about the calls that a filter by an argument has not matched.
     remarks: list[str] = field(default_factory=list)
 
-    #: Of calls: the ``seq`` of each counted one in ascending order.
+    #: For an action on calls, the ``seq`` of each counted call, in ascending order.
     counted: list[int] = field(default_factory=list)
-    #: The first few calls on which the run would act.
+    #: The first few calls that the bulk action would act on.
     examples: list[Operation] = field(default_factory=list)
-    #: How many counted calls would surprise, by the keys of ``surprises.NOTES``.
+    #: How many counted calls the operator may not expect, such as revoked ones, by the keys of
+    #: ``surprises.NOTES``.
     surprises: dict[str, int] = field(default_factory=dict)
-    #: How many counted calls were parts of a chord that they have failed. It stays failed.
+    #: How many counted calls have made their chord fail. Running them again doesn't revive the
+    #: chord.
     in_chords: int = 0
     #: How many counted calls are parts of a chord that cancelling them would fail.
     open_in_chords: int = 0
-    #: How many more calls have lost their arguments, and how many more are dead.
+    #: How many further calls can't run again because their arguments were erased, or they are dead.
     erased: int = 0
     dead: int = 0
 
-    #: Of examined letters: how many users own their operations, and who owns the most.
+    #: How many users own the examined dead letters' calls, and which users own the most.
     owners: int = 0
     largest_owners: dict[str, int] = field(default_factory=dict)
-    #: How many of these operations have had effects, and how many may have, as they are not atomic.
+    #: How many examined dead letters have had effects, and how many non-atomic ones may have.
     with_effects: int = 0
     unknown_effects: int = 0
-    #: Of all letters that a replay matches: how many functions had finished, and what can go wrong.
+    #: Among all matching dead letters: how many had finished their function, so that a replay
+    #: repeats the work, and the warnings for the operator.
     function_finished: int = 0
     warnings: list[str] = field(default_factory=list)
 
@@ -131,7 +136,7 @@ def preview(
     selection = Selection.of(chosen, limit=limit, force=force)
     planned = ACTIONS[action](selection)
     limits = limits or Limits(rows=COUNTED)
-    # Erased calls are counted apart, so that they do not use up the limits.
+    # Calls with erased arguments are counted separately, so that they do not use up the limits.
     within = [~run_again.IS_ERASED] if isinstance(planned, RunAgain) else []
     scan = plan.scan(planned, limits, *within)
     found = Preview(scan.is_complete, time_of(scan.reached))
@@ -165,7 +170,7 @@ def preview(
             found.warnings = finished.before_discard(selection.letters.letters())
     elif calls.where and scan.is_complete:
         found.remarks = calls.remarks(planned.rows().filter(*within))
-    elif calls.where:  # counting would take too long as well
+    elif calls.where:  # the scan hit its limits, so counting for the remarks would be too slow
         found.remarks = without_counts(calls.kinds, confirm_names=calls.confirm_names)
     in_chords = sum(item.is_in_chord for item in counted)
     if isinstance(planned, RunAgain):
@@ -179,7 +184,7 @@ def preview(
 
 
 def _examine(found: Preview, action: Action, items: list[Item]) -> None:
-    """Skip the items to which the action cannot be applied, and count what their letters show."""
+    """Mark the items that would be skipped, and count the dead letters' owners and effects."""
     owners: Counter[str] = Counter()
     for start in range(0, len(items), LOADED):
         part = items[start : start + LOADED]
@@ -187,7 +192,7 @@ def _examine(found: Preview, action: Action, items: list[Item]) -> None:
         for item in part:
             item.skip(reasons.get(item.id, ""))
             operation = item.letter.operation if item.letter else None
-            item.letter = None  # frees the payload
+            item.letter = None  # keep only one batch of payloads in memory
             if operation:
                 if item.is_waiting and len(found.examples) < NAMED:
                     found.examples.append(operation)
@@ -201,7 +206,7 @@ def _examine(found: Preview, action: Action, items: list[Item]) -> None:
 def _take_calls(
     found: Preview, items: list[Item], limit: int | None, skip_surprises: bool
 ) -> list[Item]:
-    """Describe and return the calls on which the run would act."""
+    """Return the calls that the bulk action would act on, and record them in ``found``."""
     possible = [item for item in items if item.is_waiting]
     taken = possible[:limit]
     for item in possible[len(taken) :]:
@@ -219,6 +224,9 @@ def _tally(values: Iterable[str]) -> dict[str, int]:
 
 
 def count_dead(calls: CallFilter, limits: Limits) -> int:
-    """How many dead calls the filter would match. To a user of Celery, these have failed."""
+    """Count the dead calls that match the filter apart from its state.
+
+    A Celery user who selects ``failed`` calls probably expects these too.
+    """
     found = call_filter.find(replace(calls, state=State.DEAD).rows(), calls, limits)
     return len(found.ids) + len(found.mixed)

@@ -1,4 +1,4 @@
-"""Why dead letters of a replay run have not succeeded: counted by cause."""
+"""Counts, by cause, the calls or dead letters that a bulk action skipped or that failed in it."""
 
 from typing import NamedTuple
 
@@ -9,17 +9,17 @@ from operations.selection.stored import IS_LATER_LETTER
 from sekali import hidden_text
 from sekali.database import sql_cursor
 
-#: Causes that are told, the most frequent first.
+#: How many of the most frequent causes are reported.
 SHOWN = 10
 
 
 class Result(NamedTuple):
-    """What many dead letters of a run have in common.
+    """One cause for which calls or dead letters of a bulk action have not succeeded.
 
     :param state: ``failed`` or ``skipped``
-    :param why: the error of the new dead letters, or why the old ones were skipped
-    :param example: one of these dead letters; in a bulk run, the id of one of the operations
-    :param group: the signature of the new dead letters; empty: there are none
+    :param why: the error of the new dead letters, or the reason for skipping
+    :param example: the id of one of the dead letters, or of one of the calls for an action on calls
+    :param group: the signature of the new dead letters, or empty if there are none
     """
 
     state: str
@@ -29,7 +29,8 @@ class Result(NamedTuple):
     group: str
 
 
-# A new dead letter may be of an operation, or of the compensation that was to undo it.
+# Groups the failed and skipped items by cause. A failure's new dead letter may belong to the call
+# itself, or to the compensation that was meant to undo the call.
 _RESULTS = f"""
 SELECT item.state, item.note, letter.error_type, letter.message,
     item.count, item.example, coalesce(letter.signature, ''), item.operation
@@ -51,7 +52,7 @@ ORDER BY item.state, item.count DESC, item.example
 
 
 def not_succeeded(run: ReplayRun) -> list[Result]:
-    """The most frequent causes. One statement."""
+    """Return the most frequent causes of a bulk action's failures and skips, with one query."""
     if not (run.failed or run.skipped):
         return []
     of_calls = ACTIONS[run.action].unit == "call"
@@ -65,7 +66,7 @@ def not_succeeded(run: ReplayRun) -> list[Result]:
 
 
 def _why(note: str, error_type: str | None, message: str | None) -> str:
-    """The error of the new dead letter, or else the run's own note."""
+    """Return the error of the new dead letter, or else the bulk action's note on the item."""
     if message is None:
         return shown_note(note)
     message = hidden_text.message(message)

@@ -1,8 +1,8 @@
-"""Runs: people start, pause, resume and cancel them. The dispatcher carries them out.
+"""Starts, pauses, resumes and cancels bulk actions, which the dispatcher carries out.
 
-A run is one decision about all calls or dead letters of a selection, also if that is only one. It
-takes effect after ``SEKALI_UNDO_TIME`` seconds; a cancel before that undoes it. Each call here is
-in the audit log.
+A bulk action (``ReplayRun``) applies one decision to its *items*: all selected calls or dead
+letters, even if there is only one. It takes effect after ``SEKALI_UNDO_TIME`` seconds, and
+cancelling it before then undoes the decision. Every change is recorded in the audit log.
 """
 
 import time
@@ -29,19 +29,19 @@ from sekali.conf import conf
 #: Bounds of the rate, in items a second.
 MIN_RATE, MAX_RATE = 0.01, 1_000.0
 LARGEST_CANARY = 10_000
-#: How often a start is tried, when the equal run that prevents it ends at the same moment.
+#: How often ``start()`` tries if an identical bulk action starts or ends at the same moment.
 TRIES = 5
-#: Unique calls that one statement closes to later calls.
+#: How many calls ``_close_unique_calls()`` updates with one statement.
 CLOSED_AT_ONCE = 1_000
 
 
 @dataclass(frozen=True)
 class Pace:
-    """How carefully a run proceeds.
+    """How carefully a bulk action proceeds.
 
-    :param canary: the run waits for the end of this many operations before it replays more
-    :param rate: items on which it acts in a second, at most
-    :param failure_limit: the share of operations that may die again; above it the run pauses
+    :param canary: the size of the trial batch, whose calls must end before more are started
+    :param rate: the most items to act on per second
+    :param failure_limit: the bulk action pauses if more than this fraction of calls fails again
     """
 
     canary: int = 10
@@ -57,10 +57,7 @@ class Pace:
 
 
 class KeyReused(Exception):
-    """The idempotency key belongs to a run with another decision.
-
-    :param run: that run
-    """
+    """The idempotency key has already started a different bulk action, which is ``run``."""
 
     def __init__(self, run: ReplayRun) -> None:
         super().__init__(run.pk)
@@ -68,7 +65,7 @@ class KeyReused(Exception):
 
 
 class WrongState(Exception):
-    """The run cannot do this in its present state. The text tells the operator why."""
+    """The bulk action's state doesn't allow this change. The message tells the operator why."""
 
 
 def start(
@@ -83,20 +80,21 @@ def start(
     limits: Limits | None = None,
     **options: Any,
 ) -> tuple[ReplayRun, bool]:
-    """Start a run over what matches now, or find the equal run that goes on.
+    """Start a bulk action on what matches now, or return an identical one that is active.
 
-    An equal run that has paused itself is cancelled and replaced, since it may not go on, and
-    lacks what has failed in it. One that a person has paused is returned as it is. An equal replay
-    that goes on takes the letters that have arrived since, so that they share its rate.
+    An identical running replay also takes the dead letters that have arrived since, so that they
+    share its rate. A bulk action that a person has paused is returned unchanged. One that has
+    paused itself is usually cancelled and replaced, since it may never resume and lacks the calls
+    that failed in it.
 
     :param pace: by default ``Pace()``
-    :param at_once: leave no time to undo it
-    :param idempotency_key: the same key of the same author starts one run
-    :param limits: for the unique calls that a cancel closes to later calls
+    :param at_once: leave no time to undo the bulk action
+    :param idempotency_key: the same key of the same author starts only one bulk action
+    :param limits: for a cancel, the limits of :func:`_close_unique_calls`
     :param options: those of :class:`Selection`
-    :returns: the run, and whether it is new
+    :returns: the bulk action, and whether it is new
     :raises ValueError: the reason is missing, the filter does not fit, or no call matches it
-    :raises KeyReused: the key belongs to another run
+    :raises KeyReused: the key belongs to another bulk action
     """
     selection = Selection.of(chosen, **options)
     if selection.letters and selection.letters.state != LetterState.OPEN:
@@ -117,7 +115,7 @@ def start(
         try:
             run, is_new = _start_once(planned, columns, items, author, reason, idempotency_key)
         except IntegrityError:
-            continue  # Somebody started the equal run, or used the key, at the same moment.
+            continue  # somebody has just started an identical bulk action, or used the key
         if isinstance(planned, Cancel):
             _close_unique_calls(run, planned, limits or Limits())
         return run, is_new
@@ -125,7 +123,10 @@ def start(
 
 
 def _contents(action: Action) -> tuple[dict[str, Any], list[Item] | None]:
-    """The columns that say what a new run selects, and its items unless a dispatcher finds them."""
+    """Return the columns that describe a new bulk action's selection, and its items.
+
+    The items are None if the dispatcher will collect them.
+    """
     selection = action.selection
     columns = stored.columns_of(action.name, selection)
     if not stored.can_be_collected(selection):
@@ -145,7 +146,8 @@ def _digest(action: Action) -> str:
     selection = action.selection
     options = stored.options_of(selection)
     if isinstance(action, Cancel) and selection.counted:
-        # An earlier cancel with the same filter lacks the calls that came after its preview.
+        # Include the counted calls in the digest. An earlier cancel with the same filter isn't
+        # identical, because it lacks the calls that came after its preview.
         options.setdefault("limit", selection.counted)
     return stored.digest_of(stored.decision_of(action.name, selection) | options)
 
@@ -177,17 +179,18 @@ def _start_once(
 
 
 def takes_later_letters(run: ReplayRun, limit: int | None = None) -> bool:
-    """Whether an equal start adds the letters that have arrived since to this active run.
+    """Return whether starting this active bulk action again adds newer dead letters to it.
 
-    A discard takes none, because there would be no time to undo that.
+    A discard never takes more dead letters, because there would be no time to undo that.
     """
     return run.action == RunAction.REPLAY and not (limit or stored.is_paused_by_person(run))
 
 
 def _close_unique_calls(run: ReplayRun, action: Cancel, limits: Limits) -> None:
-    """Let no later call join a ``unique`` call that the run will cancel, and be lost with it.
+    """Keep new calls from merging into ``unique`` calls that are about to be cancelled.
 
-    The run is stored first, so that no amount of unique calls can prevent a cancel.
+    A merged call would be lost with the cancelled one. This runs after the bulk action is stored,
+    so that no number of unique calls can prevent a cancel.
     """
     can_be_joined = Q(state=State.PENDING, unique_key__isnull=False)
     found = plan.scan(action, limits, can_be_joined, action.existed_at(run.created_at))
@@ -197,14 +200,15 @@ def _close_unique_calls(run: ReplayRun, action: Cancel, limits: Limits) -> None:
         rows = call_filter.with_ids(ids[:CLOSED_AT_ONCE]).filter(can_be_joined)
         del ids[:CLOSED_AT_ONCE]
         with transaction.atomic():
-            # A caller that has debounced a call may hold its row for the length of a transaction.
+            # Skip locked rows. A caller that has debounced a call may hold its row for a whole
+            # transaction.
             free = rows.select_for_update(skip_locked=True, no_key=True)
             locked = call_filter.with_ids(list(free.values_list("pk", flat=True)))
             locked.update(unique_key=Cast("pk", CharField()))
 
 
 def find_finished_cancel(selection: Selection) -> ReplayRun | None:
-    """Find the run that has already cancelled the calls which a preview has counted."""
+    """Find the bulk action that has already cancelled the calls which a preview has counted."""
     cancel = Cancel(selection)
     if not selection.counted or cancel.rows().exists():
         return None
@@ -212,10 +216,10 @@ def find_finished_cancel(selection: Selection) -> ReplayRun | None:
 
 
 def find_by_key(author: Author, key: str, *, digest: str = "") -> ReplayRun | None:
-    """Find the run that an author has started with this idempotency key.
+    """Find the bulk action that an author has started with this idempotency key.
 
-    :param digest: the decision that the key must stand for; empty: any
-    :raises KeyReused: it stands for another one
+    :param digest: if given, the digest that the bulk action must have
+    :raises KeyReused: the key's bulk action has another digest
     """
     known = ReplayRunKey.objects.filter(author_id=author.user, key=key).select_related("run")
     found = known.first() if key else None
@@ -227,7 +231,11 @@ def find_by_key(author: Author, key: str, *, digest: str = "") -> ReplayRun | No
 
 
 def _equal_run(digest: str, author: Author) -> ReplayRun | None:
-    """Lock the active run with this digest, unless it has paused itself. That one is cancelled."""
+    """Lock and return the active bulk action with this digest, or return None.
+
+    A bulk action that has paused itself is cancelled instead, unless it is only waiting for a
+    paused task or operation.
+    """
     equal = ReplayRun.objects.filter(digest=digest, state__in=(RunState.RUNNING, RunState.PAUSED))
     run = equal.select_for_update().first()
     if run is None or run.state == RunState.RUNNING or stored.is_paused_by_person(run):
@@ -260,9 +268,10 @@ def _insert(
 
 
 def _logged(action: Action) -> dict[str, Any]:
-    """The decision without personal data: more people read the audit log, and nobody can erase it.
+    """Describe a bulk action for the audit log, without personal data.
 
-    It has the names of the payload's members, and the id of the owner.
+    A payload is reduced to its field names and an owner to an id, because more people can read the
+    audit log and nobody can erase it.
     """
     selection = action.selection
     logged = stored.decision_of(action.name, selection) | stored.options_of(selection)
@@ -275,21 +284,21 @@ def _logged(action: Action) -> dict[str, Any]:
 
 
 def pause(run: int, author: Author, reason: str = "") -> ReplayRun:
-    """Act on no more items. The operations that the run has started go on.
+    """Pause a bulk action. The calls that it has already started go on.
 
-    :raises ReplayRun.DoesNotExist: there is no such run
-    :raises WrongState: it has ended
+    :raises ReplayRun.DoesNotExist: there is no such bulk action
+    :raises WrongState: the bulk action has ended
     """
     why = stored.PAUSED_BY.format(author.name)
     return _change(run, author, "run.pause", reason, state=RunState.PAUSED, pause_reason=why)
 
 
 def resume(run: int, author: Author, reason: str = "", *, rate: float | None = None) -> ReplayRun:
-    """Go on, and look at the failures from now on only.
+    """Resume a bulk action. Only results from now on count towards its failure limit.
 
-    :param rate: items a second; None: as before
-    :raises ReplayRun.DoesNotExist: there is no such run
-    :raises WrongState: it has ended
+    :param rate: items per second, or None to keep the rate
+    :raises ReplayRun.DoesNotExist: there is no such bulk action
+    :raises WrongState: the bulk action has ended
     :raises ValueError: the rate is out of bounds
     """
     check_rate(rate)
@@ -300,7 +309,7 @@ def resume(run: int, author: Author, reason: str = "", *, rate: float | None = N
         reason,
         state=RunState.RUNNING,
         pause_reason="",
-        advanced_at=Now(),  # no dispatcher has neglected the run during its pause
+        advanced_at=Now(),  # so that the pause doesn't look like time without a dispatcher
         succeeded_before=F("succeeded"),
         failed_before=F("failed"),
         **({} if rate is None else {"rate": rate}),
@@ -308,11 +317,10 @@ def resume(run: int, author: Author, reason: str = "", *, rate: float | None = N
 
 
 def change_rate(run: int, author: Author, rate: float, reason: str = "") -> ReplayRun:
-    """Make a run slower or quicker.
+    """Set a bulk action's rate, in items per second.
 
-    :param rate: items a second
-    :raises ReplayRun.DoesNotExist: there is no such run
-    :raises WrongState: it has ended
+    :raises ReplayRun.DoesNotExist: there is no such bulk action
+    :raises WrongState: the bulk action has ended
     :raises ValueError: the rate is out of bounds
     """
     check_rate(rate)
@@ -320,18 +328,16 @@ def change_rate(run: int, author: Author, rate: float, reason: str = "") -> Repl
 
 
 def cancel(run: int, author: Author, reason: str = "") -> ReplayRun:
-    """End a run. What it has not decided stays open. Before its start this undoes the decision.
+    """End a bulk action and leave its remaining items alone. Before its start, this undoes it.
 
-    :raises ReplayRun.DoesNotExist: there is no such run
-    :raises WrongState: it has ended
+    :raises ReplayRun.DoesNotExist: there is no such bulk action
+    :raises WrongState: the bulk action has ended
     """
     return _change(run, author, "run.cancel", reason, state=RunState.CANCELLED, finished_at=Now())
 
 
 def check_rate(rate: float | None) -> None:
-    """
-    :raises ValueError: the rate is out of bounds
-    """
+    """Raise ``ValueError`` if the rate is out of bounds. None is allowed."""
     if rate is not None and not MIN_RATE <= rate <= MAX_RATE:
         raise ValueError(
             f"The rate must be at least {MIN_RATE:g} and at most {MAX_RATE:g} a second."

@@ -1,4 +1,4 @@
-"""A run's filter and its notes, for a person from whom text may be hidden."""
+"""Hides users' text in a bulk action's filter and notes, where ``SEKALI_HIDE_TEXT`` applies."""
 
 import re
 from typing import Any
@@ -8,7 +8,7 @@ from sekali import hidden_text
 
 
 def shown_filter(stored: Any) -> Any:
-    """Return a run's ``filter`` or ``selection`` without the texts that an operator has typed."""
+    """Return a bulk action's ``filter`` or ``selection``, hiding typed text where required."""
     if not isinstance(stored, dict):
         return stored
     return {name: _shown(name, value) for name, value in stored.items()}
@@ -29,7 +29,7 @@ def _shown(name: str, value: Any) -> Any:
 
 
 def shown_note(note: str) -> str:
-    """Return why an item is skipped, without the error or the argument that this may quote."""
+    """Return a reason for skipping a call, hiding any quoted error or argument where required."""
     return re.sub(
         r"(?s)(: | with primary key )(.*)", lambda m: m[1] + hidden_text.message(m[2]), note
     )

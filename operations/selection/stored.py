@@ -1,12 +1,15 @@
-"""How runs and their items are stored. Dispatchers of earlier releases read the same rows.
+"""How bulk actions are stored, in a format that earlier releases' dispatchers also read.
 
-The tables were made for dead letters, and runs over calls came later:
+A bulk action is a ``ReplayRun``, with an *item* for each selected call or dead letter. The tables
+were designed for dead letters, so actions on calls (``is_bulk``) use them differently:
 
-- A run over letters has its filter in ``filter``, and has collected them up to ``collected_to``.
-- A run over calls has its filter in ``selection`` and its options in ``filter``. It has yet to
+- An action on dead letters has its filter in ``filter``, and has collected its items up to the id
+  ``collected_to``.
+- An action on calls has its filter in ``selection`` and its options in ``filter``. It has yet to
   collect the calls from ``next_operation`` to ``last_operation``.
-- The item of a call has the call's negative ``seq`` in ``letter``, which must be unique.
-- Only the text of ``pause_reason`` tells why a run is paused.
+- The item of a call has the call's negated ``seq`` in ``letter``, because that column must be
+  unique.
+- Only the text of ``pause_reason`` tells why a bulk action is paused.
 """
 
 import hashlib
@@ -30,9 +33,9 @@ from operations.selection.query import Item, Selection
 from operations.states import loops
 from sekali.database import sql_cursor
 
-#: SQL for a dead letter ``later`` that has arrived since the run acted on ``item``.
+#: SQL that is true if ``later`` is a newer dead letter of the call that ``item`` follows.
 IS_LATER_LETTER = "later.operation_id = item.operation AND later.id > item.letter"
-#: The ``pause_reason`` of a run that a person has paused, and of one that waits for something.
+#: The texts for a bulk action's ``pause_reason``, and the patterns that recognize them.
 PAUSED_BY = "By {}."
 KIND_IS_PAUSED = "The kind {} is paused. Resume it first."
 AWAITED_KIND = f"^{KIND_IS_PAUSED.format('([!-~]+)')}$"
@@ -41,7 +44,7 @@ AWAITED_DEPENDENCY = f"^{BREAKER_IS_OPEN.format('(.+)')}$"
 
 
 def decision_of(action: str, selection: Selection) -> dict[str, Any]:
-    """The columns in which equal runs agree."""
+    """Return the columns for the action and its filter, which identical bulk actions share."""
     calls, letters = selection.calls, selection.letters
     if letters is None:
         return {"action": str(action), "selection": calls.as_json()}
@@ -51,9 +54,10 @@ def decision_of(action: str, selection: Selection) -> dict[str, Any]:
         "payload": selection.payload,
         "force": selection.force,
     }
-    if calls.state:  # the filter has come from a list or a command for calls in any state
+    if calls.state:  # the dead letters were selected through a list or a command for calls
         decision["selection"] = calls.as_json()
-        # In a filter of dead letters, "since" and "until" would be times of death.
+        # Rename "since" and "until". In a filter of dead letters they would mean when the call
+        # died, and here they mean when it was accepted.
         names = {"kind": "kind", "since": "accepted_since", "until": "accepted_until"}
         texts = calls.as_query()
         decision["filter"] |= {names[name]: texts[name] for name in names if name in texts}
@@ -61,7 +65,7 @@ def decision_of(action: str, selection: Selection) -> dict[str, Any]:
 
 
 def options_of(selection: Selection) -> dict[str, Any]:
-    """The options that are set, and that make two runs with one decision differ."""
+    """Return the options that are set. They distinguish bulk actions with the same filter."""
     options = {
         "limit": selection.limit,
         "skip_surprises": selection.skip_surprises,
@@ -72,12 +76,12 @@ def options_of(selection: Selection) -> dict[str, Any]:
 
 
 def digest_of(decision: dict[str, Any]) -> str:
-    """The same text for two equal runs."""
+    """Return a hash of the decision, which is equal for identical bulk actions."""
     return hashlib.sha256(json.dumps(decision, sort_keys=True).encode()).hexdigest()
 
 
 def columns_of(action: str, selection: Selection) -> dict[str, Any]:
-    """The columns that say what a new run selects."""
+    """Return the columns that say what a new bulk action selects."""
     columns = decision_of(action, selection)
     if selection.letters is None:
         return columns | {"filter": options_of(selection), "force": False, "last_letter": 0}
@@ -87,23 +91,24 @@ def columns_of(action: str, selection: Selection) -> dict[str, Any]:
 
 
 def range_of(calls: CallFilter, extent: dict[str, tuple[UUID, UUID]]) -> dict[str, Any]:
-    """The further columns of a run whose calls a dispatcher collects.
+    """Return the columns for the range of ids in which the dispatcher will collect calls.
 
-    :param extent: the first and the last id of each kind
+    :param extent: the first and the last id of each task and operation
     """
     columns: dict[str, Any] = {
         "next_operation": min(first for first, _ in extent.values()),
         "last_operation": max(last for _, last in extent.values()),
     }
-    # A dispatcher must know each kind whose arguments it compares, so only those are named.
-    # The tasks inside loops are not among those of the extent.
+    # Narrow the filter to the tasks and operations that have calls, because the dispatcher must
+    # know each one whose arguments it compares. Don't narrow it if there is a ``map()`` or chunk,
+    # whose inner task isn't in ``extent``.
     if calls.where and not extent.keys() & set(loops.KINDS):
         columns["selection"] = replace(calls, kinds=tuple(extent)).as_json()
     return columns
 
 
 def can_be_collected(selection: Selection) -> bool:
-    """Whether a dispatcher of any release can find the items from the run's columns."""
+    """Return whether a dispatcher of any release can find the items from the stored filter."""
     if selection.letters is None:
         calls = selection.calls
         return selection.counted is None and not (calls.confirm_names or calls.cancelled_by)
@@ -111,7 +116,7 @@ def can_be_collected(selection: Selection) -> bool:
 
 
 def selection_of(run: ReplayRun) -> Selection:
-    """Read a run's selection. A filter of letters is read only while the run still collects."""
+    """Read a bulk action's selection. A dead letter filter is parsed only while collecting."""
     if run.is_bulk:
         return Selection(
             CallFilter.of(run),
@@ -127,10 +132,10 @@ def _letters_of(run: ReplayRun) -> letter_filter.LetterFilter:
 
 
 def next_range(run: ReplayRun, size: int) -> tuple[Q, Any]:
-    """The rows in which a run looks for its next items, and the primary key at which they end.
+    """Return a condition for the next rows to scan for items, and the last primary key in it.
 
-    No index has the calls of every filter in order. So a run walks the primary key, ``size`` rows
-    at a time, and no statement takes long however many there are.
+    No index has the calls of every filter in order. A bulk action therefore walks the primary key,
+    ``size`` rows at a time, so that no statement takes long however many calls there are.
     """
     if not run.is_bulk:
         return Q(pk__gt=run.collected_to, pk__lte=run.last_letter), run.last_letter
@@ -141,7 +146,7 @@ def next_range(run: ReplayRun, size: int) -> tuple[Q, Any]:
 
 
 def note_collected(run: ReplayRun, up_to: Any) -> None:
-    """Note that the run has its items up to this primary key. The caller saves the run."""
+    """Record that the items are collected up to this primary key. The caller saves ``run``."""
     if run.is_bulk:
         run.collected = up_to == run.last_operation
         run.next_operation = up_to if run.collected else UUID(int=up_to.int + 1)
@@ -151,7 +156,7 @@ def note_collected(run: ReplayRun, up_to: Any) -> None:
 
 
 def count_uncollected(run: ReplayRun) -> int:
-    """How many dead letters have no item yet. Calls would take too long to count."""
+    """Count the dead letters that have no item yet. Calls are too slow to count, and give 0."""
     letters = None if run.collected or run.finished_at else selection_of(run).letters
     if letters is None:
         return 0
@@ -159,7 +164,7 @@ def count_uncollected(run: ReplayRun) -> int:
 
 
 def state_column(action: str, state: str) -> dict[str, str]:
-    """The argument by which ``update()`` gives a run this state."""
+    """Return the keyword argument for ``update()`` that gives a bulk action this state."""
     return {"state": stored_state(action, state)}
 
 
@@ -169,12 +174,12 @@ def is_paused_by_person(run: ReplayRun) -> bool:
 
 
 def awaited_kind(run: ReplayRun) -> str:
-    """The kind whose pause has paused this run; empty if there is none."""
+    """Return the paused task or operation that this bulk action is waiting for, or ``""``."""
     return _named_in_pause(run, AWAITED_KIND)
 
 
 def awaited_dependency(run: ReplayRun) -> str:
-    """The dependency whose circuit breaker has paused this run; empty if there is none."""
+    """Return the dependency whose circuit breaker has paused this bulk action, or ``""``."""
     return _named_in_pause(run, AWAITED_DEPENDENCY)
 
 
@@ -197,7 +202,7 @@ WHERE letter.id = ANY(%(ids)s::bigint[])
 
 
 def add_items(run: ReplayRun, items: Iterable[Item]) -> None:
-    """Store and count the items of a scan. The caller saves the run."""
+    """Store the items, and add them to the bulk action's counters. The caller saves ``run``."""
     groups = defaultdict(list)
     for item in items:
         groups[str(item.state), item.note].append(item.id)
@@ -209,9 +214,11 @@ def add_items(run: ReplayRun, items: Iterable[Item]) -> None:
 
 
 def add_later_letters(run: ReplayRun, last_letter: int, items: list[Item] | None) -> int:
-    """Extend a run to the letters that match by now, and count them. The caller saves the run.
+    """Extend a bulk action to newer matching dead letters, and return their number.
 
-    :param items: all that match, unless a dispatcher collects them
+    The caller saves ``run``.
+
+    :param items: all matches, or None if the dispatcher collects them
     """
     if items is None:
         letters = _letters_of(run).letters()
@@ -260,7 +267,7 @@ def read_items(run: ReplayRun, state: str, limit: int, *, after: int = -1) -> li
         ]
 
 
-#: ``bulk_update()`` would cost as much as the decisions themselves.
+#: Items are saved with raw SQL, because ``bulk_update()`` would cost as much as acting on them.
 _SAVE = """
 UPDATE operations_replayitem AS item
 SET state = new ->> 1, note = new ->> 2, operation = (new ->> 3)::uuid
@@ -276,14 +283,15 @@ def save_items(items: Sequence[Item]) -> None:
 
 
 def has_succeeded_in(run: ReplayRun) -> Exists:
-    """The condition for the calls whose item in this run has succeeded."""
+    """Return a condition for the calls whose item in this bulk action has succeeded."""
     return Exists(run.items.filter(letter=-OuterRef("seq"), state=ItemState.SUCCEEDED))
 
 
 def repeats_made_by(runs: Iterable[int]) -> set[UUID]:
-    """The calls that these runs have made. The item of a call that has run again names the new one.
+    """Return the ids of the new calls that these "run again" bulk actions have created.
 
-    A repeat may succeed after its run has counted it as failed, or has stopped following it.
+    Once a call has run again, its item points to the new call. Failed and skipped items count too,
+    because their new call may still succeed later.
     """
     is_repeat = Exists(Operation.objects.filter(pk=OuterRef("operation"), seq__gt=OuterRef("seq")))
     made = ItemState.IN_PROGRESS, ItemState.SUCCEEDED, ItemState.FAILED

@@ -11,20 +11,21 @@ from operations.selection import run_again, stored
 from operations.selection.call_filter import CallFilter
 from operations.selection.query import Selection
 
-#: Why such a call is skipped, if the operator leaves it out.
+#: The note that a skipped call gets, for each sort of unexpected match.
 NOTES = {
     "repeats": "It is itself a repeat of an earlier call.",
     "revoked": "The application has revoked it.",
 }
 OWN_REPEAT = "It is itself a repeat, made by a run that was stopped or limited."
-#: What a preview says of one such call, and of several.
+#: The wording in a preview for each sort of unexpected match, in the singular and the plural.
 _COUNTED = {
     "repeats": ("is itself a repeat of an earlier call", "are themselves repeats of earlier calls"),
     "revoked": ("was revoked by the application", "were revoked by the application"),
 }
 
-#: ``revoke()`` leaves no record, so this rules out the other causes of a cancel: an operator, an
-#: expiry, a discard, a cancelled parent, and a cancelled chain, whose next link is claimed in vain.
+#: Selects the calls that the application has revoked. ``revoke()`` leaves no record, so this rules
+#: out the other causes of a cancel: an operator, an expiry, a discard, a cancelled parent, and a
+#: cancelled chain, whose next call is claimed but gets no attempt.
 _IS_REVOKED = Q(
     Q(state=State.CANCELLED, parent_step=None),
     ~run_again.has_entry("operation.cancel", "operation.terminate"),
@@ -32,7 +33,7 @@ _IS_REVOKED = Q(
     ~Exists(DeadLetter.objects.filter(operation=OuterRef("pk"))),
     Q(epoch=None) | Exists(Attempt.objects.filter(operation=OuterRef("pk"))),
 )
-#: A call's key in ``NOTES``; empty if it is no surprise.
+#: An expression for a call's key in ``NOTES``, or ``""`` for an ordinary call.
 SURPRISE = Case(
     When(_IS_REVOKED, then=Value("revoked")),
     When(run_again.has_entry(run_again.REPEAT), then=Value("repeats")),
@@ -41,22 +42,23 @@ SURPRISE = Case(
 
 
 def sentences(counts: Mapping[str, int]) -> list[str]:
-    """Say how many calls there are of each key in ``NOTES``."""
+    """Return sentences such as "2 were revoked by the application." for these counts."""
     return [f"{count:,} {_COUNTED[key][count > 1]}." for key, count in counts.items() if key]
 
 
 def repeats_of_stopped_runs(calls: CallFilter, before: int | None = None) -> set[UUID]:
-    """The successes that a run must leave alone, because it continues the run that has made them.
+    """Return the calls that earlier "run again" bulk actions created before they stopped.
 
-    Those match the same filter as the calls that they repeat. A run that was stopped or limited
-    counts as continued until one with its filter, or with this one, has gone through all its calls.
+    Once such a copy succeeds, it matches the same filter as its original, so a bulk action that
+    continues the work must skip it. A stopped or limited bulk action stays relevant until another
+    one, with its filter or with ``calls``, has gone through all its calls.
 
-    :param before: the id of the run, if it has started
+    :param before: the id of the current bulk action, if it has started
     """
     if calls.state != State.DONE:
         return set()
     runs = ReplayRun.objects.filter(Q(pk__lt=before) if before else Q(), selection__state="done")
-    if calls.since:  # a run that is older than the period has none of its calls left in it
+    if calls.since:  # a bulk action from before the period has none of its calls left in it
         runs = runs.filter(created_at__gt=calls.since)
     wanted = _digest(calls)
     stopped: dict[int, str] = {}
@@ -71,5 +73,5 @@ def repeats_of_stopped_runs(calls: CallFilter, before: int | None = None) -> set
 
 
 def _digest(calls: CallFilter) -> str:
-    """The digest of a run with this filter and no options."""
+    """Return the digest of a "run again" bulk action with this filter and no options."""
     return stored.digest_of(stored.decision_of(BulkAction.RUN_AGAIN, Selection(calls)))
