@@ -1,11 +1,11 @@
-"""What limits the work of a kind, and what operators need to decide about that work.
+"""Limits on tasks and operations, and what operators need to find calls and act on them.
 
 1. Work is limited:
 
-   - ``kind_controls`` lets operators refuse, pause or limit a kind. Start there.
-   - ``pauses`` pauses kinds and queues, ``pause_set`` adds up all pauses, and ``piles`` finds the
-     calls that have piled up during one.
-   - ``load_shedding`` refuses new operations while too many wait, and ``quotas`` limits an owner.
+   - ``kind_controls`` lets operators switch off, pause or limit a task or operation. Start there.
+   - ``pauses`` pauses those or queues, ``pause_set`` adds up all pauses, and ``piles`` finds the
+     calls that have piled up during a pause.
+   - ``load_shedding`` rejects new calls while too many wait, and ``quotas`` limits an owner.
 
 2. Operators see what is there:
 
@@ -14,7 +14,7 @@
    - ``call_marks`` finds the calls that are done after an attempt that never finished.
    - ``needed_servers`` says which servers the project needs.
 
-3. They search:
+3. Operators search:
 
    - ``operation_conditions`` has the conditions of lists and bulk actions, and ``bounded`` limits
      the cost of a query.
@@ -24,11 +24,11 @@
      their entries in the audit log.
    - ``kind_names``, ``users``, ``copied_text`` and ``interval_field`` read what they type or paste.
 
-4. They decide:
+4. Operators decide:
 
    - ``unknown_outcomes`` frees or checks a request that did not succeed.
    - ``audit`` records who decided what and why, and ``forced_releases`` adds released leases to it.
 
-Two limits live elsewhere: ``dispatch.dependency_pacing`` sends few operations to a dependency
+Two limits live elsewhere: ``dispatch.dependency_pacing`` sends few calls to a dependency
 that recovers, and ``http.rate_limits`` limits the requests of each owner.
 """

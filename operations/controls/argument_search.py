@@ -16,9 +16,10 @@ from operations.models import Operation
 from operations.observability.redaction import HIDDEN
 from sekali import hidden_text
 
-#: A text in quotes, which may have been cut; or else the beginning of an argument.
+#: Matches a quoted text, which may have been truncated, or the ``name=`` that begins an argument.
 _TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|“[^”]*+”|(?:^|, )(\*?\w++)=')
-#: The parts of a printed value that its stored JSON doesn't have, with a last word that is cut.
+#: Matches the parts of a printed value that may not be in its stored JSON, such as ``True``,
+#: ``Decimal(``, an escape or a truncated last word.
 _NOTATION = re.compile(
     rf"{re.escape(HIDDEN)}|\\u[0-9a-f]*|\\.|\b\w++\(|True|False|None|\b[A-Za-z]{{1,8}}{CUT}$"
 )
@@ -30,12 +31,15 @@ def find(rows: QuerySet[Any], text: str, *, limit: int) -> list[UUID]:
 
 
 def spellings_in(rows: QuerySet[Any], text: str) -> list[str]:
-    """Decide how the quotes of a text are read, once for all parts of a search."""
+    """Return the spellings to search for, with curly or with straight quotes.
+
+    A search in several parts calls this once, so that all parts read the quotes alike.
+    """
     return copied_text.meant(text, lambda each: find_spelled(rows, [each], limit=1))
 
 
 def find_spelled(rows: QuerySet[Any], spellings: list[str], *, limit: int) -> list[UUID]:
-    """Like :func:`find`, for the result of :func:`spellings_in`."""
+    """Search as :func:`find` does, for spellings that :func:`spellings_in` has returned."""
     found: set[UUID] = set()
     for text in spellings:
         found.update(value_search.containing(rows, text, limit=limit))
@@ -48,7 +52,7 @@ def find_spelled(rows: QuerySet[Any], spellings: list[str], *, limit: int) -> li
 
 
 def pairs_in(text: str) -> list[tuple[str, str]]:
-    """Return the name and the printed value of each argument; none if the text has another form."""
+    """Split ``a=1, b=2`` into ``[("a", "1"), ("b", "2")]``. Return ``[]`` for any other text."""
     text = re.sub(rf"(?:, ?\*?\w*{CUT}|,)$", lambda end: CUT * end[0].endswith(CUT), text.strip())
     starts = [token for token in _TOKEN.finditer(text) if token[1]]
     if not starts or starts[0].start():
@@ -58,7 +62,7 @@ def pairs_in(text: str) -> list[tuple[str, str]]:
 
 
 def warnings(text: str, found: Iterable[UUID]) -> list[str]:
-    """Return a sentence for each task whose calls were found by a name that is not certain."""
+    """Return a warning for each found task whose decorator may move the searched arguments."""
     names = {name for name, _ in pairs_in(text)}
     tasks = {kind.name: kind.task for kind in registry.kinds() if kind.task and names}
     doubts = {name: task.doubtful_names for name, task in tasks.items() if task.doubtful_names}
@@ -72,7 +76,7 @@ def warnings(text: str, found: Iterable[UUID]) -> list[str]:
 
 
 def _may_hold(value: str) -> Q | None:
-    """Return what PostgreSQL can check of a printed value, if anything."""
+    """Return a condition that preselects the payloads that may have a printed value, or None."""
     if not (value.endswith(CUT) or HIDDEN in value):
         return value_search.holding(value)
     words = re.findall(r"\w+", _NOTATION.sub(" ", value))
@@ -80,7 +84,7 @@ def _may_hold(value: str) -> Q | None:
 
 
 def _shows(row: Any, pairs: list[tuple[str, str]]) -> bool:
-    """Whether the row has these arguments. A hidden text is found only by its whole value."""
+    """Return whether the call has these arguments. Hidden text matches only as a whole."""
     if _is_listed_with(row, pairs):
         return True
     if not hidden_text.is_on() or any(text.endswith(CUT) for _, text in pairs):
@@ -90,7 +94,7 @@ def _shows(row: Any, pairs: list[tuple[str, str]]) -> bool:
 
 
 def _is_listed_with(row: Any, pairs: list[tuple[str, str]]) -> bool:
-    """Whether a list prints these arguments for the row, or for one of the calls in its loop."""
+    """Return whether lists print these arguments for the row, or for a call in its ``map()``."""
     names = [name for name, _ in pairs]
     calls = [argument_values.named_of(row, names)]
     calls += [named for _, named in argument_values.calls_in(row, names)]

@@ -1,7 +1,7 @@
-"""The arguments of operations and calls by name, for selecting and grouping them.
+"""Reads the arguments of calls by name, for selecting and grouping calls.
 
-Only what viewers see of a payload is read here, so neither a match nor a group reveals a hidden
-value. A number and the string of its digits have the same text.
+Payloads are read as staff see them, with secret and personal values hidden, so neither a match nor
+a group reveals such a value. The number ``7`` and the string ``"7"`` have the same text.
 """
 
 import random
@@ -34,7 +34,7 @@ from operations.states import loops
 
 #: How many payloads are in memory at once.
 LOADED = 200
-#: How many payloads a count of values reads at most. Of more, it reads a random sample.
+#: The most payloads that ``count_values()`` reads. If there are more, it reads a random sample.
 SAMPLE = 100_000
 #: Stands for the value of an argument that a call does not have.
 NOT_PASSED = "(not passed)"
@@ -44,10 +44,10 @@ _SEVERAL_IDS = re.compile(rf"(?:{_ID}(?: or | and |[,;|\s]++))++{_ID}?")
 
 
 def has_parameter(kind: Kind, name: str) -> bool:
-    """Whether a call of the kind can have an argument of this name."""
+    """Return whether a call of this task or operation can have an argument of this name."""
     if kind.task is None:
         return name in kind.field_names
-    if kind_names.is_built_in(kind.name):  # they take anything, and show nothing
+    if kind_names.is_built_in(kind.name):  # Celery's own tasks take anything and show nothing
         return False
     declared = kind.task.signature().parameters
     return name in declared or any(each.kind == each.VAR_KEYWORD for each in declared.values())
@@ -58,9 +58,9 @@ def is_always_hidden(kind: Kind, name: str) -> bool:
 
 
 def named_of(row: Any, only: Collection[str] = ()) -> dict[str, Any] | None:
-    """The arguments by name, as viewers see them. None if they are hidden as a whole.
+    """Return a call's arguments by name as staff see them, or None if all are hidden.
 
-    :param only: return just these, so that no other long text is searched for secrets
+    :param only: return just these arguments, which avoids searching the others for secrets
     """
     if (kind := registry.find(row.kind)) is None:
         return None
@@ -72,17 +72,17 @@ def named_of(row: Any, only: Collection[str] = ()) -> dict[str, Any] | None:
 
 
 def summary(row: Any) -> str:
-    """The arguments in one line."""
+    """Return a call's arguments in one line, such as ``user_id=7, plan="pro"``."""
     return HIDDEN if (named := named_of(row)) is None else in_line(named)
 
 
 def in_line(named: Mapping[str, Any]) -> str:
-    """Write arguments as in a call of a function."""
+    """Format named arguments as in ``user_id=7, plan="pro"``."""
     return ", ".join(f"{storable(name)}={printed(value)}" for name, value in named.items())
 
 
 def _as_text(data: Any) -> str:
-    """The name of a value's group, which selects its calls when it is typed as a condition."""
+    """Return a value's label. Typed into ``NAME=VALUE``, the label selects that value's calls."""
     text = plain(value := loaded(data))
     if HIDDEN in text:
         return HIDDEN
@@ -91,20 +91,20 @@ def _as_text(data: Any) -> str:
 
 
 def parse(text: str, kinds: Collection[str] = (), *, keep_quotes: bool = False) -> tuple[str, str]:
-    """Read the condition ``NAME=VALUE``, and return the name and the text of the value.
+    """Parse the condition ``NAME=VALUE``, and return the name and the text of the value.
 
-    :param kinds: those whose annotations apply; empty: all
+    :param kinds: the tasks and operations whose annotations apply, or all if empty
     :param keep_quotes: never read curly quotes as straight ones
-    :raises forms.ValidationError: it is no condition, or the value is hidden or ambiguous
+    :raises forms.ValidationError: the text is no condition, or the value is hidden or ambiguous
     """
     name, equals, wanted = text.partition("=")
     if not (equals and name.strip()) or storable(text) != text:
         raise forms.ValidationError("Enter a name and a value, such as customer_id=4711.")
     pair = {(name := name.strip()): wanted}
-    if redaction.redact_value(pair) != pair:  # a run's filter is shown, and is in the audit log
+    if redaction.redact_value(pair) != pair:  # filters are shown and logged, so allow no secret
         raise forms.ValidationError("This value is hidden, so calls cannot be selected by it.")
-    # Only the quotes around a text are straightened. An apostrophe in it may be another customer's
-    # name, which an action must not guess, so ``filter_remarks`` counts those calls instead.
+    # Straighten only the curly quotes around a text. Changing an apostrophe inside the text could
+    # select another customer's calls, so ``filter_remarks`` only counts such calls.
     if not keep_quotes and straightened(wanted) != wanted and not _is_stored(wanted, kinds):
         wanted = straightened(wanted)
     named = [kind for kind in registry.kinds() if kind.name in kinds or not kinds]
@@ -145,7 +145,10 @@ def _misreading(text: str, readers: list[Reader], kinds: list[Kind]) -> str:
 
 
 def _is_stored(text: str, kinds: Collection[str]) -> bool:
-    """Return whether a call is found that has this text. Celery lets a caller pass anything."""
+    """Return whether a quick search finds a call with this value, whatever its annotation.
+
+    Celery doesn't check types, so a value that looks like a typing error may be real.
+    """
     rows = Operation.objects.filter(Q(kind__in=[*kinds, *loops.KINDS]) if kinds else Q())
     with bounded.suppress_timeout(), bounded.within(copied_text.LOOKUP_TIME):
         return bool(value_search.containing(rows, text, limit=1))
@@ -153,12 +156,12 @@ def _is_stored(text: str, kinds: Collection[str]) -> bool:
 
 
 def _misspelling(reader: Reader, text: str) -> forms.ValidationError | None:
-    """Why a text would find nothing, although the value that its author means may be there.
+    """Return an error if the text spells a value, such as a date, in a way that can't match.
 
-    Other values that don't fit are allowed, since Celery lets a caller pass them.
+    Other values that don't fit the annotation are allowed, since Celery lets a caller pass them.
     """
     if not text or parsed(text) is not text or re.match("[-0-9]{10}T[0-9]{2}:", text):
-        return None  # as a page prints it
+        return None  # the text is empty, or spelled as the admin prints values
     try:
         value = reader.read(text)
     except forms.ValidationError as error:
@@ -171,7 +174,7 @@ def _misspelling(reader: Reader, text: str) -> forms.ValidationError | None:
 
 @lru_cache(maxsize=1024)
 def _reader(task: Task | None, signature: Any, name: str) -> Reader:
-    """The reader for an argument, from these two members of its kind."""
+    """Return an argument's :class:`Reader`, given ``kind.task`` and ``kind.signature``."""
     if task:
         return Reader.of(task.signature().parameters.get(name))
     annotation = signature and signature.annotations.get(name)
@@ -179,14 +182,14 @@ def _reader(task: Task | None, signature: Any, name: str) -> Reader:
 
 
 def matches(kind_name: str, named: Mapping[str, Any], wanted: Sequence[tuple[str, str]]) -> bool:
-    """Whether the arguments of a call of this kind fulfil all of these conditions."""
+    """Return whether a call's named arguments meet all ``(name, text)`` conditions."""
 
     def has(name: str, text: str) -> bool:
         value, matches = loaded(named[name]), value_search.wanted_by(text).matches
         if matches(value):
             return True
         if isinstance(value, str) and (kind := registry.find(kind_name)):
-            # An operation stores a decimal or a date as text.
+            # Parse the stored string too, because an operation stores a decimal or a date as text.
             reader = _reader(kind.task, kind.signature, name)
             if reader.types.keys() & {Decimal, date, datetime}:
                 with suppress(forms.ValidationError):
@@ -197,18 +200,18 @@ def matches(kind_name: str, named: Mapping[str, Any], wanted: Sequence[tuple[str
 
 
 def may_match(wanted: Sequence[tuple[str, str]]) -> Q:
-    """The part of the conditions that PostgreSQL can check. :func:`matches` has the last word."""
+    """Return a condition that preselects rows in PostgreSQL. :func:`matches` then decides."""
     return Q(*(value_search.holding(text) for _, text in wanted))
 
 
 def calls_in(
     row: Any, only: Collection[str] = (), *, confirm_names: bool = False
 ) -> list[tuple[str, dict[str, Any] | None]]:
-    """The kind of each call that a row stands for, with its arguments as from :func:`named_of`.
+    """Return ``(kind, arguments)`` for each call in a row, with arguments as in :func:`named_of`.
 
     The row of a ``map()`` or of a chunk stands for many calls.
 
-    :param confirm_names: name the positions that a decorator may pass to another parameter too
+    :param confirm_names: also name positional arguments that the task's decorator might move
     """
     kind = registry.find(loops.inner_kind(row.kind, row.payload))
     if not (kind and kind.task):
@@ -226,7 +229,8 @@ def calls_in(
             if name not in doubtful and (name in only or not only)
         }
 
-    # ``only`` would spare reading the positions that have no name until they are confirmed.
+    # With ``confirm_names``, read all arguments. ``only`` would skip the positional ones that get a
+    # name only through the confirmation.
     payloads = payloads_in(row, kind, () if confirm_names else only)
     if payloads is None:
         return [(kind.name, None)]
@@ -234,7 +238,10 @@ def calls_in(
 
 
 def payloads_in(row: Any, kind: Kind, only: Collection[str] = ()) -> list[dict[str, Any]] | None:
-    """The calls of a task in its own row or in a loop, as viewers see them. None if hidden."""
+    """Return the payloads of a task's calls in a row as staff see them, or None if hidden.
+
+    The task's own row has one payload. The row of a ``map()`` or ``starmap()`` has one per item.
+    """
     if row.kind == kind.name:
         return [Filter.of(row).payload(only=only)]
     items = (named_of(row, ["it"]) or {}).get("it")
@@ -268,7 +275,7 @@ class ValueCounts:
         return self.read < self.total
 
     def most_common(self, name: str, limit: int) -> list[tuple[str, int]]:
-        """The values of one argument, with their number among all operations."""
+        """Return an argument's most common values, with counts scaled up to all calls."""
         counts = self.by_argument.get(name, Counter()) + Counter({HIDDEN: self.unreadable})
         counts += Counter({NOT_PASSED: self.read - counts.total()})
         return [(text, round(n * self.total / self.read)) for text, n in counts.most_common(limit)]
@@ -277,7 +284,7 @@ class ValueCounts:
 def count_values(
     rows: QuerySet[Operation], *, seconds: float, only: str = "", confirm_names: bool = False
 ) -> ValueCounts:
-    """Count the values of each argument. The operations are read in random order for so long.
+    """Count the values of each argument, reading calls in random order for up to ``seconds``.
 
     :param only: count just this argument
     """
@@ -292,9 +299,9 @@ def count_values(
             counts.unreadable += named is None
             for name, value in (named or {}).items():
                 counts.by_argument[storable(name)][_as_text(value)] += 1
-        counts.total = round(total * counts.read / rows_read)  # a loop holds many calls
+        counts.total = round(total * counts.read / rows_read)  # a map() row holds many calls
         if rows_read % LOADED == 0 and time.monotonic() > deadline:
             return counts
-    if total <= SAMPLE:  # some may have come or gone since they were counted
+    if total <= SAMPLE:  # all rows were read, though their number may have changed since count()
         counts.total = counts.read
     return counts

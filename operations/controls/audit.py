@@ -11,7 +11,8 @@ from typing import Any
 from operations.models import AuditEntry
 from sekali.database import sql_cursor
 
-#: ``bulk_create()`` would be a large part of the cost of a bulk cancel.
+#: Entries are inserted with raw SQL, because ``bulk_create()`` would be a large part of the cost of
+#: a bulk cancel.
 _INSERT = """
 INSERT INTO operations_auditentry (author_id, author_name, reason, action, subject, before, after)
 SELECT %(user)s, %(name)s, %(reason)s, entry.* FROM jsonb_to_recordset(%(entries)s::jsonb)
@@ -23,9 +24,9 @@ SELECT %(user)s, %(name)s, %(reason)s, entry.* FROM jsonb_to_recordset(%(entries
 class Author:
     """The person who decides: a user, or somebody at the command line.
 
-    :param user: primary key; None at the command line
-    :param run: the run that acts for this person. Its entries have its id in ``after``
-    :param part_of: likewise, the entry from :func:`record_selection` that stands for these
+    :param user: the user's primary key, or None at the command line
+    :param run: the id of the bulk action that acts for this person, for each entry's ``after``
+    :param part_of: the id of the summary from :func:`record_selection`, also stored in ``after``
     """
 
     name: str
@@ -51,9 +52,9 @@ def record(
 
 
 def record_selection(author: Author, action: str, count: int, *, reason: str) -> Author:
-    """Add the one entry for an action on several ticked calls, which needs no run.
+    """Add a summary entry for an action on several ticked calls that needs no bulk action.
 
-    :returns: the author for the entry of each call
+    :returns: the author to use for each call's own entry, which links that entry to the summary
     """
     entry = AuditEntry.objects.create(
         author_id=author.user,
@@ -68,13 +69,13 @@ def record_selection(author: Author, action: str, count: int, *, reason: str) ->
 def record_each(
     author: Author, action: str, subjects: Iterable[str], *, reason: str, **change: Any
 ) -> None:
-    """:func:`record` for several subjects, in one statement."""
+    """Add the same entry for each of several subjects, in one statement."""
     entries = ({"action": action, "subject": subject, **change} for subject in subjects)
     record_all(author, entries, reason=reason)
 
 
 def record_all(author: Author, entries: Iterable[dict[str, Any]], *, reason: str) -> None:
-    """Add entries that differ in more than their subject. Each has the arguments of a record."""
+    """Add several entries, each a dict of ``action``, ``subject``, ``before`` and ``after``."""
     if not reason.strip():
         raise ValueError("A decision needs a reason.")
     if author.run or author.part_of:

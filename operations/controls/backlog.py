@@ -1,9 +1,9 @@
-"""The rule that tells work which more workers would start from work that waits by design.
+"""Divides the backlog into calls that more workers would start, and calls that wait by design.
 
-The backlog is every pending operation that is not scheduled or suspended. One of them is
-*startable* if it lacks only a free worker. Any other is *held*, for one of the :data:`REASONS`.
-Alerts, ``doctor``, notifications and load shedding count only what is startable, and only since it
-has been.
+The backlog is every pending call that is not scheduled or suspended. A call is *startable* if it
+lacks only a free worker. Any other call is *held*, for one of the :data:`REASONS`. Alerts,
+``doctor``, notifications and load shedding count only startable calls, and measure their wait from
+the moment they became startable.
 """
 
 import json
@@ -35,7 +35,7 @@ from operations.states.shared_sql import (
 )
 from sekali.celery_kinds import QUEUE_CONTROL
 
-#: Why an operation is held, each with the words that follow a number of them.
+#: The reasons why a call can be held, with their wording, as in "59 waiting for a resource".
 REASONS = {
     "deployment": "of another deployment",
     "blocked": "blocked by dead ones",
@@ -49,15 +49,15 @@ REASONS = {
 }
 #: Seconds between two calls of :func:`record_held_kinds` in a dispatcher.
 INTERVAL = 2.0
-#: A limit that was reached within so many seconds still holds its kind. It has room for a moment
-#: before each start, and that must not make the whole backlog startable.
+#: A task or operation counts as held for this many seconds after it last reached a limit. The limit
+#: has room for a moment before each start, which must not make the whole backlog startable.
 LIMIT_LASTS = 15
 
 # --- The rule -------------------------------------------------------------------------
 
 _BATCH_WAIT = "(%(batch_waits)s::jsonb ->> kind)::float8 * interval '1 second'"
 
-#: The reason that the row ``o`` shows by itself, if any.
+#: SQL for why the call ``o`` is held, or NULL. Holds on its whole ``kind`` are applied later.
 _OWN_REASON = f"""CASE
     WHEN NOT {IS_OURS} THEN 'deployment'
     WHEN {BLOCKED_BY_DEAD} THEN 'blocked'
@@ -69,7 +69,8 @@ _OWN_REASON = f"""CASE
     WHEN epoch IS NULL AND not_before + {_BATCH_WAIT} > statement_timestamp() THEN 'batch'
 END"""
 
-#: When its own wait ended. Whoever gives it a resource or room in its rate sets ``due_at``.
+#: SQL for the time at which a call became startable. Code that gives a call its resource, or room
+#: in its rate limit, records that time in ``due_at``.
 _STARTABLE_SINCE = f"""GREATEST(
     not_before,
     CASE WHEN resource <> '' OR rate_key IS NOT NULL THEN COALESCE(sent_at, due_at) END,
@@ -77,8 +78,9 @@ _STARTABLE_SINCE = f"""GREATEST(
         THEN not_before + {_BATCH_WAIT} END
 )"""
 
-#: How many places are taken on each resource. A kind without ``concurrency`` takes them all. As a
-#: JSON object this needs no join, which outdated statistics could turn into a nested loop.
+#: SQL for the number of slots that running calls occupy on each resource. A call without
+#: ``concurrency`` occupies all slots. The result is a JSON object, to avoid a join that outdated
+#: statistics could turn into a nested loop.
 _PLACES_TAKEN = f"""(
     SELECT jsonb_object_agg(resource, places) FROM (
         SELECT resource, sum(CASE WHEN %(concurrencies)s::jsonb ? kind THEN 1 ELSE 1e6 END)
@@ -89,10 +91,10 @@ _PLACES_TAKEN = f"""(
 
 
 def classified(source: str) -> str:
-    """Return a query that applies the rule to the operations in ``source``, reading each once.
+    """Return a query that sorts the calls in ``source`` into startable and held, in one pass.
 
-    It takes :func:`parameters`. Each of its rows stands for a ``number`` of similar operations. Of
-    these, ``startable`` ones have ``waited`` for up to so many seconds, and the rest has a
+    The query needs :func:`parameters`. Each result row stands for ``number`` similar calls. Of
+    these, ``startable`` calls have waited for up to ``waited`` seconds, and the others are held for
     ``reason``. :class:`Group` describes the other columns.
     """
     return f"""(
@@ -148,7 +150,7 @@ FROM operations_kindcontrol WHERE paused OR held_at IS NOT NULL OR unknown_since
 
 
 def parameters() -> dict[str, Any]:
-    """The parameters of :func:`classified`: what kinds declare, and which of them are held now."""
+    """Return the parameters for :func:`classified`: declared options, and what is held now."""
     kinds = list(registry.kinds())
     controls = fetch_all(_CONTROLS, {})
     held_ago = {row["kind"]: row["held_ago"] for row in controls if row["held_ago"] is not None}
@@ -198,7 +200,8 @@ def _held_by_dependencies(kinds: list[Kind]) -> list[str]:
     return [kind.name for kind in kinds if down.intersection(kind.dependencies)]
 
 
-#: It passes over a locked row, since the next call will do as well.
+#: Sets ``held_at`` for each held task or operation. A locked row is skipped, because the statement
+#: runs again soon.
 _RECORD_HELD = f"""
 WITH held_now AS MATERIALIZED (
     SELECT kind FROM {rates.HELD} UNION SELECT unnest(%(also)s::text[])
@@ -216,7 +219,10 @@ ON CONFLICT (kind) DO NOTHING
 
 
 def record_held_kinds() -> None:
-    """Store the time for each kind that is held now. Its wait for a worker begins after that."""
+    """Set ``held_at`` to now for each task or operation that is held.
+
+    The time that its calls have waited for a worker is counted from ``held_at`` at the earliest.
+    """
     kinds = list(registry.kinds())
     also, parameters = _held_by_dependencies(kinds), rates.held_parameters(kinds)
     if also or not agenda.rules_out(f"SELECT FROM {rates.HELD}", parameters):
@@ -227,14 +233,14 @@ def record_held_kinds() -> None:
 
 
 class Group(NamedTuple):
-    """Operations of one kind in one queue, of which all that are held have the same reason.
+    """The calls of one task or operation in one queue that share a reason for being held.
 
-    :param queue: the one that is stored with a Celery call
-    :param retried: how many have had an attempt
-    :param waited: the longest time for which one has been startable, in seconds
-    :param ready: how many are due, and neither deferred nor blocked. They may still be held
-    :param oldest: the longest time for which one has waited for its first start, unless blocked
-    :param due_for: the longest time for which one has been due
+    :param queue: the queue that is stored with a Celery call
+    :param retried: how many calls have had an attempt
+    :param waited: the longest time for which a call has been startable, in seconds
+    :param ready: how many calls are due, and neither deferred nor blocked. They may still be held
+    :param oldest: the longest time for which an unblocked call has waited for its first start
+    :param due_for: the longest time for which a call has been due
     """
 
     kind: str
@@ -250,7 +256,7 @@ class Group(NamedTuple):
 
 
 def held(groups: Iterable[Group]) -> dict[str, int]:
-    """How many operations of these groups are held, by reason."""
+    """Return the number of held calls in these groups, by reason."""
     counts = Counter[str | None]()
     for group in groups:
         counts[group.reason] += group.number - group.startable
@@ -263,7 +269,7 @@ def describe(counts: dict[str, int]) -> str:
 
 
 def _grouped(source: str) -> str:
-    """Return a query for the :class:`Group` objects of the operations in ``source``."""
+    """Return a query for the :class:`Group` objects of the calls in ``source``."""
     return f"""
     SELECT kind, queue, reason, sum(number)::bigint AS number, sum(retried)::bigint AS retried,
         sum(startable)::bigint AS startable, max(waited) AS waited, sum(ready)::bigint AS ready,
@@ -278,17 +284,17 @@ class Snapshot:
     """Keeps one count of the backlog, for a page or report that needs it in several places."""
 
     groups: list[Group] | None = None
-    #: The same for the result of ``workers.running()``.
+    #: The cached result of ``workers.running()``.
     workers: list[Any] | None = None
 
     @staticmethod
     def current() -> "Snapshot":
-        """The one that an enclosing block shares, or else a new one."""
+        """Return the snapshot of an enclosing :meth:`shared` block, or else a new snapshot."""
         return _snapshot.get() or Snapshot()
 
     @contextmanager
     def shared(self) -> Iterator[None]:
-        """Let all calls of :func:`count` in the block share a result, or an outer block's."""
+        """Make :func:`count` reuse one result in the block. An outer block's snapshot wins."""
         token = _snapshot.set(_snapshot.get() or self)
         try:
             yield
@@ -300,7 +306,7 @@ _snapshot: ContextVar[Snapshot | None] = ContextVar("backlog_snapshot", default=
 
 
 def count() -> list[Group]:
-    """The whole backlog. This reads each of its rows, unless a :class:`Snapshot` has the result."""
+    """Count the whole backlog, which reads every row unless a :class:`Snapshot` has the result."""
     snapshot = Snapshot.current()
     if snapshot.groups is None:
         rows = fetch_all(_grouped(BACKLOG), parameters(), indexed=True)
@@ -309,15 +315,17 @@ def count() -> list[Group]:
 
 
 def already_counted() -> list[Group]:
-    """What the current :class:`Snapshot` has, for a reader that must work without the database."""
+    """Return the current :class:`Snapshot`'s groups, or ``[]``, without using the database."""
     return Snapshot.current().groups or []
 
 
-#: A sample has so many operations from each place, and so many owners and scopes of a kind.
+#: How many calls ``sample()`` reads from each queue, task or tenant, and how many tenants (owners
+#: and scopes) it reads for each operation.
 SAMPLED, SAMPLED_TENANTS = 3, 100
 _QUEUE_KEY = f"{DEPLOYMENT}, COALESCE(queue, ''), priority"
-#: Each part jumps through an index to the oldest operations: the published calls of each queue, the
-#: published ones of each kind, the unpublished calls of each task, and what workers pull.
+#: Selects the oldest calls by skipping through indexes. The four parts find the published calls of
+#: each queue, the published calls of each ``kind``, the unpublished calls of each task, and the
+#: calls that ``sekali_worker`` pulls.
 _OLDEST = f"""(
 (WITH RECURSIVE queues (whose, name, rank) AS (
     (SELECT {_QUEUE_KEY} FROM operations_operation WHERE {IS_IN_QUEUE} ORDER BY 1, 2, 3 LIMIT 1)
@@ -362,9 +370,10 @@ SELECT oldest.* FROM unnest(%(pulled)s::text[]) AS name, LATERAL (
 
 
 def sample() -> list[Group]:
-    """The oldest few operations of each queue and kind, at a cost that no backlog raises.
+    """Classify only the oldest few calls of each queue, task and operation.
 
-    The result tells where work is startable and for how long, but not how much.
+    The cost doesn't grow with the backlog. The result tells where work is startable and for how
+    long, but not how much.
     """
     names = {
         "kinds": array(kind.name for kind in registry.kinds()),
@@ -386,7 +395,7 @@ _ITEMS_BESIDE = f"""(
 
 
 def waits_for_batch(item: uuid.UUID, kind: Kind) -> bool:
-    """Whether the batch that this item will join is neither full nor due."""
+    """Return whether this call is waiting for a batch that is neither full nor due."""
     if not kind.batch_wait:
         return False
     own = {"id": item, "kind": kind.name, "size": kind.batch}

@@ -1,4 +1,4 @@
-"""Queries for people, which must neither scan a large table nor run for long."""
+"""Limits on operators' queries, which must neither scan a large table nor run for long."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,14 +11,14 @@ from sekali.database import sql_cursor
 
 @contextmanager
 def within(milliseconds: int) -> Iterator[None]:
-    """Read through indexes, and cancel each statement that takes longer than this.
+    """Make the block's queries use indexes, and cancel each one after ``milliseconds``.
 
-    With a LIMIT the planner expects a table scan to find matches early, but open operations are
-    all at the end of the table.
+    With a LIMIT, the planner would choose a table scan and expect early matches, but open calls are
+    all at the end of the table. The block is rolled back, so it must only read.
     """
     with transaction.atomic(), sql_cursor() as cursor:
         off = ("enable_seqscan", "enable_mergejoin", "enable_hashjoin", "jit")
-        # With less memory, a bitmap of 100,000 scattered rows degrades to whole pages.
+        # Raise ``work_mem``, or a bitmap scan of 100,000 scattered rows must recheck whole pages.
         limits = {"work_mem": "32MB", "statement_timeout": str(milliseconds)}
         settings = (dict.fromkeys(off, "off") | limits).items()
         changes = ", ".join(f"set_config('{name}', '{value}', true)" for name, value in settings)

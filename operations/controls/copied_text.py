@@ -1,7 +1,7 @@
-"""Compares a text that was copied from a list with the text that the list has printed.
+"""Compares a text that an operator has copied from a list with the original text.
 
-On its way the list may have cut it, a browser has joined its lines, and a chat may have curled its
-quotes.
+The copy may differ: the list may have truncated the text, a browser may have joined its lines, and
+a chat program may have made its quotes curly.
 """
 
 import re
@@ -12,19 +12,19 @@ from operations.kinds.value_text import STRAIGHT_QUOTES, spellings
 from operations.observability.redaction import HIDDEN
 from operations.observability.visible_text import visible_page
 
-#: Ends a text that a list has cut.
+#: The character at the end of a text that a list has truncated.
 CUT = "…"
 _QUOTE = f"""['"{"".join(map(chr, STRAIGHT_QUOTES))}]"""
 #: What a list prints instead of a hidden value or of a control character.
 _REPLACED = re.compile(rf"{re.escape(HIDDEN)}|\\u[0-9a-f]{{4}}")
-#: Milliseconds in which a text that looks like a mistake must be found.
+#: The time limit, in milliseconds, for checking whether a seemingly mistyped text is really stored.
 LOOKUP_TIME = 5_000
 
 
 def meant(text: str, is_found: Callable[[str], object]) -> list[str]:
-    """Return the spelling to search for: curly quotes are straight ones, unless they are found.
+    """Return the spelling to search for: the text as typed if found, else with straight quotes.
 
-    If the lookup takes too long, all that are not ruled out remain, the nearest to the text first.
+    If the lookup times out, return all spellings that aren't ruled out, the closest first.
     """
     left = spellings(text)
     if len(left) > 1:
@@ -36,7 +36,7 @@ def meant(text: str, is_found: Callable[[str], object]) -> list[str]:
 
 
 def comparable(text: str) -> str:
-    """Return what a printed text and its copy have in common."""
+    """Normalize quotes and whitespace and drop a final "…", so that a copy equals its original."""
     return " ".join(visible_page(text).removesuffix(CUT).translate(STRAIGHT_QUOTES).split())
 
 
@@ -51,5 +51,5 @@ def pattern(text: str) -> str:
         return r":?[\s\u00a0]+".join(words)
 
     parts = _REPLACED.split(comparable(text))
-    # A text that consists only of gaps must not find everything.
+    # Match a text literally if it has only placeholders, because ``.*`` would find everything.
     return ".*".join(map(literally, parts)) if "".join(parts).strip() else re.escape(text)

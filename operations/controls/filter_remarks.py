@@ -17,9 +17,10 @@ from sekali import hidden_text
 
 #: A remark counts at most this many calls.
 COUNTED = 10_000
-#: Goes with an empty result, which may be due to a pasted column or an address in another case.
+#: A hint for an empty result. The user may have pasted a whole column, or an address in another
+#: case.
 HOW_VALUES_MATCH = "Enter one whole value at a time. Upper and lower case must match."
-#: A page adds a link to a remark that names this option.
+#: The admin adds a confirmation link to any remark that contains ``--confirm-names``.
 _HOW_TO_CONFIRM = (
     "If the decorator moves no argument, one of them has {}. If these names are right, confirm "
     "them, which a command does with --confirm-names."
@@ -36,11 +37,11 @@ def remarks(
     *,
     confirm_names: bool = False,
 ) -> list[str]:
-    """Return the sentences that belong beside the number of matches.
+    """Return remarks on a filter, such as "Not selected: 3 calls that left plan at its default."
 
-    :param rows: the operations that match the rest of the filter
-    :param kinds: the kinds of the filter; empty: all
-    :param confirm_names: the filter takes it that no decorator moves an argument
+    :param rows: the calls that match the rest of the filter
+    :param kinds: the filter's tasks and operations, or all if empty
+    :param confirm_names: the filter assumes that no decorator moves an argument
     """
     chosen = [kind for kind in registry.kinds() if kind.name in kinds or not kinds]
     sentences = []
@@ -61,7 +62,7 @@ def remarks(
 
 
 def without_counts(kinds: Collection[str], *, confirm_names: bool) -> list[str]:
-    """Return what can be said if there are too many calls for :func:`remarks`."""
+    """Return remarks without numbers, for when :func:`remarks` has too many calls to count."""
     return [
         f"Not selected: any call of {kind_names.label(kind.name)} whose decorator hides which "
         "position the argument has. A narrower filter counts those. If the decorator moves no "
@@ -72,7 +73,7 @@ def without_counts(kinds: Collection[str], *, confirm_names: bool) -> list[str]:
 
 
 def _straight(rows: QuerySet[Any], name: str, text: str, is_confirmed: bool) -> Iterator[str]:
-    """Count the calls that the text would match if its quotes were straight."""
+    """Yield a remark that counts the calls which the text would match with straight quotes."""
     others = spellings(text)[1:]
     if not others:
         return
@@ -94,7 +95,10 @@ def _straight(rows: QuerySet[Any], name: str, text: str, is_confirmed: bool) -> 
 
 
 def _defaults(rows: QuerySet[Any], kinds: list[Kind], name: str) -> Iterator[str]:
-    """Count the calls without this argument. Its default may have changed since they ran."""
+    """Yield a remark that counts the calls which left this argument at its default.
+
+    A filter doesn't select those calls, because the default may have changed since they ran.
+    """
     conditions = [condition for kind in kinds if (condition := _left_out(kind, name))]
     if not conditions:
         return
@@ -104,13 +108,13 @@ def _defaults(rows: QuerySet[Any], kinds: list[Kind], name: str) -> Iterator[str
 
 
 def _left_out(kind: Kind, name: str) -> Q | None:
-    """Return the condition that a call omits an argument, or None if it has no default."""
+    """Return a condition for calls that omit an argument, or None if a task has no such default."""
     if kind.task is None:
         return Q(kind=kind.name) & ~Q(payload__has_key=name)
     declared = kind.task.signature().parameters
     if name not in declared or declared[name].default is inspect.Parameter.empty:
         return None
-    # Without delivery_info, the arguments have been erased.
+    # Require delivery_info, to skip calls whose arguments have been erased.
     tests = ["exists(@.celery.delivery_info)", '@.kwargs.type() == "object"']
     tests += ['@.args.type() == "array"', f"!exists(@.kwargs.{json.dumps(name)})"]
     if declared[name].kind < inspect.Parameter.VAR_POSITIONAL:
@@ -121,7 +125,7 @@ def _left_out(kind: Kind, name: str) -> Q | None:
 def _doubts(
     rows: QuerySet[Any], kinds: list[Kind], name: str, text: str, is_confirmed: bool
 ) -> Iterator[str]:
-    """Count the calls that have the value, but in a position whose name is not certain."""
+    """Yield remarks that count calls with the value in a position that a decorator may move."""
     for kind in kinds:
         if kind.task is None or kind.task.doubtful_names is None:
             continue
@@ -137,7 +141,8 @@ def _doubts(
             has_value = value_search.has(loaded(list(named.values())), text)
             if not (has_value and name in kind.task.doubtful_names(call)):
                 continue
-            # If a call that doesn't fit the function ends before this position, no name helps.
+            # Confirming the names can't select a call whose arguments don't fit the function and
+            # end before this position, so such a call always counts as left out.
             is_too_short = name not in named and any(
                 key.startswith("*") for key in task.by_name(call) or ()
             )

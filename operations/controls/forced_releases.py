@@ -8,7 +8,10 @@ from operations.database import deadline
 
 
 def record(release: ForcedRelease) -> None:
-    """Add the entry. An operator may release a lease in Redis while PostgreSQL hangs."""
+    """Add the audit entry for a forced release.
+
+    The write has a deadline, because an operator may release a Redis lease while PostgreSQL hangs.
+    """
     name = f"command line: {release.by}" if release.from_command else release.by
     lease = release.lease
     with deadline.unless_busy(), transaction.atomic():

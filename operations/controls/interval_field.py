@@ -11,14 +11,16 @@ from operations.kinds.rate import SECONDS
 _UNITS = {"": 1, **SECONDS, **dict.fromkeys(("w", "week", "weeks"), 7 * 86_400)}
 _EXAMPLES = "such as 90 s, 15 min, 2 h or 1 day"
 _PART = r"([0-9]+(?:\.[0-9]+)?) ?([a-z]*) ?"
-#: What Django reads in one way only: days with hours, minutes and seconds; and ISO 8601.
+#: The formats that Django parses unambiguously: ``1 day, 02:30:00``, ``02:30:00`` and ISO 8601.
 _COMPLETE = r"([0-9]+ (days?,? )?)?[0-9]+:[0-5][0-9]:[0-5][0-9](\.[0-9]+)?|P[0-9DTHMSW.]+"
 
 
 class IntervalField(forms.DurationField):
-    """Django's own field reads ``01:00`` as a minute, and ``3,600`` as 3.6 seconds.
+    """A duration field that accepts units, as in ``15 min``, and rejects ambiguous input.
 
-    :param needs_unit: refuse a bare number, which otherwise is seconds
+    Django's own field reads ``01:00`` as a minute, and ``3,600`` as 3.6 seconds.
+
+    :param needs_unit: reject a bare number, which otherwise means seconds
     """
 
     def __init__(self, *, needs_unit: bool = False, **options: Any) -> None:
@@ -49,7 +51,7 @@ class IntervalField(forms.DurationField):
             return super().to_python(text)
         parts = re.findall(_PART, text)
         units = {unit for _, unit in parts}
-        # In "1 30" and "1 h 30", nobody knows the unit of the 30.
+        # Reject "1 30" and "1 h 30", where the unit of the 30 is unknown.
         is_unclear = not units <= _UNITS.keys() or ("" in units and len(parts) > 1)
         if is_unclear or re.sub(_PART, "", text):
             raise forms.ValidationError(f"Enter a length of time, {_EXAMPLES}.")

@@ -1,7 +1,8 @@
-"""Controls of a kind: operators refuse, pause or limit it while everything runs.
+"""Lets operators switch off, pause or limit a task or operation at run time.
 
-A change takes effect when it is committed: the statements that accept, claim and enqueue
-operations read the control themselves. No process keeps a copy.
+These settings are in a *control*, a row of ``KindControl``. A change takes effect when it is
+committed, because the SQL statements that accept, claim and enqueue calls read the control
+themselves. No process keeps a copy.
 """
 
 from collections.abc import Collection, Iterator
@@ -21,22 +22,22 @@ from operations.models import KindControl, Pause
 from operations.states import outbox
 from sekali.celery_kinds import QUEUE_CONTROL
 
-#: Bounds of a rate limit, in operations a second. To start none, an operator pauses the kind.
+#: The bounds of a rate limit, in calls per second. To start no calls, an operator uses a pause.
 MIN_RATE, MAX_RATE = 0.001, 1_000_000
 #: Bounds of a concurrency limit.
 MIN_RUNNING, MAX_RUNNING = 1, 1_000_000
-#: Operations that one statement makes ready again.
+#: How many calls one statement requeues after a control has changed.
 BATCH = 5_000
 
 
 @dataclass(frozen=True)
 class Control:
-    """How operators control a kind.
+    """The settings with which operators control a task or operation.
 
-    :param accepting: new operations are accepted
-    :param paused: no operation is started; running ones continue
-    :param rate: operations started in a second, at most; None: no limit
-    :param max_running: operations that run at once, at most; None: no limit
+    :param accepting: new calls are accepted
+    :param paused: no call is started, but running calls continue
+    :param rate: the most calls to start per second, or None for no limit
+    :param max_running: the most calls that run at once, or None for no limit
     """
 
     accepting: bool = True
@@ -46,18 +47,19 @@ class Control:
 
     @property
     def held(self) -> bool:
-        """Whether the kind is paused or limited."""
+        """Whether the task or operation is paused or limited."""
         return self.paused or self.rate is not None or self.max_running is not None
 
 
 def change(kind_name: str, author: Author, reason: str, **values: Any) -> Control:
-    """Set ``accepting``, ``paused``, ``rate`` or ``max_running`` of a kind, and log the change.
+    """Set a control's ``accepting``, ``paused``, ``rate`` or ``max_running``, and log the change.
 
-    ``paused`` makes or ends a pause under the name of the kind, so another pause may still hold it.
+    ``paused`` starts or ends a pause that is named after the task or operation. Another pause may
+    still apply after ``paused=False``.
 
-    :param reason: why; not empty
+    :param reason: the reason for the audit log, which must not be empty
     :returns: the control after the change
-    :raises UnknownKind: neither this process nor a worker knows the kind
+    :raises UnknownKind: neither this process nor a worker knows ``kind_name``
     :raises ValueError: a limit is out of bounds, or the reason is empty
     """
     if not worker_tasks.is_only_on_workers(kind_name):
@@ -82,9 +84,10 @@ def change(kind_name: str, author: Author, reason: str, **values: Any) -> Contro
 
 @contextmanager
 def changing(names: Collection[str], author: Author, reason: str) -> Iterator[PauseSet]:
-    """Let the block change the pauses and these controls. Then save and log what follows from it.
+    """Let the block change the pauses and the named controls, then save and log the results.
 
-    One pause may concern any control, so such blocks take turns. Earlier releases lock only rows.
+    One pause may affect any control, so an advisory lock lets only one such block run at a time.
+    The rows are locked too, because earlier releases take only row locks.
 
     :raises ValueError: the reason is empty
     """
@@ -95,13 +98,14 @@ def changing(names: Collection[str], author: Author, reason: str) -> Iterator[Pa
         yield pauses
         waiting = _release_waiting_calls(pauses)
         for row in _locked(waiting):
-            # If an earlier release has changed it meanwhile, the next block adopts that.
+            # Skip a control that an earlier release has paused or resumed in the meantime. The next
+            # ``changing()`` block takes that change over.
             if row.kind not in before and not (row.paused or row.resumed_at):
                 pauses.rows[row.kind], before[row.kind] = row, copy(row)
         for name, row in pauses.rows.items():
             pauses.sum_up(row)
             if name in waiting:
-                row.held_at = pauses.now  # their wait for a worker begins now; see ``backlog``
+                row.held_at = pauses.now  # ``backlog`` counts the wait for a worker from now
             _save(row, before[name], author, reason, is_named=name in names)
         needed = pauses.to_store()
         for pause in needed:
@@ -110,7 +114,7 @@ def changing(names: Collection[str], author: Author, reason: str) -> Iterator[Pa
     for name, row in pauses.rows.items():
         old, new = control_of(before[name]), control_of(row)
         if name in waiting or (new != old and (old.held or new.held)):
-            while outbox.requeue(name, BATCH) == BATCH:  # so that workers decide anew
+            while outbox.requeue(name, BATCH) == BATCH:  # so that the new limits apply
                 pass
 
 
@@ -121,7 +125,10 @@ def _locked(names: Collection[str]) -> list[KindControl]:
 
 
 def _release_waiting_calls(pauses: PauseSet) -> set[str]:
-    """Pass the release of queues and tasks on to the kinds whose calls have waited for them."""
+    """Also release the tasks whose calls were waiting for a queue or task that has resumed.
+
+    Those tasks get the pause's resume rate. Return their names.
+    """
     waiting = piles.kinds_waiting_for(pauses.released)
     for pause in pauses.pauses.values():
         pauses.slow(pause, [kind for name in pause.slows for kind in waiting.get(name, ())])
@@ -148,7 +155,7 @@ def _logged(row: KindControl) -> dict[str, Any]:
 
 
 def create_missing_rows() -> None:
-    """Give every known kind a row, so that the admin can list it."""
+    """Give every known task and operation a control, so that the admin can list it."""
     names = [*(kind.name for kind in registry.kinds()), *worker_tasks.kinds()]
     KindControl.objects.bulk_create(
         [KindControl(kind=name) for name in names], ignore_conflicts=True
@@ -156,7 +163,7 @@ def create_missing_rows() -> None:
 
 
 def held_kinds() -> dict[str, Control]:
-    """The kinds that are paused or limited, with their controls. One query."""
+    """Return the controls of all paused or limited tasks and operations, with one query."""
     held = """
     SELECT kind, accepting, paused, rate, max_running FROM operations_kindcontrol
     WHERE paused OR rate IS NOT NULL OR max_running IS NOT NULL
@@ -165,7 +172,7 @@ def held_kinds() -> dict[str, Control]:
 
 
 def control_of(row: KindControl) -> Control:
-    """The part of a row that operators set."""
+    """Return the fields of a control's row that operators set."""
     return Control(row.accepting, row.paused, row.rate, row.max_running)
 
 
@@ -174,7 +181,7 @@ def check_limits(*, rate: float | None, max_running: int | None) -> None:
 
     :raises ValueError: one of them is out of bounds
     """
-    # "not (a <= x <= b)" also refuses NaN, which "x < a or x > b" would accept.
+    # "not (a <= x <= b)" also rejects NaN, which "x < a or x > b" would accept.
     if rate is not None and not MIN_RATE <= rate <= MAX_RATE:
         raise ValueError(
             f"The rate must be at least {MIN_RATE} and at most {MAX_RATE} operations a second. "

@@ -1,4 +1,7 @@
-"""The names of kinds as people write them. They know a Celery task without ``celery:``."""
+"""Converts between the stored names of tasks and operations and the names that people use.
+
+A Celery task is stored as ``celery:shop.tasks.ship``, but people write ``shop.tasks.ship``.
+"""
 
 from fnmatch import fnmatchcase
 
@@ -10,17 +13,20 @@ from sekali import celery_kinds
 
 
 class Ambiguous(ValueError):
-    """A short name fits several kinds. The message lists them."""
+    """A short name fits several tasks or operations. The message lists them."""
 
 
 def label(kind: str) -> str:
-    """The name for people. It keeps its prefix only if an operation has the same name."""
+    """Return the name to display, without ``celery:`` unless an operation has the same name."""
     short = celery_kinds.task_name(kind)
     return kind if registry.find(short) else short
 
 
 def resolved(name: str) -> str:
-    """The kind that a person means. Dead letters may have outlived the code of its task."""
+    """Return the stored name for a name that a person has typed, adding ``celery:`` for a task.
+
+    A task whose code was removed is still recognized if it has dead letters.
+    """
     if not name or registry.find(name) or not name.isprintable():
         return name
     task = celery_kinds.of_task(name)
@@ -29,9 +35,9 @@ def resolved(name: str) -> str:
 
 
 def completed(name: str) -> str:
-    """Add the module's path to a name that a person has typed. Any other text stays as it is.
+    """Complete a short name such as ``ship`` to ``shop.tasks.ship``. Leave other text unchanged.
 
-    :raises Ambiguous: several names end with it
+    :raises Ambiguous: several names end with the short name
     """
     found = ending_with(name)
     if len(found) > 1:
@@ -40,9 +46,10 @@ def completed(name: str) -> str:
 
 
 def ending_with(name: str) -> list[str]:
-    """The labels of the project's kinds that end with a dot and this name.
+    """Return the labels of the project's tasks and operations that end in a dot and ``name``.
 
-    A whole name never stands for another kind, even if only its calls or its pause are left.
+    Return ``[]`` if ``name`` is itself the full name of a task or operation, even a removed one
+    that has only left calls or a pause behind.
     """
     whole = [name, celery_kinds.of_task(name)]
     found = {
@@ -62,9 +69,9 @@ def ending_with(name: str) -> list[str]:
 
 
 def fits(kind: str, pattern: str) -> bool:
-    """Whether a pattern such as ``celery:shop.mail.*`` names this kind.
+    """Return whether a pattern such as ``celery:shop.mail.*`` matches this task or operation.
 
-    The kinds for the further queues of a ``DurableTask`` also fit by the task's name.
+    A ``DurableTask`` has a name with an ``@`` suffix for each further queue. Those names match too.
     """
     return fnmatchcase(kind, pattern) or (
         celery_kinds.is_task(kind) and fnmatchcase(kind, f"{pattern}@*")
@@ -72,11 +79,11 @@ def fits(kind: str, pattern: str) -> bool:
 
 
 def is_built_in(kind: str) -> bool:
-    """Every application has Celery's own tasks."""
+    """Return whether this is one of Celery's own tasks, which every application has."""
     return kind.startswith(celery_kinds.of_task("celery."))
 
 
 def choices(kinds: set[str], chosen: str) -> list[tuple[str, str]]:
-    """For a ``<select>``, in the order of their labels."""
+    """Return sorted choices for a ``<select>``. Celery's own tasks appear only if chosen."""
     names = {name for name in kinds if not is_built_in(name)} | {chosen}
     return [(name, label(name)) for name in sorted(names, key=label)]

@@ -1,16 +1,16 @@
-"""Load shedding: new operations of a kind are refused while too many of it wait.
+"""Load shedding: new calls of an operation are rejected while too many of its calls wait.
 
-Those who have the most waiting are refused first, so one owner cannot use up the room of others.
-An owner counts for a tenth of the limits at most. Only when ten owners or more have reached them
-together, everybody is refused.
+The owners with the most waiting calls are rejected first, so that one owner can't crowd out the
+others. One owner counts for at most a tenth of the limits. Everybody is rejected only when ten or
+more owners have reached the limits together.
 
-Every second a dispatcher counts the backlog and stores the result beside the kind's control.
-The statement that accepts an operation reads it there. The result expires after three seconds, so
-without a dispatcher every operation is accepted. A long backlog that hardly changes is counted less
-often, and the last result is renewed meanwhile.
+Every second, a dispatcher counts the backlog and stores the result in ``KindControl``, where the
+statement that accepts a call reads it. The result expires after three seconds, so without a
+dispatcher every call is accepted. A long backlog that hardly changes is counted less often, and the
+last result is renewed meanwhile.
 
-Only operations that more workers would start are counted (see ``backlog``). Celery tasks are never
-refused, so their calls are not even read.
+Only calls that more workers would start are counted (see ``backlog``). Celery tasks are never
+rejected, so their calls are not even read.
 """
 
 import time
@@ -28,11 +28,12 @@ log = logs.get_logger(__name__)
 
 #: Seconds between two updates. A result is valid for three times as long.
 INTERVAL = 1.0
-#: The longest ``Retry-After`` of a refusal, in seconds.
+#: The longest ``Retry-After`` for a rejected call, in seconds.
 LONGEST_WAIT = 600
-#: Operations that are assumed to end in one second, to calculate ``Retry-After``.
+#: How many calls are assumed to end per second when ``Retry-After`` is calculated.
 OPERATIONS_PER_SECOND = 100
-#: The rows that counting may read for each second that passes, and for each row that is written.
+#: The budget for counting the backlog again: this many rows for each second since the last count,
+#: and this many for each row written since then.
 ROWS_PER_SECOND, ROWS_PER_WRITE = 1_000, 10
 
 _WRITES = """
@@ -55,9 +56,11 @@ SELECT count(*) AS depth, {FUTILE_VISITS} - (SELECT visits FROM before) AS futil
     AS may_change
 FROM {{rows}} AS o WHERE (SELECT visits FROM before) IS NOT NULL
 """
-#: Does any kind refuse operations, or might it have to? This is far cheaper than ``_UPDATE``.
+#: Finds out whether any operation rejects calls or may need to. This is far cheaper than
+#: ``_UPDATE``.
 _MAY_CHANGE = _DEPTH_OF.format(rows=_COUNTED)
-#: Finds a row if ``_MAY_CHANGE`` has anything to tell, be it only that counting is costly.
+#: A quick test of whether to run ``_MAY_CHANGE``. It finds a row if any call is waiting, if calls
+#: are being rejected, or if outdated row versions make counting costly.
 _ANY_NEWS = f"""
 SELECT FROM ({_DEPTH_OF.format(rows=f"(SELECT * FROM {_COUNTED} AS o LIMIT 1)")}) AS found
 WHERE may_change OR depth > 0 OR futile_visits > {ROWS_PER_SECOND}
@@ -97,17 +100,18 @@ RETURNING kind, shed_until IS NOT NULL AS sheds
 
 
 class LoadShedding:
-    """Decides from time to time which kinds refuse new operations, and whose."""
+    """Decides at intervals which operations reject new calls, and from which owners."""
 
     def __init__(self) -> None:
         self._next_update = 0.0
         self._interval = INTERVAL
         self._shedding: set[str] = set()
-        #: At the last count: the rows read, the time, and the writes to the table until then.
+        #: The last count's number of rows read, its time, and the table's total writes at that
+        #: time.
         self._depth, self._counted_at, self._writes = 0, 0.0, 0
 
     def update(self) -> None:
-        """Store which kinds refuse new operations. Does nothing within :data:`INTERVAL`."""
+        """Store which operations reject new calls, at most once per :data:`INTERVAL`."""
         if time.monotonic() < self._next_update:
             return
         started = time.monotonic()
@@ -119,7 +123,8 @@ class LoadShedding:
         if may_read + ROWS_PER_WRITE * abs(writes - self._writes) >= self._depth:
             self._count()
             self._counted_at, self._writes = started, writes
-            # Counting a huge backlog must leave the dispatcher time to work it off.
+            # Count less often if counting is slow, so that the dispatcher has time to work off a
+            # huge backlog.
             self._interval = min(30, max(INTERVAL, 10 * (time.monotonic() - started)))
         elif self._shedding:
             execute(_RENEW, {"kinds": list(self._shedding), "valid": 3 * self._interval})
@@ -129,7 +134,7 @@ class LoadShedding:
         parameters = {
             "kinds": [kind.name for kind in kinds],
             **_limits(),
-            # Clients never submit a compensation, so there is nobody to refuse.
+            # Compensations count as critical too, because no client submits them.
             "critical": [kind.name for kind in kinds if _is_never_shed(kind)],
             "shortest": SHORTEST_WAIT,
             "longest": LONGEST_WAIT,
@@ -140,7 +145,8 @@ class LoadShedding:
         rows = []
         if found["may_change"]:
             rows = fetch_all(_UPDATE, parameters | backlog.parameters(), indexed=True)
-        # Beside a long transaction, counting also reads the rows that have left the backlog.
+        # Include wasted reads in the cost. While a long transaction is open, counting also visits
+        # rows that have left the backlog.
         self._depth = max(found["depth"], found["futile_visits"] - ROWS_PER_SECOND)
         shedding = {row["kind"] for row in rows if row["sheds"]}
         for kind in sorted(shedding - self._shedding):
@@ -155,5 +161,5 @@ def _limits() -> dict[str, object]:
 
 
 def _is_never_shed(kind: Kind) -> bool:
-    # The caller of a Celery task expects no refusal.
+    # Celery tasks are never shed, because callers of ``delay()`` expect no rejection.
     return kind.critical or bool(kind.compensates or kind.task)

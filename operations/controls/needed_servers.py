@@ -1,6 +1,6 @@
-"""Which servers a project needs besides PostgreSQL.
+"""Tells which servers a project needs besides PostgreSQL.
 
-With only ``make_durable()`` it needs its own broker, whichever that is, and no Redis.
+A project that only uses ``make_durable()`` needs its own Celery broker, and no Redis for Sekali.
 """
 
 import os
@@ -11,22 +11,23 @@ from operations.kinds import registry
 from operations.states import deployments
 from sekali.conf import conf
 
-#: The server to which the settings point by default. A broker there proves that it exists.
+#: The Redis that Sekali's settings use by default. If the project's broker is there, that Redis
+#: exists.
 _DEFAULT = "redis://localhost:6379/"
 
 
 def needs_own_broker() -> bool:
-    """Whether ``sekali_worker`` has work, for which it is woken through ``SEKALI_BROKER_URL``."""
+    """Return whether the project needs ``SEKALI_BROKER_URL``, which wakes ``sekali_worker``."""
     return not deployments.applications or bool(registry.pulled_kinds())
 
 
 def uses_cache() -> bool:
-    """Whether the project has declared a cache entry."""
+    """Return whether the project has declared a cache entry."""
     return bool(definitions)
 
 
 def uses_redis() -> bool:
-    """Whether the project has named a Redis for Sekali, or has a feature that needs one."""
+    """Return whether the project has set a Redis for Sekali, or uses a feature that needs one."""
     return (
         needs_own_broker()
         or any(map(conf.is_given, ("SEKALI_REDIS_URL", "LOCKS_URL", "CACHE_URL")))
@@ -37,7 +38,10 @@ def uses_redis() -> bool:
 
 
 def needs_redis() -> bool:
-    """Whether a Redis may be asked. A server that is there anyway keeps our counters."""
+    """Return whether Sekali may contact Redis.
+
+    Even if no feature needs Redis, Sekali keeps its counters in one that is known to exist.
+    """
     return (
         uses_redis()
         or os.getenv("REDIS_URL") == conf.LOCKS_URL

@@ -1,6 +1,6 @@
-"""Conditions on operations, for lists and for bulk actions.
+"""Query conditions on calls, for lists and for bulk actions.
 
-Each condition repeats the predicate of the partial index that serves it.
+Each condition repeats the predicate of a partial index, so that PostgreSQL can use that index.
 """
 
 import time
@@ -17,7 +17,7 @@ from sekali.task_ids import timestamp_of
 _ACTIVE = ("backlog", "queued", "running", "retrying")
 _BACKLOG = IS_READY & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False))
 _ASLEEP = Q(asleep=True, finished_at__isnull=True)
-#: The states, with ``pending`` also divided into the things that it can mean.
+#: The condition for each state, and for subdivisions of ``pending`` such as ``retrying``.
 STATES = {
     "pending": _BACKLOG | _ASLEEP,
     "backlog": _BACKLOG,
@@ -35,12 +35,13 @@ _ANY_STATE = UNFINISHED | STATES["done"] | NOT_DONE
 def selecting(
     state: str, kinds: Sequence[str], since: float | None, until: float | None, queue: str
 ) -> Q:
-    """The operations that match each value that is given.
+    """Return a condition for the calls that match all given values. Empty values are ignored.
 
-    :param since: the earliest time of acceptance, as a timestamp
-    :param until: they were accepted before this time
+    :param since: only calls accepted at or after this Unix time
+    :param until: only calls accepted before this Unix time
     """
-    # The backlog is smaller than a range of the primary key, but the planner would take the range.
+    # Filter active calls by ``created_at`` instead of by the time in their id. Given a range of
+    # ids, the planner would scan the primary key, although the backlog is smaller.
     column, bound = ("created_at", _moment) if state in _ACTIVE else ("pk", first_id)
     return Q(
         STATES[state] if state else Q(),
@@ -56,17 +57,24 @@ def _moment(seconds: float) -> Func:
 
 
 def first_id(moment: float) -> uuid.UUID:
-    """Ids are UUIDv7 and begin with milliseconds, so the primary key is an index of time."""
+    """Return the lowest id that a call accepted at this Unix time can have.
+
+    Ids are UUIDv7 and begin with milliseconds, so the primary key serves as an index of time.
+    """
     return uuid.UUID(int=max(0, int(moment * 1000)) << 80)
 
 
 def time_of(id: uuid.UUID | None) -> datetime | None:
-    """When the operation with this id was accepted."""
+    """Return the time at which the call with this id was accepted."""
     return datetime.fromtimestamp(min(timestamp_of(id), time.time()), UTC) if id else None
 
 
 def _in_queue(name: str) -> Q:
-    """Release 0.5 kept a call's queue only in its payload. The default is the kind's queue."""
+    """Return a condition for the calls in this queue.
+
+    If the column ``queue`` is NULL, use the queue in the payload, where release 0.5 kept it, or
+    else the default queue of the task or operation.
+    """
     kinds = [kind.name for kind in registry.kinds() if kind.queue == name]
     of_kind = Q(kind__in=kinds, payload__celery__sekali__queue__isnull=True)
     return Q(queue=name) | Q(Q(payload__celery__sekali__queue=name) | of_kind, queue=None)

@@ -1,11 +1,16 @@
-"""All pauses, and what they add up to in the controls. Nothing here is saved.
+"""Works out, in memory, how all pauses together affect each task, operation and queue.
 
-Claims read only the controls, and so workers of any release obey every pause. A control is paused
-while any pause holds it, with the latest end and the lowest rate of them all. The rate after a
-pause is an ordinary limit, whose starts are counted under the key of that pause.
+A *control* is the ``KindControl`` row of a task, operation or queue. A ``Pause`` *holds* the
+controls that it pauses, and afterwards *slows* them to its resume rate. A *newcomer* is a task or
+operation that was deployed during a pause that covers it.
 
-Earlier releases write only the controls. So wherever a control differs from what the pauses add up
-to, one of them has paused or resumed, before an upgrade or during it, and the pauses adopt that.
+Workers read only the controls when they claim calls, so workers of any release obey every pause. A
+control is paused while any pause holds it, with the latest end and the lowest rate of those pauses.
+The resume rate is an ordinary rate limit, whose starts are counted under the pause's key.
+
+Earlier releases write only the controls. If a control differs from what the pauses imply, an
+earlier release has therefore paused or resumed it, before or during an upgrade. The pauses then
+*adopt* that change.
 """
 
 import math
@@ -25,16 +30,18 @@ from operations.states import deployments
 from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
 
-#: The pattern for all kinds that are not critical.
+#: The pattern for all tasks and operations that are not critical.
 ALL = "--all"
-#: Followed by the name of a deployment, this is the pattern for all kinds of that deployment.
+#: This prefix and a deployment's name form the pattern for all of that deployment's tasks and
+#: operations.
 ALL_OF = f"{ALL} --deployment="
-#: Among the patterns of a pause, this precedes each kind that was freed from it.
+#: In ``Pause.patterns``, this prefix marks a task or operation that was freed from the pause.
 EXCEPT = "except "
-#: Among the patterns of a pause, this precedes each kind that was deployed during the pause.
-#: It begins with ``EXCEPT`` so that release 0.8 does not take it for a pattern.
+#: In ``Pause.patterns``, this prefix marks a task or operation that was deployed during the pause.
+#: It begins with ``EXCEPT`` so that release 0.8 does not take the entry for a pattern.
 NEWCOMER = f"{EXCEPT}at first "
-#: For this long after a pause of all kinds has ended by itself, its ``resume`` is still expected.
+#: For this long after an ``--all`` pause has expired, ``resume --all`` still refers to that pause,
+#: and so doesn't end other pauses.
 LATE_RESUME = timedelta(days=1)
 
 
@@ -47,7 +54,7 @@ def is_all(pattern: str) -> bool:
 
 
 def all_kinds_for(pattern: str) -> list[str]:
-    """The kinds of this process that a pattern for all kinds covers.
+    """Return this process's tasks and operations that an ``--all`` pattern covers.
 
     The pause of one deployment leaves out Celery's own tasks, because every deployment has them.
     """
@@ -59,14 +66,15 @@ def all_kinds_for(pattern: str) -> list[str]:
 
 
 def kinds_like(pattern: str) -> list[str]:
-    """The kinds with this name or pattern, and the others that run their code.
+    """Return the tasks and operations that match a name or pattern, under all their names.
 
-    Those are the earlier names of a kind, and the further queues of a ``DurableTask``.
+    That includes earlier names, and the names for the further queues of a ``DurableTask``.
     """
 
     def matches(kind: Kind) -> bool:
         name = kind.alias_of or kind.name
-        # With its prefix, a task fits even if an operation has the same name.
+        # If an operation has the same name as a task, only a pattern with ``celery:`` matches the
+        # task.
         has_namesake = celery_kinds.is_task(kind_names.label(name))
         return (
             pattern in (kind.name, kind_names.label(kind.name))
@@ -78,7 +86,7 @@ def kinds_like(pattern: str) -> list[str]:
 
 
 def controls_of(queue: str) -> list[str]:
-    """The control of a queue, and the kinds that always run in it."""
+    """Return the names of a queue's control and of what ``sekali_worker`` runs in that queue."""
     pulled = [
         kind.name
         for kind in registry.kinds()
@@ -92,12 +100,18 @@ def patterns_of(pause: Pause) -> list[str]:
 
 
 def key_of(patterns: Iterable[str]) -> str:
-    """The key of a pause of kinds, as release 0.7 makes it. A queue's key names its control."""
+    """Return the key of a pause of these patterns, computed as in release 0.7.
+
+    The pause of a queue has the name of the queue's control as its key instead.
+    """
     return f"pause {digest(sorted(patterns))[:16]}"
 
 
 def controls(*more: str) -> QuerySet[KindControl]:
-    """The controls that pauses concern, and ``more``. Each has the database's time as ``now``."""
+    """Return the controls that any pause affects, and those named in ``more``.
+
+    Each row is annotated with the database's time as ``now``.
+    """
     in_a_pause = RawSQL("SELECT unnest(holds || slows) FROM operations_pause", [])
     is_affected = Q(paused=True) | Q(resumed_at__isnull=False) | Q(kind__in=in_a_pause)
     found = KindControl.objects.filter(is_affected | Q(kind__in=more))
@@ -105,10 +119,10 @@ def controls(*more: str) -> QuerySet[KindControl]:
 
 
 class PauseSet:
-    """The pauses, with all that earlier releases have done to these controls.
+    """All pauses, updated with the changes that earlier releases have made to the controls.
 
-    :ivar released: the controls that a pause has let go since it was read
-    :ivar has_adopted: the stored pauses are out of date
+    :ivar released: the controls that a pause has stopped holding since this object was created
+    :ivar has_adopted: an earlier release has changed a control, so the stored pauses are outdated
     """
 
     def __init__(self, rows: Iterable[KindControl], pauses: Iterable[Pause]) -> None:
@@ -116,19 +130,19 @@ class PauseSet:
         self.pauses = {pause.key: pause for pause in pauses}
         self.now: datetime = next((vars(row)["now"] for row in self.rows.values()), datetime.min)  # noqa: DTZ901
         self.released: set[str] = set()
-        #: Since when each kind starts at the rate of a pause.
+        #: The time since which a resume rate has applied, for each control that has one.
         self.slowed = {row.kind: row.resumed_at for row in self.rows.values() if row.resumed_at}
         self.has_adopted = False
         self._adopt()
 
     @classmethod
     def read(cls) -> Self:
-        """Read them without locks. That takes one query if there is no pause."""
+        """Read the pauses and their controls without locks, in one query if there is no pause."""
         rows = list(controls())
         return cls(rows, Pause.objects.order_by("pk") if rows else ())
 
     def holding(self, *names: str) -> list[Pause]:
-        """The pauses that hold any of these controls. The one that ends last comes first."""
+        """Return the pauses that hold any of these controls, the one that ends last first."""
         found = [each for each in self.pauses.values() if not set(names).isdisjoint(each.holds)]
         return sorted(found, key=_by_end, reverse=True)
 
@@ -137,9 +151,10 @@ class PauseSet:
         return [each for each, until in timed if until and until <= self.now]
 
     def newcomers(self) -> list[tuple[Pause, str]]:
-        """Each kind that was deployed during a pause that covers it, with that pause.
+        """Return ``(pause, name)`` for each task or operation that a pause should hold but doesn't.
 
-        An earlier release's pause has no reason, and no record of what was freed from it.
+        Those were deployed during the pause. A pause without a reason is skipped: it comes from an
+        earlier release, which didn't record what was freed from the pause.
         """
         return [
             (pause, name)
@@ -150,7 +165,7 @@ class PauseSet:
         ]
 
     def hold(self, key: str, patterns: Iterable[str], names: Collection[str]) -> Pause:
-        """Let the pause with this key hold these controls too. It is made if it is missing."""
+        """Add these controls to the pause with this key, creating the pause if necessary."""
         newcomers = _newcomers_in(self._named(key, ())).difference(names)
         pause = self._named(key, patterns)
         pause.patterns += [NEWCOMER + name for name in sorted(newcomers - _newcomers_in(pause))]
@@ -163,7 +178,7 @@ class PauseSet:
         pause.patterns.append(NEWCOMER + name)
 
     def release(self, pause: Pause, names: Collection[str]) -> None:
-        """Let these controls go. They resume at the pause's rate once no other holds them.
+        """Free these controls from the pause. They resume at its rate once no pause holds them.
 
         The pause ends if only newcomers would be left, because its author never saw their names.
         """
@@ -179,20 +194,24 @@ class PauseSet:
         self.released |= names
 
     def expire(self, pause: Pause) -> None:
-        """End a pause whose time is over. It keeps that time, for :meth:`expects_resume`."""
+        """End a pause whose time is over, but keep ``paused_until`` for :meth:`expects_resume`."""
         ended_at = pause.paused_until
         self.release(pause, pause.holds)
         pause.paused_until = ended_at
 
     def expects_resume(self, pause: Pause) -> bool:
-        """Whether this pause of all kinds has recently ended by itself, with no resume since."""
+        """Return whether this is an ``--all`` pause that expired recently, with no resume since."""
         if pause.paused or not pause.paused_until or not any(map(is_all, pause.patterns)):
             return False
-        # Without rows, the time of the database is not known.
+        # Without control rows the database's time is unknown, so assume that the pause ended
+        # recently.
         return not self.rows or self.now < pause.paused_until + LATE_RESUME
 
     def resume(self, key: str, names: Collection[str]) -> None:
-        """End the pause with this key. If there is none, every pause lets ``names`` go."""
+        """End the pause with this key.
+
+        If there is no such pause, free ``names`` from all pauses.
+        """
         if self.has(key):
             self.release(self.pauses[key], self.pauses[key].holds)
         else:
@@ -200,10 +219,12 @@ class PauseSet:
                 self.release(pause, names)
 
     def resume_all(self, pattern: str) -> None:
-        """End the pause of all kinds. Only if there is none are they freed from other pauses.
+        """End the ``--all`` pause.
 
-        Release 0.7 has not stored the patterns of a pause, so any pause without patterns may be a
-        pause of all kinds too.
+        If there is none, free all that it would cover from any pause.
+
+        Release 0.7 stored no patterns, so a pause without patterns is treated as an ``--all`` pause
+        too.
         """
         names, own = all_kinds_for(pattern), self.pause_of_all(pattern)
         if own:
@@ -214,7 +235,7 @@ class PauseSet:
                 self.release(pause, names)
 
     def pause_of_all(self, pattern: str) -> Pause | None:
-        """The pause that a ``resume`` of all kinds means, which may have ended by itself."""
+        """Return the pause to which ``resume --all`` refers, even if it has recently expired."""
         patterns = [pattern]
         if all_kinds_for(pattern):
             patterns += [ALL_OF + name for name in deployments.served()]
@@ -231,7 +252,7 @@ class PauseSet:
         return key in self.pauses and self.pauses[key].paused
 
     def key_for(self, patterns: Collection[str]) -> str:
-        """The key of the pause of these patterns, which may have been spelled with ``celery:``."""
+        """Return the key of these patterns' pause, whether or not it was made with ``celery:``."""
 
         def meaning(texts: Iterable[str]) -> dict[str, list[str]]:
             return {celery_kinds.task_name(each): kinds_like(each) for each in texts}
@@ -245,7 +266,7 @@ class PauseSet:
             pause.slows = sorted({*pause.slows, *names} - set(pause.holds))
 
     def lift(self, name: str) -> None:
-        """End the rates at which this kind resumes."""
+        """Remove all resume rates from this task or operation."""
         self.slowed.pop(name, None)
         for pause in self.pauses.values():
             pause.slows = [each for each in pause.slows if each != name]
@@ -273,7 +294,7 @@ class PauseSet:
 
     def _named(self, key: str, patterns: Iterable[str]) -> Pause:
         pause = self.pauses.setdefault(key, Pause(key=key))
-        if not (pause.holds or pause.slows):  # a pause that is over passes nothing on to the next
+        if not (pause.holds or pause.slows):  # don't inherit an ended pause's rate or reason
             pause.resume_rate, pause.reason = None, ""
         pause.patterns = list(patterns) or pause.patterns
         return pause
@@ -291,7 +312,8 @@ class PauseSet:
             if resumed := set(pause.holds) - paused:
                 self.release(pause, pause.holds if pause.key in resumed else resumed)
                 self.has_adopted = True
-        # The earlier release has put their rates in force, and may have lifted them since.
+        # Don't start a resume rate for controls that an earlier release has resumed. That release
+        # has already applied the rate, and may have lifted it since.
         self.released -= self.rows.keys() - paused
         for row in newly_paused:
             pause = self.hold(*_made_as(row), [row.kind])
@@ -324,7 +346,10 @@ def _by_end(pause: Pause) -> tuple[float, str]:
 
 
 def _made_as(row: KindControl) -> tuple[str, list[str]]:
-    """The key and the patterns of an earlier release's pause. It has stored only their digest."""
+    """Infer the key and the patterns of a pause that an earlier release has put on a control.
+
+    That release stored only a digest of the patterns.
+    """
     own = [kind_names.label(row.kind)]
     if row.queue or row.pause_name.startswith(QUEUE_CONTROL):
         return row.pause_name or row.kind, []

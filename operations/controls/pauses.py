@@ -1,8 +1,9 @@
-"""Pauses of several kinds or of a queue, which may end by themselves and resume at a rate.
+"""Pauses of tasks, operations or a queue, which may end by themselves and resume at a rate.
 
-A call waits while any pause covers it, and each pause has its own end. An operation always runs in
-the queue of its kind, and so pausing that queue pauses the kind. A Celery call may be routed
-anywhere. Therefore a queue has a control of its own, which the claim of a call reads too.
+A call waits while any pause covers it, and each pause has its own end. Workers obey a pause through
+*controls*, the rows of ``KindControl``. An operation always runs in its declared queue, so pausing
+that queue pauses the operation. A Celery call may be routed anywhere, so a queue has a control of
+its own, which workers also check when they claim a call.
 """
 
 import shlex
@@ -41,7 +42,7 @@ _LONGEST_QUEUE = 100 - len(QUEUE_CONTROL)
 
 
 class Invalid(ValueError):
-    """Nothing was changed.
+    """A request to pause or resume is invalid, and nothing was changed.
 
     :param field: ``kinds``, ``queue``, ``deployment``, ``length``, ``resume_rate`` or ``reason``
     """
@@ -52,9 +53,9 @@ class Invalid(ValueError):
 
 
 def matching(patterns: Iterable[str]) -> list[str]:
-    """The kinds with these names or patterns, such as ``shop.mail.*``.
+    """Return the tasks and operations with these names or patterns, such as ``shop.mail.*``.
 
-    :raises Invalid: one of them matches nothing
+    :raises Invalid: a pattern matches nothing
     """
     found: list[str] = []
     for pattern in patterns:
@@ -75,13 +76,13 @@ def _guess(name: str, known: Iterable[str]) -> str:
 
 
 def check_queue(queue: str, known: Collection[str]) -> None:
-    """:raises Invalid: it is not among the known queues, so its name probably has a typo"""
+    """Raise :class:`Invalid` for an unknown queue, whose name probably has a typo."""
     if queue not in known:
         raise Invalid("queue", f"There is no queue {queue!r}.{_guess(queue, known)}")
 
 
 def all_of(deployment: str = "") -> str:
-    """The pattern for all kinds of a deployment, by default that of this process.
+    """Return the pattern that covers a whole deployment, by default that of this process.
 
     :raises Invalid: this process has no deployment
     """
@@ -93,7 +94,7 @@ def all_of(deployment: str = "") -> str:
 
 
 def of_queues() -> dict[str, Pause]:
-    """The pauses of queues that have not ended, by queue."""
+    """Return the current pause of each paused queue, by the queue's name."""
     return {
         key.removeprefix(QUEUE_CONTROL): pause
         for key, pause in PauseSet.read().pauses.items()
@@ -110,14 +111,14 @@ def pause(
     length: timedelta | datetime | None = None,
     resume_rate: float | EllipsisType | None = ...,
 ) -> list[str]:
-    """Pause kinds or a queue. Return the names of the controls that are now paused.
+    """Pause tasks, operations or a queue. Return the names of the controls that are now paused.
 
     If the same queue or patterns are paused already, that pause gets the new end.
 
     :param kinds: names, patterns, ``ALL`` or the result of :func:`all_of`
-    :param length: how long it lasts, or when it ends. None pauses until somebody resumes
-    :param resume_rate: starts per second, of all together, until what has piled up has started.
-        By default, a pause keeps the rate that it has
+    :param length: how long the pause lasts, or when it ends. None pauses until somebody resumes
+    :param resume_rate: the total starts per second after the pause, until its backlog has started.
+        By default, an existing pause keeps its rate
     :raises Invalid: nothing was changed
     """
     left = length.astimezone(UTC) - datetime.now(UTC) if isinstance(length, datetime) else length
@@ -144,7 +145,7 @@ def resume(
     """End the pause of this queue or these patterns. Return the names of the chosen controls.
 
     If the patterns were not paused together, each ends its own pause. A pattern that has none
-    frees its kinds from every pause, except that Celery calls still wait in a paused queue.
+    frees its tasks and operations from every pause, but Celery calls still wait in a paused queue.
     ``ALL`` frees nothing if its pause has just ended by itself, as when a deploy takes too long.
 
     :raises Invalid: nothing was changed
@@ -158,7 +159,8 @@ def resume(
         elif queue or found.has(key):
             found.resume(key, ())
         else:
-            # Patterns with a pause come first, because freeing kinds may leave a pause empty.
+            # Resume patterns that have their own pause first. Any other pattern frees its tasks
+            # from every pause, which could empty one of those pauses before it is looked up.
             for pattern in sorted(patterns, key=lambda each: not found.has(found.key_for([each]))):
                 found.resume(found.key_for([pattern]), _named_by([pattern]))
     return names
@@ -175,7 +177,7 @@ def end(author: Author, reason: str, key: str) -> list[str]:
 
 
 def in_force(kinds: Iterable[str] = (), queue: str = "") -> Pause | None:
-    """The pause that was made with these names or for this queue, unless it has ended."""
+    """Return the current pause that was made with these names or for this queue, or None."""
     found, key = PauseSet.read(), _key(kinds, queue)
     return found.pauses[key] if found.has(key) else None
 
@@ -185,13 +187,13 @@ def _key(kinds: Iterable[str], queue: str) -> str:
 
 
 def held_by(kinds: Iterable[str]) -> list[str]:
-    """What the pause that was made with these names holds, even if a deploy has removed it."""
+    """Return what the pause made with these names holds, including tasks removed by a deploy."""
     made = in_force(kinds)
     return made.holds if made else []
 
 
 def _patterns(kinds: Iterable[str]) -> list[str]:
-    """In one spelling, since a task may be named with or without its prefix."""
+    """Normalize the patterns, since a task may be named with or without ``celery:``."""
     return sorted({kind_names.label(each) if registry.find(each) else each for each in kinds})
 
 
@@ -227,9 +229,9 @@ def _chosen(kinds: Collection[str], queue: str, reason: str, held: Iterable[str]
 
 
 def hold_newcomers(seen: PauseSet | None = None) -> None:
-    """Let the pauses hold what was deployed since they began.
+    """Extend the pauses to matching tasks and operations that were deployed after they began.
 
-    A worker does this before its first call. If the database is away then, its dispatcher does it.
+    A worker does this before its first call. If the database is down then, the dispatcher does it.
     """
     if names := {name for _, name in (seen or PauseSet.read()).newcomers()}:
         with kind_controls.changing(names, _SEKALI, "It was deployed during a pause.") as found:
@@ -239,7 +241,7 @@ def hold_newcomers(seen: PauseSet | None = None) -> None:
 
 
 def end_due() -> None:
-    """The dispatcher's duty: end the pauses whose time is over, and store the adopted ones."""
+    """End expired pauses, and store those made by earlier releases. The dispatcher calls this."""
     if not finds_any(controls):
         return
     seen = PauseSet.read()
@@ -252,9 +254,10 @@ def end_due() -> None:
 
 
 def lift_rates() -> None:
-    """The dispatcher's duty: end the rate of each kind whose pile has started.
+    """Lift the resume rate of each task or operation whose backlog from a pause has started.
 
-    If another pause holds the rest of the pile, the rate comes back when that pause ends.
+    The dispatcher calls this. If another pause holds the rest of that backlog, the rate applies
+    again when that pause ends.
     """
     if not finds_any(controls):
         return
@@ -274,9 +277,9 @@ def lift_rates() -> None:
 
 
 def name_of(pause: Pause) -> str:
-    """What it was made as, such as ``shop.mail.*`` or ``queue mail``.
+    """Return a pause's name as it was created, such as ``shop.mail.*`` or ``queue mail``.
 
-    Release 0.7 has not stored its patterns, so the kinds stand for them.
+    Release 0.7 stored no patterns, so its pauses are named by their tasks and operations.
     """
     if pause.key.startswith(QUEUE_CONTROL):
         return pause.key
@@ -284,12 +287,12 @@ def name_of(pause: Pause) -> str:
 
 
 def patterns_in(text: str) -> list[str]:
-    """The patterns in a result of :func:`name_of`. The name of a deployment may have spaces."""
+    """Split a result of :func:`name_of` into patterns. A deployment's name may contain spaces."""
     return [text] if text.startswith(ALL_OF) else text.split()
 
 
 def resume_command(name: str) -> str:
-    """The command that ends the pause with this name."""
+    """Return the command line that ends the pause with this name."""
     queue = name.removeprefix(QUEUE_CONTROL)
     arguments = name.split() if queue == name else ["--queue", queue]
     if name.startswith(ALL_OF):
@@ -309,7 +312,7 @@ class Pausable(Protocol):
 
 
 def describe(row: Pausable) -> str:
-    """How a pause ends, in words that follow its name; empty if there is none."""
+    """Return a text such as "paused, then at most 5/s", or ``""`` if no pause applies."""
     until, rate = row.paused_until, row.resume_rate
     if not row.paused:
         return f"limited to {rate:g}/s until what has piled up has started" if rate else ""

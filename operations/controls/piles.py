@@ -1,4 +1,4 @@
-"""The calls that have piled up during a pause, and for which its rate is meant."""
+"""Finds the calls that have piled up during a pause, to which the pause's resume rate applies."""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
@@ -12,7 +12,8 @@ from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD, QUEUE
 from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
 
-#: If no dispatcher ran during the pause, delayed calls whose time has come are still asleep.
+#: Selects the backlog, plus delayed calls whose time has come. Those are still marked ``asleep`` if
+#: no dispatcher ran during the pause.
 _DUE = f"""(
     SELECT * FROM {BACKLOG} AS backlog
     UNION ALL
@@ -37,7 +38,11 @@ LATERAL (
 
 
 def kinds_waiting_for(controls: Collection[str]) -> dict[str, set[str]]:
-    """By control, the other kinds whose calls it holds: those in its queue, or loops over it."""
+    """Return, for each of these queues and tasks, the other tasks whose calls wait for it.
+
+    For a queue, those are the tasks with due calls in that queue. For a task, they are Celery's
+    ``map`` and ``starmap``, if one of their calls runs the task.
+    """
     kinds = list(loops.KINDS) if any(celery_kinds.is_task(name) for name in controls) else []
     if any(name.startswith(QUEUE_CONTROL) for name in controls):
         kinds += [kind.name for kind in registry.kinds() if kind.runs_on_celery_worker]
@@ -51,9 +56,11 @@ def kinds_waiting_for(controls: Collection[str]) -> dict[str, set[str]]:
 
 
 def left(since: Mapping[str, datetime], *, paused: bool) -> set[str]:
-    """The kinds of which a call still waits that was due at their time, unless it is stuck.
+    """Return each name in ``since`` that still has a waiting call that was due by its time.
 
-    :param paused: ask for the calls that a pause of their queue or task holds, or for the others
+    Stuck calls don't count, such as those blocked by a dead call or of a stopped deployment.
+
+    :param paused: look only at calls whose queue or mapped task is paused, or else only at others
     """
     if not since:
         return set()

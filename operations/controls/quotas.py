@@ -1,7 +1,7 @@
-"""Quotas: how many operations of a kind one owner may have open, and start within 24 hours.
+"""Quotas: how many calls of an operation one owner may have open, and start within 24 hours.
 
-The settings have the quota of everybody, and a row of ``OwnerQuota`` that of one user. Without
-any quota nothing is counted, and accepting costs no further statement.
+The settings give the default quota, and a row of ``OwnerQuota`` gives one user's. Without any quota
+nothing is counted, and accepting a call costs no further statement.
 """
 
 import time
@@ -12,12 +12,13 @@ from sekali.conf import conf
 
 #: A changed quota is in force in all processes after this many seconds.
 FRESH = 10.0
-#: Seconds to wait when too many operations are open: nobody knows when the next one ends.
+#: Seconds that a client with too many open calls is told to wait. The value is fixed, because
+#: nobody knows when the next call will end.
 WAIT_FOR_END = 10
 
 
 class Quota(NamedTuple):
-    """Limits of an owner for a kind. None: no limit."""
+    """One owner's limits for one operation. None means no limit."""
 
     most_open: int | None
     most_a_day: int | None
@@ -31,8 +32,8 @@ SELECT owner_id, kind, most_open, most_a_day FROM operations_ownerquota
 WHERE most_open IS NOT NULL OR most_a_day IS NOT NULL
 """
 
-#: The day of an owner begins with the first operation. Also if the day is used up, the row stays
-#: locked until the end of the transaction.
+#: Counts a call against the daily quota, and returns no row if that quota is used up. An owner's 24
+#: hours begin with the first call. Either way, the row stays locked until the transaction ends.
 _COUNT_OF_DAY = """
 INSERT INTO operations_ownerquota AS quota (owner_id, kind, counted)
 SELECT %(owner)s, %(kind)s, 1 WHERE coalesce(%(most_a_day)s::int, 1) > 0
@@ -45,8 +46,8 @@ WHERE %(most_a_day)s::int IS NULL OR quota.counted < %(most_a_day)s::int
    OR quota.counted_since <= statement_timestamp() - interval '1 day'
 RETURNING counted
 """
-#: Reads ``most_open`` rows at most. A statement of its own: it must see what was stored while the
-#: one before it waited for the lock.
+#: Tells whether the owner has reached ``most_open``, reading at most that many rows. This is a
+#: separate statement so that it sees calls stored while ``_COUNT_OF_DAY`` waited for its lock.
 _IS_FULL = """
 SELECT count(*) >= %(most_open)s AS is_full FROM (
     SELECT FROM operations_operation
@@ -62,7 +63,10 @@ WHERE owner_id = %(owner)s AND kind = %(kind)s AND counted >= %(most_a_day)s::in
 
 
 def quota_of(owner: int, kind: str) -> Quota | None:
-    """The quota of an owner; None: there is none. At most ``FRESH`` seconds old."""
+    """Return an owner's quota, or None if there is none.
+
+    Quotas are cached for ``FRESH`` seconds.
+    """
     global _known, _known_until  # noqa: PLW0603
     if time.monotonic() >= _known_until:
         rows = persistently(lambda: fetch_all(_OF_USERS, {}))
@@ -80,18 +84,18 @@ def quota_of(owner: int, kind: str) -> Quota | None:
 
 
 def forget() -> None:
-    """Read the quotas again before the next use, in this process."""
+    """Clear this process's cache of quotas."""
     global _known_until  # noqa: PLW0603
     _known_until = 0.0
 
 
 def take(owner: int, kind: str, quota: Quota) -> int | None:
-    """Count a new operation against a quota, in the transaction that stores it.
+    """Count a new call against a quota, in the transaction that stores the call.
 
-    Until that transaction ends, other requests of the owner for this kind wait here. So they see
-    its operation, and no number of simultaneous requests exceeds the quota.
+    Until that transaction ends, the owner's other requests for this operation wait here. They then
+    see the new call, so simultaneous requests can't exceed the quota.
 
-    :returns: None, or the seconds to wait when the quota is used up; then roll back
+    :returns: None, or the seconds to wait if the quota is used up. The caller must then roll back
     """
     parameters = {"owner": owner, "kind": kind, **quota._asdict()}
     if fetch_one(_COUNT_OF_DAY, parameters) is None:

@@ -1,7 +1,8 @@
-"""What the audit log keeps of a request, and how its entries are found again.
+"""Builds and finds the audit entries about requests to ``@idempotent`` views.
 
-Freeing a key deletes its request, so the entry is all that remains. But ``erase_user`` can't erase
-the audit log. So an entry has ids and a keyed hash of the key, and no key, name, scope or path.
+Freeing an idempotency key deletes its request, so the entry is all that remains. But ``erase_user``
+can't erase the audit log. An entry therefore has only ids and a keyed hash of the key, and never
+the key itself, a name, a scope or a path.
 """
 
 from collections.abc import Iterable
@@ -14,12 +15,13 @@ from operations.controls.users import users_named_in_any_case
 from operations.kinds import seals
 from operations.models.requests import Requests, subject_of
 
-#: A range lets PostgreSQL use the index of subjects, which a prefix would not.
+#: Selects the audit entries about requests. A range lets PostgreSQL use the index of subjects,
+#: which a prefix match would not.
 _ABOUT_A_REQUEST = Q(subject__range=[subject_of(UUID(digit * 32)) for digit in "0f"])
 
 
 def facts(request: Requests) -> dict[str, Any]:
-    """Return the ``before`` of an entry about this request."""
+    """Return the facts about a request that an audit entry stores in its field ``before``."""
     return {
         "state": request.state,
         "status": request.status,

@@ -26,13 +26,15 @@ from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
 from sekali.conf import conf
 
-#: Seconds for one search.
+#: The time limit for one search, in seconds.
 TIME_LIMIT = 10.0
-#: Requests in one window.
+#: How many requests one query of a search scans.
 WINDOW = 50_000
-#: Milliseconds for finding the request of a call, whose page is refreshed every few seconds.
+#: The time limit for finding a call's request, in milliseconds. It is short because the call's
+#: admin page reloads every few seconds.
 CALL_TIME = 500
-#: The stored time of a call may be a little earlier than that of its request.
+#: A tolerance for finding a call's request, since a call's stored time may be a little earlier than
+#: its request's.
 _MARGIN = timedelta(minutes=1)
 #: A path as the list prints it or as a client's log has it, perhaps with a method, host or query.
 _PATH = re.compile(r"(?:(?P<method>[A-Z]+) +)?(?P<host>https?://[^/?]+)?(?P<path>/[^?]*)(?:\?.*)?")
@@ -52,9 +54,9 @@ class Place(NamedTuple):
 
 @dataclass
 class Found:
-    #: Newest first.
+    #: The ids of the matching requests, newest first.
     ids: list[UUID] = field(default_factory=list)
-    #: The newest request that is left for the next search. None: all have been searched.
+    #: The request at which the next search continues, or None if all have been searched.
     rest: Place | None = None
 
 
@@ -79,12 +81,13 @@ def find(
         rows = rows.filter(expires_at__lte=top.expires_at)
     deadline = time.monotonic() + (seconds or TIME_LIMIT)
     id = _as_id(text)
-    # In the order of `expires_at`, PostgreSQL might walk that index instead of the one of keys.
+    # Order by ``created_at``. Ordered by ``expires_at``, the query might scan that column's index
+    # instead of using the index of keys.
     of_key = rows.filter(Q(key=text) | (has_public_id(id) if id else Q())).order_by("-created_at")
     found = _first(of_key, limit + 1) if text else []
     wanted = of_user_or_path(text)
     if text and not (found or id):
-        wanted |= Q(owner=text) | Q(caller=text)  # of a deleted user, or of one without a row
+        wanted |= Q(owner=text) | Q(caller=text)  # for a deleted user, or one without a row
     rest = None
     if wanted or not text:
         walked, rest = _walk(rows.filter(wanted), top, limit, deadline)
@@ -96,16 +99,16 @@ def find(
 
 
 def of_user_or_path(text: str) -> Q:
-    """Return the condition for the user or path that the text names. It is empty if there is none.
+    """Return a condition for the user or path that the text names, or else an empty ``Q``.
 
-    A path that ends with ``*`` stands for all that begin so.
+    A path that ends with ``*`` is a prefix.
     """
     wanted = Q()
     if text and (users := users_named_in_any_case(text)):
         wanted |= Q(owner__in=list(map(str, users)))
     if match := _PATH.fullmatch(text):
         path, method = match["path"], Q(method=match["method"]) if match["method"] else Q()
-        if match["host"]:  # a path is stored as Django has decoded it
+        if match["host"]:  # decode a full URL, because stored paths are decoded
             path = storable(unquote(path.partition("#")[0]))
         if path.endswith("*"):
             wanted |= method & Q(path__startswith=path.removesuffix("*"))
@@ -115,7 +118,7 @@ def of_user_or_path(text: str) -> Q:
 
 
 def about_hidden_parts(text: str) -> list[str]:
-    """Return the remark for a search that has found nothing, if its text is a path."""
+    """Return a hint that paths are partly hidden, for a search by path that found nothing."""
     remark = (
         f"Parts of a path may be stored as {HIDDEN}: each parameter that is neither an integer nor "
         "named like an id or a slug, and each code or key. Search for the beginning of the path, "
@@ -127,7 +130,7 @@ def about_hidden_parts(text: str) -> list[str]:
 def _walk(
     matches: QuerySet[Any], top: Place | None, limit: int, deadline: float
 ) -> tuple[list[Place], Place | None]:
-    """Return the newest matches, and the request at which the time was up, if it was."""
+    """Scan from ``top``. Return the newest matches, and the first unsearched request, if any."""
     found: list[Place] = []
     top = top or _newest(Requests.objects.all())
     with bounded.suppress_timeout():
@@ -184,9 +187,10 @@ def request_of(call: Operation, among: QuerySet[Requests]) -> Requests | None:
 
 
 def _retentions() -> Collection[timedelta]:
-    """Return the present retention of keys, and any other that the first or the last row has.
+    """Return the retention periods with which stored requests may have been saved.
 
-    The setting may have changed, or may be another one in the web processes.
+    Those are ``SEKALI_KEY_RETENTION``, and the periods of the first and the last row to expire. The
+    setting may have changed, or may differ in the web processes.
     """
     kept = Requests.objects.annotate(kept=F("expires_at") - F("created_at"))
     first, last = (

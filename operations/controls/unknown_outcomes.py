@@ -1,6 +1,7 @@
-"""Requests that ran without a transaction and did not succeed, and what operators decide on them.
+"""Lets operators settle ``@idempotent`` requests that failed outside a transaction.
 
-Such a request keeps its key, because it may have had effects. Only a person can find that out.
+Such a request keeps its idempotency key, because it may have had effects. Only a person can find
+out whether it did, and then free the key or mark the request as checked.
 """
 
 from datetime import datetime
@@ -26,11 +27,14 @@ _IS_LOCKED = (
 
 
 class NotSettled(Exception):
-    """The decision was not carried out. The text says why."""
+    """The request's key was not freed, or the request not marked as checked.
+
+    The message says why.
+    """
 
 
 class NeedsForce(NotSettled):
-    """The decision may do harm, so the operator has to insist on it."""
+    """Settling this request may do harm, so the operator must confirm with ``force``."""
 
 
 class Summary(NamedTuple):
@@ -39,7 +43,7 @@ class Summary(NamedTuple):
 
 
 def unchecked() -> QuerySet[Requests]:
-    """The unknown outcomes that nobody has checked, the newest first."""
+    """Return the requests with an unknown outcome that nobody has checked, newest first."""
     return Requests.objects.filter(IS_UNKNOWN).order_by("-created_at")
 
 
@@ -75,7 +79,8 @@ def settle(id: UUID, action: str, author: Author, reason: str, *, force: bool = 
     """
     row = Requests.objects.filter(has_public_id(id))
     with transaction.atomic():
-        # A view that hangs in a transaction of its own may hold the row for any time.
+        # Don't wait for the lock. A view that hangs in its own transaction may hold the row
+        # indefinitely.
         request = row.select_for_update(skip_locked=True).first()
         if request is None:
             raise NotSettled(_IS_LOCKED if row.exists() else NO_SUCH_REQUEST)

@@ -1,4 +1,4 @@
-"""The users that an operator names, and the names that an operator is shown."""
+"""Finds users by what an operator types, and looks up the names to display for them."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -12,7 +12,7 @@ from sekali.routing import primary_users
 
 
 def find_user(name: str) -> Any | None:
-    """The user with this name. A project may have a user model whose name is an address."""
+    """Return the user with this ``USERNAME_FIELD``, which may be an email address, or None."""
     return primary_users().filter(**{get_user_model().USERNAME_FIELD: name}).first()
 
 

@@ -1,7 +1,7 @@
-"""Looks for a whole value, at any depth, in what viewers see of payloads.
+"""Searches the payloads of calls for a whole value, at any depth.
 
-PostgreSQL finds the payloads that contain it. The rule that hides values then decides, so that a
-match never reveals one.
+PostgreSQL preselects the payloads that contain the value. Python then compares each payload as
+staff see it, so that a match never reveals a hidden value.
 """
 
 import json
@@ -27,12 +27,13 @@ from sekali import celery_kinds, hidden_text
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.stored_call import StoredCall
 
-#: A task's arguments are one JSON text if PostgreSQL cannot store them as they are.
+#: The JSON path that searches a Celery call's arguments. It also matches any arguments that are
+#: stored as one JSON string, which happens if PostgreSQL can't store them as they are.
 _IN_CALL = (
     "strict $ ? (exists(@.args.** ? ({same})) || exists(@.kwargs.** ? ({same})) "
     '|| @.args starts with "[" || @.kwargs starts with "{{")'
 )
-#: JSON writes such a number without an exponent.
+#: Matches numbers that JSON always writes without an exponent.
 _PLAIN_NUMBER = r"-?[0-9]{1,15}(\.[0-9]{1,4})?"
 _UUID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 
@@ -45,7 +46,7 @@ class Wanted:
     """
 
     def __init__(self, text: str) -> None:
-        bare = text.removeprefix("=").strip() or text  # as in customer_id == 4711
+        bare = text.removeprefix("=").strip() or text  # drop the extra = of customer_id == 4711
         value = parsed(bare)
         self.is_quoted = value is not bare and isinstance(value, str)
         self.texts = {value} if self.is_quoted else {text, bare}
@@ -55,9 +56,10 @@ class Wanted:
                 self.values.append(Decimal(bare))
         elif isinstance(value, (str, bytes, *FROM_TEXT)):
             self.texts.add(bare := plain(value))
-            if not self.is_quoted and bare.lower() in ("true", "false"):  # a spreadsheet has FALSE
+            if not self.is_quoted and bare.lower() in ("true", "false"):  # accept a pasted FALSE
                 self.values.append(bare.lower() == "true")
-            # Only ISO forms, so that a run selects what its preview did in another language.
+            # Accept only ISO formats, so that a bulk action selects the same calls as its preview,
+            # whichever language is active.
             if _UUID.fullmatch(bare):
                 self.values.append(UUID(bare))
             with suppress(ValueError):
@@ -68,7 +70,7 @@ class Wanted:
                     self.values += [at, at.replace(tzinfo=at.tzinfo or get_default_timezone())]
 
     def matches(self, value: Any) -> bool:
-        """Whether this is the value, which is given as ``loaded()`` returns it."""
+        """Return whether a stored value, as ``loaded()`` returns it, is the wanted value."""
         text = plain(value)
         if HIDDEN in text or (self.is_quoted and not isinstance(value, (str, bytes, *FROM_TEXT))):
             return False
@@ -79,7 +81,7 @@ class Wanted:
 
     @property
     def condition(self) -> str:
-        """A filter for a JSON path that each matching value passes."""
+        """A JSON path filter that every matching value passes, though other values may too."""
         tests = [f"@ == {json.dumps(text)}" for text in self.texts if storable(text) == text]
         for value in self.values:
             if isinstance(value, list | dict):
@@ -102,9 +104,9 @@ class Wanted:
 
     @property
     def fragments(self) -> set[str]:
-        """Texts of which each matching value's JSON contains one, when it is put in lower case.
+        """Substrings for a quick search: a matching value's lowercase JSON has at least one.
 
-        The set is empty if no such texts are known.
+        The set is empty if no such substrings are known.
         """
         found = {_longest_word(text).lower() for text in self.texts}
         for value in self.values:
@@ -117,19 +119,19 @@ class Wanted:
         return set() if "" in found else found
 
 
-#: Reading a text takes far longer than comparing one value with it.
+#: Creates a :class:`Wanted` with caching, since parsing a text takes far longer than a comparison.
 wanted_by: Callable[[str], Wanted] = lru_cache(maxsize=64)(Wanted)
 
 
 def _longest_word(text: str) -> str:
     """Return the longest part of a text that JSON never escapes."""
-    if "\\" in text:  # it may be the escape with which a page shows another character
+    if "\\" in text:  # may be an escape that the admin prints for another character
         return ""
     return max(re.findall("[A-Za-z0-9@._-]+", text), key=len, default="")
 
 
 def _condition_for_items(value: Any) -> str:
-    """A payload that has a list or a dict also has its first item."""
+    """Return a JSON path filter that preselects a list or dict by its first innermost item."""
     while items := _items(value):
         value = items[0]
     if isinstance(value, list | dict):
@@ -138,7 +140,10 @@ def _condition_for_items(value: Any) -> str:
 
 
 def _in_any_zone(at: datetime) -> str:
-    """A pattern for the ISO texts of this instant. Time zones differ by quarters of an hour."""
+    """Return a regular expression that matches this instant's ISO text in any time zone.
+
+    Time zones differ by multiples of 15 minutes.
+    """
     near = range(max(1, at.toordinal() - 2), min(at.toordinal() + 2, date.max.toordinal()) + 1)
     days = "|".join(date.fromordinal(day).isoformat() for day in near)
     minutes = "|".join(f"{minute:02}" for minute in range(at.minute % 15, 60, 15))
@@ -146,7 +151,7 @@ def _in_any_zone(at: datetime) -> str:
 
 
 def _key(value: Any) -> Any:
-    """Return what is equal for equal values. Python itself takes True for 1."""
+    """Return a key for comparing values, under which True differs from 1, unlike in Python."""
     if isinstance(value, list | dict):
         return list, json.dumps(value, sort_keys=True, default=plain)
     if isinstance(value, float | Decimal) and not Decimal(value).is_finite():
@@ -155,21 +160,21 @@ def _key(value: Any) -> Any:
 
 
 def containing(rows: QuerySet[Any], text: str, *, limit: int = 0) -> list[UUID]:
-    """The ids of those operations that show this value, newest first. It reads all ``rows``.
+    """Return the ids of the calls that show this value, newest first. This scans all ``rows``.
 
-    :param limit: stop after so many; 0: find all
+    :param limit: the most ids to return, or 0 for all
     """
     wanted = wanted_by(text)
     candidates = rows.filter(holding(text))
-    with hidden_text.hiding(False):  # whoever knows a whole text learns nothing from its match
+    with hidden_text.hiding(False):  # match hidden text too, which the searcher already knows
         return newest(candidates, lambda row: _has(_searched(row.kind, row.payload), wanted), limit)
 
 
 def newest(rows: QuerySet[Any], fits: Callable[[Any], bool], limit: int) -> list[UUID]:
-    """The ids of the operations whose kind and payload fit, as :func:`containing` returns them."""
+    """Return the ids of the newest calls that pass ``fits(row)``, up to ``limit`` unless 0."""
     candidates = sorted(rows.order_by().values_list("pk", flat=True), reverse=True)
     found = []
-    for start in range(0, len(candidates), 200):  # payloads may be large
+    for start in range(0, len(candidates), 200):  # read in batches, since payloads may be large
         some = rows.model.objects.filter(pk__in=candidates[start : start + 200]).order_by("-pk")
         read = some.values_list("id", "kind", "payload", "validated", named=True)
         found += [row.id for row in read if fits(row)]
@@ -179,7 +184,7 @@ def newest(rows: QuerySet[Any], fits: Callable[[Any], bool], limit: int) -> list
 
 
 def holding(text: str) -> Q:
-    """Return the condition that a call or an operation may have this value, even a hidden one."""
+    """Return a condition for the calls that may have this value, even if the value is hidden."""
     is_call = Q(kind__startswith=CELERY_PREFIX)
     return Q(is_call, _in_payload(text, of_tasks=True)) | Q(
         ~is_call, _in_payload(text, of_tasks=False)
@@ -201,13 +206,13 @@ def _in_payload(text: str, *, of_tasks: bool) -> RawSQL:
     # The collation "C" changes only ASCII letters, which is quick and the same in each language.
     texts = [f'lower((operations_operation.payload{part}) COLLATE "C")' for part in parts]
     quick = " OR ".join(f"strpos({each}, %s) > 0" for each in texts for _ in fragments)
-    # With AND, the planner would put the path first.
+    # CASE makes the quick search run first. With AND, the planner would start with the JSON path.
     sql = f"CASE WHEN {quick} THEN {exact.sql} ELSE false END"
     return RawSQL(sql, (*fragments * len(parts), *exact.params), BooleanField())  # noqa: S611
 
 
 def at(path: str) -> RawSQL:
-    """The condition that a payload has something at this JSON path."""
+    """Return the condition that a payload has something at this JSON path."""
     return RawSQL("operations_operation.payload @? %s::jsonpath", (path,), BooleanField())
 
 
@@ -223,7 +228,7 @@ def _items(data: Any) -> list[Any]:
 
 
 def has(values: list[Any], text: str) -> bool:
-    """Whether this value is among the loaded ones, at any depth."""
+    """Return whether the value that ``text`` stands for is among ``values``, at any depth."""
     return _has(values, wanted_by(text))
 
 

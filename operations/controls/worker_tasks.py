@@ -9,8 +9,9 @@ from operations.kinds import registry
 from operations.states import deployments
 from sekali import celery_kinds
 
-#: The row of a node that has stopped counts until others have outlived it for a minute. So a task
-#: stays known while the next dispatcher takes over, and while nothing runs at all.
+#: Selects the tasks that nodes (workers and dispatchers) have recorded. A stopped node counts until
+#: another has outlived it by a minute, so a task stays known while the next dispatcher takes over,
+#: and while nothing runs at all.
 _TASKS = """
 WITH recorded AS (
     SELECT tasks, started_at, seen_at, max(seen_at) OVER () AS latest FROM operations_node
@@ -27,16 +28,16 @@ def _recorded() -> list[Row]:
 
 
 def names() -> set[str]:
-    """The names of their tasks, durable or not."""
+    """Return the names of all tasks that the workers know, durable or not."""
     return {row["name"] for row in _recorded()}
 
 
 def kinds() -> dict[str, str]:
-    """The queue of each of their kinds that this process doesn't have."""
+    """Return ``{kind: queue}`` for the durable tasks that workers know but this process doesn't."""
     rows = [row for row in _recorded() if row["kind"]]
     return {row["kind"]: row["queue"] for row in rows if registry.find(row["kind"]) is None}
 
 
 def is_only_on_workers(kind: str) -> bool:
-    """Whether the kind is among :func:`kinds`. For a kind of this process, it makes no query."""
+    """Return whether only the workers know this task. A task known here needs no query."""
     return celery_kinds.is_task(kind) and registry.find(kind) is None and kind in kinds()

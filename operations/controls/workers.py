@@ -1,7 +1,8 @@
-"""Who is working: the one list behind the admin, ``doctor`` and the metrics.
+"""Lists the running workers, for the admin, ``doctor`` and the metrics.
 
-It comes from the record of nodes. Workers of release 0.5 have no row there. A ``sekali_worker`` of
-any release also tells the lease server what it consumes, and any worker shows in its claims.
+The list comes from the table of *nodes*, which has a row for each worker, dispatcher and beat.
+Workers of release 0.5 have no row, so two more sources are used. A ``sekali_worker`` of any release
+announces its queues on the lease server, and any worker is named in the calls that it has claimed.
 """
 
 import re
@@ -26,11 +27,12 @@ from sekali import celery_kinds
 
 Role = Node.Role
 
-#: How many tasks are listed for each worker.
+#: How many running calls are listed for each worker.
 TASKS_SHOWN = 20
 _UNITS = {"prefork": "process", "solo": "process", "gevent": "greenlet", "eventlet": "greenlet"}
 
-#: A node that was killed is gone at once if another one has started under its name.
+#: Selects all nodes with ``is_live``. A killed node stops counting as live as soon as another node
+#: has started under its name.
 _NODES = f"""
 SELECT *, NOT stopped
     AND seen_at > statement_timestamp() - interval '{running_workers.EXPIRY} seconds'
@@ -42,7 +44,8 @@ FROM (
     FROM operations_node
 ) AS node ORDER BY started_at
 """
-#: A batch takes one slot, so its first item stands for all.
+#: Selects the running calls with their workers. A batch takes one slot of its worker, so only the
+#: batch's first call is listed.
 _CLAIMS = f"""
 SELECT * FROM (
     SELECT DISTINCT ON (slot_of) id, kind, {QUEUE} AS queue, started_at,
@@ -65,14 +68,14 @@ class Task:
 
 @dataclass(frozen=True)
 class Worker:
-    """A worker of either sort, ``manage.py dispatch``, or beat.
+    """A ``celery worker``, a ``sekali_worker``, ``manage.py dispatch`` or beat.
 
     :param queues: the queues that it consumes now; none while it starts, reconnects or stops
     :param parts: the names of its processes, if it is a ``sekali_worker`` on threads
-    :param seen_at: None if only its claims tell of it
-    :param is_lost: it holds claims that nobody renews
-    :param is_foreign: it belongs to another deployment
-    :param tasks: the oldest of the ``busy`` ones
+    :param seen_at: None if the worker is known only from its claims
+    :param is_lost: the worker holds claims that nobody renews
+    :param is_foreign: the worker belongs to another deployment
+    :param tasks: the oldest of the running calls, whose total number is ``busy``
     """
 
     name: str
@@ -96,7 +99,7 @@ class Worker:
 
     @property
     def size(self) -> str:
-        """Such as ``4 processes``; empty if it is not known."""
+        """The worker's capacity, such as ``4 processes``, or ``""`` if it is not known."""
         unit = _UNITS.get(self.pool, "thread")
         ending = "" if self.capacity == 1 else "es" if unit == "process" else "s"
         return f"{self.capacity:,} {unit}{ending}" if self.capacity else ""
@@ -106,7 +109,7 @@ class Worker:
 
 
 def running() -> list[Worker]:
-    """All workers, dispatchers and beats, by name. Processes that share a name are one entry."""
+    """Return all workers, dispatchers and beats, sorted by name, with one entry for each name."""
     snapshot = Snapshot.current()
     if snapshot.workers is None:
         snapshot.workers = _read()
@@ -129,7 +132,7 @@ def _read() -> list[Worker]:
     batched = [kind.name for kind in registry.kinds() if kind.batch]
     for claim in fetch_all(_CLAIMS, {"batched": batched}, indexed=True):
         name = whole.get(claim["worker"]) or str(claim["worker"])
-        parent = re.sub(r"-\d+@", "@", name)  # if the lease server cannot tell
+        parent = re.sub(r"-\d+@", "@", name)  # a guess, in case the lease server can't tell
         is_part = name not in found and parent in found and found[parent].role == Role.SEKALI_WORKER
         claims[parent if is_part else name].append(claim)
     last_rows = {row["name"]: row for row in rows}
@@ -140,7 +143,10 @@ def _read() -> list[Worker]:
 
 
 def place_of(kind: str, stored_queue: str | None = None) -> tuple[Node.Role, str]:
-    """The sort of worker that runs a kind, and the queue; empty if only the broker knows that."""
+    """Return which sort of worker runs a task or operation, and in which queue.
+
+    The queue is empty if only the broker knows it.
+    """
     if pulled := registry.find_pulled(kind):
         return Role.SEKALI_WORKER, pulled.queue
     known = registry.find(kind)
@@ -151,7 +157,7 @@ def place_of(kind: str, stored_queue: str | None = None) -> tuple[Node.Role, str
 
 
 def needed_roles() -> list[Node.Role]:
-    """The sorts of worker that this project has work for."""
+    """Return which of ``celery worker`` and ``sekali_worker`` this project needs."""
     return sorted({place_of(kind.name)[0] for kind in registry.kinds()}) or [Role.SEKALI_WORKER]
 
 
@@ -160,7 +166,7 @@ def how_to_start() -> str:
 
 
 def command_for(role: Node.Role, *queues: str) -> str:
-    """The command that starts a worker of this sort."""
+    """Return the command line that starts a worker with this role."""
     option = f" --queues {shlex.quote(','.join(queues))}" if queues else ""
     if role == Role.CELERY_WORKER:
         return celery_command(f"worker{option}")
@@ -168,13 +174,13 @@ def command_for(role: Node.Role, *queues: str) -> str:
 
 
 def celery_command(arguments: str) -> str:
-    """A command line of Celery, for each of the project's durable applications."""
+    """Return ``celery -A app <arguments>`` for each durable application, joined by "or"."""
     paths = dict.fromkeys(map(_path_of, list(deployments.applications)))
     return " or ".join(f"celery -A {path} {arguments}" for path in paths) or f"celery {arguments}"
 
 
 def _path_of(app: Any) -> str:
-    """What ``celery -A`` needs to find an application, whose own name may be any text.
+    """Return the import path for ``celery -A``. The application's own name may be any text.
 
     ``sys.modules`` is in the order in which imports have ended, so the module that has made the
     application comes before those that import it.
@@ -196,12 +202,13 @@ def _path_of(app: Any) -> str:
 
 
 def running_deployments() -> set[str]:
-    """The deployments whose calls a live node sends, even if their workers are scaled to zero."""
+    """Return the deployments that have a live node, even if their workers are scaled to zero."""
     names = {row["deployment"] for row in fetch_all(_NODES, {}) if row["is_live"]}
     return deployments.with_synonyms(names)
 
 
-#: Every dispatcher notes its rounds there, and one of this release also renews its row.
+#: Finds a row if a dispatcher without a node is running. Every dispatcher records its rounds in
+#: ``operations_brokermark``, but one of release 0.5 has no row in ``operations_node``.
 _UNLISTED_DISPATCHER = f"""
 SELECT FROM operations_brokermark
 WHERE confirmed_at > statement_timestamp() - interval '{running_workers.EXPIRY} seconds'
@@ -210,7 +217,10 @@ WHERE confirmed_at > statement_timestamp() - interval '{running_workers.EXPIRY} 
 
 
 def only_earlier_release_runs() -> bool:
-    """An idle Celery worker of release 0.5 shows only in the rounds of its dispatcher."""
+    """Return whether a dispatcher of release 0.5 is running, and no newer process.
+
+    The rounds of its dispatcher are the only sign of an idle Celery worker of that release.
+    """
     return bool(fetch_all(_UNLISTED_DISPATCHER, {}))
 
 
@@ -228,7 +238,7 @@ def _of_node(row: Row) -> Worker:
 
 def _of_claims(name: str, held: list[Row], last_row: Row | None) -> Worker:
     is_lost = not any(claim["is_alive"] for claim in held)
-    if last_row:  # it is finishing its tasks, or has died
+    if last_row:  # the worker is finishing its calls, or has died
         return replace(_of_node(last_row), queues=(), dispatches=False, is_lost=is_lost)
     role = place_of(held[0]["kind"])[0]
     is_earlier_release = role == Role.CELERY_WORKER and not is_lost
@@ -242,7 +252,7 @@ def _task(claim: Row) -> Task:
 
 
 def _announced() -> dict[str, Worker] | None:
-    """What the lease server knows; None if it is down, or of no use to this project."""
+    """Return the workers that the lease server lists, or None if it is down or not needed."""
     if Role.SEKALI_WORKER not in needed_roles():
         return None
     try:
