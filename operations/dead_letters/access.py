@@ -1,4 +1,4 @@
-"""What operators may see and decide. Refused attempts are in the audit log."""
+"""The permissions that operators need. A denied action is recorded in the audit log."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from sekali import hidden_text
 
 VIEW = "operations.view_deadletter"
 VIEW_RUNS = "operations.view_replayrun"
-#: Personal data: the payload of an operation, the body of a message.
+#: The permission to see personal data, such as a call's payload or a message's body.
 VIEW_SENSITIVE = hidden_text.PERMISSION
 REPLAY = "operations.replay_deadletter"
 DISCARD = "operations.discard_deadletter"
@@ -19,7 +19,7 @@ LOOK_AFTER = "operations.change_lettergroup"
 CONTROL = "operations.change_kindcontrol"
 CANCEL = "operations.cancel_any_operation"
 RUN_AGAIN = "operations.rerun_operation"
-#: Making a new call by hand, with any arguments. No group has it by default.
+#: The permission to make a new call by hand, with any arguments. No group has it by default.
 START = "operations.start_operation"
 
 _NEEDED = {
@@ -31,16 +31,16 @@ _NEEDED = {
 
 
 def needed_for(action: str) -> str:
-    """The permission that starts and controls the runs of an action."""
+    """Return the permission that is needed to start or control this type of bulk action."""
     return _NEEDED[action]
 
 
 def require(user: Any, permission: str, action: str, subject: str) -> Author:
-    """Make sure that a user may do something now; return the user as the author of it.
+    """Check that a user has a permission, and return the user as an audit :class:`Author`.
 
     :param action: as in the audit log, e.g. ``run.start``
-    :param subject: what it is about, e.g. ``run:7``
-    :raises PermissionDenied: the user may not. The attempt is in the audit log
+    :param subject: what the action is about, e.g. ``run:7``
+    :raises PermissionDenied: the user lacks the permission. The audit log records this
     """
     author = Author(user.get_username(), user.pk)
     if not user.has_perm(permission):

@@ -1,6 +1,6 @@
-"""Pending operations that a dead one blocks: they wait until a person decides about it.
+"""Counts the pending calls that must wait until a dead call is replayed or discarded.
 
-This concerns the kinds that keep the order of a resource behind a dead operation.
+Only tasks and operations that keep a resource's calls in order behind a dead call are affected.
 """
 
 from typing import Any
@@ -14,7 +14,7 @@ from operations.models import DeadLetter, Operation
 
 
 def with_blocked(letters: QuerySet[DeadLetter]) -> QuerySet[Any]:
-    """Add ``blocked`` to each dead letter: how many operations it blocks."""
+    """Annotate each dead letter with ``blocked``, the number of calls that it blocks."""
     behind = (
         Operation.objects.filter(
             kind__in=registry.blockable(),

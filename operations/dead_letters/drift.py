@@ -1,7 +1,7 @@
-"""Drifts: the database and an external service disagree. Each is a dead letter.
+"""Records a *drift*, where the database and an external service disagree, as a dead letter.
 
-A drift has one open dead letter, whose message follows what the last report said. After a discard
-it is reported again only with another message; after a replay, whenever it is found again.
+A drift has one open dead letter, with the message of the latest report. After a discard, the drift
+gets a new dead letter only if its message changes. After a replay, any new report creates one.
 """
 
 import hashlib
@@ -14,10 +14,11 @@ from operations.observability.signature import signature
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
 from sekali.database import sql_cursor
 
-#: For each kind, the kind whose operations recheck its drifts.
+#: Maps an operation's name to the name of the operation that rechecks its drifts.
 _recheck_kinds: dict[str, str] = {}
 
-# Frees the id of a discarded letter whose message no longer applies, so that _INSERT adds one.
+# Frees the ``message_id`` of a discarded dead letter if the drift's message has changed, so that
+# _INSERT adds a new dead letter.
 _RELEASE_DISCARDED = """
 UPDATE operations_deadletter SET message_id = message_id || ':' || id
 WHERE message_id = %(message_id)s AND state = 'discarded' AND message <> %(message)s
@@ -64,14 +65,14 @@ def report(kind: str, drift: str, subject: str, message: str, *, dependency: str
 
 
 def register_recheck(kind: str, recheck_kind: str) -> None:
-    """Name the kind of operation that rechecks the drifts of a kind.
+    """Register the operation ``recheck_kind`` to recheck the drifts of ``kind``.
 
-    The replay of a drift's dead letter submits such an operation. Its payload is ``drift`` and
-    ``subject``, as they were reported.
+    Replaying a drift's dead letter calls that operation with ``drift`` and ``subject``, as they
+    were reported.
     """
     _recheck_kinds[kind] = recheck_kind
 
 
 def recheck_kind_of(kind: str) -> str | None:
-    """Return the kind that rechecks the drifts of a kind; None: nothing can recheck them."""
+    """Return the name of the operation that rechecks the drifts of ``kind``, or None."""
     return _recheck_kinds.get(kind)

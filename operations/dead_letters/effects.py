@@ -1,4 +1,4 @@
-"""What is known about the changes that an operation has committed, and what a discard does."""
+"""Tells operators which changes a call has committed, and what a discard does about them."""
 
 from operations.choices import State
 from operations.dead_letters import finished
@@ -8,7 +8,10 @@ from sekali import celery_kinds
 
 
 def are_unknown(operation: Operation) -> bool:
-    """Sekali sees only the transactions that it has opened itself."""
+    """Return whether the call may have committed changes that Sekali doesn't know of.
+
+    Sekali sees only the transactions that it has opened itself.
+    """
     if operation.epoch is None or operation.effects_began or operation.state == State.DONE:
         return False
     if (kind := registry.find(operation.kind)) is None:
@@ -33,7 +36,7 @@ def described(operation: Operation) -> str:
 
 
 def on_discard(kind_name: str) -> str:
-    """A sentence for the operator, in which "them" stands for the effects."""
+    """Return a sentence on what a discard does to a call's effects, which it calls "them"."""
     try:
         kind = registry.get(kind_name)
     except UnknownKind:

@@ -1,7 +1,8 @@
-"""What operators are told about the work that a dead letter had finished, and about its links.
+"""Warns operators about work that a dead call had already finished, and about its Celery links.
 
-An atomic task commits its value with its writes, so its replay doesn't run the function again.
-Its letter says "committed" instead of "finished", because it needs the opposite decision.
+If the function had "finished" before the error, a replay runs it again. An atomic task commits its
+return value with its writes, so a replay doesn't run that function again. Its dead letter says
+"committed" instead, because it needs the opposite decision.
 """
 
 from django.db.models import Count, Q, QuerySet
@@ -11,7 +12,7 @@ from operations.choices import LetterState, LinksSent
 from operations.dead_letters import retried_arguments
 from operations.models import DeadLetter
 
-#: How many letters a warning names.
+#: The most dead letters whose ids one warning lists.
 NAMED = 20
 
 MAY_SKIP = (
@@ -34,7 +35,8 @@ _RETRIED = (
     "replay starts with the first ones, so it repeats any work that only the later arguments "
     "record, such as a charge."
 )
-#: The value that an atomic task commits is a list. A failure that it has reported is an object.
+#: Selects the dead letters of atomic tasks that had committed. ``sekali_returned`` is a JSON list
+#: for a committed return value, and an object for a reported failure.
 _HAS_COMMITTED = Q(operation__payload__celery__sekali_returned__startswith="[")
 _GIVEN_UP = (
     (
@@ -57,7 +59,7 @@ _GIVEN_UP = (
 
 
 def described(letter: DeadLetter) -> str:
-    """Return the sentences for a letter's page; empty unless its function had finished."""
+    """Return a note that the call had finished or committed before its error, or ``""``."""
     if not letter.function_finished:
         return _COMMITTED if _has_committed(letter) else ""
     return (
@@ -67,14 +69,17 @@ def described(letter: DeadLetter) -> str:
 
 
 def _has_committed(letter: DeadLetter) -> bool:
-    """Only an open letter is described, because its call may have gone on since."""
+    """Return whether the dead letter is open and its atomic task had committed.
+
+    A closed dead letter gives False, because its call may have run again since.
+    """
     return DeadLetter.objects.filter(_HAS_COMMITTED, pk=letter.pk, state=LetterState.OPEN).exists()
 
 
 def before_replay(letters: QuerySet[DeadLetter]) -> tuple[int, list[str]]:
-    """Return how many of the open letters had finished, and the warnings that name them.
+    """Return how many open dead letters had finished their function, and warnings for a replay.
 
-    All letters are counted, since a sample would miss the one that must not be replayed.
+    All dead letters are counted, since a sample could miss the one that must not be replayed.
     """
     finished = letters.filter(state=LetterState.OPEN, function_finished=True)
     counts = dict(finished.order_by("links_sent").values_list("links_sent").annotate(Count("pk")))
@@ -91,7 +96,7 @@ def before_replay(letters: QuerySet[DeadLetter]) -> tuple[int, list[str]]:
 
 
 def before_discard(letters: QuerySet[DeadLetter]) -> list[str]:
-    """Return the warnings that name the open letters whose discard may do harm."""
+    """Return warnings that name the open dead letters whose discard may do harm."""
     warnings = []
     for condition, text in _GIVEN_UP:
         found = letters.filter(condition, state=LetterState.OPEN)

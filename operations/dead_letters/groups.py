@@ -1,8 +1,9 @@
-"""Groups of dead letters with one signature: their counters, and the people who look after them.
+"""Groups of dead letters with the same cause: their counters, and the people assigned to them.
 
-A trigger on the table of dead letters writes down each change of a counter. :func:`count_changes`
-adds these changes to the groups. The dispatcher calls it in every round, and a page that shows
-counters calls it first. So nothing ever counts the dead letters themselves.
+A group is identified by a *signature*, a hash of the error. A trigger on the table of dead letters
+records each change of a counter, and :func:`count_changes` adds these changes to the groups. The
+dispatcher calls that function in every round, and so does a page before it shows counters. The dead
+letters themselves never need to be counted.
 """
 
 import re
@@ -24,7 +25,7 @@ from operations.models import DeadLetter, LetterGroup, LetterGroupHour, Operatio
 from operations.states import dependency_names
 from sekali.database import sql_cursor
 
-#: Changes that one statement adds.
+#: The most changes that one ``count_changes()`` adds to the counters.
 BATCH = 5_000
 #: Dead letters of one group that :func:`blocked_operations` looks at, at most.
 SAMPLE = 100
@@ -82,14 +83,14 @@ def count_changes() -> None:
 
 
 def largest(limit: int) -> list[LetterGroup]:
-    """The groups with the most open dead letters, counted up to now."""
+    """Update the counters, and return the groups with the most open dead letters."""
     count_changes()
     found = LetterGroup.objects.filter(open__gt=0).order_by("-open", "signature")
     return filtered(list(found.select_related("assignee")[:limit]))
 
 
 def filtered(rows: list[LetterGroup]) -> list[LetterGroup]:
-    """Remove hidden values from the groups' messages, which come from their newest letters."""
+    """Redact each group's message, by the hidden values of the group's newest dead letter."""
     newest = DeadLetter.objects.filter(signature=OuterRef("pk")).order_by("-pk")
     stored = LetterGroup.objects.filter(pk__in=[row.pk for row in rows])
     ids = dict(stored.values_list("pk", Subquery(newest.values("operation")[:1])))
@@ -104,7 +105,7 @@ def filtered(rows: list[LetterGroup]) -> list[LetterGroup]:
 
 
 def trends(signatures: Iterable[str]) -> dict[str, list[int]]:
-    """How many dead letters of each group arrived in each of the last 24 hours, oldest first."""
+    """Return each group's new dead letters per hour for the last 24 hours, oldest first."""
     hour = timezone.now().replace(minute=0, second=0, microsecond=0)
     found = {signature: [0] * 24 for signature in signatures}
     rows = LetterGroupHour.objects.filter(
@@ -135,7 +136,7 @@ FROM unnest(%(signatures)s::text[]) AS wanted(signature)
 
 
 def blocked_operations(signatures: Iterable[str]) -> dict[str, int]:
-    """How many operations wait for a decision about each group, at least.
+    """Return a lower bound for the number of calls that each group's dead letters block.
 
     Only the newest :data:`SAMPLE` dead letters of a group are looked at.
     """
@@ -213,14 +214,14 @@ def _care(group: LetterGroup) -> dict[str, Any]:
 
 
 def described(signature: str) -> str:
-    """The error of the group with this signature, or the signature if there is no such group."""
+    """Return the error text of the group with this signature, or else the signature itself."""
     for group in filtered(list(LetterGroup.objects.filter(pk=signature))):
         return f"{group.error_type or group.category}: {group.message}"
     return signature
 
 
 def signatures_starting(text: str) -> list[str]:
-    """Return up to two signatures that a cause's id, short or whole, may stand for."""
+    """Return up to two signatures that begin with ``text``. Two mean that it is ambiguous."""
     if not re.fullmatch(f"[0-9a-f]{{{SHORT_SIGNATURE},64}}", text):
         return []
     letters = DeadLetter.objects.filter(signature__startswith=text).order_by()

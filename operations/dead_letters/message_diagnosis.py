@@ -1,7 +1,7 @@
-"""Why no worker could handle a message of the dead letter queue.
+"""Finds out why no worker could handle a message in the broker's dead letter queue.
 
-The answer comes from the message alone. What a worker noted on it is not used, because not every
-broker keeps that.
+The diagnosis uses the message alone. A worker's note on the message is ignored, because not every
+broker keeps such notes.
 """
 
 import json
@@ -16,9 +16,10 @@ from sekali.conf import conf
 
 @dataclass(frozen=True)
 class Diagnosis:
-    """
-    :param task: the task that the message names; empty if none
-    :param operation: set when the message is well-formed and names an operation
+    """What is wrong with a message.
+
+    :param task: the task that the message names, or empty
+    :param operation: the id of a call, if the message is well-formed and names one
     """
 
     error_type: str

@@ -1,4 +1,4 @@
-"""Why a replay run skips a dead letter, in a sentence that tells the operator what to do."""
+"""Explains why a replay or discard skips a dead letter, and what the operator can do instead."""
 
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -27,7 +27,8 @@ class CannotReplay(Exception):
     """This dead letter cannot be replayed in this way. The text says what to do instead."""
 
 
-#: How many later operations of an owner are looked at. No index has the ended ones of a resource.
+#: How many of an owner's later calls are searched for one on the same resource. The search goes by
+#: owner, because no index covers the ended calls of a resource.
 LATER = 100
 
 _OUTDATED = """
@@ -48,10 +49,10 @@ def find_obstacles(
 ) -> dict[int, str]:
     """Find which open dead letters cannot be replayed or discarded, and why.
 
-    :param letters: with ``operation`` and ``operation__record`` selected
+    :param letters: dead letters with ``operation`` and ``operation__record`` selected
     :param action: a :class:`RunAction`
-    :param force: replay also what is outdated
-    :returns: a sentence for each letter that has an obstacle, by primary key
+    :param force: allow a replay despite a newer call on the resource or an expired idempotency key
+    :returns: the reason for each dead letter that must be skipped, by primary key
     """
     if action == RunAction.DISCARD:
         free = of_unknown_own_tasks({letter.pk: letter.kind for letter in letters})
@@ -72,12 +73,12 @@ def find_obstacles(
 
 
 def of_unknown_own_tasks(kinds: Mapping[int, str]) -> set[int]:
-    """Return the letters of this deployment's Celery tasks that this process doesn't know.
+    """Return the dead letters of this deployment's Celery tasks that this process doesn't know.
 
-    A task has no compensation, so these can be discarded without its code. Another deployment
-    may still have its task.
+    A task has no compensation, so these can be discarded without the task's code. Dead letters of
+    another deployment are left out, because that deployment may still have the task.
 
-    :param kinds: the kind of each letter, by primary key
+    :param kinds: the ``kind`` of each dead letter, by primary key
     """
     unknown = [
         pk for pk, kind in kinds.items() if celery_kinds.is_task(kind) and not registry.find(kind)
@@ -90,7 +91,7 @@ def of_unknown_own_tasks(kinds: Mapping[int, str]) -> set[int]:
 
 
 def _replay_obstacle(letter: DeadLetter) -> str:
-    """Why this dead letter can never be replayed as it is; empty: nothing prevents it."""
+    """Return why this dead letter can never be replayed unchanged, or ``""`` if it can."""
     operation = letter.operation
     if operation is None:
         if letter.category == Category.DRIFT and drift.recheck_kind_of(letter.kind):
@@ -98,7 +99,7 @@ def _replay_obstacle(letter: DeadLetter) -> str:
         return _NO_OPERATION
     try:
         kind = registry.get(operation.kind)
-        if not conf.SEKALI_MIDDLEWARE:  # otherwise only an attempt can find a tenant's rows
+        if not conf.SEKALI_MIDDLEWARE:  # with middleware, only an attempt sees a tenant's rows
             load(kind, operation)
     except UnknownKind:
         return f"This version does not know the kind {operation.kind}."
@@ -108,7 +109,7 @@ def _replay_obstacle(letter: DeadLetter) -> str:
 
 
 def _discard_obstacle(letter: DeadLetter) -> str:
-    """Why a discard would leave effects that nobody undoes; empty: it would not."""
+    """Return why this dead letter must not be discarded, or ``""`` if it may be."""
     if letter.operation is None:
         return ""
     try:
@@ -137,7 +138,7 @@ def _key_has_expired(letter: DeadLetter) -> bool:
     try:
         return letter.operation.record.expires_at < timezone.now()
     except IdempotencyRecord.DoesNotExist:
-        return False  # enqueued without a key: the key of an open letter is never pruned
+        return False  # the call had no key, since an open dead letter's key is never pruned
 
 
 def _outdated(letters: Sequence[DeadLetter]) -> set[object]:

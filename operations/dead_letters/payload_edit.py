@@ -1,4 +1,4 @@
-"""New payloads for dead operations: edited by an operator, or for what was undone by hand."""
+"""Builds a dead call's new payload, after an operator has edited it or undone effects by hand."""
 
 import json
 from collections.abc import Iterator
@@ -17,19 +17,19 @@ from sekali.stored_call import StoredCall
 
 
 def edited(letter: DeadLetter, data: dict[str, Any]) -> Payload:
-    """Validate a new payload for a dead operation, by the current serializer of its kind.
+    """Validate a dead call's new payload with the current serializer, and return it.
 
     :param data: the whole payload, as a client sends it
-    :raises CannotReplay: the payload of this operation cannot be changed
+    :raises CannotReplay: the payload of this call cannot be changed
     :raises rest_framework.exceptions.ValidationError: errors by field
     """
     return _checked(editable_kind(letter), letter, data)
 
 
 def editable_kind(letter: DeadLetter) -> Kind:
-    """Return the kind of a dead operation whose payload may be changed.
+    """Return the :class:`Kind` of a dead call whose payload may be changed.
 
-    :raises CannotReplay: it may not
+    :raises CannotReplay: the payload may not be changed
     """
     kind = _kind_of(letter)
     assert letter.operation is not None
@@ -47,10 +47,10 @@ def editable_kind(letter: DeadLetter) -> Kind:
 
 
 def settled_by_hand(letter: DeadLetter, reference: str) -> Payload:
-    """The payload with which a dead compensation undoes only what is in the database.
+    """Return the payload with which a dead compensation undoes only changes in the database.
 
-    :param reference: the proof that a person has undone the effects outside, e.g. a ticket
-    :raises CannotReplay: it is no compensation
+    :param reference: proof that a person has undone the external effects, e.g. a support ticket
+    :raises CannotReplay: the call is not a compensation
     :raises rest_framework.exceptions.ValidationError: the reference is missing or too long
     """
     kind = _kind_of(letter)
@@ -63,14 +63,14 @@ def settled_by_hand(letter: DeadLetter, reference: str) -> Payload:
 
 
 def differences(old: Payload, new: Payload) -> list[tuple[str, Any, Any]]:
-    """The members that differ: name, old value, new value. A missing one is None."""
+    """Return ``(name, old value, new value)`` for each changed field. A missing value is None."""
     names = [*old, *(name for name in new if name not in old)]
     return [(n, old.get(n), new.get(n)) for n in names if repr(old.get(n)) != repr(new.get(n))]
 
 
 @contextmanager
 def fitting() -> Iterator[None]:
-    """Surround the check of new arguments against their task."""
+    """Turn the block's errors about arguments that don't fit a task into :class:`CannotReplay`."""
     try:
         yield
     except (TypeError, BadPayload) as error:
@@ -90,7 +90,7 @@ def _checked(kind: Kind, letter: DeadLetter, data: dict[str, Any]) -> Payload:
     payload = input_of(kind, letter, data).sent
     assert letter.operation is not None
     copies = StoredCall(letter.operation.payload).copies if kind.task else {}
-    if unknown := data.keys() - payload.keys() - copies.keys():  # a copy may outlive its option
+    if unknown := data.keys() - payload.keys() - copies.keys():  # copies for old options may stay
         raise drf.ValidationError({name: ["There is no such field."] for name in sorted(unknown)})
     return payload
 
@@ -117,6 +117,7 @@ def input_of(kind: Kind, letter: DeadLetter, payload: Payload) -> Input:
         ) from error
     if not kind.task:
         return input
-    # Validation drops the copies for removed options, but the personal ones say what to hide.
+    # A payload has copies of the arguments that the task's options name. Validation drops the
+    # copies for removed options. Keep the personal ones, because they tell which values to hide.
     kept = StoredCall(letter.operation.payload).personal_copies(kind.task.members) | input.sent
     return input if kept == input.sent else Input(kept, json.dumps(kept), "", kept)

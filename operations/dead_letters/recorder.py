@@ -31,9 +31,9 @@ log = logs.get_logger(__name__)
 _UNDELIVERABLE = "Its messages have gone to the dead letter queue for too long."
 #: Messages that are read at once.
 BATCH = 20
-#: Most batches of one run.
+#: The most batches that one ``record_if_due()`` reads.
 MAX_BATCHES = 50
-#: Seconds until the next run when one has failed.
+#: Seconds until the queue is read again after a failure.
 DELAY_AFTER_FAILURE = 5.0
 #: Levels of nested headers that are stored as JSON; deeper ones are stored as text.
 MAX_DEPTH = 50
@@ -63,8 +63,8 @@ class Recorder:
         """
         if time.monotonic() < self._next_run:
             return 0
-        # Holds if this run fails. The dispatcher must not wait for a dead broker in every round:
-        # it has claims to rescue.
+        # Set the delay for a failure first, so that it applies if the code below raises. The
+        # dispatcher has claims to rescue, and must not wait for a dead broker in every round.
         self._next_run = time.monotonic() + DELAY_AFTER_FAILURE
         total = 0
         for _ in range(MAX_BATCHES):
@@ -83,9 +83,12 @@ class Recorder:
 
 
 def _record(message: DeadMessage) -> list[Envelope]:
-    """Returns the messages of operations that this has woken."""
+    """Store a message as a dead letter, unless it has expired or its call can be sent again.
+
+    Return the messages to publish for any calls that this has woken.
+    """
     if message.expired:
-        # The sender wanted no attempt after this time.
+        # Drop the message, because its sender wanted no attempt after the expiry time.
         log.info("message_expired", extra={"queue": message.queue})
         return []
     found = diagnose(message)
@@ -112,7 +115,8 @@ def _record(message: DeadMessage) -> list[Envelope]:
     try:
         _insert_once(message, parameters)
     except DataError as error:
-        # The body matters most, and a column of bytes takes any body.
+        # Store the message without the values that PostgreSQL may have rejected. The body matters
+        # most, and its binary column accepts anything.
         log.exception("dead_letter_headers_not_stored")
         without = {"headers": None, "queue": "", "kind": "", "message": type(error).__name__}
         _insert_once(message, parameters | without)
@@ -123,7 +127,7 @@ def _insert_once(message: DeadMessage, parameters: dict[str, Any]) -> None:
     copies = 0
     while not _insert(parameters, message.id if copies == 0 else f"{message.id}:{copies}"):
         if not message.is_first:
-            break  # Another dispatcher recorded it, and died before it left the queue.
+            break  # another dispatcher recorded the message, and died before removing it
         copies += 1
 
 
@@ -134,12 +138,12 @@ def _insert(parameters: dict[str, Any], message_id: str) -> bool:
 
 
 def _defer_operation(found: Diagnosis) -> list[Envelope] | None:
-    """Have the message's operation sent again later, if there is one: its row has all the data.
+    """Have the message's call sent again later, which works because its row has all the data.
 
-    An operation whose messages have failed for too long ends ``dead``.
+    A call whose messages have failed for too long ends ``dead``.
 
-    :returns: messages to publish; None: there is no such operation, so the message itself must be
-        recorded
+    :returns: the messages to publish, or None if there is no such call and the message itself must
+        be recorded
     """
     assert found.operation is not None
     cause = Category.UNROUTABLE, "UndeliverableMessages", _UNDELIVERABLE

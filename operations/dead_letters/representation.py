@@ -1,4 +1,4 @@
-"""How programs see dead letters: in the API, and with ``--json`` in commands."""
+"""The serializers of dead letters, for the REST API and for commands with ``--json``."""
 
 import json
 from typing import Any
@@ -14,11 +14,12 @@ from operations.models import Attempt, DeadLetter, LetterGroup
 from operations.observability.redaction import HIDDEN
 from operations.states import dependency_names
 
-#: Bytes that are shown of a message that nobody can read.
+#: How many bytes of an unreadable message's body are shown.
 BODY_LIMIT = 4_000
 
 
-# Named here, or drf-spectacular would ask every project to tell the ``state`` fields apart.
+# Give the enum a name. Otherwise drf-spectacular would warn every project about several fields
+# named ``state``.
 @extend_schema_field(serializers.ChoiceField(LetterState.choices), component_name="LetterStateEnum")
 class _LetterStateField(serializers.CharField):
     pass
@@ -74,7 +75,7 @@ class LetterSummary(serializers.Serializer[Any]):
 
     @staticmethod
     def rows(letters: QuerySet[DeadLetter]) -> QuerySet[DeadLetter]:
-        """Load what this shows, and not the large columns."""
+        """Make the queryset load the relations that this serializer shows, but no large columns."""
         return letters.select_related("operation__owner", "decided_by").defer(
             "traceback", "body", "headers", "replaced_payload"
         )
@@ -165,7 +166,7 @@ class LetterDetails(LetterSummary):
 
 
 def _writable(value: Any) -> Any:
-    """Arguments that no response can hold, such as NaN, are one JSON text, as they are stored."""
+    """Return the value, or its JSON text if a response can't hold the value, as with NaN."""
     try:
         json.dumps(value, allow_nan=False, ensure_ascii=False).encode()
     except ValueError:

@@ -13,12 +13,13 @@ from operations.models import Attempt, DeadLetter
 from sekali.stored_call import StoredCall
 from sekali.stored_notes import KEY, AttemptNote
 
-#: Only Python can read a note, so only this many letters with a retry are compared.
+#: The most dead letters whose arguments are compared. There is a limit because only Python, and not
+#: SQL, can decode the arguments that are stored for a retry.
 COMPARED = 1_000
 
 
 def letters_among(letters: QuerySet[DeadLetter]) -> Iterator[int]:
-    """Yield the primary keys of the open letters whose last retry may have had other arguments."""
+    """Yield the ids of the open dead letters whose last retry may have had other arguments."""
     retries = Attempt.objects.filter(
         operation=OuterRef("operation"), outcome=Outcome.RETRY, details__has_key=KEY
     )

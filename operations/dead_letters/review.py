@@ -1,7 +1,8 @@
-"""Decisions about one dead letter. Each goes into the audit log with its author.
+"""Replays or discards one dead letter, and records that in the audit log.
 
-People decide by starting a replay run, which calls these functions. It asks ``obstacles`` before
-whether a dead letter can be decided; here nothing is checked again but what may change meanwhile.
+An operator starts a bulk action, which calls these functions. The bulk action has already checked
+with ``obstacles`` that the step is allowed, so this module rechecks only what may have changed
+since.
 """
 
 import json
@@ -34,13 +35,14 @@ from sekali.stored_call import StoredCall
 def replay(
     letter: DeadLetter, *, by: Author, reason: str = "", payload: dict[str, Any] | None = None
 ) -> bool:
-    """Run a dead operation again, with all its attempts, or recheck a drift.
+    """Run a dead call again with a full set of attempts, or recheck a drift.
 
-    The recheck repairs what it can, and reports a drift that is still there as a new dead letter.
+    A drift is a disagreement with an external service. The recheck repairs what it can, and reports
+    a drift that is still there as a new dead letter.
 
-    :param payload: replaces the payload of the operation; from ``payload_edit``
-    :returns: False: the dead letter is not open, or its operation has had effects and another
-        payload is given
+    :param payload: a replacement for the call's payload, from ``payload_edit``
+    :returns: False if the dead letter is not open, or if ``payload`` is given although the call has
+        had effects
     :raises CannotReplay: the recheck is not accepted now
     """
     with transaction.atomic():
@@ -61,13 +63,13 @@ def replay(
 def discard(
     letter: DeadLetter, *, by: Author, reason: str, compensation: uuid.UUID | None = None
 ) -> str | None:
-    """Give up a dead operation, after a compensation has undone its external effects.
+    """Give up a dead call, after its compensation, if any, has undone its external effects.
 
-    A dead letter without an operation (an unreadable message, a drift) is closed.
+    A dead letter without a call, such as an unreadable message, is just closed.
 
-    :param compensation: the id for the compensation; None: any
-    :returns: ``discarded``; ``discarding`` while the compensation runs; None: the dead letter is
-        not open
+    :param compensation: the id for the compensation's call, or None to generate one
+    :returns: ``discarded``, or ``discarding`` while the compensation runs, or None if the dead
+        letter is not open
     :raises ValueError: the reason is missing
     """
     compensation = compensation or uuid7()
@@ -86,7 +88,7 @@ def discard(
 
 
 def _renew(operation: Operation, edited: dict[str, Any] | None) -> None:
-    """Give a replayed Celery call its present limits and route, unless an operator has set them."""
+    """Give a replayed Celery call its task's current limits and route, unless they were edited."""
     kind = registry.find(operation.kind)
     if not (kind and kind.task and kind.task.renewal):
         return
@@ -105,7 +107,7 @@ def _replay_edited(letter: DeadLetter, payload: dict[str, Any], by: Author, reas
     except drf.ValidationError as error:
         raise CannotReplay(f"The payload is no longer valid: {json.dumps(error.detail)}") from error
     derived = derived_columns(kind, input, id=operation.pk, owner=operation.owner_id)
-    if kind.compensates:  # a compensation has the resource of the operation that it undoes
+    if kind.compensates:  # a compensation keeps the resource of the call that it undoes
         derived["resource"] = operation.resource
     return dead_letters.replay_edited(
         letter.pk,
@@ -134,7 +136,10 @@ def _discard_operation(
 
 
 def _key_retention_without_task(letter: DeadLetter) -> timedelta:
-    """Return the default retention, or what is left of a longer one that the task has declared."""
+    """Return how long to keep the idempotency key of a call whose task is unknown here.
+
+    That is the default retention, or the rest of the stored key's lifetime if that is longer.
+    """
     now, default = timezone.now(), timedelta(seconds=conf.SEKALI_KEY_RETENTION)
     keys = IdempotencyRecord.objects.filter(operation=letter.operation_id)
     return max([default, *(end - now for end in keys.values_list("expires_at", flat=True))])

@@ -1,7 +1,7 @@
-"""The user who owns the operations that the system itself submits.
+"""The user who owns the calls that Sekali itself submits.
 
-The owner gives these operations idempotency keys, and hides them from clients: no client can see
-or cancel them. The user is inactive and has no password, so nobody can log in as it.
+Having an owner gives these calls idempotency keys, and no client can see or cancel them. The user
+is inactive and has no password, so nobody can log in as that user.
 """
 
 from django.contrib.auth import get_user_model
@@ -9,7 +9,7 @@ from django.contrib.auth.hashers import make_password
 
 from operations.database import persistently
 
-#: Forms and commands refuse a colon in a user name, so nobody else can take this one.
+#: Django's forms and commands reject a colon in a username, so nobody else can take this name.
 NAME = "sekali:system"
 
 
@@ -22,5 +22,5 @@ def system_user() -> int:
     users = get_user_model()
     name = {users.USERNAME_FIELD: NAME}
     user, _ = persistently(lambda: users._default_manager.get_or_create(**name, defaults=defaults))
-    pk: int = user.pk  # or of any other type that the project gives its users
+    pk: int = user.pk  # despite the annotation, a custom user's primary key may have any type
     return pk
