@@ -13,7 +13,8 @@ _HOMES = {"SubmitView": "operations.api.submit", "idempotent": "operations.idemp
 
 
 def __getattr__(name: str) -> Any:
-    # Older settings name classes in this package, which ``rest_framework.views`` imports early.
+    # Import the exports lazily, to avoid a cycle. Older settings name classes in this package, so
+    # ``rest_framework.views`` imports the package while it is still loading.
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(_HOMES[name]), name)

@@ -1,4 +1,4 @@
-"""The route with which users cancel their own operations."""
+"""The route with which users cancel their own calls."""
 
 from django.urls import path
 

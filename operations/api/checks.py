@@ -31,7 +31,7 @@ _mismatches = lazy.function("operations.celery.endpoint.parameters:mismatches")
 
 class _Url(NamedTuple):
     pattern: str
-    #: The names of its parameters.
+    #: The names of the URL's parameters.
     names: set[str]
     callback: Any
 
@@ -40,7 +40,7 @@ class _Route(NamedTuple):
     """A ``SubmitView`` in the project's URLs."""
 
     pattern: str
-    #: The names of its URL parameters.
+    #: The names of the URL's parameters.
     in_url: set[str]
     cls: "type[api.SubmitView]"
     #: The arguments of ``as_view()``.
@@ -50,7 +50,7 @@ class _Route(NamedTuple):
         return f"{self.cls.__name__} at {self.pattern!r}"
 
     def fixed_view(self) -> "api.SubmitView | None":
-        """Return the view, unless only a request can tell its kind and its serializer."""
+        """Return an instance of the view, or None if ``kind`` or the serializer needs a request."""
         if _prepares_itself(self.cls):
             return None
         view = self.cls(**self.attributes)
@@ -58,7 +58,7 @@ class _Route(NamedTuple):
 
 
 def check_views(**_: Any) -> list[checks.CheckMessage]:
-    """Report the views that can't work, ignore a permission, or would mistake a request."""
+    """Report views that can't work, ignore a permission, or would confuse two requests."""
     if not getattr(settings, "ROOT_URLCONF", None):
         return []
     urls = list(_urls(get_resolver(), "", set()))
@@ -77,7 +77,7 @@ def check_views(**_: Any) -> list[checks.CheckMessage]:
 def _urls(resolver: URLResolver, prefix: str, outer: set[str]) -> Iterator[_Url]:
     for entry in resolver.url_patterns:
         if not isinstance(entry, URLResolver | URLPattern):
-            continue  # Django's own check reports it
+            continue  # Django's own check reports an invalid entry
         route = f"{prefix}{entry.pattern}"
         names = outer.union(entry.pattern.regex.groupindex)
         if isinstance(entry, URLResolver):
@@ -94,7 +94,10 @@ def _routes(urls: Iterable[_Url]) -> Iterator[_Route]:
 
 
 def _prepares_itself(cls: type) -> bool:
-    """Whether the view's own code runs first. It may set the kind, or need a migrated database."""
+    """Return whether the view overrides a method that runs before ``post()``.
+
+    Such a method may set ``kind`` or need a migrated database, so the view can't be checked.
+    """
     return any(
         inspect.unwrap(getattr(cls, method)) is not inspect.unwrap(getattr(api.SubmitView, method))
         for method in ("__init__", "setup", "dispatch", "initial")
@@ -102,7 +105,7 @@ def _prepares_itself(cls: type) -> bool:
 
 
 def _has_fixed_kind(view: "api.SubmitView") -> bool:
-    """Whether kind and serializer are known without a request."""
+    """Return whether the view's ``kind`` and serializer are known without a request."""
     cls = type(view)
     declared: list[object] = [cls.kind, cls.serializer_class]
     if _overrides(view, "get_kind") or any(isinstance(each, _COMPUTED) for each in declared):
@@ -111,7 +114,7 @@ def _has_fixed_kind(view: "api.SubmitView") -> bool:
 
 
 def _overrides(view: "api.SubmitView", method: str) -> bool:
-    own = vars(view).get(method, getattr(type(view), method))  # ``as_view()`` can set it too
+    own = vars(view).get(method, getattr(type(view), method))  # ``as_view()`` can override too
     return own is not getattr(api.SubmitView, method)
 
 
@@ -129,7 +132,7 @@ def _check(view: "api.SubmitView", in_url: set[str]) -> Iterator[checks.CheckMes
     if endpoint is None:
         is_ignored = view.serializer_class not in (None, view.get_kind().serializer)
         if is_ignored and not _overrides(view, "get_serializer"):
-            # The view works, so it must pass ``check --fail-level WARNING``.
+            # This is only an Info, because a working view must pass ``check --fail-level WARNING``.
             yield checks.Info(
                 "serializer_class has no effect for an operation.",
                 hint="Declare it with @operation(serializer=...).",
@@ -140,12 +143,13 @@ def _check(view: "api.SubmitView", in_url: set[str]) -> Iterator[checks.CheckMes
         supplied = in_url | endpoint.supplied
         yield from map(_error, _mismatches(endpoint.task, endpoint.serializer, supplied))
     if why := endpoint.why_not_stored():
-        # An error would stop all tests of a project that runs them in eager mode or on SQLite.
+        # This is only a warning. An error would stop all tests of a project that runs them in eager
+        # mode or on SQLite.
         yield checks.Warning(why, id="operations.W040")
 
 
 def _check_permissions(route: _Route) -> Iterator[checks.CheckMessage]:
-    """Warn of permissions for rows, unless the view has a ``check()`` in which to ask them."""
+    """Warn of object-level permissions, unless the view has a ``check()`` that can apply them."""
     classes = route.attributes.get("permission_classes", route.cls.permission_classes)
     has_check = route.attributes.get("check", route.cls.check) is not api.SubmitView.check
     if has_check or not isinstance(classes, list | tuple | set):
@@ -186,7 +190,7 @@ def _check_former_kinds(route: _Route) -> Iterator[checks.CheckMessage]:
 
 
 def _guards_of_rows(permissions: Iterable[Any]) -> Iterator[str]:
-    """Yield the names of those with their own ``has_object_permission()``, also in ``A | B``."""
+    """Yield the name of each permission with a ``has_object_permission()``, even in ``A | B``."""
     from rest_framework.permissions import BasePermission  # noqa: PLC0415
 
     default = BasePermission.has_object_permission
@@ -198,7 +202,11 @@ def _guards_of_rows(permissions: Iterable[Any]) -> Iterator[str]:
 
 
 def _check_shared_keys(routes: list[_Route]) -> Iterator[checks.CheckMessage]:
-    """Warn of endpoints of one task that differ by values which a repeat is not compared by."""
+    """Warn of views that submit the same task with different constant ``HiddenField`` values.
+
+    Such views share idempotency keys, and hidden fields aren't compared. A request to the second
+    view could therefore count as a duplicate of a request to the first.
+    """
     tasks: dict[str, dict[str, Any]] = defaultdict(dict)
     for route in routes:
         view = route.fixed_view()

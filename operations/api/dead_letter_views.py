@@ -1,4 +1,4 @@
-"""For staff: dead letters, one by one and by cause."""
+"""The staff endpoints that show dead letters, individually or grouped by cause."""
 
 from typing import Any
 from urllib.parse import urlencode
@@ -27,7 +27,7 @@ from operations.selection import letter_filter
 from operations.selection.filter_fields import InvalidFilter, single_values
 from operations.selection.letter_filter import FilterForm, LetterFilter
 
-#: Rows of one page.
+#: The number of rows on one page of a list.
 PAGE_SIZE = 100
 
 
@@ -153,19 +153,20 @@ def filter_of(request: Request, *, besides: set[str]) -> LetterFilter:
 
 
 def valid_filter(values: dict[str, str]) -> LetterFilter:
-    """
+    """Parse and validate a filter of dead letters.
+
     :raises ValidationError: a value is empty or not valid, or there is no such filter
     """
     try:
         letters = letter_filter.parse(values)
-        letters.letters()  # it refuses to compare the arguments of too many
+        letters.letters()  # raises if the filter would compare the arguments of too many calls
     except InvalidFilter as error:
         raise ValidationError(dict(error.errors)) from error
     return letters
 
 
 def _whole(text: str) -> int:
-    # The length first: Python refuses to read a number of thousands of digits.
+    # Check the length before ``int()``, which raises for a number with thousands of digits.
     is_number = text.isascii() and text.isdecimal() and len(text) < 20
     if not is_number or int(text) > letter_filter.LARGEST_ID:
         raise ValidationError({"before": [ErrorDetail("Use the URL in 'next'.")]})

@@ -18,7 +18,7 @@ from sekali.database import sql_cursor
 
 log = logs.get_logger(__name__)
 
-#: Seconds for the checks, which run side by side.
+#: How many seconds a request waits for the checks, which run concurrently.
 TIMEOUT = 2.0
 
 Check = Callable[[], str]
@@ -28,7 +28,7 @@ _running: dict[str, Future[str]] = {}
 
 
 def count_missing_migrations() -> int:
-    """How many migrations of this code the database does not have."""
+    """Return the number of migrations that the database hasn't applied yet."""
     loader = MigrationLoader(connection, ignore_no_migrations=True)
     return len(loader.graph.nodes.keys() - loader.applied_migrations.keys())
 
@@ -46,7 +46,7 @@ def _migrations() -> str:
 def _broker() -> str:
     if needs_own_broker():
         get_broker().ping()
-    else:  # by name, so that a project without tasks does not load Celery
+    else:  # imported by name, so that a project without tasks does not load Celery
         import_string("operations.celery.calls.connections.ping_all")()
     return "ok"
 
@@ -85,7 +85,7 @@ def _respond(request: HttpRequest, **checks: Check) -> HttpResponse:
 @login_not_required
 @transaction.non_atomic_requests
 def healthz(request: HttpRequest, **_: object) -> HttpResponse:
-    """200 while this process responds. It asks no server."""
+    """Respond with 200 while this process is alive, without contacting any server."""
     return _respond(request)
 
 
@@ -93,5 +93,5 @@ def healthz(request: HttpRequest, **_: object) -> HttpResponse:
 @login_not_required
 @transaction.non_atomic_requests
 def readyz(request: HttpRequest, **_: object) -> HttpResponse:
-    """200 if the database and the broker respond and all migrations are applied, else 503."""
+    """Respond with 200 if the database and the broker work and no migration is missing, or 503."""
     return _respond(request, database=_database, migrations=_migrations, broker=_broker)

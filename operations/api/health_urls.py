@@ -1,4 +1,4 @@
-"""The routes of the probes, which need no login."""
+"""The routes of the liveness and readiness probes, which need no login."""
 
 from django.urls import path
 

@@ -1,4 +1,4 @@
-"""For staff: show the kinds of operation, and pause, limit or switch them off."""
+"""The staff endpoints that list tasks and operations, and pause, limit or switch them off."""
 
 from dataclasses import asdict
 from typing import Any
@@ -23,11 +23,12 @@ from operations.kinds.fields import BooleanField, IntegerField, NumberField, Tex
 
 
 class MayControl(BasePermission):
-    """Staff with the permission to view kind controls, or for a change, to change them."""
+    """Requires a staff user who may view ``KindControl``, or change it if the request writes."""
 
     def has_permission(self, request: Request, view: Any) -> bool:
-        """
-        :raises PermissionDenied: they may not change the kind. The attempt is in the audit log
+        """Return whether the user may make this request.
+
+        :raises PermissionDenied: a staff user may not change controls. The audit log records this
         """
         user = request.user
         if not getattr(user, "is_staff", False):
@@ -159,8 +160,9 @@ class KindDetail(StaffView):
 
 
 def _find(name: str) -> KindStatus:
-    """
-    :raises ApiProblem: 404
+    """Return the status of the task or operation with this name.
+
+    :raises ApiProblem: 404, if there is none
     """
     name = kind_names.resolved(name)
     for kind in kind_status.list_kinds():

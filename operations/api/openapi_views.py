@@ -55,7 +55,7 @@ class SwaggerView(_ErrorsInJSON, SpectacularSwaggerView):
 
 @csrf_exempt
 def redirect_to_page(request: HttpRequest) -> HttpResponse:
-    """Lead people who open the bare address to the page."""
+    """Redirect a GET or HEAD request to the API's documentation page."""
     if request.method in ("GET", "HEAD"):
         return HttpResponseRedirect(PAGE)
     detail = f"Only GET works here. The documentation at {PAGE} lists all endpoints."

@@ -1,4 +1,4 @@
-"""The list of an owner's operations, filtered by an index."""
+"""The query that lists an owner's calls, and uses an index to filter them."""
 
 from django.db.models import BooleanField, QuerySet
 from django.db.models.expressions import RawSQL
@@ -9,9 +9,10 @@ from operations.states.reading import IS_IN_SCOPE
 
 _IS_IN_SCOPE = IS_IN_SCOPE.replace("%(scope)s", "%s")  # ``RawSQL`` takes no named parameters
 
-#: The numbers on a page of a filtered list. The index ``operations_list`` has the operations of
-#: one kind and one state in order. So a page of each combination is read, and nothing else; the
-#: kinds of an owner are found by a search for each next one.
+#: Selects the ``seq`` numbers that can be on one page of a filtered list. The index
+#: ``operations_list`` is ordered only within one ``kind`` and one state, so the query reads one
+#: page for each combination. The recursive part finds the owner's kinds, with one index lookup
+#: each.
 _NUMBERS = """
 operations_operation.seq = ANY(ARRAY(
     WITH RECURSIVE known(kind) AS (
@@ -44,14 +45,14 @@ def listed(
     limit: int,
     scope: str | None = None,
 ) -> QuerySet[Operation]:
-    """The operations of an owner, or at least those of one page of the filtered list.
+    """Return an owner's calls. With a filter, only the requested page is sure to be complete.
 
-    :param kind: only this kind; None: all
-    :param state: only this state; None: all
-    :param beyond: the ``seq`` at which the page begins; None: the newest
-    :param reverse: the page has later operations than ``beyond``, not earlier ones
-    :param limit: operations on the page
-    :param scope: only this scope and those below it; None: all
+    :param kind: only this task or operation, or all if None
+    :param state: only this state, or all if None
+    :param beyond: the ``seq`` after which the page begins, or None to begin with the newest call
+    :param reverse: the page has later calls than ``beyond``, not earlier ones
+    :param limit: the number of calls on the page
+    :param scope: only this scope and those below it, or all if None
     """
     found = Operation.objects.filter(owner_id=owner)
     if kind is None and state is None:

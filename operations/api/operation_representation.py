@@ -1,4 +1,4 @@
-"""An operation as clients see it."""
+"""The JSON and the headers with which the REST API describes a call."""
 
 import math
 from typing import Any, ClassVar
@@ -102,12 +102,15 @@ class OperationPage(serializers.Serializer[Any]):
 
 
 def represent(row: dict[str, Any]) -> dict[str, Any]:
-    """Return the members for the client from a row that ``operations.states`` returned."""
+    """Return the JSON fields of a call, from a row that ``operations.states`` returned."""
     return represent_all([row])[0]
 
 
 def represent_all(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """:func:`represent` for a list. The id of a task is read here, since few clients have any."""
+    """Return :func:`represent` for each row.
+
+    Celery task ids are looked up here instead of with each row, since few clients need them.
+    """
     shown = [{name: row[name] for name in OperationRepresentation.NAMES} for row in rows]
     task_ids = _task_ids([row for row in rows if celery_kinds.is_task(row["kind"])])
     for one in shown:
@@ -124,7 +127,7 @@ def _without_error(progress: dict[str, Any]) -> dict[str, Any]:
 
 
 def _task_ids(calls: list[dict[str, Any]]) -> dict[Any, str]:
-    """Return the task id of each call. It is read unless the rows include it."""
+    """Return each call's Celery task id. Query the database only if a row lacks its id."""
     known = {row["id"]: row.get("task_id") for row in calls}
     if not all(known.values()):
         stored = Operation.objects.filter(pk__in=known).values_list("pk", "payload__celery__id")
@@ -133,12 +136,12 @@ def _task_ids(calls: list[dict[str, Any]]) -> dict[Any, str]:
 
 
 def location(row: dict[str, Any], request: Request) -> str:
-    """Return the URL of an operation's status; empty if the project has no such URL."""
+    """Return the URL of a call's status, or ``""`` if the project has no such URL."""
     return f"{url}/{row['id']}" if (url := operations_url(request)) else ""
 
 
 def accepted_response(request: Request, row: dict[str, Any], *, replayed: bool) -> Response:
-    """Respond to a submission, after waiting if the client prefers that."""
+    """Respond to a submission. With ``Prefer: wait``, first wait for the call to end."""
     row, headers = wait_if_preferred(request, row)
     headers |= {"ETag": etag(row["version"], row["state"]), **retry_after(row)}
     if url := location(row, request):
@@ -149,10 +152,10 @@ def accepted_response(request: Request, row: dict[str, Any], *, replayed: bool) 
 
 
 def retry_after(row: dict[str, Any]) -> dict[str, str]:
-    """Return the header ``Retry-After`` for an open operation, and none for an ended one."""
+    """Return the ``Retry-After`` header for a call, or ``{}`` if the call has ended."""
     if row["state"] not in OPEN:
         return {}
     if row["waiting"] and row["waiting"]["type"] != "sleep":
-        return {"Retry-After": "2"}  # it may continue long before its time-out
+        return {"Retry-After": "2"}  # the call may continue long before its wait times out
     wait = min(max(math.ceil(row["wait"]), MIN_RETRY_AFTER), MAX_RETRY_AFTER)
     return {"Retry-After": str(wait)}

@@ -1,4 +1,4 @@
-"""The status of an operation, the list of operations, and cancelling one."""
+"""The endpoints with which users list, read and cancel their own calls."""
 
 import re
 import uuid
@@ -38,8 +38,8 @@ from sekali import celery_kinds, discovery, task_ids
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
-#: How often a cancel is tried. The operation may change between the cancel that fails and the
-#: query that finds out why.
+#: The most tries to cancel a call. Trying again is needed if the call changes between a failed try
+#: and the query that finds out why it failed.
 _CANCEL_TRIES = 3
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII | re.IGNORECASE)
 
@@ -73,7 +73,7 @@ class OperationList(ApiView):
             state=filters.get("state"),
             beyond=int(cursor.position) if cursor and cursor.position else None,
             reverse=bool(cursor and cursor.reverse),
-            # One more tells whether there is a next page.
+            # One extra row shows whether there is a next page.
             limit=pages.get_page_size(request) + 1,
             scope=_visible_scope(),
         )
@@ -180,9 +180,9 @@ def _visible_scope() -> str | None:
 
 
 def _find(request: Request, id: str) -> dict[str, Any]:
-    """Return an operation of the user.
+    """Return the row of one of the user's calls.
 
-    :raises ApiProblem: 404
+    :raises ApiProblem: 404, if the user has no such call
     """
     known, scope = _read_id(request, id), _visible_scope()
     row = confirming_absence(lambda: reading.find(known, owner=owner_of(request), scope=scope))
@@ -223,9 +223,9 @@ def _answer(row: dict[str, Any]) -> Response:
 
 
 def _read_id(request: Request, id: str) -> uuid.UUID:
-    """The id in the address. The log line of the request gets it, too.
+    """Parse the call's id from the URL, and add it to the request's log line.
 
-    :raises ApiProblem: 404
+    :raises ApiProblem: 404, if the id is not a UUID
     """
     if not _UUID.fullmatch(id):
         raise _not_found(id)
@@ -239,6 +239,6 @@ def _not_found(id: str) -> ApiProblem:
 
 
 def _declare_task(kind: str) -> None:
-    """A web process may not have imported the task yet."""
+    """Import the project's tasks if ``kind`` names one, since a web process may not have yet."""
     if celery_kinds.is_task(kind):
         discovery.finish_for_operators()

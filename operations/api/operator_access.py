@@ -20,24 +20,26 @@ class StaffView(ApiView):
             return super().dispatch(request, *args, **kwargs)
 
     def initial(self, request: Any, *args: Any, **kwargs: Any) -> None:
-        super().initial(request, *args, **kwargs)  # it authenticates the user
+        super().initial(request, *args, **kwargs)  # authenticates the user
         is_hidden = hidden_text.applies_to(request.user, in_rest=True)
         self._until_response.enter_context(hidden_text.hiding(is_hidden))
 
 
 class MaySeeLetters(BasePermission):
-    """Staff with the permission to view dead letters. Decisions need more, see ``access``."""
+    """Requires a staff user who may view dead letters. ``access`` has the rules for changes."""
 
     def has_permission(self, request: Request, _view: object) -> bool:
         return is_staff_with(request, access.VIEW)
 
 
 class MaySeeRuns(BasePermission):
-    """Staff with the permission to view replay runs."""
+    """Requires a staff user who may view bulk actions, such as replays."""
 
     def has_permission(self, request: Request, view: Any) -> bool:
-        """
-        :raises PermissionDenied: they want to decide without it. The attempt is in the audit log
+        """Return whether the user may make this request.
+
+        :raises PermissionDenied: a staff user without the permission tries to start or change a
+            bulk action. The audit log records this
         """
         if request.method in SAFE_METHODS or not getattr(request.user, "is_staff", False):
             return is_staff_with(request, access.VIEW_RUNS)
@@ -47,6 +49,6 @@ class MaySeeRuns(BasePermission):
 
 
 def is_staff_with(request: Request, permission: str) -> bool:
-    """Whether the user is a member of staff and has the permission. There may be no user."""
+    """Return whether the request has a user who is staff and has the permission."""
     user = request.user
     return getattr(user, "is_staff", False) and user.has_perm(permission)

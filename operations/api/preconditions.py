@@ -1,6 +1,6 @@
-"""Preconditions: the version that a client relies on, by ``If-Match`` or in the body.
+"""Preconditions: the version that a client expects, sent in ``If-Match`` or in the body.
 
-A client that shows an outdated page sends an outdated version, and is refused with 412.
+A client that shows outdated data sends an outdated version, and gets status 412.
 """
 
 import re
@@ -30,26 +30,26 @@ class ExpectedVersion(serializers.Serializer[Any]):
 
     @classmethod
     def taken_from(cls, body: dict[str, Any]) -> Self:
-        """Remove the member from a body and return its serializer, which is not validated yet."""
+        """Pop ``expected_version`` from the body, and return an unvalidated serializer for it."""
         name = "expected_version"
         return cls(data={name: body.pop(name)} if name in body else {})
 
 
 @dataclass(frozen=True)
 class Precondition:
-    """
-    :param versions: the request is valid for these versions only; None: for any existing one,
-        as ``If-Match: *`` says
+    """The versions of a resource for which a request is valid.
+
+    :param versions: None accepts any version of an existing resource, as ``If-Match: *`` does
     """
 
     versions: frozenset[int] | None
 
     def require(self, version: int | None, *, state: str = "") -> None:
-        """Compare with the current version.
+        """Raise unless the resource's current version meets the precondition.
 
-        :param version: None: the resource does not exist
-        :param state: an operation's state, for its ETag
-        :raises ApiProblem: 412, the version is another one
+        :param version: None if the resource does not exist
+        :param state: a call's state, for its ETag
+        :raises ApiProblem: 412, if the version doesn't match
         """
         if version is not None and (self.versions is None or version in self.versions):
             return
@@ -61,20 +61,20 @@ class Precondition:
         )
 
     def and_version(self, version: int) -> "Precondition":
-        """Return the precondition that holds if this one holds and the version is the given one."""
+        """Return a copy of this precondition that also requires the given version."""
         both = {version} if self.versions is None else self.versions & {version}
         return Precondition(frozenset(both))
 
     def stored(self) -> dict[str, Any] | None:
-        """Return what is stored with an operation: ``{"versions": [3]}``, or None for any."""
+        """Return the JSON to store with a call: ``{"versions": [3]}``, or None for any version."""
         return None if self.versions is None else {"versions": sorted(self.versions)}
 
 
 def precondition_of(request: Request, member: ExpectedVersion | None) -> Precondition | None:
-    """Return the precondition in ``If-Match``, in the body, or in both; None: there is none.
+    """Return the precondition from ``If-Match``, the body or both, or None if there is none.
 
-    :param member: validated; None: the endpoint has no versions
-    :raises ApiProblem: 400, ``If-Match`` is malformed
+    :param member: the validated ``expected_version``, or None if the endpoint has no versions
+    :raises ApiProblem: 400, if ``If-Match`` is malformed
     """
     precondition = _if_match(request)
     version = member.validated_data.get("expected_version") if member else None
@@ -84,12 +84,12 @@ def precondition_of(request: Request, member: ExpectedVersion | None) -> Precond
 
 
 def _if_match(request: Request) -> Precondition | None:
-    """Read ``If-Match``. Foreign tags match no version.
+    """Parse ``If-Match``. An ETag that doesn't have Sekali's format matches no version.
 
-    A weak tag matches its version, although RFC 9110 demands otherwise: a proxy has made it weak,
-    and its client has no other.
+    A weak ETag matches its version, although RFC 9110 demands otherwise. Such a tag was made weak
+    by a proxy, and the client has no strong one to send.
 
-    :raises ApiProblem: 400, the header is malformed
+    :raises ApiProblem: 400, if the header is malformed
     """
     header = request.META.get("HTTP_IF_MATCH")
     if header is None:

@@ -1,4 +1,4 @@
-"""For staff: start replay runs, look at them and control them."""
+"""The staff endpoints for bulk actions (``ReplayRun``) that replay or discard dead letters."""
 
 from typing import Any
 from urllib.parse import urlencode
@@ -178,7 +178,8 @@ class RunList(StaffView):
         try:
             payload = _payload(letters, values)
         except (CannotReplay, ValidationError) as error:
-            # The first request with this key may have changed what refuses this one.
+            # A duplicate request gets its existing bulk action instead of the error, which the
+            # first request may have caused, for example by replaying the dead letter.
             if known := runs.find_by_key(author, key):
                 return _answer(request, known, is_new=False)
             if isinstance(error, CannotReplay):
@@ -280,8 +281,9 @@ class RunDetail(StaffView):
 
 
 def _key(request: Request) -> str:
-    """
-    :raises ApiProblem: the key is missing or not valid
+    """Return the request's idempotency key.
+
+    :raises ApiProblem: 400, if the key is missing or not valid
     """
     try:
         return idempotency_key.parse(request.META.get("HTTP_IDEMPOTENCY_KEY"))
@@ -295,15 +297,16 @@ def _answer(request: Request, run: ReplayRun, *, is_new: bool) -> Response:
 
 
 def _invalid(error: Exception) -> ValidationError:
-    """Answer 400 with the text of an error."""
+    """Return a ``ValidationError``, which gives status 400, with the text of ``error``."""
     return ValidationError({"non_field_errors": [ErrorDetail(str(error))]})
 
 
 def _payload(letters: LetterFilter, values: dict[str, Any]) -> Payload | None:
-    """The new payload of the one dead letter that the run is about; None: it stays.
+    """Return the new payload for the one selected dead letter, or None to keep its payload.
 
-    :raises ValidationError: it is not valid, or the run is about several
-    :raises CannotReplay: the payload of this operation cannot be changed
+    :raises ValidationError: the new payload is not valid
+    :raises CannotReplay: the filter doesn't name one open dead letter, or the call's payload can't
+        be changed
     """
     data, reference = values.get("payload"), values.get("done_by_hand")
     if data is None and reference is None:
@@ -320,13 +323,14 @@ def _payload(letters: LetterFilter, values: dict[str, Any]) -> Payload | None:
 
 
 def _runs() -> QuerySet[ReplayRun]:
-    """The runs over dead letters. Clients know no other actions than theirs."""
+    """Return only replays and discards, since API clients know no other bulk actions."""
     return ReplayRun.objects.filter(action__in=RunAction.values)
 
 
 def _find(id: int) -> ReplayRun:
-    """
-    :raises ApiProblem: 404
+    """Return the bulk action with this id.
+
+    :raises ApiProblem: 404, if there is none
     """
     run = _runs().filter(pk=id).first()
     if run is None:

@@ -1,7 +1,6 @@
-"""Strict validation of requests: an unknown member or query parameter is an error.
+"""Strict validation of requests: an unknown JSON field or query parameter is an error.
 
-If a misspelt member were ignored, the operation would run with a default that the client did
-not mean.
+If a misspelt field were ignored, the call would run with a default that the client did not mean.
 """
 
 from collections.abc import Mapping
@@ -17,21 +16,19 @@ UNKNOWN_PARAMETER = ErrorDetail("There is no such query parameter. Remove it.", 
 
 
 def refuse_query(request: Request) -> None:
-    """
-    :raises ValidationError: the request has query parameters
-    """
+    """Raise ``ValidationError`` if the request has any query parameters."""
     if request.query_params:
         raise ValidationError({name: [UNKNOWN_PARAMETER] for name in request.query_params})
 
 
 def body_of(request: Request) -> dict[str, Any]:
-    """Return the members of the body; an empty body has none.
+    """Return the JSON body as a dict, which is empty for an empty body.
 
     :raises ParseError: the body cannot be read
     :raises UnsupportedMediaType: the body is not JSON
     """
     data = request.data
-    # The parser returns an object. For an empty body the framework may return an empty form.
+    # The parser returns a dict. For an empty body, DRF may return empty form data instead.
     return dict(data) if isinstance(data, dict) else {}
 
 
@@ -63,7 +60,7 @@ def _unknown_members(
 
 
 def _unknown_inside(field: Any, value: Any) -> dict[Any, Any]:
-    """The same for a field that is itself a serializer, or a list of them."""
+    """Return the errors for unknown fields inside a nested serializer, or a list of them."""
     if isinstance(field, serializers.Serializer) and isinstance(value, dict):
         return _unknown_members(field, value)
     child = getattr(field, "child", None)

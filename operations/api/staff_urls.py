@@ -1,4 +1,4 @@
-"""The routes for staff: dead letters, kinds and replay runs."""
+"""The routes for staff: dead letters, controls of tasks and operations, and bulk actions."""
 
 from django.urls import path
 

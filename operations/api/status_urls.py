@@ -1,4 +1,4 @@
-"""The routes with which users list their own operations and read their status."""
+"""The routes with which users list their own calls and read their status."""
 
 from django.urls import path
 

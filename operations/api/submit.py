@@ -39,16 +39,16 @@ _task_endpoint = lazy.function("operations.celery.endpoint.submitting:TaskEndpoi
 
 
 class SubmitView(ApiView):
-    """Accepts operations of one kind, or calls of one durable Celery task::
+    """Accepts calls of one operation, or of one durable Celery task::
 
         class RefundView(SubmitView):
             kind = "shop.refund"
 
-    URL parameters are part of the input. A repeated request always gets its operation, also when
-    validation, a throttle, :meth:`check` or the precondition would refuse it by now.
+    URL parameters are part of the input. A duplicate request always gets its call, even when
+    validation, a throttle, :meth:`check` or the precondition would reject it by now.
     """
 
-    #: The name of the kind, the decorated function, or the Celery task.
+    #: The operation's name, the decorated function, or the Celery task.
     kind: str | Enqueuer[..., Any] | Any = ""
     #: For a Celery task: validates the input instead of the task's annotations. The validated
     #: fields become keyword arguments, and a row becomes its primary key.
@@ -64,21 +64,22 @@ class SubmitView(ApiView):
 
     schema = SubmitSchema()
 
-    #: Knows the hidden values of this request.
+    #: Keeps this request's secret and personal values out of the logs.
     _hidden = Filter.of(None)
-    #: The throttles have not seen this request yet, because it may be a repeat.
+    #: True while throttling is postponed because the request may be a duplicate.
     _awaits_throttles = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        # The default above must not hide the serializer of a mixin that is listed after this class.
+        # Use the ``serializer_class`` of a mixin that is listed after ``SubmitView``. The default
+        # of None above would otherwise shadow it.
         first = next(base for base in cls.__mro__ if "serializer_class" in vars(base))
         hidden = getattr(super(), "serializer_class", None)
         if first is SubmitView and hidden is not None:
             cls.serializer_class = hidden
 
     def get_kind(self) -> Kind:
-        """Return the kind that :attr:`kind` stands for."""
+        """Return the task or operation that :attr:`kind` names."""
         given = self.kind
         if isinstance(given, str):
             if celery_kinds.is_task(given) and registry.find(given) is None:
@@ -108,16 +109,17 @@ class SubmitView(ApiView):
         return (self.task_endpoint() or self.get_kind()).serializer
 
     def get_scope(self, request: Request) -> str:  # noqa: ARG002
-        """Return the tenant or partner whose keys are separate from all others.
+        """Return the tenant or partner whose idempotency keys are separate from others.
 
-        It is called first, so a webhook can verify its signature here. If it is empty, the scope
-        comes from ``SEKALI_MIDDLEWARE``. A ``KeyError``, as for a missing header, gives 400. That
-        of ``os.environ``, and your own subclass of ``LookupError``, are raised like other errors.
+        This method runs first, so a webhook can verify its signature here. An empty scope falls
+        back to ``SEKALI_MIDDLEWARE``. A ``KeyError``, as for a missing header, gives 400. A
+        ``KeyError`` from ``os.environ``, and your own subclass of ``LookupError``, are raised like
+        other errors.
         """
         return ""
 
     def get_owner(self, request: Request) -> Any:
-        """Return the user who may see the operation, or its primary key, or None."""
+        """Return the user who may see the call, that user's primary key, or None."""
         return getattr(request.user, "pk", None)
 
     def get_idempotency_key(self, request: Request) -> str | int | None:
@@ -128,7 +130,7 @@ class SubmitView(ApiView):
         return idempotency_key.parse(header)
 
     def get_data(self, request: Request) -> dict[str, Any]:
-        """Return the input to validate: by default the body. Query parameters are refused."""
+        """Return the input to validate: by default the body. Query parameters are rejected."""
         refuse_query(request)
         return body_of(request)
 
@@ -149,21 +151,22 @@ class SubmitView(ApiView):
         """
 
     def current_version(self, request: Request, data: dict[str, Any]) -> int | None:
-        """Return the current version of what the request changes; None: it does not exist.
+        """Return the current version of the object to change, or None if it's missing.
 
         Called only for requests with ``If-Match`` or ``expected_version``.
         """
         raise NotImplementedError
 
     def handle_exception(self, exc: Exception) -> Response:
-        """Answer an error, and log it without hidden values."""
+        """Turn an exception into a response, without logging secret or personal values."""
         with self._hidden.applied():
             return super().handle_exception(exc)
 
     def check_throttles(self, request: Request) -> None:
-        """Put off the view's own throttles until :meth:`post` knows that this is no repeat.
+        """Postpone the view's throttles until :meth:`post` knows the request is no duplicate.
 
-        A subclass's own ``post()`` may rely on their protection, so they still run before that.
+        If a subclass overrides ``post()``, the throttles run now, since that method may rely on
+        them.
         """
         self._awaits_throttles = (
             request.method == "POST"
@@ -183,7 +186,7 @@ class SubmitView(ApiView):
         try:
             submission, accepted = self._accept(request)
         except Exception:
-            self._throttle(request)  # a refused request counts too, as in any DRF view
+            self._throttle(request)  # a rejected request counts too, as in any DRF view
             raise
         row = accepted.operation
         add_log_fields(
@@ -232,7 +235,10 @@ class SubmitView(ApiView):
     def _read(
         self, request: Request, submission: Submission, wait: float | None
     ) -> Accepted | None:
-        """Fill in the submission, or raise why a new operation is refused."""
+        """Validate the request and fill in ``submission``, or raise an error to reject it.
+
+        :returns: the earlier call if the request has proved to be a duplicate, or else None
+        """
         submission.key = self._key(request)
         if "HTTP_IF_MATCH" in request.META and not self.has_version:
             raise ApiProblem(
@@ -253,7 +259,8 @@ class SubmitView(ApiView):
         validate(*([version] if version else []), serializer)
         input = submission.take_validated(serializer)
         precondition = precondition_of(request, version)
-        # The operation itself has usually changed the version that its request relies on.
+        # Look for a duplicate before checking the precondition, because the earlier call has
+        # usually changed the version that the request expects.
         if precondition is not None and (earlier := submission.earlier()):
             return earlier
         if wait is not None:

@@ -36,7 +36,7 @@ class _SubmitsOneKind(Protocol):
 
 
 class SubmitSchema(AutoSchema):
-    """Describes the view by its kind: the serializer is the request, the answers are the same."""
+    """Describes a ``SubmitView``. Its serializer gives the request, and the responses are fixed."""
 
     @property
     def _submits(self) -> _SubmitsOneKind:
@@ -56,7 +56,8 @@ class SubmitSchema(AutoSchema):
             item = ParameterSchema(ParameterField(kind.signature.item))  # type: ignore[no-untyped-call]
             return {"application/json": item.map_serializer_field(self, "request")}
         serializer = self._submits.serializer_of_kind()
-        # DRF writes {id} for the parameter pk, which the pattern still names.
+        # Leave URL parameters out of the body. Find them in the URL pattern, because DRF's path has
+        # {id} for a parameter named pk.
         in_url: set[Any] = {
             name
             for name in shape_of(serializer).fields
@@ -96,14 +97,14 @@ class ParameterSchema(OpenApiSerializerFieldExtension):
             return {"oneOf": [{"type": "integer"}, {"type": "string"}]}
         schema = annotation.adapter.json_schema(ref_template="#/components/schemas/{model}Value")
         for name, part in schema.get("$defs", {}).items():
-            named = f"{name}Value"  # a serializer may have the bare name
+            named = f"{name}Value"  # the suffix avoids a clash with a serializer's name
             component = ResolvedComponent(named, ResolvedComponent.SCHEMA, _dialect(part), named)
             auto_schema.registry.register_on_missing(component)
         return _dialect(schema["prefixItems"][0])
 
 
 def _dialect(schema: Any) -> Any:
-    """Pydantic writes OpenAPI 3.1, and drf-spectacular by default 3.0."""
+    """Convert Pydantic's OpenAPI 3.1 schema to 3.0, if drf-spectacular uses that, its default."""
     if not isinstance(schema, dict) or not spectacular_settings.OAS_VERSION.startswith("3.0"):
         return schema
     made: dict[str, Any] = {}

@@ -1,7 +1,8 @@
-"""``Prefer: wait=N`` (RFC 7240): hold the response back until the operation has ended.
+"""``Prefer: wait=N`` (RFC 7240): hold the response back until the call has ended.
 
-A waiter occupies a thread, so only a few may wait in each process. Each polls its row by primary
-key, outside any transaction. ``NOTIFY`` would serialize the workers' commits.
+A waiting request occupies a thread, so only a few may wait in each process. Each polls its call's
+row by primary key, outside any transaction. ``NOTIFY`` isn't used, because it would serialize the
+workers' commits.
 """
 
 import re
@@ -17,21 +18,22 @@ from operations.database import DatabaseUnavailable, persistently
 from operations.states import reading, replacements
 from sekali.conf import conf
 
-#: Seconds between two reads. The pause grows with the time waited, from the first to the second.
+#: The bounds of the polling interval, in seconds. The interval grows with the time waited.
 _SHORTEST_PAUSE, _LONGEST_PAUSE = 0.005, 0.2
-#: Waiters on a server that starts a thread for each request. Each holds a database connection.
+#: How many requests may wait at once on a server that starts a thread for each request. There is a
+#: limit because each holds a database connection.
 _WITHOUT_THREAD_POOL = 16
 _PREFERENCE = re.compile(r'(?:"(?:[^"\\]|\\.)*+"?|[^,"])+')
 _SECONDS = re.compile(r'\s*("?)([0-9]{1,100})\1\s*')
 
-#: A server that is shutting down sets this, and all waiters respond at once.
+#: A server sets this event when it shuts down, and all waiting requests then respond at once.
 stopping = threading.Event()
 _waiters: set[int] = set()
 _lock = threading.Lock()
 
 
 def preferred_wait(header: str) -> int:
-    """The seconds that a ``Prefer`` header asks for, or 0. Only its first ``wait`` counts."""
+    """Return the seconds of the first ``wait`` in a ``Prefer`` header, or 0."""
     for preference in _PREFERENCE.findall(header):
         name, _, value = preference.partition(";")[0].partition("=")
         if name.strip().lower() == "wait":
@@ -42,14 +44,15 @@ def preferred_wait(header: str) -> int:
 def wait_if_preferred(
     request: Request, row: dict[str, Any]
 ) -> tuple[dict[str, Any], dict[str, str]]:
-    """Return the operation's latest row, and ``Preference-Applied`` if the wait was granted.
+    """Wait for the call to end if the client asks, and return its latest row and headers.
 
-    A task that has replaced itself has the state of its replacement.
+    The headers have ``Preference-Applied`` if the wait was granted. A task that has replaced itself
+    has the state of its replacement.
     """
     row = replacements.followed(row)
     seconds = min(preferred_wait(request.META.get("HTTP_PREFER", "")), conf.SEKALI_MAX_WAIT)
     owner = getattr(request.user, "pk", None)
-    # Inside the project's transaction, no worker could see the operation.
+    # Don't wait inside the project's transaction, where no worker could see the new call.
     if not seconds or owner is None or connection.in_atomic_block:
         return row, {}
     with _lock:
@@ -65,7 +68,7 @@ def wait_if_preferred(
             if latest is None:
                 return row, {}
             row = replacements.followed(latest)
-    except DatabaseUnavailable:  # The operation is accepted, so this is no error.
+    except DatabaseUnavailable:  # the call is already stored, so return its last known state
         return row, {}
     finally:
         _waiters.discard(threading.get_ident())
@@ -79,5 +82,6 @@ def _most_waiters(request: Request) -> int:
     if conf.SEKALI_MAX_WAITERS is not None:
         return conf.SEKALI_MAX_WAITERS
     is_runserver = meta.get("SERVER_SOFTWARE", "").startswith("WSGIServer")
-    # WSGI does not say how many threads there are, only that there are at least two.
+    # With a thread pool, let only one request wait. WSGI doesn't tell the size of the pool, only
+    # that it has at least two threads.
     return _WITHOUT_THREAD_POOL if is_runserver or "wsgi.input" not in meta else 1
