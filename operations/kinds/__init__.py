@@ -1,14 +1,16 @@
-"""Kinds of operation: their options, their payloads, and the registry of those that exist.
+"""The definitions of tasks and operations: their options, payloads and registry.
+
+Each task or operation is a :class:`Kind`.
 
 =====================  ===========================================================
-``registry``           registers a kind with its options, and finds it by its name
-``kind``               what a kind is
-``task``               what only the kind of a Celery task has
+``registry``           registers a task or operation, and finds it by its name
+``kind``               the class :class:`Kind`
+``task``               what only a Celery task has
 ``option_types``       reads the ways to write an option
-``option_checks``      refuses options that cannot work
+``option_checks``      rejects options that cannot work
 ``signature``          a function's signature as a schema
 ``payload``            stores and loads the validated input
-``fingerprint``        whether a request repeats an earlier one
+``fingerprint``        whether a request duplicates an earlier one
 ``invocation``         calls the handler and encodes its result
 ``encoding``           Python values as JSON
 ``records``            instances of classes, across changes of their code
@@ -16,7 +18,7 @@
 ``conversion``         values that are slightly off their annotation
 ``serializer_fields``  reads the fields of a serializer
 ``fields``             strict fields for serializers
-``own_serializers``    serializers for kinds that declare none
+``own_serializers``    serializers for handlers that declare none
 ``value_text``         how pages write a value, and how it is read back
 ``value_reader``       reads a typed value by its parameter's annotation or default
 ``pasted_values``      reads a value that was pasted, or asks what it means
@@ -24,8 +26,8 @@
 ``value_fields``       the form field for a typed value
 ``drf``                imports REST framework on first use
 ``backoff``            how long to wait before a retry
-``compensation``       the kind that undoes the effects of another one
-``on_failure``         the kind that runs when another one has failed
+``compensation``       the operation that undoes the effects of a call
+``on_failure``         the operation that runs when a call is refused or dead
 =====================  ===========================================================
 """
 

@@ -1,10 +1,11 @@
-"""Gives a stored argument the shape that the handler expects, after ``batch`` was added or removed.
+"""Adapts a stored argument to its handler after a deploy has added or removed ``batch``.
 
-With ``batch``, an operation stores one item under the name of the handler's list. Without it, the
-same name holds a whole list. An operation may wait while a deploy changes one into the other.
+With ``batch``, a call stores one item under the name of the handler's list parameter. Without
+``batch``, the same name holds a whole list. A call may be waiting while a deploy changes the
+option.
 
-``is_item`` below is what the caller has recorded about the argument. Release 0.6 recorded nothing,
-and then it is None, and the annotation decides.
+``is_item`` says whether the caller stored the argument as an item. It is None if nothing was
+recorded, as in release 0.6, and then the annotation decides.
 """
 
 from typing import Any
@@ -18,7 +19,7 @@ _COLLECTIONS = (list, tuple, set, frozenset)
 def as_item(signature: Signature, value: Any, *, is_item: bool | None, is_renamed: bool) -> Any:
     """Return the value as an item for a handler that takes batches.
 
-    :raises UnknownField: it is not one
+    :raises UnknownField: the value is not such an item
     """
     ((name, item),) = signature.annotations.items()
     may_be_whole_list = not is_item and isinstance(value, _COLLECTIONS)
@@ -54,10 +55,11 @@ def as_argument(signature: Signature, name: str, value: Any, *, is_item: bool | 
 
 
 def _is_whole(whole: Annotation, item: Annotation, value: Any) -> bool:
-    """Whether a value without a record is the whole argument, as it nearly always is."""
+    """Guess whether a value stored without ``is_item`` is the whole list, as is usual."""
     if isinstance(value, _COLLECTIONS):
         return not (item.may_be_collection and _fits(item, value)) or _fits(whole, value)
-    # A string is iterable too, but a handler that loops over it has not expected one.
+    # A string never counts as the whole list. It is iterable, but the handler doesn't expect to
+    # loop over characters.
     return not isinstance(value, str) and _fits(whole, value)
 
 

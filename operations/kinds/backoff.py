@@ -1,16 +1,16 @@
 """How long to wait before the next attempt.
 
-The delays are those of the kind (``retry_backoff``). By default they are 5 s, 15 s, 45 s and 2 min,
+The delays come from the option ``retry_backoff``. By default they are 5 s, 15 s, 45 s and 2 min,
 from the setting ``SEKALI_RETRY_BACKOFF``.
 """
 
 import random
 from collections.abc import Sequence
 
-#: Jitter makes a delay longer by up to this share, never shorter. Operations that failed together
-#: are then retried at different times.
+#: Jitter makes a delay longer by up to this fraction, never shorter. Calls that failed together are
+#: then retried at different times.
 JITTER = 0.25
-#: The longest delay that a factor can reach, in seconds.
+#: The cap on a delay that doubles with each retry, in seconds.
 LONGEST = 600.0
 
 

@@ -1,7 +1,7 @@
 """The signature and the options of a handler that takes batches.
 
-Its one parameter is a list, but each operation is a single item. So the schema of the kind has the
-name of that parameter with the type of an item, and likewise for the result.
+The handler's only parameter is a list, but each call passes a single item. The operation's schema
+therefore has that parameter's name with the type of one item. The same goes for the result.
 """
 
 import typing
@@ -34,7 +34,8 @@ class ItemAnnotation(Annotation):
 
 
 class BatchSignature(Signature):
-    """
+    """The signature of a batch handler as callers see it, with one item instead of the list.
+
     :raises TypeError: the function cannot take a batch
     """
 
@@ -75,7 +76,9 @@ class BatchSignature(Signature):
         return names
 
     def arguments_in(self, body: dict[str, Any], url: Mapping[str, Any]) -> dict[str, Any]:
-        """An item that is a JSON object may be the body itself. URL parameters fill its fields.
+        """Return the handler's arguments from a request's body and URL parameters.
+
+        An item that is a JSON object may be the body itself. URL parameters fill the item's fields.
 
         :raises ValidationError: the body contradicts the URL
         """
@@ -91,7 +94,7 @@ class BatchSignature(Signature):
 
 
 def batch_problems(kind: Kind) -> Iterator[str]:
-    """Each option that cannot work, in the form of ``option_checks``."""
+    """Yield an error message for each batch option that is invalid or conflicts with another."""
     if not kind.batch:
         if kind.batch_wait:
             yield "batch_wait needs batch."

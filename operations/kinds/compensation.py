@@ -1,4 +1,4 @@
-"""The kind that undoes the effects of another kind."""
+"""Builds the operation that runs ``compensate=``, to undo the effects of a discarded call."""
 
 from operations.kinds.kind import Handler, Kind
 from sekali.deprecated import aliases
@@ -9,9 +9,9 @@ COMPENSATION_SUFFIX = ".compensate"
 
 
 def compensation_of(kind: Kind, compensate: Handler) -> Kind:
-    """The kind that runs ``compensate``, with the limits and retries of ``kind``.
+    """Return a :class:`Kind` that runs ``compensate``, with the limits and retries of ``kind``.
 
-    A discard gives it the resource of the dead operation.
+    It declares no resource, because a discard gives the compensation the dead call's resource.
     """
     from operations.kinds.own_serializers import CompensationPayload  # noqa: PLC0415  (``drf``)
 
@@ -30,7 +30,8 @@ def compensation_of(kind: Kind, compensate: Handler) -> Kind:
         soft_time_limit=kind.soft_time_limit,
         time_limit=kind.time_limit,
         key_retention=kind.key_retention,
-        # 2: done_by_hand. A worker of an earlier version leaves such an operation alone.
+        # Revision 2 added ``done_by_hand``. A worker that knows only revision 1 doesn't run such a
+        # call.
         payload_revision=2,
         compensates=kind.name,
     )

@@ -1,4 +1,4 @@
-"""Values that are slightly off their annotation, and have one obvious meaning.
+"""Converts values that nearly fit their annotation, such as a tuple for ``list[int]``.
 
 Nothing here parses text or loses information, so ``"7"`` is not an ``int``.
 """
@@ -17,7 +17,7 @@ from operations.kinds.records import is_pydantic
 from sekali.annotations import type_hints
 
 _ORDERED = (list, tuple, deque, range, abc.MappingView, QuerySet)
-#: The annotations of collections, and what a value that does not have that type becomes.
+#: Maps each collection annotation to the concrete type to which values are converted.
 _COLLECTIONS: dict[Any, type] = {
     **{cls: cls for cls in (list, tuple, deque, set, frozenset)},
     **dict.fromkeys((abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
@@ -26,7 +26,7 @@ _COLLECTIONS: dict[Any, type] = {
 
 
 def readings(hint: Any, value: Any) -> abc.Iterator[Any]:
-    """Yield what the value may stand for: one for each member of a union that changes it."""
+    """Yield the conversions of a value to ``hint``. A union may give one for each member."""
     origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
     if origin in (typing.Annotated, typing.Required, typing.NotRequired):
         yield from readings(arguments[0], value)
@@ -40,9 +40,9 @@ def readings(hint: Any, value: Any) -> abc.Iterator[Any]:
 
 
 def with_models(value: Any, validated: Any) -> Any:
-    """Take from pydantic's result only the models that it has made of dicts.
+    """Return ``value`` with its dicts replaced by the pydantic models in ``validated``.
 
-    :returns: the value itself if there are none
+    Pydantic's other conversions are ignored. Without such models, ``value`` itself is returned.
     """
     cls = type(value)
     if cls is dict and is_pydantic(type(validated)):
@@ -50,7 +50,7 @@ def with_models(value: Any, validated: Any) -> Any:
     if cls not in (list, tuple, dict) or type(validated) is not cls or len(value) != len(validated):
         return value
     old, new = value, validated
-    if cls is dict:  # a TypedDict comes back in the order of its fields
+    if cls is dict:  # pair by key, because pydantic reorders a TypedDict's keys
         old, new = value.values(), [validated.get(key, item) for key, item in value.items()]
     items = [a if a is b else with_models(a, b) for a, b in zip(old, new, strict=True)]
     if all(a is b for a, b in zip(old, items, strict=True)):
@@ -86,7 +86,7 @@ def _as_collection(cls: Any, arguments: tuple[Any, ...], value: Any) -> abc.Iter
         hints = list(arguments)
     try:
         made = _COLLECTIONS[cls](map(_part, hints, items))
-    except TypeError:  # not hashable
+    except TypeError:  # the items of a set must be hashable
         return
     yield made
 

@@ -61,7 +61,7 @@ def _standard_term(term: str, field: _Field) -> str:
     places = {str(value): place for place, value in enumerate(field.values)}
     places |= {label: place for place, label in enumerate(labels)}
     if field.cycle == "week":
-        places["7"] = 7  # Sunday again
+        places["7"] = 7  # both 0 and 7 mean Sunday
     first, last = (places.get(end.upper().lstrip("0") or "0") for end in span.group(1, 2))
     if first is None or last is None or first <= last:
         return term
@@ -69,7 +69,7 @@ def _standard_term(term: str, field: _Field) -> str:
 
 
 def ambiguity(cron: str) -> str | None:
-    """Why a valid expression may not do what its author meant."""
+    """Return why a valid cron expression may not do what its author meant, or None."""
     texts = cron.split()
     if len(texts) == len(_FIELDS) + 1:
         return (
@@ -79,7 +79,8 @@ def ambiguity(cron: str) -> str | None:
     for text, field in zip(texts, _FIELDS, strict=False):
         size = len(field.values)
         for step in map(int, re.findall(r"(?:^|,)(?:\*|\d+)/(\d+)", text)):
-            # A shorter step that leaves a remainder, such as */7, is nearly regular.
+            # Report only steps over half of the field's range, such as */45 for minutes. A shorter
+            # step that leaves a remainder, such as */7, is nearly regular.
             if 2 * step > size + 1 and step != size:
                 return (
                     f"cron {cron!r} does not fire every {step} {field.unit}, because a step starts "

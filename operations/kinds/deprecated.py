@@ -10,7 +10,7 @@ from sekali import deprecated
 
 T = TypeVar("T", bound=type[Any])
 
-#: For each former field: its name in the task, and its value for an operation.
+#: Maps each former field of ``Kind`` to its name in ``Task`` and its value for an operation.
 _MOVED: dict[str, tuple[str, object]] = {
     "relayed": ("runs_on_celery_worker", False),
     "reruns_lost": ("reruns_lost", True),

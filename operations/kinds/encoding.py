@@ -7,7 +7,7 @@
 
 Beside ``$object``, ``given`` lists the fields that a reader must know, each once in a document.
 
-Stored operations contain this format, so a tag must never change its meaning.
+Stored calls contain this format, so a tag must never change its meaning.
 """
 
 import dataclasses
@@ -47,9 +47,10 @@ log = logs.get_logger(__name__)
 #: Types that JSON and PostgreSQL both return unchanged.
 SCALARS = frozenset({str, int, bool, type(None)})
 
-#: A secret in the plain form, as pydantic shows it.
+#: What replaces a secret in the result of ``plain()``. Pydantic uses the same mask.
 MASK = "**********"
-#: For :meth:`Writer.encode`: the plain form leaves out private and excluded fields.
+#: How many times the size limit ``Writer.encode()`` may use. The limit is meant for the plain form,
+#: which is shorter because it leaves out private and excluded fields.
 ROOM = 4
 TOO_DEEP = "It contains itself, or is nested too deeply."
 
@@ -57,7 +58,7 @@ _NOT_STORABLE = re.compile("[\x00\ud800-\udfff]")
 
 
 class TooLarge(ValueError):
-    """A value exceeds its limit. It was not read to its end."""
+    """A value exceeds the size limit, so the writer stopped before reading all of it."""
 
 
 def _write_datetime(value: datetime) -> str:
@@ -116,9 +117,11 @@ class Writer:
         self._limit = sys.maxsize if limit is None else limit
         self._drain = drain
         self._left = 0
-        #: What was read from iterators and querysets, so that both forms have the same items.
+        #: The items read from each iterator and queryset, so that plain() and encode() see the
+        #: same.
         self._items: dict[int, tuple[Any, list[Any]]] = {}
-        #: Each object with its form and size. An object that occurs again is only counted.
+        #: Each encoded object with its JSON and size, by ``id()``. If the object occurs again, its
+        #: JSON is reused and its size is counted again.
         self._objects: dict[int, tuple[Any, Any, int]] = {}
         self._listed: set[tuple[type, str]] = set()
         #: The content of each ``SecretStr`` and the like that :meth:`encode` has met.
@@ -126,14 +129,18 @@ class Writer:
         self._keeps_private, self._has_private = True, False
 
     def plain(self, value: Any) -> Any:
-        """See :func:`plain`. Call :meth:`encode` first: pydantic dumps a model without a limit."""
-        self._left = self._limit + 1  # the last item has no comma
+        """Return :func:`plain` of the value.
+
+        Call :meth:`encode` first to enforce the size limit, since pydantic dumps a model of any
+        size.
+        """
+        self._left = self._limit + 1  # + 1 because the last item has no comma
         return self._plain(value)
 
     def encode(self, value: Any, *, room: int = 1) -> Any:
-        """See :func:`encode`.
+        """Return :func:`encode` of the value.
 
-        :param room: a factor of the limit, if that is meant for the plain form, which is shorter
+        :param room: multiplies the size limit, for a limit that is meant for the shorter plain form
         """
         self._left = self._limit * room + 1
         self._listed.clear()
@@ -143,13 +150,14 @@ class Writer:
             return self._encode(value)
         except (TooLarge, TypeError, RecursionError) as error:
             self._drain = drain
-            # A result that cannot be restored is stored as plain JSON.
+            # Try again without private attributes. For a result (``drain``), do so only if it is
+            # too large, because the caller stores a result that can't be restored as plain JSON.
             if (drain and not isinstance(error, TooLarge)) or not self.leave_out_private():
                 raise
         return self.encode(value, room=room)
 
     def leave_out_private(self) -> bool:
-        """From now on, write no private attribute of a pydantic model. False: it met none.
+        """Stop writing pydantic's private attributes, and return whether that changes anything.
 
         They often hold a cache or a client, which must not make the model too large to store.
         """
@@ -227,7 +235,7 @@ class Writer:
     def _encode(self, value: Any) -> Any:  # noqa: C901
         cls = type(value)
         self._spend(len(value) + 2 if cls is str else 2)
-        # PostgreSQL's jsonb would turn a large float into an integer.
+        # A large float is stored as text, because PostgreSQL's jsonb would turn it into an integer.
         if cls in SCALARS or (cls is float and abs(value) < 1e15):
             return value
         if entry := _TEXTS.get(cls):
@@ -268,7 +276,7 @@ class Writer:
                 rows = self._read(value)
                 label = _label(rows[0]) if rows else value.model._meta.label_lower
                 return "$queryset", [label, *(row.pk for row in rows)]
-            case QuerySet() | MappingView():  # the former from values() or values_list()
+            case QuerySet() | MappingView():  # such a queryset is from values() or values_list()
                 return "$list", self._read(value)
             case Awaitable():
                 raise TypeError("It was not awaited. Wrap an async function in async_to_sync().")
@@ -293,7 +301,7 @@ class Writer:
         cls, drain, before = type(value), self._drain, self._left
         if is_secret(cls):
             self.secrets.append(value.get_secret_value())
-        # Pydantic reads the iterators in a model by itself.
+        # Consume iterators only inside dataclasses. Pydantic reads those in a model by itself.
         self._drain = drain and dataclasses.is_dataclass(cls)
         attributes = records.attributes_of(value)
         if records.is_pydantic(cls) and (public := records.without_private(cls, attributes)):
@@ -376,7 +384,7 @@ def _is_no_tag(key: Any) -> bool:
 
 
 def _label(instance: Model) -> str:
-    """The model, and the database to which ``save()`` would write if that is not the usual one."""
+    """Return ``shop.order``, or ``shop.order@alias`` if ``save()`` would use another database."""
     model, label = instance.__class__, instance._meta.label_lower
     alias = router.db_for_write(model, instance=instance)
     return label if alias == router.db_for_write(model) else f"{label}@{alias}"
@@ -386,7 +394,7 @@ def decode(data: Any, hint: Callable[[], Any] | None = None, *, whole: bool = Tr
     """Restore a value from :func:`encode`. Model instances are read from the primary database.
 
     :param hint: returns the annotation of the value. It is called only if a class has moved
-    :param whole: whether to refuse a value with a field that its class lacks here
+    :param whole: whether to reject a value with a field that its class lacks here
     :raises UnknownField: it has such a field
     :raises BadPayload: a model instance, a class or a member of an enum no longer exists
     """
@@ -429,7 +437,7 @@ def _queryset(label: str, *pks: Any) -> "QuerySet[Any]":
 def _namedtuple(cls: Any, *items: Any) -> Any:
     if len(items) > len(cls._fields):
         raise UnknownField(f"This worker's {cls.__name__} has only {len(cls._fields)} fields.")
-    # The __new__ of a subclass may have transformed the items once already.
+    # Prefer _make(), which skips a subclass's __new__. That may have transformed the items already.
     return cls._make(items) if len(items) == len(cls._fields) else cls(*items)
 
 
@@ -438,7 +446,8 @@ def _url(cls: Any, text: str) -> Any:
     return url if str(url) == text else cls(text, preserve_empty_path=True)
 
 
-#: Tags that begin with the path of a class: its base, and how to make the value from the rest.
+#: The tags whose content begins with a class's path. Each has the required base class, and the
+#: function that builds the value from the class and the remaining content.
 _INSTANCES: dict[str, tuple[type, Callable[..., Any]]] = {
     "$enum": (Enum, lambda cls, value: cls(value)),
     "$int": (int, int.__new__),

@@ -1,4 +1,4 @@
-"""Fields that accept values in few forms, where Django REST framework accepts many."""
+"""Serializer fields that are stricter about their input than those of Django REST framework."""
 
 import math
 import re
@@ -6,7 +6,7 @@ from typing import Any
 
 from rest_framework import serializers
 
-#: Above it a float may stand for several whole numbers.
+#: A float above this value may stand for several integers, so it is rejected as an integer.
 _LARGEST_EXACT = 2**53
 #: The longest string that is read as a number, in characters.
 _LONGEST = 100
@@ -21,9 +21,7 @@ class IntegerField(serializers.IntegerField):
     """
 
     def to_internal_value(self, data: Any) -> int:
-        """
-        :raises ValidationError: ``invalid``
-        """
+        """Return the integer, or raise ``ValidationError`` with the code ``invalid``."""
         number = _whole(data)
         if number is None:
             self.fail("invalid")
@@ -37,9 +35,7 @@ class NumberField(serializers.FloatField):
     """
 
     def to_internal_value(self, data: Any) -> float:
-        """
-        :raises ValidationError: ``invalid``
-        """
+        """Return the number, or raise ``ValidationError`` with the code ``invalid``."""
         number = _number(data)
         if number is None:
             self.fail("invalid")
@@ -47,15 +43,13 @@ class NumberField(serializers.FloatField):
 
 
 class TextField(serializers.CharField):
-    """A string in JSON. A number is invalid, and no text of its digits.
+    """A string in JSON. A number is invalid, instead of being converted to text.
 
-    Blanks around the text count for its length, as the OpenAPI document says.
+    Whitespace around the text counts towards its length, as the OpenAPI document says.
     """
 
     def to_internal_value(self, data: Any) -> str:
-        """
-        :raises ValidationError: ``invalid`` or ``max_length``
-        """
+        """Return the text, or raise ``ValidationError`` with ``invalid`` or ``max_length``."""
         if not isinstance(data, str):
             self.fail("invalid")
         if self.max_length is not None and len(data) > self.max_length:
@@ -64,12 +58,10 @@ class TextField(serializers.CharField):
 
 
 class BooleanField(serializers.BooleanField):
-    """``true`` or ``false`` in JSON, and no other value that means the same to people."""
+    """``true`` or ``false`` in JSON. Values such as ``1`` or ``"yes"`` are invalid."""
 
     def to_internal_value(self, data: Any) -> bool:
-        """
-        :raises ValidationError: ``invalid``
-        """
+        """Return the boolean, or raise ``ValidationError`` with the code ``invalid``."""
         if not isinstance(data, bool):
             self.fail("invalid", input=data)
         return data

@@ -1,8 +1,8 @@
-"""Whether a request repeats an earlier one.
+"""Decides whether a request is a duplicate of an earlier one with the same idempotency key.
 
-The fingerprint covers only what the client sent, so an exact repeat matches whatever has changed
-on the server. A request with another fingerprint may still mean the same, such as one that spells
-out a default. It is compared with the stored payload.
+A request's *fingerprint* is a hash of only what the client sent, so an exact duplicate matches
+whatever has changed on the server. A request with another fingerprint may still mean the same, for
+example if it spells out a default. Such a request is compared with the stored payload.
 """
 
 import hashlib
@@ -23,7 +23,8 @@ from operations.kinds.serializer_fields import MISMATCH, child_of, fields_of, fi
 from operations.kinds.task import Task
 from sekali.stored_call import StoredCall
 
-#: Version 1 covered the validated values without defaults, which the payload then held too.
+#: Fingerprints of version 1 hashed the validated values without defaults. The payloads of that time
+#: held validated values too.
 FINGERPRINT_VERSION = 2
 
 _HALF = 32
@@ -37,7 +38,7 @@ _sorted_json = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
 
 def digest(data: Any) -> str:
-    """SHA-256 of JSON data, ignoring the order of fields and the difference of 1 and 1.0."""
+    """Return the SHA-256 of JSON data, ignoring the order of keys and treating 1.0 as 1."""
     return hashlib.sha256(_sorted_json(_whole_numbers(data)).encode()).hexdigest()
 
 
@@ -47,12 +48,12 @@ def _whole_numbers(value: Any) -> Any:
     if isinstance(value, list):
         return [_whole_numbers(item) for item in value]
     if isinstance(value, float) and value.is_integer():
-        return int(Decimal(repr(value)))  # as PostgreSQL reads 1e300
+        return int(Decimal(repr(value)))  # gives the same integer as PostgreSQL does for 1e300
     return value
 
 
 def essential(kind: Kind, data: Payload) -> Payload:
-    """The input without the kind's incidental fields."""
+    """Return the input without the fields in ``incidental=``, which duplicates may change."""
     return {name: value for name, value in data.items() if name not in kind.incidental}
 
 
@@ -89,7 +90,7 @@ def halves(fingerprint: str) -> tuple[str, str]:
 
 
 def agree(one: str, other: str) -> bool:
-    """Whether two results of :func:`without_payload` belong to the same request."""
+    """Return whether two results of :func:`without_payload` belong to the same request."""
     return one[:_HALF] == other[:_HALF] or one[_HALF:] == other[_HALF:]
 
 
@@ -121,10 +122,12 @@ def _meaning(field: Any, sent: Any) -> Any:
 
 
 def means_the_same(field: Any, sent: Any, stored: Any, *, represented: Any = None) -> bool:
-    """Whether a field reads the two JSON values alike. ``empty`` stands for a missing value.
+    """Return whether a serializer field reads two JSON values alike.
 
-    :param represented: only for a key of version 1: the representation of the validated request,
-        or ``empty``. Its payload has computed defaults too, and lacks some fields
+    ``empty`` is a missing value.
+
+    :param represented: given only for a fingerprint of version 1, whose stored payload has computed
+        defaults and lacks some fields. It is the validated request's representation, or ``empty``
     """
     if represented is not None and field is not None:
         if (
@@ -166,7 +169,7 @@ def _items(data: Any) -> dict[Any, Any]:
 def _parse_alike(field: Any, sent: Any, stored: Any) -> bool:
     try:
         one, other = field.to_internal_value(sent), field.to_internal_value(stored)
-        if isinstance(one, dict | list):  # == takes True for 1
+        if isinstance(one, dict | list):  # compare hashes, because True == 1 in Python
             return digest(plain(one)) == digest(plain(other))
     except (*MISMATCH, drf.ValidationError, exceptions.ValidationError):
         return False

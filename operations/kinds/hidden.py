@@ -1,10 +1,11 @@
-"""The one filter for everything that is shown or logged about an operation or a task's call.
+"""Removes secret and personal values from everything that is shown or logged about a call.
 
-It takes the hidden values from the stored arguments, and removes them from the arguments and from
-any other text. A value is hidden if it is named like a secret, has a secret type such as
+:class:`Filter` finds the hidden values in the stored arguments, and removes them from the arguments
+and from any other text. A value is hidden if it is named like a secret, has a secret type such as
 ``SecretStr``, is declared ``personal``, or is hidden by :attr:`Kind.shown`.
 
-For a member of the staff without ``view_sensitive``, it also applies ``sekali.hidden_text``.
+For staff without ``view_sensitive``, ``SEKALI_HIDE_TEXT`` can also hide all of users' text. The
+filter applies that through ``sekali.hidden_text``.
 """
 
 import json
@@ -25,9 +26,10 @@ from operations.observability.redaction import HIDDEN
 from sekali import celery_kinds, hidden_text
 from sekali.stored_call import REQUEST, StoredCall
 
-#: What is nested more deeply is hidden, since looking for secrets in it would exhaust the stack.
+#: Data nested deeper than this is hidden, since searching it for secrets would exhaust the stack.
 DEEPEST = 64
-#: Characters. No name or key holds a longer text, and looking for one would slow down a page.
+#: A text argument of this many characters or more isn't searched for in names and keys. None is
+#: that long, and the search would slow down the admin.
 _QUOTED = 1_000
 
 
@@ -43,7 +45,9 @@ class Filter:
 
     @classmethod
     def of(cls, row: Any, payload: Any = None) -> "Filter":
-        """The filter of an operation or a stored schedule. Without one, it knows only patterns.
+        """Return the filter for a call's row or a stored schedule.
+
+        If ``row`` is None, the filter knows only the general patterns of secrets.
 
         :param payload: an earlier or an edited payload, instead of the row's own
         """
@@ -97,7 +101,7 @@ class Filter:
         return shown if personal else self._without_text(shown)
 
     def text(self, text: str) -> str:
-        """Filter a stored message. The release that stored it may have hidden less."""
+        """Filter a stored message again, since the release that stored it may have hidden less."""
         return hidden_text.message(text) if hidden_text.is_on() else self.without_values(text)
 
     def traceback(self, text: str) -> str:
@@ -105,19 +109,22 @@ class Filter:
             return hidden_text.traceback(redaction.redact(text))
 
     def without_values(self, text: str) -> str:
-        """Filter a text that is never hidden whole. A log, for example, has its own permission."""
+        """Remove the hidden values from a text, but never hide the text as a whole.
+
+        This suits a log, for example, which is protected by its own permission.
+        """
         with self.applied():
             return redaction.redact(text)
 
     def name(self, text: str) -> str:
-        """Where text is hidden, hide that of the arguments in the name of a step or a signal."""
+        """Remove text arguments from a step's or signal's name, if ``SEKALI_HIDE_TEXT`` applies."""
         if not hidden_text.is_on():
             return text
         with self.applied():
             return hidden_text.name(redaction.redact_key(text), self._words)
 
     def resource(self, resource: str) -> str:
-        """The same for the name of a resource."""
+        """Remove text arguments from a resource's name, if ``SEKALI_HIDE_TEXT`` applies."""
         template = self._kind.resource if self._kind else ""
         return self.key(resource, template) if resource and hidden_text.is_on() else resource
 
@@ -147,13 +154,13 @@ class Filter:
             return hidden_text.key(redaction.redact_key(key), template)
 
     def applied(self) -> AbstractContextManager[None]:
-        """Inside the block, the functions of ``redaction`` and all logs use this filter."""
+        """Return a context manager in which ``redaction`` and all logs use this filter."""
         texts = self._texts if hidden_text.is_on() else []
         return redaction.hiding([*self.values, *(text for text in texts if len(text) < _QUOTED)])
 
     @cached_property
     def _texts(self) -> list[str]:
-        """The strings among the arguments that are hidden only because they are text."""
+        """The strings among the arguments that only ``SEKALI_HIDE_TEXT`` hides."""
         shown = _pruned(self._for_viewers)
         return list(set(_strings_in(shown)) - set(_strings_in(self._without_text(shown))))
 
@@ -161,7 +168,8 @@ class Filter:
         if not (hidden_text.is_on() and isinstance(shown, dict) and self._kind):
             return hidden_text.arguments(shown)
         if self._kind.shown:
-            # Celery's request has only ids and times left. Django's call names its task and queue.
+            # Keep the fields that hold no user's text. Only ids and times are left in Celery's
+            # request, and a call of Django's Tasks API names its task and queue.
             own = {REQUEST} if self._kind.task else {"task", "queue_name"}
             kept = {name: shown[name] for name in shown.keys() & own}
             if "kwargs" in shown:
@@ -191,7 +199,8 @@ class Filter:
             return payload
         if kind and kind.shown:
             return kind.shown(payload, with_personal=personal)
-        if kind is None and StoredCall(payload).has_request:  # only the task can name arguments
+        # An unknown task may have secrets anywhere.
+        if kind is None and StoredCall(payload).has_request:
             return dict.fromkeys(payload, HIDDEN)
         names = () if personal else kind.personal_in(payload) if kind else payload.keys()
         return {name: HIDDEN if name in names else value for name, value in payload.items()}
@@ -204,13 +213,13 @@ class Filter:
 
     @cached_property
     def _secrets(self) -> list[Any]:
-        """The objects of a secret type. Nothing else is decoded, since that could run queries."""
+        """The arguments of a secret type. Nothing else is decoded, since that could run queries."""
         found = []
 
         def collect(data: dict[str, Any]) -> dict[str, Any]:
             match data:
                 case {"$object": [str() as path, _]}:
-                    with suppress(Exception):  # loading the arguments reports a broken class
+                    with suppress(Exception):  # a broken class is reported when the call is loaded
                         if encoding.is_secret(records.class_at(path, object, None)):
                             found.append(encoding.decode(data))
             return data
@@ -229,7 +238,7 @@ class Filter:
 
 
 def _keywords_without_text(kwargs: Any) -> Any:
-    """The call of a ``map()`` or a chunk keeps the name of the task that it runs."""
+    """Hide the text in ``kwargs``, except the name of the task that a ``map()`` or chunk runs."""
     shown = hidden_text.arguments(kwargs)
     match kwargs:
         case {"task": {"task": str() as name}} if registry.find(celery_kinds.of_task(name)):
@@ -238,7 +247,7 @@ def _keywords_without_text(kwargs: Any) -> Any:
 
 
 def _is_decimal(kind: Kind, name: str) -> bool:
-    """Whether an operation's argument is a decimal, which its payload holds as a string."""
+    """Return whether an operation's argument is a decimal, which its payload holds as a string."""
     if kind.signature:
         hint = getattr(kind.signature.annotations.get(name), "hint", None)
         return Decimal in (hint, *get_args(hint))
@@ -268,7 +277,7 @@ def _pruned(data: Any, unread: Collection[int] = (), depth: int = 0) -> Any:
 
 
 def _without_hidden_names(data: Any) -> Any:
-    """Filter the name of each member, which may hold a secret, as in ``{api_key: "valid"}``."""
+    """Filter the keys of dicts too, since a key may be a secret, as in ``{api_key: "valid"}``."""
     if isinstance(data, dict):
         return {
             redaction.redact(str(name)): _without_hidden_names(item) for name, item in data.items()

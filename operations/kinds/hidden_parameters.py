@@ -17,7 +17,8 @@ class Parameters:
         self._declared = declared = signature.parameters
         self._positional = [name for name, one in declared.items() if one.kind < one.VAR_POSITIONAL]
         rest = {one.kind: name for name, one in declared.items()}
-        # If the task has lost a parameter, nothing says whether its argument is a secret.
+        # Without ``*args``, surplus arguments count as secrets. The task may have lost a parameter,
+        # and nothing says what that held.
         self._further = rest.get(inspect.Parameter.VAR_POSITIONAL, "secret")
         self._keywords = rest.get(inspect.Parameter.VAR_KEYWORD, "")
         self._typed: dict[str, Any] = {}
@@ -38,8 +39,9 @@ class Parameters:
             return as_named(name, value) if hint is None else _without_secret_types(hint, value)
 
         names = self._positional
-        # A required secret seems to be missing if a decorator supplies an argument before it, or if
-        # the task has gained a parameter. It may then be any of the positional arguments.
+        # If a required secret seems to be missing, hide all positional arguments. The secret may be
+        # in any position, because a decorator supplies an argument or the task has gained a
+        # parameter.
         for name in self._positional[len(args) :]:
             is_required = self._declared[name].default is inspect.Parameter.empty
             if is_required and name not in kwargs and seen(name, "?") is HIDDEN:
@@ -52,7 +54,7 @@ class Parameters:
 
 
 def _fields(hint: Any) -> list[tuple[str, Any]]:
-    """The annotations of a model's fields, under each name that its JSON may use."""
+    """Return ``(name, annotation)`` for each field and alias of a dataclass or pydantic model."""
     if not (isinstance(hint, type) and records.is_record(hint)):
         return []
     if not records.is_pydantic(hint):

@@ -1,4 +1,4 @@
-"""What an attempt does with a kind: load the payload, call the handler, encode the result."""
+"""The steps of an attempt that load the payload, call the handler and encode the result."""
 
 import json
 from contextlib import suppress
@@ -24,10 +24,10 @@ log = logs.get_logger(__name__)
 
 
 def load(kind: Kind, row: Any) -> Any:
-    """Return what the handler receives.
+    """Return the handler's input, from a call's row.
 
-    :raises NotReady: it has a field that only a newer worker knows
-    :raises BadPayload: it cannot be loaded
+    :raises NotReady: the input has a field that only a newer worker knows
+    :raises BadPayload: the input cannot be loaded
     """
     try:
         return payload.load(kind, row)
@@ -44,7 +44,10 @@ def load_step(data: Any, function: Any = None) -> Any:
 
 
 def _left_to_a_newer_worker(why: str) -> NotReady:
-    """A deploy may be under way. After the defer limit it becomes a dead letter."""
+    """Return the error that defers a call, since a deploy may soon bring a worker that can run it.
+
+    A call that is deferred for too long becomes a dead letter.
+    """
     return NotReady(conf.SEKALI_PARK_DELAY, why)
 
 
@@ -95,7 +98,8 @@ def store_result(value: Any) -> tuple[Any, str | None]:
             )
             returned = "" if typed is None else json.dumps(typed, separators=(",", ":"))
         except (TypeError, RecursionError) as error:
-            # A private attribute may hold a connection, for example. The JSON is still of use.
+            # Store only the plain JSON, which is still useful. The result can't be restored with
+            # its types, for example because a private attribute holds a connection.
             log.warning("result_stored_without_types", extra={"reason": str(error)})
         result = writer.plain(value)
         if len(json.dumps(result, ensure_ascii=False).encode()) > limit:
@@ -115,8 +119,9 @@ def store_result(value: Any) -> tuple[Any, str | None]:
 def load_result(kind: Kind | None, result: Any, returned: str | None) -> Any:
     """Return what the handler returned, from the columns of :func:`store_result`.
 
-    Where that cannot be restored or does not fit the return annotation, the annotation parses the
-    JSON. So it does for rows of earlier releases, which have nothing else.
+    If ``returned`` can't be restored or doesn't fit the return annotation, parse the plain JSON in
+    ``result`` by that annotation. The same applies to rows of earlier releases, which have only
+    that.
     """
     annotation = kind.signature.result if kind and kind.signature else None
     value = result
@@ -152,10 +157,10 @@ def for_viewers(kind_name: str, stored: dict[str, Any]) -> Any:
 
 
 def invalidated_keys(kind: Kind, claim: Any) -> list[str]:
-    """Return the cache keys that ``invalidates=`` declares for this operation or batch.
+    """Return the cache keys that ``invalidates=`` declares for this call or batch.
 
-    Values that make no key must not fail finished work, so their entry is only logged, once in
-    each attempt.
+    If the arguments give no valid key, log a warning once per attempt and skip that cache entry,
+    because finished work must not fail for this.
     """
     if not kind.invalidates:
         return []
@@ -164,7 +169,7 @@ def invalidated_keys(kind: Kind, claim: Any) -> list[str]:
         values = _template_values(kind, item)
         for target in kind.invalidates:
             if not (kind.task or target.fields <= values.keys()):
-                continue  # an optional field that was left out names no entry
+                continue  # the key needs an optional field that the call left out
             try:
                 keys.append(target.key(values))
             except ValueError as error:
@@ -191,7 +196,7 @@ def _template_values(kind: Kind, claim: Any) -> dict[str, Any]:
             value = claim.row.payload.get(name, field.default) if value is drf.empty else value
             if value is drf.empty:
                 continue
-        if isinstance(value, Model):  # ``delete()`` clears its primary key
+        if isinstance(value, Model):  # if ``delete()`` has cleared the pk, use the stored one
             value = claim.row.payload.get(name) if value.pk is None else value.pk
         values[name] = value
     return kind.with_own_fields(values, claim.id, claim.owner_id)

@@ -1,4 +1,4 @@
-"""What a kind of operation is."""
+""":class:`Kind`, the definition of a Celery task or an operation."""
 
 import hashlib
 import math
@@ -18,22 +18,23 @@ from operations.kinds.signature import Signature
 from operations.kinds.task import Payload as Payload  # noqa: PLC0414
 from operations.kinds.task import Task
 
-#: Takes an :class:`operations.Claim` and the validated payload. (The type of the claim is not named
-#: here, since that module imports this one.)
+#: A handler takes an :class:`operations.Claim` and the validated payload. The claim is typed as
+#: ``Any`` to avoid a circular import.
 Handler = Callable[[Any, Payload], Any]
-#: Takes an :class:`operations.Claim`.
+#: A precondition takes an :class:`operations.Claim`.
 Precondition = Callable[[Any], bool]
 #: Delays in seconds, or a factor that doubles.
 Backoff = Sequence[float] | float
 
-#: The longest name of a resource, in bytes: it is also the key of a lease and of two indexes.
+#: The longest name of a resource, in bytes. There is a limit because the name is also the key of a
+#: lease and of two indexes.
 RESOURCE_LIMIT = 255
-#: The time limit of a kind for which Sekali enforces none.
+#: The value of a time limit that Sekali doesn't enforce.
 NO_LIMIT = math.inf
 
 
 class _SerializerOfSignature:
-    """A kind that declares no serializer gets one only when something validates its JSON."""
+    """A descriptor that builds a serializer from the signature on first use, if none was given."""
 
     def __get__(self, kind: Any, _: type) -> Any:
         if kind is None:
@@ -59,29 +60,29 @@ class Kind:
     serializer: "type[drf.serializers.Serializer[Any]]" = field(
         default=_MADE_ON_FIRST_USE, compare=False, repr=False
     )
-    #: None for an operation.
+    #: The details that only a Celery task has, or None for an operation.
     task: Task | None = None
-    #: The members of the payload. None for a handler with a serializer of its own.
+    #: The parameters that make up the payload, or None if the handler has ``serializer=``.
     signature: Signature | None = None
     resource: str = ""
     queue: str
-    #: The project's function runs in one transaction.
+    #: Whether the project's function runs in one transaction.
     atomic: bool = True
     order: Literal["any", "fifo"] = "any"
     on_dead: Literal["continue", "block"] = "continue"
     dependencies: tuple[str, ...] = ()
     autoretry_for: tuple[type[BaseException], ...] = ()
     max_retries: int
-    #: ``max_retries`` was given, and so replaces ``SEKALI_MAX_BUG_RETRIES``.
+    #: Whether ``max_retries`` was given explicitly, and so replaces ``SEKALI_MAX_BUG_RETRIES``.
     retries_bugs: bool = False
     retry_backoff: Backoff
     retry_jitter: bool = True
     retry_failed_steps: bool = False
-    #: The limits that Sekali enforces. The project's Celery worker enforces a task's own.
+    #: The time limits that Sekali enforces. The project's Celery worker enforces a task's own.
     soft_time_limit: float
     time_limit: float
     key_retention: timedelta
-    #: None: ``SEKALI_OPERATION_RETENTION``.
+    #: How long ended calls are kept. None means ``SEKALI_OPERATION_RETENTION``.
     retention: timedelta | None = None
     payload_revision: int = 1
     incidental: frozenset[str] = field(default_factory=frozenset)
@@ -94,7 +95,7 @@ class Kind:
     aliases: tuple[str, ...] = ()
     cron: str = ""
     every: timedelta | None = None
-    #: An IANA name; empty: Django's ``TIME_ZONE``.
+    #: The schedule's IANA time zone. Empty means Django's ``TIME_ZONE``.
     timezone: str = ""
     overlap: Literal["allow", "skip"] = "allow"
     concurrency: int = 1
@@ -105,72 +106,76 @@ class Kind:
     rate: str = ""
     rate_key: str = ""
     cancellable: bool = False
-    #: The most operations that one call of the handler gets; 0 if it takes no batches.
+    #: The most items that the handler gets at once, or 0 if it takes no batches.
     batch: int = 0
     batch_wait: float = 0
-    #: For the kind that runs operations stored under an old name: the current name.
+    #: The operation's current name, if this ``Kind`` runs calls stored under an old name.
     alias_of: str = ""
-    #: For the kind of a compensation: the kind whose effects it undoes.
+    #: The name of the operation whose effects this ``Kind`` undoes, if it is a compensation.
     compensates: str = ""
-    #: Only the ending of another operation creates one: a compensation, or ``on_failure``.
+    #: True for a compensation or ``on_failure``, which are called only when another call ends.
     is_follow_up: bool = False
-    #: Hides the arguments of a payload that does not have them by name, as for the tasks of Celery
-    #: and of Django; see ``hidden.Filter``.
+    #: A function that hides secrets in a payload of ``args`` and ``kwargs``, as the tasks of Celery
+    #: and of Django have. See ``hidden.Filter``.
     shown: Callable[..., Payload] | None = None
 
     @cached_property
     def runs_on_celery_worker(self) -> bool:
-        """Whether the project's Celery worker runs it. Otherwise ``sekali_worker`` does."""
+        """Whether the project's ``celery worker`` runs the calls, instead of ``sekali_worker``."""
         return self.task is not None and self.task.runs_on_celery_worker
 
     @cached_property
     def handler_in_transaction(self) -> bool:
         """Whether the executor opens a transaction around the handler.
 
-        An atomic task's handler opens its own, since the hooks of a failed task must outlast it.
+        An atomic task opens its own transaction, so that the work of Celery's handlers, such as
+        ``on_failure()``, isn't rolled back with the task.
         """
         return self.atomic and self.task is None
 
     def follow_up(self, suffix: str, **options: Any) -> "Kind":
-        """A kind that runs after an operation of this one has ended badly, in the same queue.
+        """Return the :class:`Kind` for a compensation or ``on_failure``, in the same queue.
 
-        It declares no resource, since a dead operation may block its own.
+        The result declares no resource, since the dead call may be blocking that resource.
         """
         shared: dict[str, Any] = {"queue": self.queue, "retention": self.retention}
         return Kind(name=self.name + suffix, is_follow_up=True, **shared, **options)
 
     def personal_in(self, payload: Payload) -> frozenset[str]:
-        """The personal fields of a stored payload. An item may have an earlier name."""
+        """Return a payload's personal fields. A batch item counts even under an earlier name."""
         is_item = self.personal and self.signature and self.signature.takes_items
         return self.personal.union(payload) if is_item else self.personal
 
     def resource_of(self, *, id: object, owner: object, payload: Payload) -> str:
-        """The name of the resource that one operation works on.
+        """Return the name of the resource that one call works on.
 
         A name longer than ``RESOURCE_LIMIT`` is cut, and ends in the digest of the whole name.
         """
         return _shortened(self.resource.format_map(self.with_own_fields(payload, id, owner)))
 
     def unique_key_of(self, *, owner: object, scope: str, payload: Payload) -> str | None:
-        """What waiting operations of one owner and scope must not share; None: no such rule."""
+        """Return a call's key for ``unique=``, or None without that option.
+
+        No two waiting calls may have the same key, which includes the owner and the scope.
+        """
         if not self.unique:
             return None
         name = self.unique.format_map(self.with_own_fields(payload, None, owner))
         return _shortened(f"{self.name} {owner} {scope!r} {name}")
 
     def rate_key_of(self, *, owner: object, payload: Payload) -> str | None:
-        """The key whose rate one operation counts against; None: the kind has no keys."""
+        """Return the key under which a call counts against ``rate``, if ``rate_key`` is set."""
         if not self.rate_key:
             return None
         return _shortened(self.rate_key.format_map(self.with_own_fields(payload, None, owner)))
 
     @cached_property
     def parsed_rate(self) -> Rate | None:
-        """The numbers of ``rate``."""
+        """The option ``rate`` as a number of starts and a period, or None."""
         return parse_rate(self.rate)
 
     def with_own_fields(self, values: Payload, id: object, owner: object) -> Payload:
-        """Add ``{id}`` and ``{owner}`` for a template. A parameter of such a name wins."""
+        """Add ``id`` and ``owner`` to a template's values, unless a parameter has that name."""
         own = {"id": id, "owner": owner}
         return own | values if self.signature else values | own
 
@@ -188,12 +193,12 @@ class Kind:
 
     @property
     def fifo(self) -> bool:
-        """Whether the operations of one resource keep their order."""
+        """Whether the calls on one resource keep their order."""
         return self.order == "fifo"
 
 
 def names_in(template: str) -> set[str]:
-    """The fields that a template names."""
+    """Return the names of a template's placeholders, such as ``id`` for ``"order:{id}"``."""
     return {name for _, name, _, _ in string.Formatter().parse(template) if name is not None}
 
 
@@ -206,5 +211,5 @@ def _shortened(name: str) -> str:
 
 
 def is_kind_name(name: str) -> bool:
-    """Whether a kind could have this name: 1 to 100 visible ASCII characters."""
+    """Return whether this is a valid ``Kind`` name: 1 to 100 visible ASCII characters."""
     return 0 < len(name) <= 100 and name.isascii() and name.isprintable() and " " not in name

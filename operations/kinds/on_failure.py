@@ -1,7 +1,8 @@
-"""The kind that runs ``on_failure=``.
+"""Builds the operation that runs the callback ``on_failure=``.
 
-A trigger creates its operations, in the statement that makes an operation failed or dead (see the
-migration ``on_failure``). They have the input of the failed one, so they share its schema.
+When a call becomes ``failed`` or ``dead``, a trigger creates a call of that operation in the same
+statement (see the migration ``on_failure``). The new call has the same input, and so the same
+schema.
 """
 
 import copy
@@ -18,10 +19,11 @@ from operations.kinds.signature import Annotation, starts_with_claim
 from sekali.annotations import signature_of
 
 ON_FAILURE_SUFFIX = ".on_failure"
-#: The member of ``captured`` in which the trigger puts the failed ``operation`` and its ``error``.
+#: The key in the column ``captured`` under which the trigger stores the original call's id
+#: (``operation``) and its ``error``.
 FAILURE = "(failure)"
 
-#: Only the first death of an operation runs ``on_failure``.
+#: Reads the error of the call's first dead letter, since only that one triggers ``on_failure``.
 _CAUSE = """
 SELECT error_type, message FROM operations_deadletter
 WHERE operation_id = %(id)s ORDER BY id LIMIT 1
@@ -29,9 +31,9 @@ WHERE operation_id = %(id)s ORDER BY id LIMIT 1
 
 
 def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[str, Any]) -> Kind:
-    """Return the kind that calls ``callback``, or enqueues it if it is an operation itself.
+    """Return the :class:`Kind` that calls ``callback``, or enqueues it if it is an operation.
 
-    :param defaults: the retries and limits of a kind without options
+    :param defaults: the retries and limits of an operation without options
     :raises ImproperlyConfigured: the callback cannot take the arguments
     """
     try:
@@ -43,7 +45,7 @@ def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[st
         ) from error
 
     def handler(claim: Any, /, *data: Any, **arguments: Any) -> Awaitable[None] | None:
-        if kind.batch:  # by position, since the name stands for a list
+        if kind.batch:  # pass the item by position, since its stored name is that of the list
             data, arguments = tuple(arguments.values()), {}
         elif kind.signature:
             arguments = kind.signature.defaults | arguments
@@ -68,13 +70,13 @@ def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[st
         payload_revision=kind.payload_revision,
         personal=kind.personal,
         shown=kind.shown,
-        critical=True,  # the trigger cannot be refused
+        critical=True,  # load shedding can't reject a call that the trigger creates
         **defaults,
     )
 
 
 def _error_of(failure: Mapping[str, Any]) -> dict[str, Any]:
-    """The problem object that clients see, and the cause, which they must not see."""
+    """Return the callback's ``error``: what clients see, plus the cause, which they don't."""
     problem = failure.get("error") or {}
     if "code" in problem:
         return {**problem, "error_type": "Refused", "message": problem["detail"]}

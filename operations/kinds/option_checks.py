@@ -1,4 +1,4 @@
-"""Finding options of a kind that cannot work."""
+"""Finds invalid or conflicting options of a task or operation."""
 
 from collections.abc import Iterator
 from datetime import timedelta
@@ -11,12 +11,12 @@ from operations.kinds.rate import MAX_COUNT
 from operations.kinds.serializer_fields import child_of, fields_of, shape_of
 from operations.kinds.timetable import timetable_problems
 
-#: What a template may name besides the fields of the payload.
+#: The placeholders that a template may use besides the fields of the payload.
 _OWN_FIELDS = frozenset({"owner", "id"})
 
 
 def problems_with(kind: Kind) -> Iterator[str]:
-    """Each option that cannot work, as the end of a sentence that begins with the kind."""
+    """Yield a message for each option that cannot work, such as "rate_key needs rate."."""
     if not is_kind_name(kind.name):
         yield "the name must be 1 to 100 visible ASCII characters."
     yield from batch_problems(kind)
@@ -40,7 +40,8 @@ def _limits(kind: Kind) -> Iterator[str]:
     if kind.key_retention <= timedelta(0):
         yield "key_retention must be positive."
     if kind.retention is not None and not kind.is_follow_up:
-        # Few calls of a Celery task have a key, and pruning keeps those for as long as their keys.
+        # A Celery task may have a shorter retention. Few of its calls have an idempotency key, and
+        # pruning keeps those calls for as long as their keys.
         if kind.retention < kind.key_retention and not kind.task:
             yield (
                 f"retention cannot be shorter than key_retention ({kind.key_retention}), because "
@@ -65,7 +66,7 @@ def _retries(kind: Kind) -> Iterator[str]:
 
 
 def is_duration(value: object) -> bool:
-    """Whether it is a positive timedelta that PostgreSQL and Python can add to the present."""
+    """Return whether the value is a positive timedelta, small enough to add to today's date."""
     return isinstance(value, timedelta) and timedelta(0) < value <= timedelta(days=365_000)
 
 

@@ -1,4 +1,4 @@
-"""Reading the options of a kind: each way to write a value becomes the one that ``Kind`` holds."""
+"""Converts the options of a task or operation to the types that ``Kind`` holds."""
 
 import string
 from collections.abc import Callable, Iterable

@@ -1,4 +1,4 @@
-"""The serializers of kinds that declare none. This module is imported on first use; see ``drf``."""
+"""Serializers for handlers that declare none. Import this module lazily, since it loads DRF."""
 
 import re
 from collections.abc import Mapping
@@ -19,11 +19,12 @@ class ParameterField(serializers.Field):  # type: ignore[type-arg]
     def __init__(self, annotation: Any, **options: Any) -> None:
         super().__init__(**options)
         self.annotation = annotation
-        #: The value from an earlier validation of the same input.
+        #: If set, this value from an earlier validation is returned instead of parsing the input.
         self.kept: Any = empty
 
     def validate_empty_values(self, data: Any) -> tuple[bool, Any]:
-        # The annotation decides about None.
+        # Pass None on to ``to_internal_value()``, so that the annotation decides whether it is
+        # valid.
         return (False, None) if data is None else super().validate_empty_values(data)
 
     def to_internal_value(self, data: Any) -> Any:
@@ -31,7 +32,7 @@ class ParameterField(serializers.Field):  # type: ignore[type-arg]
             return self.kept
         try:
             sent = encoding.plain(data)
-            if sent != data:  # objects from submit(), which JSON would not restore
+            if sent != data:  # submit() has passed Python objects, so try to keep them
                 with suppress(TypeError, ValueError):
                     encoding.encode(data)
                     return self.annotation.accept(data)
@@ -59,14 +60,15 @@ class ParameterField(serializers.Field):  # type: ignore[type-arg]
 def for_parameters(
     name: str, annotations: Mapping[str, Any], defaults: Mapping[str, Any]
 ) -> "type[serializers.Serializer[Any]]":
-    """A serializer with a field for each parameter of a ``Signature``."""
+    """Return a serializer class with a field for each parameter of a ``Signature``."""
 
     def field_for(parameter: str) -> ParameterField:
         annotation = annotations[parameter]
         with suppress(KeyError, TypeError, ValueError):
             encoding.plain(defaults[parameter])
             return ParameterField(annotation, default=defaults[parameter])
-        # A default without a JSON form, such as a function, is left to Python.
+        # If a default has no JSON form, such as a function, make the field optional. Python then
+        # applies the default when the handler is called.
         return ParameterField(annotation, required=parameter not in defaults)
 
     def get_fields(_self: Any) -> dict[str, Any]:

@@ -1,8 +1,8 @@
 """Reads an argument that was pasted from a spreadsheet, a query's result or a chat.
 
-Such a text has a line end, says ``FALSE``, has curly quotes, or is a list without brackets. Where
-it could also be meant as text, a form asks. A command keeps the text and warns, because a script
-may rely on it.
+Such a text may end in a newline, say ``FALSE``, have curly quotes, or be a list without brackets.
+If it could also be meant literally, a form asks the user. A command keeps the text and warns,
+because a shell script may rely on that.
 """
 
 import re
@@ -15,12 +15,13 @@ from django import forms
 from operations.kinds.value_reader import Ambiguous
 from operations.kinds.value_text import parsed, printed, straightened
 
-#: White space, also the no-break and zero-width sorts, and the byte order mark.
+#: The characters to strip: whitespace, including no-break and zero-width spaces, and the byte order
+#: mark.
 _PADDING = " \t\r\n\u00a0\u202f\u200b\u3000\ufeff"
 #: One word with a digit or an @, such as a number, a code, a UUID or an email address.
 _IDENTIFIER = re.compile(r"(?=.*[0-9@])[-+.@#\w]+")
 _WITH_THOUSANDS = re.compile(r"(?<![0-9])[0-9]{1,3}[, ][0-9]{3}(?![0-9])")
-#: Stands for a text that the parameter does not accept.
+#: What ``_tried()`` returns for a text that the parameter does not accept.
 _REFUSED = object()
 
 
@@ -39,7 +40,10 @@ class PastedValues:
     warn: Callable[[str], None] | None = None
 
     def read(self, text: str) -> Any:
-        """:raises forms.ValidationError: the text is no value of the parameter, or is ambiguous"""
+        """Return the value that the text stands for.
+
+        :raises forms.ValidationError: the text is no value of the parameter, or is ambiguous
+        """
         cell = text.strip(_PADDING)
         if cell.lower() in ("true", "false"):
             flag = self._tried(cell.lower())
@@ -76,7 +80,7 @@ class PastedValues:
         return text
 
     def _may_be_one_number(self, cell: str) -> bool:
-        """Whether a separator of the items could be part of a number, as in 1,234 or 19,90."""
+        """Return whether a comma or space could be part of a number, as in 1,234 or 19,90."""
         if _WITH_THOUSANDS.search(cell):
             return True
         return bool(re.search("[0-9],[0-9]", cell) and self._as_list(["0.5"]))
@@ -92,7 +96,7 @@ class PastedValues:
     def _check_that_text_is_meant(self, text: str, cell: str) -> None:
         items = _items_in(cell)
         if len(items) > 2 and not _IDENTIFIER.fullmatch(items[0]):
-            del items[0]  # the heading of a column
+            del items[0]  # drop what seems to be a column's heading
         as_list = self._as_list(items) if all(map(_IDENTIFIER.fullmatch, items)) else None
         if as_list:
             readings, looks_like = [printed(as_list)], "a list, which is written as [1, 2]"
@@ -113,7 +117,7 @@ class PastedValues:
 
 
 def _items_in(cell: str) -> list[str]:
-    """The cells of a column or a row, or the identifiers in a line. Empty unless there are two."""
+    """Split a pasted column, row or list of ids into items. Return ``[]`` for fewer than two."""
     if parsed(cell) is not cell:
         return []
     if cell[:1] + cell[-1:] in ("()", "[]"):
@@ -122,7 +126,7 @@ def _items_in(cell: str) -> list[str]:
         return []
     is_digits = re.fullmatch("[0-9 ]+", cell)
     items = _split(" " if is_digits else "[,;\t\r\n]", cell)
-    if not all(map(_IDENTIFIER.fullmatch, items)):  # the comma of "Smith, Ada" separates nothing
+    if not all(map(_IDENTIFIER.fullmatch, items)):  # don't split "Smith, Ada" at its comma
         items = _split("[\t\r\n]", cell)
     return items if len(items) > 1 else []
 

@@ -1,15 +1,20 @@
-"""The input of an operation: validated once, stored, and loaded for each attempt.
+"""The input of a call: validated once, stored, and loaded for each attempt.
 
-A row stores it in two forms:
+A call's row stores the input in two columns:
 
 ``payload``
     What the client sent, with fixed defaults and URL parameters. Operators read and edit this.
 ``validated``
-    What the handler receives, as JSON text with types (see ``encoding``): ``data``, the digest
-    ``of`` its payload, the fields that were ``absent`` from that, and those that were ``given``
-    (see ``unknown_fields``). Empty if the payload itself will do. NULL in rows of earlier releases,
-    whose payload represents the validated values. ``item`` says whether a single argument is an
-    item of a batch or a whole list (see ``argument_shape``).
+    What the handler receives, as JSON text. The column is empty if the handler can take the payload
+    itself. It is NULL in rows of earlier releases, whose payload represents the validated values.
+
+The main keys of ``validated`` are:
+
+- ``data``: the values with their types (see ``encoding``).
+- ``of``: a digest of the payload from which ``data`` was made.
+- ``absent``: the serializer's fields that the payload lacks.
+- ``given``: the fields that a worker must know to run the call (see ``unknown_fields``).
+- ``item``: whether a single argument is a batch item or a whole list (see ``argument_shape``).
 """
 
 import copy
@@ -66,9 +71,9 @@ _to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 class Input(NamedTuple):
     """Valid input, ready to be stored."""
 
-    #: As JSON data, for the comparison with an earlier request.
+    #: The input as JSON data, for the comparison with an earlier request.
     sent: Payload
-    #: The two columns, as JSON text.
+    #: The columns ``payload`` and ``validated``, as JSON text.
     payload: str
     validated: str
     #: What the handler will receive.
@@ -85,7 +90,7 @@ def from_arguments(kind: Kind, args: Sequence[Any], kwargs: Mapping[str, Any]) -
     writer = Writer(conf.SEKALI_PAYLOAD_LIMIT)
     for name, given in kind.signature.bind(args, kwargs).items():
         try:
-            # This comes first, because only a writer stops at the limit.
+            # Encode before validating, because only the writer stops at the size limit.
             typed[name], sent[name] = writer.encode(given, room=ROOM), writer.plain(given)
             value = arguments[name] = kind.signature.annotations[name].accept(given)
             if value is not given:
@@ -108,7 +113,7 @@ def from_arguments(kind: Kind, args: Sequence[Any], kwargs: Mapping[str, Any]) -
 
 
 def _shape(kind: Kind, sent: Payload) -> dict[str, bool]:
-    """Record what a single argument is, wherever an item and a list could be confused."""
+    """Return ``{"item": bool}`` if a batch item and a list could be confused, or else ``{}``."""
     if kind.signature is None or len(sent) != 1:
         return {}
     ((name, value),), is_item = sent.items(), kind.signature.takes_items
@@ -117,17 +122,17 @@ def _shape(kind: Kind, sent: Payload) -> dict[str, bool]:
 
 
 def check_size(kind: Kind, arguments: Mapping[str, Any]) -> None:
-    """Refuse the arguments for a serializer before it reads them.
+    """Reject oversized arguments and iterators before a serializer reads them.
 
-    :raises ValueError: they exceed ``SEKALI_PAYLOAD_LIMIT``
-    :raises TypeError: one is an iterator, which only its first reader would see
+    :raises ValueError: the arguments exceed ``SEKALI_PAYLOAD_LIMIT``
+    :raises TypeError: an argument is an iterator, which can be read only once
     """
     writer, sent = Writer(conf.SEKALI_PAYLOAD_LIMIT), {}
     for name, value in arguments.items():
         if isinstance(value, Iterator):
             raise TypeError(f"Invalid argument {name!r} for {kind.name}: pass a list.")
         try:
-            with suppress(TypeError):  # it need not be restorable
+            with suppress(TypeError):  # only the size matters here, not whether encoding works
                 writer.encode(value, room=ROOM)
             sent[name] = writer.plain(value)
         except TooLarge:
@@ -135,7 +140,7 @@ def check_size(kind: Kind, arguments: Mapping[str, Any]) -> None:
         except RecursionError:
             raise ValueError(f"Invalid argument {name!r} for {kind.name}: {TOO_DEEP}") from None
         except (TypeError, ValueError):
-            return  # validation reports it
+            return  # the serializer will report the invalid value
     _within_limit(kind, sent)
 
 
@@ -169,7 +174,8 @@ def from_serializer(kind: Kind, serializer: Any, sent: Payload, url: Mapping[str
         if secrets := {each for each in writer.secrets if isinstance(each, str) and each}:
             payload = _masked(payload, secrets)
     except (TypeError, RecursionError) as error:
-        # No start-up check can know what a validator returns. The worker validates the payload.
+        # Store only the payload, which the worker then validates again. No start-up check could
+        # have known that a validator returns something unstorable.
         log.warning("validated_data_not_storable", extra={"kind": kind.name, "reason": str(error)})
         payload = sent
     stored["of"] = _mark(payload)
@@ -187,13 +193,19 @@ def from_serializer(kind: Kind, serializer: Any, sent: Payload, url: Mapping[str
 
 
 def _mark(payload: Payload) -> str:
-    """Shows whether somebody has changed the payload alone, as an earlier release does."""
+    """Return a short digest of the payload, to be stored in ``validated``.
+
+    A mismatch shows that only the payload was changed, as an earlier release's edit does.
+    """
     return digest(payload)[:12]
 
 
 @cache
 def _normalizing_fields() -> set[type]:
-    """Their parsed value is valid input again: the payload holds 2 where the client sent "2"."""
+    """Return the field classes whose parsed value is stored in the payload, such as 2 for "2".
+
+    That is safe because their parsed value is valid input again.
+    """
     from operations.kinds import fields  # noqa: PLC0415  (see ``drf``)
 
     return {
@@ -206,7 +218,7 @@ def _normalized(serializer: Any, sent: Payload) -> Payload:
     payload: Payload = plain(sent)
     for part, values in objects_in(serializer, payload):
         if type(part).to_internal_value is not drf.serializers.Serializer.to_internal_value:
-            continue  # its input may have any form
+            continue  # a custom to_internal_value() may take any input, so leave that alone
         fields = fields_of(part)
         for name in values.keys() - fields.keys():
             del values[name]
@@ -217,7 +229,7 @@ def _normalized(serializer: Any, sent: Payload) -> Payload:
                 if not serializer.partial and (default := fixed_default(field)) is not drf.empty:
                     values[name] = default
             elif type(field) in _normalizing_fields() and values[name] is not None:
-                with suppress(drf.ValidationError):  # an outer serializer rewrites it
+                with suppress(drf.ValidationError):  # an outer serializer may fix the value
                     values[name] = field.to_internal_value(values[name])
     return payload
 
@@ -244,7 +256,7 @@ def _masked(data: Any, secrets: set[str]) -> Any:
 
 
 def context_for(owner: Any, url: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """A serializer's context where there is no HTTP request: an empty POST by the owner."""
+    """Return a serializer context for use outside a view, with an empty POST by the owner."""
 
     def request() -> drf.Request:
         http = HttpRequest()
@@ -289,7 +301,7 @@ def load(kind: Kind, row: Any) -> Any:
 
 
 def _parameter_for(kind: Kind, payload: Payload, *, is_item: bool | None = None) -> str:
-    """The parameter for a single stored argument. The name of an item does not matter."""
+    """Return the parameter that gets a single stored argument. A batch item may have any name."""
     (name,), signature = payload, kind.signature
     if signature and (is_item or signature.takes_items) and name not in signature.annotations:
         parameters = signature.required or signature.annotations
@@ -299,14 +311,14 @@ def _parameter_for(kind: Kind, payload: Payload, *, is_item: bool | None = None)
 
 
 def under_current_name(kind: Kind, payload: Payload) -> Payload:
-    """A stored item under the name that the handler's list has today; otherwise the payload."""
+    """Return the payload, with a batch item renamed to the handler's current parameter."""
     if len(payload) != 1:
         return payload
     return {_parameter_for(kind, payload): next(iter(payload.values()))}
 
 
 def _renamed(row: Any, stored: dict[str, Any], name: str) -> tuple[Any, dict[str, Any]]:
-    """A row and its ``validated``, as if its single argument had been stored under this name."""
+    """Return copies of a row and its ``validated``, with the only argument renamed."""
     ((old, value),), stored = row.payload.items(), dict(stored)
     if stored.get("of") == _mark(row.payload):
         stored["of"] = _mark({name: value})
@@ -356,7 +368,7 @@ def _decode_input(kind: Kind, data: Any) -> Any:
 
 
 def _add_new_defaults(field: Any, seen: Any, data: Any, owner: Any) -> None:
-    """Give the fields that were added since acceptance their defaults."""
+    """Add to ``data`` the defaults of fields that were added after the call was stored."""
     if isinstance(seen, list) and isinstance(data, list):
         for seen_item, item in zip(seen, data, strict=False):
             _add_new_defaults(child_of(field), seen_item, item, owner)
@@ -389,12 +401,14 @@ def revalidate(kind: Kind, row: Any, payload: Payload) -> Input:
     for name, field in fields_of(serializer).items():
         first = value_of(field, stored.get("data"))
         was_computed = name in stored.get("absent", ()) and field.default is not drf.empty
-        # A validator would transform the first value a second time.
+        # Reuse the default that was computed originally. A field with a ``validate_<name>()`` is
+        # the exception, because that method would transform the value a second time.
         if was_computed and first is not drf.empty and not hasattr(serializer, f"validate_{name}"):
             with suppress(BadPayload):
                 field.default = decode(first)
     for part, inner in () if serializer.partial else objects_in(serializer, values):
-        # A default need not be valid input, as in CharField(default="").
+        # Remove values that equal their default, so that they aren't validated. A default need not
+        # be valid input, as in CharField(default="").
         for name, field in fields_of(part).items():
             default = fixed_default(field)
             if (
@@ -411,7 +425,10 @@ def revalidate(kind: Kind, row: Any, payload: Payload) -> Input:
 
 
 def _keep_unchanged_arguments(serializer: Any, row: Any, stored: Any, payload: Payload) -> None:
-    """Their JSON has been through the validators already, and lacks their secrets."""
+    """Make the serializer reuse the stored values of arguments that weren't edited.
+
+    Their JSON can't be validated again: validators have transformed it, and its secrets are masked.
+    """
     if stored.get("of") != _mark(row.payload):
         return
     for name in serializer.fields.keys() & stored.get("data", {}).keys() & payload.keys():
@@ -437,7 +454,7 @@ def _load_represented(kind: Kind, row: Any) -> Any:
     serializer = kind.serializer(context=context_for(row.owner_id))
     is_current = row.payload_revision == kind.payload_revision
     try:
-        data = revalidate(kind, row, row.payload).data  # for what validate() adds
+        data = revalidate(kind, row, row.payload).data  # to get the values that validate() adds
     except (drf.ValidationError, *MISMATCH):
         if not is_current:
             raise
@@ -471,7 +488,7 @@ def _parse(field: Any, value: Any) -> Any:
 
 
 def derived_columns(kind: Kind, input: Input, *, id: object, owner: object) -> dict[str, Any]:
-    """The columns that follow from the input. Whatever stores a new input must store these too."""
+    """Return the columns that depend on the input. Code that stores input must store these too."""
     values = template_values(kind, input)
     return {
         "resource": kind.resource_of(id=id, owner=owner, payload=values),
@@ -480,7 +497,10 @@ def derived_columns(kind: Kind, input: Input, *, id: object, owner: object) -> d
 
 
 def template_values(kind: Kind, input: Input) -> Payload:
-    """The values for the templates of a kind: validated, so that spelling does not matter."""
+    """Return the values for templates such as ``resource``.
+
+    The values are the validated ones, so that different spellings give the same name.
+    """
     return {
         name: _template_value(kind, name, input) for name in kind.template_names & kind.field_names
     }
@@ -490,7 +510,11 @@ _warned_of_names: set[str] = set()
 
 
 def _warn_of_marked_name(kind_name: str, argument: str) -> None:
-    """Warn once for each task. The name stays, since stored calls must keep excluding new ones."""
+    """Warn once per task that a value such as a UUID gives another name than its string does.
+
+    The name in ``resource``, ``unique`` or ``rate_key`` isn't corrected, because new calls must
+    keep matching stored ones.
+    """
     if kind_name not in _warned_of_names:
         _warned_of_names.add(kind_name)
         reason = (
@@ -504,16 +528,16 @@ def _warn_of_marked_name(kind_name: str, argument: str) -> None:
 def _template_value(kind: Kind, name: str, input: Input) -> Any:
     if kind.signature and name in input.data and not is_secret(type(input.data[name])):
         with suppress(*MISMATCH):
-            value = plain(input.data[name])  # as its field would show it
+            value = plain(input.data[name])  # as a serializer field would represent the value
             if isinstance(value, dict) and kind.task and is_marker(value):
                 _warn_of_marked_name(kind.name, name)
             return value
     field = shape_of(kind.serializer).fields[name]
     value = value_of(field, input.data)
-    if is_secret(type(value)):  # every secret has the same mask
+    if is_secret(type(value)):  # use a hash, because every secret has the same mask
         return salted_hmac("sekali.resource", str(value.get_secret_value())).hexdigest()
     shown = represent(field, value)
-    if shown is drf.empty and value is not drf.empty:  # a hidden field shows nothing
+    if shown is drf.empty and value is not drf.empty:  # a HiddenField has no representation
         shown = getattr(value, "pk", value)
     elif shown is drf.empty:
         shown = input.sent.get(name, fixed_default(field))

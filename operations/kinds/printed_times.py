@@ -1,4 +1,4 @@
-"""The form field that reads a date and time in each of the ways in which pages print one."""
+"""Form fields that read a date and time in any format that the admin prints."""
 
 import re
 from contextlib import suppress
@@ -12,18 +12,19 @@ from django.utils.formats import date_format
 
 from operations.kinds.rate import SECONDS
 
-#: Such as ``Tue 2026-12-29 08:00:00 CET (3 h from now)``. A schedule puts its own zone before a =.
+#: Matches a time such as ``Tue 2026-12-29 08:00:00 CET (3 h from now)``. For a schedule, that may
+#: follow the time in the schedule's own zone and an equals sign.
 _WITH_WORDS = re.compile(
     r"(?:.* = )?(?:[^\W\d]{2,3} )?(?P<time>[-0-9]{10} [0-9:.]{5,15}(?: ?[-+][0-9:]{2,5})?)"
     r"(?: (?P<zone>[A-Za-z]{3,5}))?(?: \(.* from now\))?"
 )
 _RELATIVE = re.compile(r"(?P<ahead>in )?(?P<number>[0-9]{1,5}) ?(?P<unit>[a-z]+)(?(ahead)| ago)")
-#: No printed time has more characters.
+#: A text with more characters than this can't be a printed time, and isn't examined.
 _LONGEST = 100
 
 
 class PrintedTime(forms.DateTimeField):
-    """Django's own field reads neither the name of a zone nor the format of the admin's lists."""
+    """A ``DateTimeField`` that also reads zone names and the format of the admin's lists."""
 
     def to_python(self, value: Any) -> datetime | None:
         try:
@@ -36,7 +37,7 @@ class PrintedTime(forms.DateTimeField):
             return super().to_python(other)
 
     def _respelled(self, text: str) -> str | None:
-        """The same time in ISO 8601, or None if no page prints a time like this."""
+        """Convert a time that the admin has printed to ISO 8601, or return None for other text."""
         found = _WITH_WORDS.fullmatch(text)
         if found:
             return _in_zone(found["time"], found["zone"]) if found["zone"] else found["time"]
@@ -44,9 +45,9 @@ class PrintedTime(forms.DateTimeField):
 
 
 class PrintedOrRelativeTime(PrintedTime):
-    """Also reads ``5 min ago`` and ``in 3 h``.
+    """A :class:`PrintedTime` that also reads ``5 min ago`` and ``in 3 h``.
 
-    An argument cannot be typed like this, since it would change between its preview and the call.
+    Don't use it for a call's argument, whose value would change between the preview and the call.
     """
 
     def _respelled(self, text: str) -> str | None:
@@ -58,7 +59,10 @@ class PrintedOrRelativeTime(PrintedTime):
 
 
 def _in_zone(time: str, zone: str) -> str | None:
-    """Only UTC and the current zone are known, since other zones share their abbreviations."""
+    """Return the ISO text for a time with a zone abbreviation such as CET, or None.
+
+    Only UTC and the current zone are recognized, because abbreviations aren't unique.
+    """
     with suppress(ValueError, OverflowError):
         naive = datetime.fromisoformat(time)
         for tzinfo, fold in product((timezone.get_current_timezone(), UTC), (0, 1)):

@@ -4,9 +4,10 @@ import math
 import re
 from typing import NamedTuple
 
-#: Each start is a row until its period is over.
+#: The largest count in a rate. There is a limit because each start is stored as a row until the
+#: rate's period is over.
 MAX_COUNT = 100_000
-#: The length of each unit of time.
+#: The length of each unit of time, in seconds.
 SECONDS = {
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
     **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
@@ -17,14 +18,14 @@ _RATE = re.compile(r" *([0-9]+(?:\.[0-9]+)?) */ *([1-9][0-9]{0,3})? *([A-Za-z]+)
 
 
 class Rate(NamedTuple):
-    """No ``period``, in seconds, has more than so many ``starts``."""
+    """A limit of ``starts`` starts within any ``period`` seconds."""
 
     starts: int
     period: float
 
 
 def parse_rate(text: str) -> Rate | None:
-    """Return None if it is no rate. A fraction lengthens the period: ``0.5/s`` is one in 2 s."""
+    """Parse a rate such as ``10/m``, or return None. ``0.5/s`` becomes one start in 2 seconds."""
     match = _RATE.fullmatch(text)
     if not match or not 0.001 <= (number := float(match[1])) <= MAX_COUNT:
         return None
@@ -34,8 +35,8 @@ def parse_rate(text: str) -> Rate | None:
 
 
 def refilled(tokens: float, rate: float, seconds: float) -> float:
-    """The tokens of a bucket that has gained ``rate`` a second for so long.
+    """Return a token bucket's level after it has gained ``rate`` per second for ``seconds``.
 
-    It holds one second's tokens at most, but always has room for one. A rate of 0 empties it.
+    The bucket holds one second's tokens, or one token if that is more. A rate of 0 empties it.
     """
     return min(max(1.0, rate), tokens + rate * seconds) if rate > 0 else 0.0

@@ -28,21 +28,23 @@ class UnknownField(BadPayload):
 
 
 _PRIVATE = "__pydantic_private__"
-#: A class that is defined inside a function, as in a test, can only be found here.
+#: The classes that this process has encoded, by path. A class defined inside a function, as in a
+#: test, can't be imported and is found only here.
 _classes: dict[str, type] = {}
 
 
 def path_of(cls: type) -> str:
     path = f"{cls.__module__}:{cls.__qualname__}"
     if origin := getattr(cls, "__pydantic_generic_metadata__", {}).get("origin"):
-        # RootModel[int] claims to be in the module that asked for it first.
+        # Build the path from the generic class, because the ``__module__`` of RootModel[int] is
+        # whichever module used it first.
         path = f"{path_of(origin)}[{cls.__name__.partition('[')[2] or cls.__name__ + ']'}"
     _classes[path] = cls
     return path
 
 
 def is_pydantic(cls: type) -> bool:
-    """Pydantic costs 9 MB, so it is not imported to find out."""
+    """Return whether this is a pydantic model, without importing pydantic, which costs 9 MB."""
     return hasattr(cls, "model_dump") and hasattr(cls, "model_fields")
 
 
@@ -57,8 +59,9 @@ def field_names(cls: Any) -> Collection[str]:
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """
-    :raises TypeError: its class is written in C, so the attributes are not its whole state
+    """Return an object's attributes, including its slots.
+
+    :raises TypeError: the class is written in C, so the attributes are not the whole state
     """
     cls = type(value)
     try:
@@ -68,12 +71,15 @@ def attributes_of(value: Any) -> dict[str, Any]:
     state: Any = object.__getstate__(value)
     attributes, slots = state if isinstance(state, tuple) else (state, {})
     found = {**(attributes or {}), **slots}
-    found.pop("__orig_class__", None)  # left by Box[int](...)
+    found.pop("__orig_class__", None)  # ``typing`` adds this to an instance of Box[int]
     return found
 
 
 def without_private(cls: Any, attributes: dict[str, Any]) -> dict[str, Any] | None:
-    """A pydantic model's attributes without private and cached ones; None if it has no such."""
+    """Return a pydantic model's attributes without the private and cached ones.
+
+    Return None if there is nothing to leave out.
+    """
     cached = [name for name in attributes if isinstance(_declared(cls, name), cached_property)]
     if not (cached or attributes.get(_PRIVATE)):
         return None
@@ -85,7 +91,10 @@ def _declared(cls: type, name: str) -> Any:
 
 
 def given_fields(value: Any) -> list[str]:
-    """The fields that its creator has set. Code that ignores one does something else than asked."""
+    """Return the fields that were set explicitly, instead of keeping their default.
+
+    A worker whose class lacks such a field would not do what the caller asked for.
+    """
     cls = type(value)
     if is_pydantic(cls):
         return [name for name in cls.model_fields if name in value.model_fields_set]
@@ -94,27 +103,26 @@ def given_fields(value: Any) -> list[str]:
 
 
 def _is_default(field: "dataclasses.Field[Any]", value: Any) -> bool:
-    if field.default_factory in (list, dict, set):  # any other one may have effects
+    if field.default_factory in (list, dict, set):  # never call a factory, which may have effects
         return type(value) is field.default_factory and not value
     return type(value) is type(field.default) and bool(value == field.default)
 
 
 def check_known(cls: type, names: Iterable[str]) -> None:
-    """
-    :raises UnknownField: the class lacks one of these fields
-    """
+    """Raise :class:`UnknownField` if the class lacks one of these fields."""
     for name in names:
         if name not in field_names(cls) and not hasattr(cls, name):
             raise UnknownField(f"This worker's {cls.__name__} has no field {name!r}.")
 
 
 def restore(cls: Any, attributes: dict[str, Any]) -> Any:
-    """Set the attributes without ``__init__``, which may have transformed them once already."""
+    """Build an instance from stored attributes without ``__init__``, which may transform them."""
     _add_newer_fields(cls, attributes)
     value = object.__new__(cls)
     _set_attributes(value, attributes)
     if getattr(cls, "__private_attributes__", None) and attributes.get(_PRIVATE) is None:
-        # This gives them their first values, but may also transform a field a second time.
+        # model_post_init() initializes the private attributes, but may also transform a field a
+        # second time. So run it on copies of the fields, and then put the originals back.
         fields = {name: attributes[name] for name in field_names(cls)}
         _set_attributes(value, {name: _copy_of(each) for name, each in fields.items()})
         value.model_post_init(None)
@@ -125,7 +133,7 @@ def restore(cls: Any, attributes: dict[str, Any]) -> Any:
 def _copy_of(value: Any) -> Any:
     try:
         return copy.deepcopy(value)
-    except TypeError:  # a model inside it has a lock or a client among its private attributes
+    except TypeError:  # a nested model has a lock or a client among its private attributes
         return copy.copy(value) if type(value) in (list, dict, set) else value
 
 
@@ -134,7 +142,7 @@ def _set_attributes(value: Any, attributes: dict[str, Any]) -> None:
     for name, attribute in attributes.items():
         declared = getattr(cls, name, ...) if name.startswith("__pydantic") else ...
         if declared is None and attribute is None:
-            continue  # a RootModel hides these slots
+            continue  # a RootModel replaces these slots with class attributes of None
         if _is_slot(cls, name) or not hasattr(value, "__dict__"):
             object.__setattr__(value, name, attribute)
         else:
@@ -158,7 +166,7 @@ def _add_newer_fields(cls: Any, attributes: dict[str, Any]) -> None:
             field = next(each for each in dataclasses.fields(cls) if each.name == name)
             declared = inspect.getattr_static(cls, name, None)
             if inspect.isdatadescriptor(declared) and not _is_slot(cls, name):
-                continue  # it keeps its value under another name
+                continue  # a descriptor stores its value under another name
             if field.default is not dataclasses.MISSING:
                 attributes[name] = field.default
                 continue
@@ -182,7 +190,8 @@ def class_at(
     module, _, name = path.partition(":")
     cls = _imported(path)
     if cls is None and (generic := _imported(path.partition("[")[0])):
-        # Pydantic makes a class for Box[int] once some code, such as the annotation, asks for it.
+        # Evaluate the annotation first. Pydantic creates the class for Box[int] only when some code
+        # asks for it.
         if hint is not None:
             hint()
         cls = next((each for each in generic.__subclasses__() if path_of(each) == path), generic)

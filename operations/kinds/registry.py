@@ -1,4 +1,7 @@
-"""The kinds that this process knows. An option that cannot work raises at the declaration."""
+"""The registry of the tasks and operations that this process knows, each as a :class:`Kind`.
+
+An option that cannot work raises an error when its task or operation is declared.
+"""
 
 import warnings
 from collections.abc import Callable, Iterator, Sequence
@@ -70,14 +73,14 @@ class Options(TypedDict, total=False):
 
 
 class AllOptions(Options, total=False):
-    """The options of batches stand apart, since they change the decorated function's type."""
+    """:class:`Options` plus the batch options, which change the decorated function's type."""
 
     batch: int
     batch_wait: float | timedelta
 
 
 class UnknownOption(ImproperlyConfigured, TypeError):
-    """A misspelt option. It is also what Python raises for an unknown keyword."""
+    """A misspelt option. This is also a ``TypeError``, like Python's error for such a keyword."""
 
 
 def register(
@@ -90,10 +93,10 @@ def register(
     task: Task | None = None,
     **fields: Any,
 ) -> Kind:
-    """Add a kind, with one more for each alias, compensation and ``on_failure``.
+    """Register a :class:`Kind`, and one more for each alias, compensation and ``on_failure``.
 
-    :param again: replace a kind of this name
-    :param fields: of the kind, which no option sets
+    :param again: replace an existing task or operation of this name
+    :param fields: fields of :class:`Kind` that no option sets
     :raises ImproperlyConfigured: an option cannot work
     """
     if unknown := options.keys() - AllOptions.__optional_keys__:
@@ -156,7 +159,8 @@ def _with_defaults(options: Options) -> dict[str, Any]:
     given["retries_bugs"] = "max_retries" in given
     given.setdefault("max_retries", 4 if isinstance(backoff, int | float) else len(backoff))
     given.setdefault("key_retention", timedelta(seconds=conf.SEKALI_KEY_RETENTION))
-    # One time limit moves the other along with it.
+    # If only one time limit is given, adjust the other, so that the soft limit stays below the hard
+    # one.
     soft, hard = conf.SEKALI_SOFT_TIME_LIMIT, conf.SEKALI_TIME_LIMIT
     margin = hard - soft
     if "time_limit" in given:
@@ -175,9 +179,9 @@ def operation(
 
 
 def get(name: str) -> Kind:
-    """Return the kind of this name.
+    """Return the task or operation of this name.
 
-    :raises UnknownKind: this process does not know it
+    :raises UnknownKind: this process does not know the name
     """
     try:
         return _kinds[name]
@@ -186,43 +190,43 @@ def get(name: str) -> Kind:
 
 
 def find(name: str) -> Kind | None:
-    """The kind of this name, if this process knows it."""
+    """Return the task or operation of this name, or None if this process doesn't know it."""
     return _kinds.get(name)
 
 
 def kinds() -> Iterator[Kind]:
-    """All kinds, in the order of their declaration."""
+    """Return all tasks and operations, in the order of their declaration."""
     return iter(tuple(_kinds.values()))
 
 
 def pulled_kinds() -> list[Kind]:
-    """The kinds that Sekali's own workers run. The others belong to the project's Celery."""
+    """Return the tasks and operations that ``sekali_worker`` runs, not ``celery worker``."""
     return [kind for kind in kinds() if not kind.runs_on_celery_worker]
 
 
 def find_pulled(name: str) -> Kind | None:
-    """The kind of this name, if it is one of :func:`pulled_kinds`."""
+    """Return the task or operation of this name if ``sekali_worker`` runs it, or else None."""
     kind = find(name)
     return None if kind is None or kind.runs_on_celery_worker else kind
 
 
 def fifo() -> list[str]:
-    """The names of the kinds with ``order="fifo"``."""
+    """Return the names of the tasks and operations with ``order="fifo"``."""
     return [kind.name for kind in _kinds.values() if kind.fifo]
 
 
 def blockable() -> list[str]:
-    """The names of the kinds with ``on_dead="block"``: an earlier dead operation blocks them."""
+    """Return the names with ``on_dead="block"``, whose calls an earlier dead call can block."""
     return [kind.name for kind in _kinds.values() if kind.on_dead == "block"]
 
 
 def rated() -> list[str]:
-    """The names of the kinds that declare a ``rate``."""
+    """Return the names of the tasks and operations that declare a ``rate``."""
     return [kind.name for kind in _kinds.values() if kind.rate]
 
 
 def queues() -> list[str]:
-    """The queues that Sekali's own workers serve, each once."""
+    """Return the queues that ``sekali_worker`` serves, each once."""
     return list(dict.fromkeys(kind.queue for kind in pulled_kinds()))
 
 

@@ -1,8 +1,8 @@
-"""Fingerprints that depend on ``SECRET_KEY``.
+"""Protects the fingerprints (hashes) of requests with ``SECRET_KEY``, which is called *sealing*.
 
-From a plain hash, a reader of a backup can recompute a short secret in the request, such as a PIN.
-A sealed fingerprint has 64 characters, like a plain one: a prefix, a random salt, a mark of the
-secret that sealed it, and a keyed hash of each part.
+From a plain hash, a reader of a backup could recompute a short secret in the request, such as a
+PIN. A sealed fingerprint has 64 characters, like a plain one: a prefix, a random salt, a mark that
+identifies the secret key, and a keyed hash of each part.
 """
 
 import secrets
@@ -33,7 +33,7 @@ def keyed_hash(text: str, secret: str | None = None) -> str:
 
 
 def seal(*parts: str) -> str:
-    """Return the sealed form of one or two plain hashes. It differs each time."""
+    """Return the sealed form of one or two plain hashes. A random salt makes each result differ."""
     salt = secrets.token_hex(_SALT_LENGTH // 2)
     secret = settings.SECRET_KEY
     return "".join([_PREFIX, salt, _mark(salt, secret), *_hashes(salt, secret, parts)])
@@ -44,9 +44,9 @@ def is_sealed(stored: str) -> bool:
 
 
 def matches(stored: str, *parts: str) -> bool:
-    """Whether any of the parts equals the one in its place in a sealed fingerprint.
+    """Return whether any of the parts matches the corresponding part of a sealed fingerprint.
 
-    :raises SecretGone: nobody can tell
+    :raises SecretGone: the secret key that sealed the fingerprint is no longer configured
     """
     rest = stored.removeprefix(_PREFIX)
     salt, mark = rest[:_SALT_LENGTH], rest[_SALT_LENGTH:-_HASHES_LENGTH]

@@ -1,4 +1,4 @@
-"""Reading the fields of a kind's serializer, and the JSON data that belongs to them."""
+"""Inspects the fields of a DRF serializer, and the JSON data that belongs to them."""
 
 from collections.abc import Iterator, Mapping
 from functools import cache
@@ -10,19 +10,19 @@ from django.db import ProgrammingError
 from operations.kinds import drf
 from operations.kinds.encoding import plain
 
-#: What a field raises for a value that it does not expect, or without a request in its context.
+#: The errors that a field raises for an unexpected value, or without a request in its context.
 MISMATCH = (AttributeError, LookupError, TypeError, ValueError, ArithmeticError, AssertionError)
 
 
 @cache
 def shape_of(cls: "type[drf.serializers.Serializer[Any]]") -> "drf.serializers.Serializer[Any]":
-    """An instance whose fields can be read without a request. Never validate with it."""
+    """Return a shared serializer instance for reading its fields. Never validate with it."""
     try:
         shape = cls()
         len(shape.fields)
     except (LookupError, AttributeError, TypeError, AppRegistryNotReady, ProgrammingError):
-        # It builds its fields from the request, or from a table that ``migrate`` has yet to create.
-        # Only the names and the declared fields are known.
+        # The serializer builds its fields from the request, or from a table that ``migrate`` has
+        # yet to create. Build a stand-in from ``Meta.fields`` and the declared fields.
         shape = drf.serializers.Serializer()
         listed = getattr(getattr(cls, "Meta", None), "fields", "")
         for name in () if isinstance(listed, str) else listed:
@@ -32,12 +32,12 @@ def shape_of(cls: "type[drf.serializers.Serializer[Any]]") -> "drf.serializers.S
 
 
 def declared_fields(cls: "type[drf.serializers.Serializer[Any]]") -> dict[str, Any]:
-    """The fields in the body of a serializer's class. This does not run its ``__init__()``."""
+    """Return the fields declared on a serializer class, without running its ``__init__()``."""
     return drf.serializers.Serializer.get_fields(object.__new__(cls))
 
 
 def fields_of(field: Any) -> dict[str, Any]:
-    """The writable fields of a serializer; any other field has none."""
+    """Return the writable fields of a serializer, or ``{}`` for any other field."""
     try:
         fields = field.fields if isinstance(field, drf.serializers.Serializer) else {}
     except (LookupError, AttributeError):
@@ -46,12 +46,12 @@ def fields_of(field: Any) -> dict[str, Any]:
 
 
 def child_of(field: Any) -> Any:
-    """The field of the items of a list or dictionary, or None."""
+    """Return the field for the items of a list or dict field, or None."""
     return getattr(field, "child", None) or getattr(field, "child_relation", None)
 
 
 def objects_in(field: Any, data: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
-    """Each serializer in ``field`` with its object in ``data``, inner ones first."""
+    """Yield each serializer nested in ``field`` with its dict from ``data``, inner ones first."""
     if isinstance(field, drf.serializers.Serializer) and isinstance(data, dict):
         for name, inner in fields_of(field).items():
             if isinstance(data.get(name), dict | list):
@@ -63,7 +63,7 @@ def objects_in(field: Any, data: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
 
 
 def value_of(field: Any, validated: Any) -> Any:
-    """The field's value in the validated data of its serializer, or ``empty``."""
+    """Return the field's value in the validated data of its serializer, or ``empty``."""
     try:
         return drf.get_attribute(validated, field.source_attrs)
     except MISMATCH:
@@ -71,7 +71,7 @@ def value_of(field: Any, validated: Any) -> Any:
 
 
 def represent(field: Any, value: Any) -> Any:
-    """A validated value as the field would show it, write-only fields included; else ``empty``."""
+    """Return a validated value's JSON, including write-only fields, or ``empty`` on failure."""
     if value is None or value is drf.empty:
         return value
     if (fields := fields_of(field)) and isinstance(value, Mapping):
@@ -84,7 +84,7 @@ def represent(field: Any, value: Any) -> Any:
 
 
 def fixed_default(field: Any) -> Any:
-    """The default as JSON data; ``empty`` if there is none, or if it is computed or hidden."""
+    """Return a field's default as JSON data, or ``empty`` if it is missing, computed or hidden."""
     default = field.default
     if default is list or default is dict:
         default = default()

@@ -28,7 +28,7 @@ __getattr__ = aliases(__name__)
 
 log = logs.get_logger(__name__)
 
-#: A value of exactly the annotated one of these types needs no further check.
+#: If the annotation is one of these types and a value has exactly that type, validation is skipped.
 _SIMPLE = encoding.SCALARS | {float, Decimal, UUID, date, datetime, timedelta}
 _EMPTY = inspect.Parameter.empty
 _LISTS = (list, Sequence, Collection, Iterable)
@@ -49,14 +49,14 @@ class Annotation:
     def hint(self) -> Any:
         try:
             hint = resolve(self._written, self._globals, include_extras=True)
-        except NameError as error:  # imported under TYPE_CHECKING
+        except NameError as error:  # the type may be imported only under TYPE_CHECKING
             log.warning("annotation_not_checked", extra={"reason": str(error)})
             return Any
         return typing.Optional[hint] if self._or_none and hint is not Any else hint  # noqa: UP045
 
     @cached_property
     def model(self) -> type[Model] | None:
-        """The model of ``Order`` or ``Order | None``."""
+        """The Django model in an annotation such as ``Order`` or ``Order | None``, or None."""
         is_union = typing.get_origin(self.hint) in (typing.Union, UnionType)
         hints = typing.get_args(self.hint) if is_union else [self.hint]
         return next((h for h in hints if isinstance(h, type) and issubclass(h, Model)), None)
@@ -69,13 +69,13 @@ class Annotation:
 
     @cached_property
     def may_be_collection(self) -> bool:
-        """Whether it names a list, a tuple or a set."""
+        """Whether the annotation allows a list, a tuple or a set."""
         classes = (typing.get_origin(each) or each for each in alternatives(self.hint))
         return any(each in (*_LISTS, tuple, set, frozenset) for each in classes)
 
     @cached_property
     def may_be_number(self) -> bool:
-        """Whether it names ``int`` or ``float``, or some of their values."""
+        """Whether the annotation names ``int``, ``float`` or a numeric ``Literal``."""
         classes: list[Any] = []
         for each in alternatives(self.hint):
             if typing.get_origin(each) is typing.Literal:
@@ -86,17 +86,23 @@ class Annotation:
 
     @cached_property
     def adapter(self) -> Any:
-        """For input from clients, where an unknown field is a mistake."""
+        """The pydantic adapter for clients' input, which rejects unknown fields."""
         return self._adapter("forbid")
 
     @cached_property
     def _own_adapter(self) -> Any:
-        """For Python objects and results, which also have fields that ``__init__`` computes."""
+        """The pydantic adapter for Python objects and results, which ignores unknown fields.
+
+        Such values may have extra fields that ``__init__`` computes.
+        """
         return self._adapter("ignore")
 
     def _adapter(self, extra: Any) -> Any:
-        """Validates ``(value,)``: pydantic takes no configuration for a bare dataclass."""
-        # It costs 9 MB, and a worker, which validates nothing, usually does without it.
+        """Return a pydantic adapter that validates the tuple ``(value,)``.
+
+        The value is wrapped because pydantic takes no configuration for a bare dataclass.
+        """
+        # Import pydantic late. It costs 9 MB, and a worker usually validates nothing.
         import pydantic  # noqa: PLC0415
 
         config = pydantic.ConfigDict(
@@ -111,7 +117,7 @@ class Annotation:
             try:
                 adapter.rebuild(_types_namespace=missing)
                 break
-            except pydantic.PydanticUndefinedAnnotation as error:  # imported under TYPE_CHECKING
+            except pydantic.PydanticUndefinedAnnotation as error:  # a TYPE_CHECKING import
                 if error.name in missing:
                     break
                 log.warning("annotation_not_checked", extra={"reason": error.message})
@@ -145,7 +151,7 @@ class Annotation:
             raise
 
     def accept(self, value: Any) -> Any:
-        """Like :meth:`fit`, and also check the fields of dataclasses, which do not check them."""
+        """Like :meth:`fit`, but also check dataclass fields, whose types Python doesn't check."""
         value = self.fit(value)
         if self._dataclasses:
             _check_fields(value, self._dataclasses)
@@ -162,7 +168,7 @@ class Annotation:
     def parse(self, data: Any, *, strict: bool = True) -> Any:
         """Return the value of this type that the JSON data stands for.
 
-        :raises ValueError: there is none
+        :raises ValueError: the data doesn't fit the type
         """
         if self.hint is Any or (type(data) is self.hint and self.hint in _SIMPLE):
             return data
@@ -177,7 +183,7 @@ class Annotation:
 
 
 def alternatives(hint: Any) -> list[Any]:
-    """The members of a union, without ``Annotated`` and type aliases."""
+    """Return the members of a union, or ``[hint]``, unwrapping ``Annotated`` and type aliases."""
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin is typing.Annotated:
         return alternatives(arguments[0])
@@ -187,7 +193,7 @@ def alternatives(hint: Any) -> list[Any]:
 
 
 def item_of(hint: Any) -> Any:
-    """``T`` for ``list[T]`` or ``list[T] | None``. None if the hint is about something else."""
+    """Return ``T`` for ``list[T]`` or ``list[T] | None``, or None for a type that is no list."""
     lists = [each for each in alternatives(hint) if each is not NoneType]
     if lists in ([], [Any]):
         return Any
@@ -215,7 +221,7 @@ def _check_fields(value: Any, named: tuple[type, ...]) -> None:
 def _field_annotations(cls: Any) -> dict[str, Annotation]:
     try:
         hints = typing.get_type_hints(cls, include_extras=True)
-    except NameError:  # imported under TYPE_CHECKING, or defined in a function
+    except NameError:  # a field's type is imported under TYPE_CHECKING, or is a local class
         return {}
     return {
         field.name: Annotation(hints[field.name], cls, or_none=field.default is None)
@@ -227,7 +233,7 @@ def _field_annotations(cls: Any) -> dict[str, Annotation]:
 
 
 def result_hint(function: Any) -> Any:
-    """The return annotation of a step's function, or Any."""
+    """Return the return annotation of a step's function, or ``Any``."""
     while isinstance(function, partial):
         function = function.func
     if isinstance(function, type):
@@ -240,7 +246,7 @@ def result_hint(function: Any) -> Any:
 
 
 def _for_pydantic(hint: Any, parents: tuple[Any, ...] = ()) -> Any:
-    """On Python 3.11 pydantic accepts only the TypedDict of typing_extensions."""
+    """On Python 3.11, rebuild each ``TypedDict`` with typing_extensions, as pydantic requires."""
     if sys.version_info >= (3, 12):
         return hint
     if hint in parents:
@@ -259,7 +265,7 @@ def _validate(validate: Callable[..., Any], value: Any, *, strict: bool) -> Any:
     try:
         return validate(value, strict=strict)[0]
     except ValueError as error:
-        # Pydantic's own message repeats the value, which may be personal.
+        # Build a new message, because pydantic's own quotes the value, which may be personal data.
         problems = (
             f"{'.'.join(map(str, each['loc'][1:]))}: {each['msg']}".removeprefix(": ")
             for each in typing.cast("Any", error).errors()[:5]
@@ -268,7 +274,7 @@ def _validate(validate: Callable[..., Any], value: Any, *, strict: bool) -> Any:
 
 
 def starts_with_claim(parameters: inspect.Signature) -> bool:
-    """Whether the function asks for the claim."""
+    """Return whether the function's first parameter is named ``claim``."""
     return next(iter(parameters.parameters), "") == "claim"
 
 
@@ -279,7 +285,7 @@ class Signature:
     :raises TypeError: a parameter cannot be passed by name
     """
 
-    #: The function takes a batch, and its one annotation describes an item.
+    #: True if the function takes a batch. Its only annotation then describes one item.
     takes_items = False
 
     def __init__(self, function: Callable[..., Any], members: Sequence[str] = ()) -> None:
@@ -315,7 +321,7 @@ class Signature:
         try:
             return self._signature.bind(*args, **kwargs).arguments
         except TypeError:
-            self._signature.bind_partial(*args, **kwargs)  # names a misspelt argument first
+            self._signature.bind_partial(*args, **kwargs)  # if an argument is misspelt, report that
             raise
 
     def as_serializer(self, name: str) -> "type[drf.serializers.Serializer[Any]]":

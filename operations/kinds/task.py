@@ -1,4 +1,4 @@
-"""What only the kind of a Celery task has. The core reads it here, since it knows no Celery."""
+"""The Celery-specific part of a :class:`Kind`, for core code that must not import Celery."""
 
 import inspect
 import math
@@ -8,24 +8,25 @@ from typing import Any
 
 Payload = dict[str, Any]
 
-#: Returns what ``current_claim()`` gives to a running job. ``operations.apps`` sets it, because
-#: only Celery knows whether the caller is a task that the job has called directly.
+#: Returns the result of ``current_claim()`` for the running attempt. ``operations.apps`` sets this
+#: function, because only Celery knows whether the caller is another task that was called directly.
 claim_of: Callable[[Any], Any]
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Task:
-    """The ``task`` of a kind. ``operations.celery.tasks.declaration`` makes it."""
+    """The value of ``Kind.task``, which ``operations.celery.tasks.declaration`` creates."""
 
-    #: Each call has its own message in the project's Celery queue, which only the project's worker
-    #: runs. Otherwise it is a ``DurableTask``, which ``sekali_worker`` runs.
+    #: True if the project's ``celery worker`` runs the task, with one message for each call. False
+    #: for a ``DurableTask``, which ``sekali_worker`` runs.
     runs_on_celery_worker: bool
-    #: Otherwise a call becomes a dead letter as soon as it loses its worker.
+    #: Whether a call runs again after its worker is lost, instead of becoming a dead letter.
     reruns_lost: bool
     has_steps: bool
-    #: Returns its ``max_retries``. That may be a property, which must not run at start-up.
+    #: Returns the task's ``max_retries``, lazily because a property must not run at start-up.
     max_retries: Callable[[], Any]
-    #: Its function with the project's decorators, but without the wrappers of libraries' options.
+    #: The task's function with the project's decorators, but without wrappers that libraries add
+    #: for their options.
     function: object = None
     #: The members of a payload: those of a stored call, and the arguments that are copied there
     #: for templates such as ``resource``.
@@ -34,18 +35,20 @@ class Task:
     signature: Callable[[], inspect.Signature]
     #: Returns the arguments in a payload by their names, or None if they cannot be read.
     by_name: Callable[[Payload], dict[str, Any] | None]
-    #: The same, as if no decorator moved an argument.
+    #: Like ``by_name``, but assumes that no decorator moves an argument.
     by_confirmed_name: Callable[[Payload], dict[str, Any] | None]
-    #: For a task under a decorator: the names by which a payload must not be selected.
+    #: Returns the names of a payload's arguments that the task's decorator may have moved, which
+    #: filters must not rely on. None for a task without such a decorator.
     doubtful_names: Callable[[Payload], set[str]] | None
     #: Returns the arguments that today's options name, for a payload that may be older than those
     #: options. The result may have further members. Only for workers, since it may unpickle.
     for_templates: Callable[[Payload], Payload] = dict
-    #: Completes a payload that an operator has edited. It raises TypeError if that does not fit.
+    #: Completes a payload that an operator has edited. Raises TypeError if the arguments don't fit
+    #: the task.
     edited: Callable[[Payload], Payload]
-    #: Takes the payload and the deployment of a call that is replayed or run again. Returns the
-    #: members of its request that change, since the task has new time limits or a new route.
-    #: None on ``sekali_worker``, which takes both from the kind.
+    #: Takes the payload and the deployment of a call that is replayed or run again, and returns the
+    #: fields of Celery's request that change because the task has new time limits or a new route.
+    #: None on ``sekali_worker``, which always reads both from the ``Kind``.
     renewal: Callable[[Payload, str | None], dict[str, Any]] | None
 
     @property

@@ -1,4 +1,4 @@
-"""When a schedule fires."""
+"""Computes the times at which a schedule fires, which are called its *ticks*."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from django.conf import settings
 
 from operations.kinds.cron import standard
 
-#: The member of an operation's ``captured`` that holds the time of its tick.
+#: The key in a scheduled call's column ``captured`` that holds the time of its tick.
 TICK = "(tick)"
 MAX_CRON_LENGTH = 1000
 
@@ -25,7 +25,7 @@ class Timetable:
 
     @classmethod
     def of(cls, every: timedelta | None, cron: str, timezone: str) -> "Timetable":
-        """From a user's options, where the zone defaults to that of the project."""
+        """Build a timetable from a user's options. The zone defaults to ``TIME_ZONE``."""
         if every:
             return cls(every)
         return cls(None, standard(cron), timezone or settings.TIME_ZONE or "UTC")
@@ -34,18 +34,20 @@ class Timetable:
         return f"every {self.every}" if self.every else f"{self.cron} ({self.timezone})"
 
     def next_after(self, now: datetime, previous: datetime | None = None) -> datetime:
-        """The first tick after ``now``. An interval keeps the phase of the ``previous`` tick."""
-        # In UTC, because Python compares and subtracts times of one zone by their wall clock.
+        """Return the first tick after ``now``. An interval stays aligned with ``previous``."""
+        # Calculate in UTC, because Python compares and subtracts times of one zone by their wall
+        # clock.
         now = now.astimezone(UTC)
         if self.every:
             return now + self.every - (now - (previous or now)) % self.every
         ticks = CronSim(self.cron, now.astimezone(ZoneInfo(self.timezone)))
-        # During a repeated hour, cronsim offers the fixed times of its first pass again.
+        # Skip past ticks. In the hour that repeats when daylight saving time ends, cronsim yields
+        # the fixed times of the first pass again.
         return next(tick.astimezone(UTC) for tick in ticks if tick > now)
 
 
 def timetable_problems(every: object, cron: str, timezone: str) -> Iterator[tuple[str, str]]:
-    """Each option that cannot work, and why."""
+    """Yield ``(option, message)`` for each invalid option of a schedule."""
     if timezone and not cron:
         yield "timezone", "timezone needs cron."
     if every is not None:

@@ -19,12 +19,12 @@ from operations.kinds.records import UnknownField, is_pydantic, is_record
 from operations.kinds.serializer_fields import child_of, fields_of, fixed_default, shape_of
 from sekali.annotations import type_hints
 
-#: Each path that is set, and whether the schema declares it.
+#: Pairs of a field's path in the input, and whether this process's schema declares that field.
 _Paths = Iterator[tuple[str, bool]]
 
 
 def given(kind: Kind, payload: Payload, data: Any) -> list[str]:
-    """The paths that a worker must know.
+    """Return the paths of the declared fields that the input sets, which a worker must know.
 
     :param data: what the handler receives
     """
@@ -32,13 +32,13 @@ def given(kind: Kind, payload: Payload, data: Any) -> list[str]:
 
 
 def check(kind: Kind, payload: Payload, data: Any, paths: Collection[str]) -> None:
-    """
-    :param paths: from :func:`given`, in the caller's process
-    :raises UnknownField: this process does not know one of them
+    """Raise :class:`UnknownField` if this process doesn't know a field that the caller has set.
+
+    :param paths: the result of :func:`given` in the caller's process
     """
     found = set(_paths(kind, payload, data)) if paths else set()
     for path in paths:
-        # One member of a union may know what another does not.
+        # In a union, a path counts as known if any member of the union declares it.
         if (path, False) in found and (path, True) not in found:
             schema = "TypedDict has no key" if kind.signature else "serializer has no field"
             raise UnknownField(f"This worker's {schema} {path!r}.")

@@ -1,4 +1,4 @@
-"""The form field for a typed argument, and what it needs to know of an operation's serializer."""
+"""The form field in which an operator types an argument, and its helpers for serializer fields."""
 
 import re
 from collections.abc import Callable
@@ -22,7 +22,7 @@ LEFT_OUT = object()
 
 
 def read_for(field: Any, text: str, old: Any = None) -> Any:
-    """Return the JSON data for a field of an operation's serializer, which has the last word.
+    """Convert typed text to JSON data for a serializer's field, which validates it later.
 
     :param old: the value that is being edited
     :raises forms.ValidationError: the text is ambiguous, or JSON cannot hold the value
@@ -41,7 +41,7 @@ def read_for(field: Any, text: str, old: Any = None) -> Any:
         isinstance(field, serializers.CharField | serializers.DecimalField | serializers.UUIDField)
         or (hint and type(value) not in Reader(hint).types and type(value) in (int, float))
     ):
-        readings.reverse()  # as a number, 19.90 would lose a digit
+        readings.reverse()  # try the text first, since 19.90 as a number would lose its last digit
     if value is text and isinstance(field, serializers.DateField | serializers.DateTimeField):
         refuse_ambiguous(text)
     for reading in readings if field else ():
@@ -56,7 +56,7 @@ def read_for(field: Any, text: str, old: Any = None) -> Any:
 
 
 def accepts(field: Any, value: Any) -> bool:
-    """Whether a value has the type of this field of a serializer. Without a field, any has."""
+    """Return whether a serializer's field can parse the value. ``field=None`` accepts anything."""
     try:
         if field is not None and not (value is None and field.allow_null):
             field.to_internal_value(encoding.plain(value))
@@ -66,7 +66,7 @@ def accepts(field: Any, value: Any) -> bool:
 
 
 class ValueField(forms.CharField):
-    """The field of one argument. If it is empty or unchanged, it reads nothing.
+    """The form field for one argument. If empty or unchanged, it cleans to ``LEFT_OUT``.
 
     :param of_serializer: the field of an operation's serializer that gets the value
     :param warn: takes the warnings of a command, which cannot ask what a text means
@@ -86,7 +86,7 @@ class ValueField(forms.CharField):
         self._read = PastedValues(read, partial(accepts, of_serializer), warn).read
 
     def show(self, value: Any) -> None:
-        """Fill in a value, without quotes or a type where it means the same without them."""
+        """Set the initial text, without quotes or a type's name unless the value needs them."""
         self.initial, text = printed(value), plain(value)
         if text.strip() and re.sub("[\n\t]", "", text).isprintable():
             with suppress(forms.ValidationError):
@@ -95,7 +95,7 @@ class ValueField(forms.CharField):
 
     def clean(self, value: Any) -> Any:
         text = super().clean(value)
-        if "\n" in text.strip():  # browsers change the line ends inside a text
+        if "\n" in text.strip():  # browsers submit line breaks as CRLF
             text = text.replace("\r\n", "\n")
         if storable(text) != text:
             raise forms.ValidationError("Enter valid text.")
@@ -103,21 +103,22 @@ class ValueField(forms.CharField):
 
 
 def help_for(field: Any) -> str:
-    """The help text for a field of a serializer."""
+    """Return the help text for a field of a serializer."""
     hint = getattr(getattr(field, "annotation", None), "hint", Any)
     text = str(field.help_text or "") or (Reader(hint).help_text if Reader(hint).types else "")
     if isinstance(field, drf.serializers.ChoiceField):
-        # No list to choose from: a payload may hold a value that is none of these.
+        # List the choices here instead of in a <select>, because a stored payload may hold another
+        # value.
         return f"{text} One of: {', '.join(map(str, field.choices))}."
     return text
 
 
 def with_type(value: Any, field: Any = None) -> str:
-    """Write a value and its type. With a serializer's field, that is the type after validation."""
+    """Return a text such as ``7 (int)``. With ``field``, show the type after validation."""
     received = value
     if field and value not in (None, HIDDEN):
         with suppress(drf.ValidationError, forms.ValidationError, *MISMATCH):
             received = field.to_internal_value(value)
     if type(received) in FROM_TEXT or value == HIDDEN:
-        return printed(received)  # which names the type
+        return printed(received)  # the printed form already has the type, as in Decimal("1")
     return f"{printed(value)} ({type(received).__name__})"

@@ -54,7 +54,8 @@ _STORED_AS: dict[Any, type] = {
     **dict.fromkeys((tuple, set, frozenset, abc.Sequence, abc.Collection, abc.Iterable), list),
     **dict.fromkeys((abc.Mapping, abc.MutableMapping), dict),
 }
-#: How a list, a dict, a typed value or a huge number begins. If it cannot be read, it has a typo.
+#: Matches the start of a list, a dict, a value such as ``Decimal("1")`` or a huge number. If such a
+#: text can't be parsed, it is taken for a typo and not for a string.
 _BROKEN = re.compile(
     r"""\s*+([\[{]++\s*+(["']|[-0-9., ]*+$)|[0-9]{4301}|\[{500}"""
     r"""|\[++\s*+([-0-9.]++|(?i:true|false|none|null))\s*+,(?![^][]*+\] \w)|\{[0-9]++: """
@@ -69,7 +70,7 @@ class Ambiguous(forms.ValidationError):
 
 
 def refuse_ambiguous(text: Any) -> None:
-    """Refuse a number or a date that people in different countries read differently."""
+    """Reject a number or date that differs between countries, such as 1,234 or 03/04/2026."""
     text = str(text).strip()
     if re.fullmatch(r"[-+]?[0-9]+,[0-9]+", text):
         raise Ambiguous(text, text.replace(",", "."), text.replace(",", "").lstrip("0") or "0")
@@ -92,7 +93,7 @@ class Reader:
 
     @classmethod
     def of(cls, parameter: inspect.Parameter | None, function: Any = None) -> "Reader":
-        """The reader for a parameter of this function. For ``*args``, it reads the whole list."""
+        """Return the reader for a function's parameter. For ``*args``, it reads the whole list."""
         if parameter is None:
             return cls()
         hint = _resolved(parameter.annotation, function)
@@ -104,29 +105,29 @@ class Reader:
             return cls(typing.Optional[hint] if parameter.default is None else hint)  # noqa: UP045
         members = list(alternatives(hint))
         if Decimal in members and float not in members and str not in members:
-            return cls(Decimal | int, is_strict=False)  # another member is the project's own class
+            return cls(Decimal | int, is_strict=False)  # the union also has an unknown class
         return cls.like(parameter.default)
 
     @classmethod
     def like(cls, value: Any) -> "Reader":
-        """The reader for a parameter of which only one value is known."""
+        """Return a reader that takes its type from an example value, such as a default."""
         return cls(Any if value is None else type(value), is_strict=False)
 
     def or_like(self, old: Any) -> "Reader":
-        """The reader for an edit, in which the old value gives the type if nothing else does."""
+        """Return the reader for editing ``old``, whose type applies if the parameter has none."""
         if self == Reader.like("") and type(old) in (int, float, bool):
-            return Reader()  # customer="all" was called with 4711, so digits are no text
+            return Reader()  # as when customer="all" was passed 4711: don't read digits as text
         if self == Reader.like(0) and isinstance(old, Decimal):
-            return self.like(old)  # amount=0 says nothing about fractions
+            return self.like(old)  # keep a Decimal, even with a default such as amount=0
         if self.types or old == HIDDEN:
             return self
-        if isinstance(old, str):  # a text such as "7" may be the very mistake to correct
+        if isinstance(old, str):  # don't insist on text, since the edit may be to correct "7" to 7
             return Reader(str | bool if parsed(old) is old else Any, is_strict=False)
         return self.like(old)
 
     @cached_property
     def types(self) -> dict[Any, Any]:
-        """Each allowed type, with the annotations of its items. Empty if it allows any value."""
+        """Maps each allowed type to the annotations of its items. Empty if any type is allowed."""
         found: dict[Any, Any] = {}
         for each in alternatives(self.hint):
             origin, inner = typing.get_origin(each) or each, typing.get_args(each)
@@ -148,7 +149,8 @@ class Reader:
         return f"Enter {names}." if names else 'Any value: 7 is a number, and "7" is text.'
 
     def read(self, text: str) -> Any:
-        """
+        """Return the value that the typed text stands for.
+
         :raises forms.ValidationError: the text is no value of this type, or is ambiguous
         """
         value = parsed(text)
@@ -160,7 +162,7 @@ class Reader:
             if list(self.types) not in ([str], [str, NoneType]) and _BROKEN.match(text):
                 raise forms.ValidationError("Correct this value, or put a text in quotes.")
             return text
-        is_scalar = type(value) in (int, float, bool) and "(" not in text  # int("7") says its type
+        is_scalar = type(value) in (int, float, bool) and "(" not in text  # not as in int("7")
         if self.is_strict:
             digits = text.strip() if is_scalar else parsed(text, as_digits=True)
             return self._fitted(value, digits, text)
@@ -170,9 +172,10 @@ class Reader:
         return value
 
     def _fitted(self, value: Any, digits: Any, typed: str | None = None) -> Any:
-        """
-        :param digits: the same value, with its fractions as text
-        :param typed: the text of the whole value. An item of a list has none
+        """Convert a parsed value, including its items, to the parameter's type.
+
+        :param digits: the same value, with its fractional numbers as text
+        :param typed: the text that was typed, or None for an item of a list or dict
         """
         types, cls = self.types, type(value)
         if not types or value == HIDDEN:
@@ -210,7 +213,7 @@ class Reader:
 
 
 def _resolved(written: Any, function: Any) -> Any:
-    """The type of an annotation, also of one whose names are imported under ``TYPE_CHECKING``."""
+    """Evaluate an annotation, even one whose names are imported under ``TYPE_CHECKING``."""
     with suppress(Exception):  # an annotation may be any text
         return resolve(written, getattr(inspect.unwrap(function), "__globals__", {}))
     with suppress(Exception):

@@ -39,11 +39,12 @@ _IN_JSON = re.compile(
     rf'\{{"__type__": "({"|".join(_NAMES)})", "__value__": ({_QUOTED})\}}'
     rf"|{_QUOTED}|true|false|null|NaN|-?Infinity"
 )
-# A quote that is never closed takes the rest, so that a text is scanned only once.
+# Matches the tokens of a typed value. An unclosed quote matches the rest of the text, so that the
+# text is scanned only once.
 _IN_TEXT = re.compile(
     rf"""({"|".join(_TYPES)})\(({_STRING})\)|({_STRING})|["'].*|\w+|[][{{}}]""", re.DOTALL
 )
-#: A deeper value could exhaust the stack of whoever copies or prints it.
+#: The nesting limit for parsed values. Copying or printing a deeper one could exhaust the stack.
 _DEEPEST = 500
 _STEPS = {"[": 1, "{": 1, "]": -1, "}": -1}
 _UNREADABLE = ValueError, ArithmeticError, SyntaxError, RecursionError
@@ -54,7 +55,7 @@ STRAIGHT_QUOTES = _DOUBLE_QUOTES | str.maketrans("\u2018\u2019\u201a", "'" * 3)
 
 
 def printed(value: Any) -> str:
-    """Write a value, or the JSON data in which a call stores it."""
+    """Format a value, or its stored JSON, as in ``[True, Decimal("19.90")]``."""
     if value == HIDDEN:
         return HIDDEN
 
@@ -66,7 +67,8 @@ def printed(value: Any) -> str:
         return _WORDS.get(token[0], token[0])
 
     text = json.dumps(loaded(value), ensure_ascii=False, default=_marked)
-    # A page would hide or refuse these characters, and show several spaces as one.
+    # Escape repeated spaces and unprintable characters, which a web page would collapse, hide or
+    # reject.
     text = _IN_JSON.sub(in_python, text).replace("  ", " \\u0020")
     if text.isprintable():
         return text
@@ -84,9 +86,9 @@ def plain(value: Any) -> str:
 
 
 def parsed(text: str, *, as_digits: bool = False) -> Any:
-    """Return the value that :func:`printed` writes like this, or else the very same ``text``.
+    """Parse the notation of :func:`printed`. If that fails, return the same object ``text``.
 
-    :param as_digits: leave each number with a fraction as text, which a float would round
+    :param as_digits: keep fractional numbers as text, because a float would round them
     """
     depth = 0
 
