@@ -1,4 +1,4 @@
-""":func:`current_claim`. Web processes import it with their tasks, so it imports little."""
+"""Defines :func:`current_claim`, with few imports because web processes load it with tasks."""
 
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
@@ -44,7 +44,8 @@ class CurrentClaim:
         """Stop if the call is stored and was asked to cancel."""
 
     def __getattr__(self, name: str) -> object:
-        # Celery must see a task end, or the rest of its chain would never be sent.
+        # The other methods of ``Claim``, such as sleep(), aren't offered. Celery must see a task
+        # end, or the rest of its chain would never be sent.
         message = (
             f"current_claim() has no {name!r}. "
             "It offers step(), call(), progress() and check_cancelled()."

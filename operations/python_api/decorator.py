@@ -47,7 +47,7 @@ class _Decorator(Protocol):
 
 
 class DeclaredBatch(Declared[Callable[[list[T]], Returned], [T], R], Generic[T, Returned, R]):
-    """The same with ``batch``: the function takes a list, and its callers pass single items."""
+    """The type of a function with ``batch``, which takes a list while callers enqueue items."""
 
     if TYPE_CHECKING:
 
@@ -94,7 +94,7 @@ def operation(
     **options: Unpack[Options],
 ) -> _BatchDecorator: ...
 def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[AllOptions]) -> Any:
-    """Declare a kind of operation, in an app's ``operations.py`` or ``tasks.py``::
+    """Declare an operation, in an app's ``operations.py`` or ``tasks.py``::
 
         @operation
         def send_receipt(order_id: int, total: Decimal) -> str: ...
@@ -102,34 +102,34 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
     The signature is the schema; a first parameter named ``claim`` receives the :class:`Claim`.
     The function can still be called directly, and gains the methods of :class:`Enqueuer`.
 
-    :param name: stored with every operation; by default ``<module>.<function>``
-    :param aliases: earlier names, whose stored operations and keys keep working
+    :param name: stored with every call; by default ``<module>.<function>``
+    :param aliases: earlier names, whose stored calls and keys keep working
     :param serializer: a DRF serializer as the schema. The handler then takes the claim and the
         ``validated_data`` of the accepted request
-    :param atomic: by default the handler runs in one transaction, which also marks the operation
+    :param atomic: by default the handler runs in one transaction, which also marks the call
         ``done``. With False it opens its own, by steps or ``claim.fenced()``
-    :param batch: run up to so many operations in one call and one transaction. The handler takes
+    :param batch: run up to this many calls together, in one transaction. The handler takes
         a list, and returns None or a result for each item. Callers enqueue single items
     :param batch_wait: seconds, or a timedelta, for which an item waits for its batch to fill
-    :param resource: what operations must not work on at the same time: a template over the
+    :param resource: what calls must not work on at the same time: a template over the
         parameters or fields, ``{owner}`` and ``{id}``
-    :param concurrency: how many operations may run at once on each resource; by default 1
-    :param order: ``fifo`` runs the operations of one resource in the order of their acceptance
-    :param on_dead: with ``fifo``: ``block`` keeps an operation pending while an earlier one on its
+    :param concurrency: how many calls may run at once on each resource; by default 1
+    :param order: ``fifo`` runs the calls of one resource in the order of their acceptance
+    :param on_dead: with ``fifo``: ``block`` keeps a call pending while an earlier one on its
         resource is dead; ``continue``, the default, runs it
-    :param unique: a template. While an operation with the same value, owner and scope has not
-        started, enqueueing returns that one. An idempotency key always gets its own operation
-    :param debounce: with ``unique``: start only after so long without another call. The last
+    :param unique: a template. While a call with the same value, owner and scope has not
+        started, enqueueing returns that one. An idempotency key always gets its own call
+    :param debounce: with ``unique``: start only after this long without another call. The last
         call's arguments win
-    :param max_delay: with ``debounce``: start so long after the first call at the latest
-    :param expires: cancel an operation that has not started so long after it was due
+    :param max_delay: with ``debounce``: start this long after the first call at the latest
+    :param expires: cancel a call that has not started this long after it was due
     :param rate: the most attempts that start in any such period on all workers together, such
         as ``"25/s"``, ``"10/min"``, ``"100/h"`` or ``"1000/day"``
     :param rate_key: a template. Each of its values has the whole ``rate``
     :param cron: run on this schedule, such as ``"30 2 * * *"``
     :param timezone: the IANA time zone of ``cron``; by default ``TIME_ZONE``
     :param every: run at this interval
-    :param overlap: with ``skip``, a schedule skips its ticks until its last operation has ended
+    :param overlap: with ``skip``, a schedule skips its ticks until its last call has ended
     :param dependencies: the names of the dependencies that the handler calls
     :param autoretry_for: exceptions that count as a failure of a dependency, and are retried
     :param max_retries: retries after the first attempt, for any exception. By default one for each
@@ -137,29 +137,29 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
     :param retry_backoff: delays in seconds, or a factor that doubles
     :param retry_jitter: lengthen each delay by a random share, so that retries spread out
     :param retry_failed_steps: don't remember a step's error that the handler has caught, so that
-        the next run tries that step again. It suits a loop over independent items, but no fallback
+        the next attempt retries that step. It suits a loop over independent items, but no fallback
     :param soft_time_limit: seconds, or a timedelta, until ``SoftTimeLimitExceeded`` is raised in
         the handler
     :param time_limit: seconds until its process is killed. If only one of the two limits is
         given, the other one follows it
-    :param queue: by default the name of the kind. A member of an enumeration stands for its value,
+    :param queue: by default the operation's name. A member of an enumeration stands for its value,
         and a ``kombu.Queue`` for its name
-    :param key_retention: how long an idempotency key is kept after its operation has ended
-    :param retention: how long an ended operation is kept with its history; at least
+    :param key_retention: how long an idempotency key is kept after its call has ended
+    :param retention: how long an ended call is kept with its history; at least
         ``key_retention``. By default ``SEKALI_OPERATION_RETENTION``
     :param payload_revision: raise it when the schema changes incompatibly. Older workers then
-        defer new operations, and older payloads are validated against the new schema
-    :param incidental: fields in which a repeated request may differ
+        defer new calls, and older payloads are validated against the new schema
+    :param incidental: fields in which a duplicate request may differ
     :param personal: fields whose values are hidden in logs, history and dead letters
-    :param critical: load shedding never refuses this kind
+    :param critical: load shedding never rejects this operation
     :param cancellable: REST clients may also cancel work that has started
     :param precondition: whether what the client stated (``claim.precondition``) is still true;
         called in the transaction of the first effect
-    :param invalidates: the cache entries that it changes, as ``ENTRY.on(owner="{owner}")``
-    :param compensate: undoes the effects of a discarded or cancelled operation. It takes a claim
+    :param invalidates: the cache entries a call changes, as ``ENTRY.on(owner="{owner}")``
+    :param compensate: undoes the effects of a discarded or cancelled call. It takes a claim
         and a dictionary with ``operation``, the id, and ``done_by_hand``: if that is not empty, a
         person has undone the outside effects, and only the database is left
-    :param on_failure: runs as an operation of its own, created once when this one becomes
+    :param on_failure: runs as a separate call, created once when the original call becomes
         ``failed`` or ``dead``. It takes the same arguments, and ``error``: the problem object
         with ``code``, and the cause as ``error_type`` and ``message``
     :raises ImproperlyConfigured: an option cannot work
@@ -170,7 +170,7 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
         kind_name = f"{handler.__module__}.{handler.__name__}" if name is None else name
         enqueuer: Enqueuer[..., Any] = Enqueuer(register(kind_name, handler, serializer, options))
 
-        # A new function, since one handler may serve several kinds.
+        # Put the methods on a wrapper, since one handler may be declared as several operations.
         def call(*args: Any, **kwargs: Any) -> Any:
             return handler(*args, **kwargs)
 

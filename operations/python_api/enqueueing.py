@@ -1,4 +1,4 @@
-"""Starting operations from code: the methods of a decorated function."""
+"""``enqueue()`` and the other methods that ``@operation`` adds to a function."""
 
 import uuid
 import warnings
@@ -30,13 +30,13 @@ from operations.submission import Submission, check_key, check_scope, key_text, 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: How many items of an iterable are in memory at once.
+#: How many items ``insert_many()`` reads into memory and inserts at once.
 BATCH = 1000
 
 
 @dataclass(frozen=True)
 class Enqueuer(Generic[P, R]):
-    """Starts operations of one kind. They commit or roll back with the caller's transaction."""
+    """Enqueues calls of one operation. They commit or roll back with the caller's transaction."""
 
     kind: Kind
     _options: dict[str, Any] = field(default_factory=dict)
@@ -54,13 +54,13 @@ class Enqueuer(Generic[P, R]):
         """Return a copy with these options.
 
         :param key: an idempotency key of 1 to 255 visible ASCII characters. The same key gives the
-            same operation; with other arguments it raises :exc:`KeyReused`
+            same call; with other arguments it raises :exc:`KeyReused`
         :param run_after: a delay, or an aware datetime
-        :param owner: a user or its primary key. Only the owner sees the operation over REST
+        :param owner: a user or its primary key. Only the owner sees the call over REST
         :param scope: a tenant or partner, with keys of its own and a fair share of the workers
         :param priority: from -32768 to 32767, by default 0; higher starts first
         :param expires: the deadline for the first start: a time after it is due, or an aware
-            datetime. It replaces the kind's own
+            datetime. It replaces the operation's own
         """
         text = key_text(key)
         check_key(text)
@@ -85,7 +85,7 @@ class Enqueuer(Generic[P, R]):
         return replace(self, _options=self._options | changed)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Store an operation with these arguments. It needs only the database.
+        """Store a call with these arguments. Only the database is needed.
 
         :raises TypeError, ValueError: an argument is wrong; nothing is stored
         :raises KeyReused, NotAccepting, QuotaUsedUp, DatabaseUnavailable: see :func:`submit`
@@ -100,11 +100,11 @@ class Enqueuer(Generic[P, R]):
         return await sync_to_async(lambda: self.enqueue(*args, **kwargs))()
 
     def enqueue_many(self, items: Iterable[Mapping[str, Any]]) -> Sequence[Handle[R]]:
-        """Store an operation for each dictionary of arguments: all of them, or none.
+        """Store a call for each dictionary of arguments: all of them, or none.
 
-        For a kind with ``batch``, pass the items themselves.
+        For an operation with ``batch``, pass the items themselves.
 
-        :returns: their handles, in the same order
+        :returns: the calls' handles, in order
         """
         if "key" in self._options:
             raise TypeError("A key names one operation. Call using(key=...).enqueue() for each.")
@@ -144,13 +144,13 @@ class Enqueuer(Generic[P, R]):
     ) -> None:
         """Create or replace the schedule of this name. It commits with the caller's transaction.
 
-        Its operations get the ``owner``, ``scope`` and ``priority`` of :meth:`using`, and what
+        Its calls get the ``owner``, ``scope`` and ``priority`` of :meth:`using`, and what
         middleware captures now. Replacing a schedule keeps a pause, and a tick that is due.
 
-        :param name: 1 to 150 characters, unique among all kinds, owners and scopes
+        :param name: 1 to 150 characters, unique among all operations, owners and scopes
         :param cron: with ``timezone``, or else ``every``: as in :func:`operation`
         :param arguments: by name; they are validated now
-        :param overlap: by default the kind's ``overlap``
+        :param overlap: by default the operation's ``overlap``
         :raises TypeError, ValueError: an option or argument is wrong; nothing is stored
         """
         if other := self._options.keys() - {"owner", "scope", "priority"}:
@@ -162,7 +162,8 @@ class Enqueuer(Generic[P, R]):
             raise TypeError("arguments must be a dictionary of keyword arguments.")
         for _, why in stored.problems(name, every, cron, timezone, overlap or ""):
             raise ValueError(f"Invalid schedule for {self.kind.name}: {why}")
-        if doubt := ambiguity(cron):  # earlier releases accepted it
+        # Only warn, because earlier releases accepted such expressions.
+        if doubt := ambiguity(cron):
             warnings.warn(f"Schedule {name!r}: {doubt}", stacklevel=2)
         submission = Submission(self.kind, **self._options)
         submission.read_arguments((), arguments or {})
@@ -170,7 +171,7 @@ class Enqueuer(Generic[P, R]):
             stored.save(name, Timetable.of(every, cron, timezone), overlap or "", submission)
 
     def get(self, id: uuid.UUID | str) -> Handle[R]:
-        """Return the handle of an operation of this kind, whoever owns it.
+        """Return the handle of a call of this operation, whoever owns it.
 
         :raises OperationNotFound: there is none
         """
@@ -183,18 +184,18 @@ class Enqueuer(Generic[P, R]):
         return handle
 
     def find(self, key: str | int | uuid.UUID) -> Handle[R] | None:
-        """Return the handle of the operation with this idempotency key, without starting one.
+        """Return the handle of the call with this idempotency key, without starting one.
 
         Keys are separate for each owner and scope, so pass those to :meth:`using` first.
 
         :returns: None if the key was never used, or is no longer kept
-        :raises InvalidKey: no operation could have this key
+        :raises InvalidKey: no call could have this key
         """
         text = key_text(key)
         check_key(text or "")
         caller = Submission(self.kind, **self._options)
         stored = acceptance._key_parameters(caller.owner, caller.scope, text)
-        # This module is imported before the models can be.
+        # Look the model up here, because this module is imported before models can be loaded.
         records = apps.get_model("operations", "IdempotencyRecord")
         ids = records.objects.filter(
             kind__in=[caller.kind.name, *caller.kind.aliases],
@@ -208,7 +209,10 @@ class Enqueuer(Generic[P, R]):
 
 @contextmanager
 def _owner_checked() -> Iterator[None]:
-    """In the caller's transaction, the foreign key is checked only when that commits."""
+    """Turn a foreign key error for ``owner`` into a ``ValueError``.
+
+    This can't work inside the caller's transaction, where the key is checked only at the commit.
+    """
     try:
         yield
     except IntegrityError as error:
@@ -219,7 +223,7 @@ def _owner_checked() -> Iterator[None]:
 
 @contextmanager
 def _item_named(index: Callable[[], int]) -> Iterator[None]:
-    """Say which item is wrong."""
+    """Add the current item's index to a ``TypeError`` or ``ValueError`` from the block."""
     try:
         yield
     except (TypeError, ValueError) as error:
@@ -242,7 +246,7 @@ def insert_many(
     parent_step: int | None = None,
     **options: Any,
 ) -> Handles[Any]:
-    """Store many operations for the dispatcher to send, regardless of ``unique`` and of limits.
+    """Store many calls for the dispatcher to send, without applying ``unique`` or any limits.
 
     :param options: ``owner``, ``scope``, ``priority``, ``run_after`` and ``expires``
     """

@@ -1,4 +1,4 @@
-"""Following an operation from code."""
+""":class:`Handle`, with which code reads, awaits, cancels or signals a call."""
 
 import asyncio
 import time
@@ -45,7 +45,7 @@ class Progress(NamedTuple):
 
 
 class Handle(Generic[R]):
-    """The operation ``id``. Attributes keep their values until :meth:`refresh` or :meth:`wait`.
+    """The call ``id``. Attributes keep their values until :meth:`refresh` or :meth:`wait`.
 
     ``id`` may also be any Celery task id, such as that of a link or one that a caller chose. The
     first read finds its latest call, and raises ``OperationNotFound`` until that is sent.
@@ -54,18 +54,20 @@ class Handle(Generic[R]):
     def __init__(self, id: uuid.UUID | str, row: dict[str, Any] | None = None) -> None:
         self.id = cast("uuid.UUID", id if row else task_ids.operation_id_of(str(id)) or id)
         self._row = row or {}
-        #: The id as it was given, until its row is known.
+        #: The id that the caller gave, or None once the call's row has been found.
         self._sought = None if row else str(id)
-        #: Finding the row may change ``id``, but must not change the hash.
+        #: The value for hashing and equality. It stays fixed, although finding the row may change
+        #: ``id``.
         self._identity = self.id
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        # A cache may hold a pickle of release 0.9.0, which has only these two attributes.
+        # Initialize all attributes first. A cache may hold a pickle from release 0.9.0, which has
+        # only ``id`` and ``_row``.
         Handle.__init__(self, state["id"], state["_row"])
         vars(self).update(state)
 
     def _locate(self) -> bool:
-        """Make ``id`` that of the row, and return False if there is none yet."""
+        """Find the call's row and set ``id`` to its primary key. Return whether the row exists."""
         if (sought := self._sought) is not None:
             with forks.avoiding_inherited():
                 found = confirming_absence(lambda: task_results.operation_named(sought))
@@ -85,12 +87,12 @@ class Handle(Generic[R]):
 
     @property
     def kind(self) -> str:
-        """The name under which the operation is stored."""
+        """The stored name of the task or operation."""
         return str(self._column("kind"))
 
     @property
     def created_at(self) -> datetime:
-        """When it was enqueued, by the clock of the database."""
+        """When the call was enqueued, by the database's clock."""
         return cast("datetime", self._column("created_at"))
 
     @property
@@ -100,9 +102,9 @@ class Handle(Generic[R]):
 
     @property
     def result(self) -> R | None:
-        """What the handler returned, with its types; None until it is ``done``.
+        """The handler's return value, with its types; None until ``done``.
 
-        One that can no longer be restored, such as a deleted model instance, is JSON data.
+        A value that can no longer be restored, such as a deleted model instance, is JSON data.
         """
         if self.state != State.DONE:
             return None
@@ -113,7 +115,7 @@ class Handle(Generic[R]):
 
     @property
     def error(self) -> dict[str, Any] | None:
-        """Why it did not succeed: ``type``, ``title``, ``detail``, ``category`` and ``code``."""
+        """Why the call didn't succeed: ``type``, ``title``, ``detail``, ``category``, ``code``."""
         return cast("dict[str, Any] | None", self._column("error"))
 
     @property
@@ -123,9 +125,9 @@ class Handle(Generic[R]):
         return Progress(*map(reported.get, Progress._fields)) if reported else None
 
     def refresh(self) -> None:
-        """Read the operation again.
+        """Read the call again.
 
-        :raises OperationNotFound: it was rolled back or pruned, or is a link that is not sent yet
+        :raises OperationNotFound: the call was rolled back or pruned, or is a link not yet sent
         """
         row = self._read()
         if row is None and self._sought is not None and self._locate():
@@ -135,12 +137,12 @@ class Handle(Generic[R]):
         self._row, self._sought = row, None
 
     def wait(self, timeout: float | timedelta | None = None) -> R:
-        """Block until the operation ends, and return its result.
+        """Block until the call ends, and return its result.
 
         :param timeout: seconds or a timedelta; None waits without limit
-        :raises OperationFailed: it ended ``failed``, ``dead`` or ``cancelled``
-        :raises TimeoutError: it is still open, and continues
-        :raises RuntimeError: the caller's transaction could never see it end
+        :raises OperationFailed: the call ended ``failed``, ``dead`` or ``cancelled``
+        :raises TimeoutError: the call is still open
+        :raises RuntimeError: the caller's transaction could never see the end
         """
         for pause in self._pauses(timeout):
             time.sleep(pause)
@@ -154,7 +156,7 @@ class Handle(Generic[R]):
         return cast("R", await sync_to_async(lambda: self.result)())
 
     def _pauses(self, timeout: float | timedelta | None) -> Iterator[float]:
-        """Read the operation until it is done, and yield the seconds to wait in between."""
+        """Poll the call until it ends, and yield the seconds to sleep between reads."""
         if isinstance(timeout, timedelta):
             timeout = timeout.total_seconds()
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
@@ -177,7 +179,7 @@ class Handle(Generic[R]):
             raise OperationFailed(self.id, self.state, self.error)
 
     def cancel(self) -> bool:
-        """Cancel the operation, or ask running work to stop. Return False if it is too late."""
+        """Cancel the call, or ask running work to stop. Return False if it is too late."""
         if self._sought is not None:
             self.refresh()
         asked, envelopes = persistently(lambda: cancellation.request_cancel([self.id]))
@@ -203,7 +205,7 @@ class Handle(Generic[R]):
 
 
 class Handles(Sequence[Handle[R]]):
-    """The handles of many operations, in 16 bytes each. Each reads its row on first use."""
+    """The handles of many calls, stored in 16 bytes each. A handle reads its row on first use."""
 
     def __init__(self, ids: bytes) -> None:
         self._ids = ids
