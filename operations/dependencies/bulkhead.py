@@ -1,20 +1,21 @@
-"""Bulkheads: only a part of a worker's attempts may call one dependency at once.
+"""Bulkheads: only a share of a worker's attempts may call one external service at once.
 
-A slow dependency thus cannot occupy the whole worker. A worker of processes has an unnamed file
-with one byte for each place, and a process that calls locks one of them. The kernel releases the
-lock when the process ends, however it ends. The file also says when each place was taken. In a
-worker of threads, each process keeps the places of its own threads in memory.
+A slow dependency thus cannot occupy the whole worker. Each call to the dependency needs one of a
+fixed number of *places*. A worker with several processes has a temporary file with one byte for
+each place, and a calling process locks one byte. The kernel releases the lock when the process
+ends, however it ends. The file also records when each place was taken. In a worker with threads,
+each process keeps its own places in memory.
 
-A call that finds no place waits for a moment, since most calls are short. It does not wait if all
-calls under way already take longer than that: then the dependency is slow.
+A call that finds no place waits briefly, since most calls are short. It does not wait if all
+running calls have already taken longer than that, because the dependency is then slow.
 
-The number of places is rounded up. So with the usual share a worker of up to three processes has a
-place for each, and only the circuit breaker keeps it from waiting as a whole. Rounded down, half of
-a worker of two processes could never call. For protection by the bulkhead, start more processes, or
-separate workers for other queues. The same holds for the threads of a process.
+The number of places is rounded up, so that a worker with two processes isn't limited to one. With
+the default share, a worker with up to three processes or threads therefore has a place for each,
+and only the circuit breaker protects it. For the bulkhead to help, start more processes or threads,
+or separate workers for other queues.
 
-A project's own Celery worker has only the bulkheads whose share was given, and they limit only
-the tasks that can wait for a place. Any other task would fail for lack of one.
+A project's own ``celery worker`` has a bulkhead only if ``share`` was given. There it limits only
+the tasks that can wait for a place, because any other task would fail for lack of one.
 """
 
 import fcntl
@@ -35,7 +36,7 @@ from locks.leases.side_thread import has_event_loop
 _STRIDE = 10_000
 #: Seconds that a call waits for a place. A call that takes longer is slow.
 MAX_WAIT = 0.2
-#: The share of a dependency that was given none, on Sekali's own worker.
+#: The default ``share`` of a dependency on ``sekali_worker``.
 USUAL_SHARE = 0.75
 _POLL_INTERVAL = 0.01
 _TIME = struct.Struct("d")
@@ -49,16 +50,16 @@ class _Pool(NamedTuple):
     is_projects: bool
 
 
-#: None outside of a worker.
+#: The size and the lock file of this worker's pool, or None outside a worker.
 _pool: _Pool | None = None
 
 
 def set_pool(size: int, threads: int = 1, *, is_projects: bool = False) -> None:
-    """Prepare the bulkheads of a worker. Called before it forks its children, which inherit them.
+    """Prepare a worker's bulkheads. Call this before forking, so that the children inherit them.
 
     :param size: how many processes make attempts
-    :param threads: how many attempts each of them makes at once
-    :param is_projects: it is a project's own Celery worker
+    :param threads: how many attempts each process makes at once
+    :param is_projects: the worker is the project's own ``celery worker``
     """
     global _pool  # noqa: PLW0603
     with tempfile.TemporaryFile() as file:
@@ -66,7 +67,7 @@ def set_pool(size: int, threads: int = 1, *, is_projects: bool = False) -> None:
 
 
 def worker() -> str:
-    """The worker of this process, as ``host:pid``; outside of a worker, the process itself."""
+    """Return ``host:pid`` of this worker's main process, or of this process outside a worker."""
     return _this_process() if _pool is None else _pool.worker
 
 
@@ -94,7 +95,7 @@ class Bulkhead:
 
     @property
     def places(self) -> int:
-        """How many attempts of this worker may call at once; 0: any number."""
+        """How many attempts of this worker may call the dependency at once, or 0 for no limit."""
         if _pool is None or self._share >= 1:
             return 0
         if _pool.threads > 1:
@@ -106,10 +107,10 @@ class Bulkhead:
 
     @contextmanager
     def place(self, holder: Hashable = None, *, can_wait: bool = True) -> Iterator[bool]:
-        """Occupy a place during the block. Yields False if there is none.
+        """Occupy a place during the block. Yield False if no place is free.
 
         :param holder: on threads, simultaneous calls with the same holder share one place
-        :param can_wait: otherwise the call needs no place on a project's own worker
+        :param can_wait: if False, the call needs no place on the project's own ``celery worker``
         """
         if _pool is None or self._share >= 1 or (_pool.is_projects and not can_wait):
             yield True
@@ -155,7 +156,8 @@ class _ThreadPlaces:
 
     def __init__(self) -> None:
         self._freed = threading.Condition()
-        #: By holder, the latest last: when it took its place, and its calls under way.
+        #: For each holder, the time at which it took its place, and its running calls. The latest
+        #: holder comes last.
         self._taken: dict[Hashable, tuple[float, set[object]]] = {}
 
     @contextmanager
@@ -174,7 +176,8 @@ class _ThreadPlaces:
             if not has_room():
                 latest, _ = next(reversed(self._taken.values()))
                 is_slow = time.monotonic() - latest > MAX_WAIT
-                # A wait in an event loop would stop the very calls that could free a place.
+                # Never wait in an event loop, which would block the very calls that could free a
+                # place.
                 if is_slow or has_event_loop() or not self._freed.wait_for(has_room, MAX_WAIT):
                     return False
             self._taken.setdefault(holder, (time.monotonic(), set()))[1].add(call)
@@ -191,6 +194,6 @@ class _ThreadPlaces:
 
 
 def _taken_at(file: int, place: int) -> float:
-    """When a place was taken; now if that is not written yet."""
+    """Return when a place was taken, or the current time if that isn't written yet."""
     written = os.pread(file, _TIME.size, place * _TIME.size)
     return float(_TIME.unpack(written)[0]) if len(written) == _TIME.size else time.monotonic()

@@ -1,6 +1,7 @@
-"""Which attempt makes the calls of this thread, so that its retries and its waiting count.
+"""Tracks which attempt is calling external services (dependencies) in this thread.
 
-The calls themselves are noted, for the history of the operation.
+A dependency needs to know whether the attempt is a retry, and how long it has been deferred. Each
+call to a service is also noted, for the attempt's history.
 """
 
 import time
@@ -10,20 +11,20 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
-#: Calls of one attempt that its history keeps.
+#: The most calls to dependencies that are kept in the history of one attempt.
 MOST_CALLS = 50
 
 
 @dataclass(eq=False)
 class CallingAttempt:
-    """An attempt that calls dependencies.
+    """An attempt of a task or operation that calls dependencies.
 
-    :param retry: it is not the first attempt of its operation
-    :param waited: seconds since the operation was first deferred
+    :param retry: this is not the first attempt
+    :param waited: seconds since the work was first deferred
     :param counted: names of the dependencies whose retry budget has counted the attempt
-    :param calls: what it has called, in the form in which the history stores it
-    :param can_wait: it runs a Celery task that waits when a dependency refuses a call
-    :param declared: the ``dependencies`` of its kind; None if it has no kind
+    :param calls: the attempt's calls to dependencies, in the form in which the history stores them
+    :param can_wait: the attempt runs a Celery task that waits when a dependency rejects a call
+    :param declared: the option ``dependencies`` of the task or operation, or None outside one
     """
 
     retry: bool
@@ -62,7 +63,7 @@ _current: ContextVar[CallingAttempt | None] = ContextVar("sekali_calling_attempt
 def calling(
     *, retry: bool, waited: float, declared: tuple[str, ...] | None = None
 ) -> Iterator[CallingAttempt]:
-    """All calls inside the block belong to one attempt. See :class:`CallingAttempt`."""
+    """Attribute all calls to dependencies inside the block to one :class:`CallingAttempt`."""
     attempt = CallingAttempt(retry=retry, waited=waited, declared=declared)
     token = _current.set(attempt)
     try:
@@ -72,10 +73,10 @@ def calling(
 
 
 def running() -> CallingAttempt | None:
-    """The attempt of this thread, or None outside of :func:`calling`."""
+    """Return this thread's attempt, or None outside :func:`calling`."""
     return _current.get()
 
 
 def current() -> CallingAttempt:
-    """The attempt of this thread. Outside of :func:`calling`, each call is a new first attempt."""
+    """Return this thread's attempt, or a new first attempt outside :func:`calling`."""
     return _current.get() or CallingAttempt(retry=False, waited=0)

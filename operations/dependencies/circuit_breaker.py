@@ -34,12 +34,13 @@ class BreakerPolicy:
 
 @dataclass(frozen=True)
 class Decision:
-    """Whether a call may be made.
+    """A circuit breaker's decision on whether a call may be made.
 
-    :param verdict: ``call`` or ``probe``: yes. ``open``, ``recovering`` or ``retry_budget``: no,
-        and why
+    :param verdict: ``call`` or ``probe`` allows the call. ``open``, ``recovering`` or
+        ``retry_budget`` is the reason for rejecting it
     :param wait: seconds after which to ask again
-    :param shared: the state of all processes decided, which the dispatcher sees too
+    :param shared: the decision came from the state that all processes share, including the
+        dispatcher
     """
 
     verdict: str

@@ -28,9 +28,9 @@ class LocalBreaker:
         self._budget = budget
         self._probe_timeout = probe_timeout
         self._lock = threading.Lock()
-        #: When a call ended, and whether it succeeded.
+        #: The end time of each recent call, and whether the call succeeded.
         self._calls: deque[tuple[float, bool]] = deque()
-        #: When an attempt first called, and whether it is a retry.
+        #: The time of each recent attempt's first call, and whether the attempt is a retry.
         self._attempts: deque[tuple[float, bool]] = deque()
         self._failures_in_a_row = 0
         self._last_ok = float("-inf")
@@ -78,7 +78,7 @@ class LocalBreaker:
             return "open"
 
     def read_state(self) -> BreakerState:
-        """The state of this process alone."""
+        """Return the state of the breaker in this process alone."""
         now = time.monotonic()
         with self._lock:
             if self._open_until is None:
@@ -104,7 +104,7 @@ class LocalBreaker:
         )
 
     def _wait(self, now: float) -> float:
-        """Seconds until the open breaker allows a probe."""
+        """Return the seconds until the open breaker allows a probe."""
         assert self._open_until is not None
         if now < self._open_until:
             return self._open_until - now
@@ -112,7 +112,7 @@ class LocalBreaker:
 
     def _record_while_open(self, call_id: str, result: str, now: float, retry_after: float) -> str:
         if call_id != self._probe:
-            return ""  # the call began before the breaker opened
+            return ""  # ignore a call that began before the breaker opened
         self._probe = ""
         if result == "bad":
             self._open(now, 2 * self._cooldown, retry_after)

@@ -1,7 +1,7 @@
-"""Circuit breaker and retry budget for all processes together, on the server of the leases.
+"""The circuit breaker and retry budget that all processes share, in the Redis at ``LOCKS_URL``.
 
-Each decision is one Lua script on that server. When it does not answer, no process asks it for a
-while, and each decides by its own ``circuit_breaker_local``.
+Each decision is one Lua script. If Redis doesn't respond, a process stops asking for a while, and
+decides with its own ``circuit_breaker_local``.
 """
 
 import json
@@ -62,7 +62,8 @@ class SharedBreaker:
                 "budget_share": budget.share,
                 "budget_floor": budget.floor,
                 "budget_window": budget.window * 1000,
-                # Until nothing in the state matters any more.
+                # The TTL of the state in Redis, by which time nothing in the state matters any
+                # more.
                 "kept": round(
                     1000
                     * (
@@ -112,14 +113,16 @@ class SharedBreaker:
         return changed.decode()
 
     def read_state(self) -> BreakerState:
-        """
+        """Return the state of the shared breaker.
+
         :raises SharedStateUnavailable: the state is unknown
         """
         state, wait, rate = self._run("read_state")
         return BreakerState(state.decode(), wait=int(wait) / 1000, rate=float(rate))
 
     def read_statistics(self) -> BreakerStatistics:
-        """
+        """Return the state of the shared breaker, with its counts and the running calls.
+
         :raises SharedStateUnavailable: the state is unknown
         """
         state, wait, rate, ok, bad, retries, allowed, *calls = self._run("read_statistics")

@@ -1,4 +1,4 @@
-"""When a call to a dependency must be over, whatever it is doing then."""
+"""The deadline for the current call to an external service, which covers all phases of the call."""
 
 import math
 import time
@@ -11,7 +11,7 @@ _deadline: ContextVar[float] = ContextVar("sekali_call_deadline", default=math.i
 
 @contextmanager
 def within(seconds: float) -> Iterator[None]:
-    """Everything inside the block must end within so many seconds. Blocks may be nested."""
+    """Set a deadline for the block, which :func:`left` reports. An earlier outer deadline stays."""
     token = _deadline.set(min(_deadline.get(), time.monotonic() + seconds))
     try:
         yield
@@ -20,5 +20,5 @@ def within(seconds: float) -> Iterator[None]:
 
 
 def left() -> float:
-    """Seconds until the deadline; 0 or less if it has passed, infinite if there is none."""
+    """Return the seconds until the deadline: 0 or less after it, and infinity without one."""
     return _deadline.get() - time.monotonic()

@@ -1,36 +1,36 @@
-"""How long an operation is deferred when it may not call a dependency.
+"""How long a task or operation is deferred when it may not call a dependency.
 
-The delays are random within a range, so that operations deferred together do not all come back at
-the same time.
+The delays are random within a range, so that work deferred together doesn't all come back at once.
 """
 
 import random
 
-#: Longest delay in seconds, before randomness, while the dispatcher paces the dependency.
+#: The longest delay in seconds, before jitter, while the dispatcher holds work back for the
+#: dependency.
 PACED_DELAY = 2.0
-#: The same while it does not.
+#: The seconds to which the delay grows, before jitter, if the dispatcher doesn't hold the work
+#: back.
 UNPACED_DELAY = 30.0
 #: Delay after a full bulkhead, in seconds.
 FULL_BULKHEAD_DELAY = 1.0
 
 
 def delay_until_allowed(wait: float, waited: float, *, paced: bool) -> float:
-    """Seconds to defer an operation that the circuit breaker or the retry budget refuses.
+    """Return the seconds to defer work that the circuit breaker or the retry budget rejects.
 
-    :param wait: seconds until a call may be allowed
-    :param waited: seconds since the operation was first deferred
-    :param paced: the dispatcher sends the operation only when a call may be allowed. Then the delay
-        is short, so that the operation does not wait on after the dependency has recovered.
-        Otherwise it grows with ``waited``, so that thousands of operations do not keep the workers
-        busy
+    :param wait: seconds until a call to the dependency may be allowed
+    :param waited: seconds since the work was first deferred
+    :param paced: the dispatcher sends the work only when a call may be allowed. The delay is then
+        short, so that the work starts soon after the dependency recovers. Otherwise the delay grows
+        with ``waited``, so that thousands of deferrals don't keep the workers busy
     """
     delay = min(wait, PACED_DELAY) if paced else max(wait, min(UNPACED_DELAY, waited / 2))
     return max(delay, 0.5) * random.uniform(1, 1.5)  # noqa: S311
 
 
 def delay_after_full_bulkhead() -> float:
-    """Seconds to defer an operation that found no place in the bulkhead.
+    """Return the seconds to defer work because too many attempts are calling the dependency.
 
-    It does not grow: places are free again soon, and other operations would take them first.
+    The delay doesn't grow, because there is soon room again, which other work would take first.
     """
     return FULL_BULKHEAD_DELAY * random.uniform(0.5, 1.5)  # noqa: S311

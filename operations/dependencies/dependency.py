@@ -52,7 +52,7 @@ class Dependency:
     :class:`NotReady` or one of ``answers``. Other exceptions say nothing about the service. After
     ten of those in a row, a process logs the warning ``errors_not_counted``, once.
 
-    :param name: as in ``dependencies`` of a kind; each name may be used once
+    :param name: as in the option ``dependencies``; each name may be used once
     :param connect_timeout: seconds; for the client that makes the calls
     :param total_timeout: seconds that a call may take. A
         :class:`~operations.dependencies.http_client.BoundedClient` ends its requests in time
@@ -92,14 +92,14 @@ class Dependency:
         self._failures = tuple(failures)
         self._uncounted_errors = UncountedErrors(name)
         policy, budget = breaker or BreakerPolicy(), budget or RetryBudget()
-        # Longer than any call, so that there are never two probes at once.
+        # A probe's timeout is longer than any call, so that two probes never run at once.
         probe_timeout = 1.5 * total_timeout + 2
         self._window = policy.window
         self._shared_breaker = SharedBreaker(name, policy, budget, probe_timeout)
         self._local_breaker = LocalBreaker(policy, budget, probe_timeout)
         self._bulkhead = Bulkhead(len(_registered), share)
         self._lock = threading.Lock()
-        #: When the state was read last, and the state.
+        #: The cache of ``breaker_state()``: the time of the last read, and its result.
         self._state_read: tuple[float, BreakerState] = (float("-inf"), BreakerState("closed"))
         _registered[name] = self
 
@@ -110,7 +110,8 @@ class Dependency:
         :raises NotReady: the call may not be made now
         """
         attempt = current()
-        # Threads that handlers start share one place, so that none shuts out its own attempt.
+        # All threads of one attempt share a place in the bulkhead, so they can't lock each other
+        # out.
         with self._bulkhead.place(running(), can_wait=attempt.can_wait) as has_place:
             if not has_place:
                 raise self._full_bulkhead()
@@ -148,7 +149,7 @@ class Dependency:
                 self._record_result(call_id, result, retry_after)
 
     def breaker_state(self) -> BreakerState:
-        """The state of the circuit breaker, which may be up to half a second old."""
+        """Return the circuit breaker's state, which may be up to half a second old."""
         now = time.monotonic()
         with self._lock:
             read_at, state = self._state_read
@@ -163,7 +164,7 @@ class Dependency:
         return state
 
     def status(self) -> DependencyStatus:
-        """The status in numbers, from all processes together.
+        """Return the dependency's statistics, from all processes together.
 
         :raises SharedStateUnavailable: the server of the shared state does not respond
         """
@@ -174,12 +175,12 @@ class Dependency:
     state = renamed("state", "status")
 
     def refusal(self, waited: float) -> NotReady | None:
-        """Find out whether a call would be refused now, without making one.
+        """Find out, before an attempt starts, whether a call would be rejected now.
 
-        Called before an attempt starts. It may wait for a place in the bulkhead, as a call does.
+        Like a real call, this may wait briefly for a place in the bulkhead.
 
-        :param waited: seconds since the operation was first deferred
-        :returns: what :meth:`call` would raise; None: probably nothing
+        :param waited: seconds since the work was first deferred
+        :returns: the error that :meth:`call` would raise, or None if a call is probably allowed
         """
         state = self.breaker_state()
         if state.state == "open":
@@ -194,8 +195,9 @@ class Dependency:
         return error
 
     def _not_allowed(self, decision: Decision, waited: float, is_declared: bool = True) -> NotReady:
-        # The dispatcher paces only the kinds that declare the dependency. It cannot pace retries,
-        # since it does not know which attempts will be retries.
+        # ``paced`` means that the dispatcher holds the work back until calls are allowed. It does
+        # so only for tasks and operations that declare the dependency. It can't apply the retry
+        # budget, since it doesn't know which attempts will be retries.
         paced = is_declared and decision.shared and decision.verdict != "retry_budget"
         delay = delay_until_allowed(decision.wait, waited, paced=paced)
         reason = _REASONS[decision.verdict].format(self.name)
@@ -234,12 +236,12 @@ def _are_exception_classes(given: object) -> bool:
 
 
 def registered(names: Iterable[str]) -> list[Dependency]:
-    """The dependencies with these names. A name without one is called without these rules."""
+    """Return the dependencies with these names, skipping names without a :class:`Dependency`."""
     return [_registered[name] for name in names if name in _registered]
 
 
 def names() -> list[str]:
-    """The names of the dependencies of this process."""
+    """Return the sorted names of the dependencies that this process has declared."""
     return sorted(_registered)
 
 

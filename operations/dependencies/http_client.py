@@ -1,6 +1,6 @@
 """An HTTP client whose requests end with the deadline of :func:`~.deadline.within`.
 
-HTTP libraries have a time-out for each read, and none for the look-up of a host name. With a name
+HTTP libraries have a timeout for each read, and none for the look-up of a host name. With a name
 server that does not answer, that may take half a minute, and no signal ends it. Here the look-up,
 the connection to each address, the TLS handshake and every read and write share one deadline.
 """
@@ -19,15 +19,17 @@ import httpx
 
 from operations.dependencies import deadline
 
-#: Seconds; system calls do not accept infinity.
+#: A timeout in seconds that stands for no limit, since system calls don't accept infinity.
 _NO_LIMIT = 1e6
 #: Bytes that are written at once. They fit into a socket that is ready for more.
 _SLICE = 16_384
-#: A client makes 100 requests at once, and keeps no connection while it has more than 20. With
-#: higher limits, the time that it needs to choose a connection grows with their square.
+#: An httpx client makes up to 100 requests at once, and keeps no idle connection while it has more
+#: than 20. More threads get further clients instead of higher limits, because the time to choose a
+#: connection grows with the square of those limits.
 THREADS_PER_CLIENT = 16
 
-#: By host and port. Weak, so that an entry whose thread could not be started does not stay.
+#: The running DNS lookups, by host and port. The references are weak, so that an entry disappears
+#: if its thread could not be started.
 _look_ups: WeakValueDictionary[tuple[str, int], Future[list[str] | OSError]] = WeakValueDictionary()
 os.register_at_fork(after_in_child=_look_ups.clear)
 
@@ -54,7 +56,7 @@ class BoundedClient:
         self._clients: list[tuple[httpx.Client, WeakSet[threading.Thread]]] = []
 
     def of_this_process(self) -> httpx.Client:
-        """The client of this process and thread. The first call makes it."""
+        """Return this thread's client in this process, creating a client if necessary."""
         client: httpx.Client | None = getattr(self._thread, "client", None)
         if client is None:
             with self._lock:
@@ -68,7 +70,7 @@ class BoundedClient:
             if len(threads) < THREADS_PER_CLIENT or "limits" in self._options:
                 return client, threads
         if self._options.get("verify", True) is True and "cert" not in self._options:
-            # Each client would load all certificate authorities again.
+            # Share one SSL context, or each client would load all CA certificates again.
             trust_env = self._options.get("trust_env", True)
             self._options["verify"] = httpx.create_ssl_context(trust_env=trust_env)
         self._clients.append((_make_client(self._options), WeakSet()))
@@ -82,8 +84,8 @@ class BoundedClient:
 def _make_client(options: dict[str, Any]) -> httpx.Client:
     client = httpx.Client(**options)
     client.event_hooks["request"].append(_limit_wait_for_connection)
-    # httpx has no option for a network backend. Its own transports are kept, since they use the
-    # proxies of the environment.
+    # Patch the network backend into httpx's own transports, since httpx has no option for it. A
+    # custom transport would lose the proxies from the environment.
     for transport in (client._transport, *client._mounts.values()):
         if isinstance(transport, httpx.HTTPTransport):
             transport._pool._network_backend = _Network()
@@ -111,7 +113,7 @@ class _Network(httpcore.SyncBackend):
             addresses = _look_up(host, port)
             while True:
                 address = addresses.pop(0)
-                # An address that does not answer must leave time for the others.
+                # Divide the remaining time, so that a silent address leaves some for the others.
                 wait = _at_most(None, httpcore.ConnectTimeout) / (1 + len(addresses))
                 try:
                     stream = super().connect_tcp(address, port, wait, local_address, socket_options)
@@ -132,7 +134,8 @@ class _Stream(httpcore.NetworkStream):
         return self._stream.read(max_bytes, _at_most(timeout, httpcore.ReadTimeout))
 
     def write(self, buffer: bytes, timeout: float | None = None) -> None:
-        # httpcore would give each system call the whole time-out again.
+        # Write in slices and check the deadline for each. httpcore would give every system call the
+        # whole timeout again.
         for start in range(0, len(buffer), _SLICE):
             part = buffer[start : start + _SLICE]
             self._stream.write(part, _at_most(timeout, httpcore.WriteTimeout))
@@ -154,7 +157,7 @@ class _Stream(httpcore.NetworkStream):
 
 
 def _at_most(timeout: float | None, error: type[Exception]) -> float:
-    """The time-out, or the time until the deadline if that is shorter.
+    """Return ``timeout``, or the time until the deadline if that is shorter.
 
     :param error: raised if the deadline has passed
     """
@@ -165,10 +168,10 @@ def _at_most(timeout: float | None, error: type[Exception]) -> float:
 
 
 def _look_up(host: str, port: int) -> list[str]:
-    """The addresses of a host.
+    """Return the addresses of a host.
 
     A separate thread looks them up, since the look-up cannot be interrupted. If it takes too long,
-    the thread is left behind, and ends with the time-outs of the system's resolver. All callers
+    the thread is left behind, and ends with the timeouts of the system's resolver. All callers
     that need the host meanwhile wait for that one thread.
     """
     mine: Future[list[str] | OSError] = Future()

@@ -10,7 +10,7 @@ _NUMBER = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20})?\Z", re.ASCII)
 
 
 def seconds_of(header: str | None) -> float:
-    """The seconds from now that ``Retry-After`` asks for, from 0 to :data:`LONGEST`.
+    """Return the seconds from now that ``Retry-After`` asks for, from 0 to :data:`LONGEST`.
 
     :param header: an HTTP date or a number. The standard has whole numbers, but some servers send
         fractions. Anything else counts as 0

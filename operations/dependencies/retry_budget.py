@@ -1,6 +1,6 @@
 """The retry budget of a dependency: how many of its calls may come from retries.
 
-The circuit breakers count the attempts, and refuse retries beyond the budget.
+The circuit breakers count the attempts, and reject retries beyond the budget.
 """
 
 from dataclasses import dataclass, field
@@ -10,7 +10,7 @@ from sekali.conf import conf
 
 @dataclass(frozen=True, kw_only=True)
 class RetryBudget:
-    """How many attempts that are retries may call. An attempt counts once, whatever it calls.
+    """How many retries may call a dependency. Each attempt counts only once.
 
     :param share: retries that are allowed for each first attempt in the last ``window``
     :param floor: retries a second that are allowed in addition

@@ -41,9 +41,7 @@ class DependencyStatus:
 
 
 def status_from(name: str, statistics: BreakerStatistics, window: float) -> DependencyStatus:
-    """
-    :param window: of the breaker, in seconds
-    """
+    """Compute a dependency's status from its breaker's counts over ``window`` seconds."""
     ended = statistics.succeeded + statistics.failed
     workers = Counter(statistics.calls)
     return DependencyStatus(

@@ -40,6 +40,6 @@ class UncountedErrors:
         log.warning("errors_not_counted", extra={"dependency": self._dependency, "reason": reason})
 
     def reset(self) -> None:
-        """Start again, because the breaker has counted a call."""
+        """Forget the series of uncounted errors, because the breaker has counted a call."""
         with self._lock:
             self._class_names.clear()
