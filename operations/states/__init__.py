@@ -22,6 +22,7 @@ The modules follow the life of a call.
 1. The call is accepted:
 
    - ``acceptance`` stores a call with its idempotency key, or merges it into a waiting call.
+   - ``unique_values`` keeps callers with the same ``unique`` value from blocking each other.
    - ``plain_calls`` stores Celery calls that have neither a key nor a rule.
    - ``new_rows`` has the columns from which every INSERT is built.
    - ``deployments`` says which deployment a Celery call belongs to.

@@ -223,7 +223,8 @@ ORDER BY merged.created_at
 #: The columns that :func:`_merging` adds to those of a call.
 _SEARCH_COLUMNS = {"seen", "fitting", "is_taken", "is_admitted", "sees_commits", "has_lock"}
 _SEARCH_COLUMNS |= {"began", "lock_timeout", "left_resource"}
-_FITTING = "ARRAY(SELECT id FROM same WHERE fits)"
+#: With ``ANY(ARRAY(...))``, the planner would expect ten rows, and read all of a small table.
+_FITS = "id IN (SELECT id FROM same WHERE fits)"
 #: PostgreSQL checks this again under the row's lock, since a worker may just have taken the call.
 _TAKES_CALLS = f"{IS_UNIQUE} AND unique_key <> id::text AND {_IS_ADMITTED}"
 _IS_PENDING = f"(state = 'pending' AND {_TAKES_CALLS}) IS TRUE"
@@ -263,7 +264,7 @@ JOIN_UNIQUE = _merging(
     _SERVES_CALL,
     f"""
 SELECT {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent FROM operations_operation AS o, {_TIMES}
-WHERE id = ANY({_FITTING}) AND ({_TAKES_CALLS}) IS TRUE
+WHERE {_FITS} AND ({_TAKES_CALLS}) IS TRUE
   AND NOT {_STARTS_LATER} AND NOT {_EXPIRES_SOONER}
 ORDER BY seq + 0 LIMIT 1 FOR KEY SHARE OF o SKIP LOCKED
 """,
@@ -343,7 +344,7 @@ FROM (
         asked_for, LEAST(quiet_until, created_at + %(max_delay)s::float8 * interval '1 second')
     ) AS start
     FROM operations_operation AS waiting, {_TIMES}
-    WHERE id = ANY({_FITTING}) AND {_IS_PENDING} AND EXISTS (
+    WHERE {_FITS} AND {_IS_PENDING} AND EXISTS (
         SELECT FROM operations_operation
         WHERE id = (SELECT id FROM same WHERE fits ORDER BY seq DESC LIMIT 1) AND {_IS_PENDING}
         FOR NO KEY UPDATE SKIP LOCKED
