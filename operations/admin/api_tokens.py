@@ -25,12 +25,13 @@ class TokenForm(forms.ModelForm):  # type: ignore[type-arg]
 
 
 class TokenFormOfStaff(TokenForm):
-    """A token does what its user may do. So only a superuser issues one for another operator."""
+    """The token form for users who are not superusers.
+
+    A token has all permissions of its user, so only a superuser may issue one for a staff user.
+    """
 
     def clean_user(self) -> Any:
-        """
-        :raises forms.ValidationError: the user is an operator
-        """
+        """Reject a user who is staff or a superuser."""
         user = self.cleaned_data["user"]
         if user.is_staff or user.is_superuser:
             raise forms.ValidationError("Only a superuser may issue a token for an operator.")
@@ -78,5 +79,5 @@ class ApiTokenAdmin(ReadOnlyAdmin):
 
 def _record(request: HttpRequest, action: str, token: ApiToken) -> None:
     author = audit.Author(request.user.get_username(), request.user.pk)
-    # Without names: nobody can erase them in the audit log.
+    # Record ids instead of names, because personal data cannot be erased from the audit log.
     audit.record(author, action, f"token:{token.pk}", reason=f"It belongs to user {token.user_id}.")

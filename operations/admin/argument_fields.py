@@ -1,4 +1,4 @@
-"""One form field for each argument of a dead call or operation."""
+"""Form fields for editing the arguments of a dead call, one field for each argument."""
 
 from collections.abc import Callable
 from functools import partial
@@ -16,7 +16,7 @@ from operations.kinds.value_text import loaded
 from operations.models import Operation
 from operations.observability.redaction import HIDDEN
 
-#: The field that adds keyword arguments to a task that takes any.
+#: The name of the extra form field in which an operator adds to a task's ``**kwargs``.
 _FURTHER = "**"
 
 
@@ -38,7 +38,7 @@ class ArgumentFields:
         return (arguments.by_name(self.task, payload) or {}) if self.task else payload
 
     def _shown(self, payload: Payload) -> Payload:
-        """The arguments as an editor sees them: with personal values, but without secrets."""
+        """Return the arguments by name, with secrets hidden but personal values visible."""
         shown = self._named(Filter.of(self.operation, payload).payload(personal=True))
         return {name: shown.get(name, HIDDEN) for name in self._named(payload)}
 
@@ -80,7 +80,10 @@ class ArgumentFields:
             self.fields[name].show(loaded(self.shown[name]))
 
     def new_payload(self, form: forms.Form) -> Payload:
-        """:raises TypeError: what was typed does not fit the task"""
+        """Return the call's payload with the values of the validated form.
+
+        :raises TypeError: the typed arguments do not fit the task
+        """
         named, payload = {}, self.operation.payload
         for name in self.fields:
             if (value := form.cleaned_data[name]) is not LEFT_OUT:
@@ -96,7 +99,7 @@ class ArgumentFields:
         return arguments.replaced(self.task, payload, named | further)
 
     def differences(self, payload: Payload) -> list[tuple[str, str, str]]:
-        """The name, the old and the new value of each argument that this payload changes."""
+        """Return the name, old value and new value of each argument that ``payload`` changes."""
         new, shown = self._named(payload), self._shown(payload)
 
         def text(name: str, values: Payload) -> str:

@@ -25,7 +25,7 @@ from sekali import hidden_text
 _IS_PART = Q(after__isnull=False, after__has_any_keys=["run", "part_of"]) & (
     Q(action__startswith="operation.") | Q(action__startswith="letter.")
 )
-#: The subject, unless ``without_text()`` may hide a part of it.
+#: An entry's subject for searches. It is empty if ``without_text()`` may hide a part of it.
 _PLAIN_SUBJECT = Case(When(subject__regex="^(lease|letters):", then=Value("")), default="subject")
 
 
@@ -52,15 +52,18 @@ class AuditEntryAdmin(ReadOnlyAdmin):
         return entry and without_text(entry)
 
     def get_search_fields(self, request: HttpRequest) -> Any:
-        """A search for parts of a hidden text would spell it out."""
+        """Leave out the fields that contain users' text while that text is hidden.
+
+        Otherwise a viewer could guess a hidden text by searching for parts of it.
+        """
         if hidden_text.is_on():
             return ("plain_subject", "author_name", "reason")
         return super().get_search_fields(request)
 
     def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
-        """Also search by a task id, ``name=value``, and a request's key or user.
+        """Also search by a task id, ``name=value``, and a request's idempotency key or user.
 
-        No entry contains those as printed.
+        Django's search misses these, because entries don't store them as pages print them.
         """
         queryset = queryset.alias(plain_subject=_PLAIN_SUBJECT)
         found, may_repeat = super().get_search_results(request, queryset, search_term)
@@ -81,8 +84,12 @@ class AuditEntryAdmin(ReadOnlyAdmin):
         return [rows.exclude(_IS_PART), rows.filter(_IS_PART)]
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
-        """One entry stands for all that a bulk action has done, except in a search or a filter."""
-        # A call that has run again has a second entry, about its repeat.
+        """List the entries for the single calls of one bulk action, if the form names one.
+
+        Otherwise hide such entries, unless the user searches or filters by action.
+        """
+        # Running a call again also writes a REPEAT entry about the new call. Leave that entry out,
+        # so that each call is listed once.
         parts = rows.filter(_IS_PART).exclude(action=REPEAT)
         if values["run"]:
             about_run = AuditEntry.objects.filter(subject=f"run:{values['run']}")

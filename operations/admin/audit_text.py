@@ -14,7 +14,8 @@ from operations.selection.shown import shown_filter
 from sekali import celery_kinds, hidden_text
 from sekali.celery_kinds import QUEUE_CONTROL
 
-#: By the last word of an action: what its author has tried to do, and what they have done.
+#: Maps the last word of an action to two phrases. The first completes "was not allowed to", and the
+#: second reports a success.
 _VERBS = {
     "add": ("add {}", "added {}"),
     "adopt": ("adopt the calls of {}", "adopted the calls of {}"),
@@ -45,7 +46,7 @@ _VERBS = {
     "start": ("start {}", "started {}"),
     "terminate": ("terminate {}", "terminated {}"),
 }
-#: Words for the prefix of a subject, where that is not a plain word itself.
+#: The noun to print for the prefix of a subject. For example, ``letter:7`` is "dead letter 7".
 _NOUNS = {
     "operation": "call",
     "letter": "dead letter",
@@ -66,12 +67,15 @@ _FIELDS = {
 
 
 def without_text(entry: AuditEntry) -> AuditEntry:
-    """Return a copy without what is hidden in a run's filter, a lease's key or a signal's name."""
+    """Return a copy of the entry without the users' text that pages must hide.
+
+    Such text may be in a bulk action's filter, a lease's key or a signal's name.
+    """
     shown = copy(entry)
     prefix, _, rest = entry.subject.partition(":")
     if prefix == "lease":
         shown.subject = f"lease:{hidden_text.key(rest)}"
-    elif prefix == "letters":  # the filter of a run that was refused
+    elif prefix == "letters":  # the rest is the filter of a rejected bulk action
         shown.subject = f"letters:{hidden_text.message(rest)}"
     if isinstance(entry.after, dict):
         shown.after = {name: _without_text(name, value) for name, value in entry.after.items()}
@@ -85,7 +89,10 @@ def _without_text(name: str, value: Any) -> Any:
 
 
 def sentence(entry: AuditEntry) -> str:
-    """Say who has done what. A project may have recorded other actions, with any values."""
+    """Return the entry as a sentence, such as "ann discarded dead letter 7."
+
+    A project may record its own actions with any values, so unknown ones get a generic sentence.
+    """
     entry = without_text(entry)
     who = entry.author_name.replace("command line: ", "At the command line, ", 1)
     subject = _OF_USER.get(entry.action, "") + _subject(entry)
@@ -148,7 +155,7 @@ def _deed(
 
 def _with_changes(done: str, subject: str, before: dict[str, Any], after: dict[str, Any]) -> str:
     changed = {name: value for name, value in after.items() if value != before.get(name)}
-    changed.pop("state", None)  # the verb says that
+    changed.pop("state", None)  # the verb, such as "cancelled", already names the new state
     changed.pop("part_of", None)
     deeds = []
     if "paused" in changed:

@@ -1,7 +1,7 @@
-"""The pages about everything that a list of operations matches.
+"""Two pages about all calls that match the filter of the list of calls.
 
-One shows which values of the arguments are the most frequent. The other shows what a bulk action
-would do, and starts it. Their addresses hold the filter.
+One page shows the most frequent values of the arguments. The other previews a bulk action and
+starts it. Both read the filter from their query string.
 """
 
 from collections.abc import Callable
@@ -42,17 +42,17 @@ from operations.selection.query import Selection
 from sekali.conf import conf
 
 VIEW = "operations.view_operation"
-#: What one page reads of the arguments of operations.
+#: Limits on reading the arguments of calls while one page is rendered.
 LIMITS = call_filter.FOR_A_PAGE
 #: Values that are shown of each argument.
 SHOWN_VALUES = 5
-#: Seconds for which a request cancels due calls itself. A dispatcher cancels the rest.
+#: Seconds that the HTTP request itself spends cancelling due calls. A dispatcher cancels the rest.
 CANCEL_TIME = 3
 
 _FILTERS = ("kind", "state", "since", "until", "queue", "scope", "where", "confirm_names")
 _INCLUDE = "include_surprises"
 
-#: Running a dead call again is its replay.
+#: For dead calls, maps the requested action to the action on their dead letters.
 _OF_DEAD = {
     BulkAction.RUN_AGAIN.value: RunAction.REPLAY,
     RunAction.DISCARD.value: RunAction.DISCARD,
@@ -60,20 +60,26 @@ _OF_DEAD = {
 
 
 def query_of(values: dict[str, Any]) -> str | None:
-    """The filter of a list, for the address of one of these pages. None if it is a search.
+    """Return the list's filter as a query string for this module's pages.
+
+    Return None if the list shows a search, only older calls, or the children of a step.
 
     :param values: the cleaned data of the list's form
     """
     if values["q"] or values["before"] or values["parent_step"] is not None:
         return None
     texts = {name: values[name] for name in _FILTERS}
-    # A period must not move between the count and the action.
+    # Turn a period such as "last hour" into a fixed time, so that the action applies to the calls
+    # that were counted.
     texts["since"] = start_of(values["period"], values["since"])
     return urlencode({name: text for name, text in texts.items() if text})
 
 
 def _filter_of(query: QueryDict) -> CallFilter:
-    """:raises InvalidFilter: the address has no valid filter"""
+    """Parse the filter in a query string.
+
+    :raises InvalidFilter: the filter is invalid
+    """
     values = single_values(query, besides={"action"})
     kinds, where = ([values.pop(name)] if name in values else [] for name in ("kind", "where"))
     if kinds and not (kinds[0] and kinds[0].isprintable()):
@@ -103,7 +109,8 @@ def _show(
     request: HttpRequest, template: str, title: str, calls: CallFilter, **more: Any
 ) -> HttpResponse:
     back, parent = _list_of(request), "Calls"
-    if calls.cancelled_by:  # the list of calls has no such filter
+    # Link back to the bulk action that cancelled the calls, since their list has no such filter.
+    if calls.cancelled_by:
         back = reverse("admin:operations_replayrun_change", args=[calls.cancelled_by])
         parent = f"Cancel run {calls.cancelled_by}"
     more |= {"parents": [(back, parent)], "back": back, "conditions": call_conditions(calls)}
@@ -112,7 +119,7 @@ def _show(
 
 @_refusing
 def values_page(request: HttpRequest) -> HttpResponse:
-    """The most frequent values of each argument, each with a link to its calls."""
+    """Show the most frequent values of each argument, each with a link to its calls."""
     if not request.user.has_perm(VIEW):
         raise PermissionDenied
     calls = _filter_of(request.GET)
@@ -137,7 +144,7 @@ def values_page(request: HttpRequest) -> HttpResponse:
 
 @_refusing
 def bulk_page(request: HttpRequest) -> HttpResponse:
-    """GET shows what the action would do, and POST starts its run."""
+    """Preview a bulk action on GET, and start it on POST."""
     if request.method != "POST" and not request.user.has_perm(VIEW):
         raise PermissionDenied
     action = request.GET.get("action", "")
@@ -197,10 +204,11 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
 def _start(
     request: HttpRequest, action: str, calls: CallFilter, form: DecisionForm, author: Author
 ) -> tuple[ReplayRun, bool]:
-    """Start the run that a valid form confirms, as :func:`runs.start` does."""
+    """Start the bulk action that a valid form confirms. Return it, and whether it is new."""
     pace = form.pace() if action == BulkAction.RUN_AGAIN else None
     reason = form.cleaned_data["reason"]
-    # A script that posts without the page keeps its whole selection.
+    # Only the preview page sends skip_surprises. For a program that posts directly, repeats and
+    # revoked calls stay in the selection.
     skips = "skip_surprises" in request.POST and not form.cleaned_data.get(_INCLUDE)
     shown, counted = _as_shown(request, calls)
     if action == BulkAction.CANCEL:
@@ -225,16 +233,19 @@ def _start(
 
 
 def _begins_at_once(action: str, calls: CallFilter, counted: list[int] | None) -> bool:
-    """Whether the run gets no time for undoing it, in which workers would start its calls."""
+    """Return whether the bulk action starts without the usual delay for undoing it.
+
+    That is so when it cancels due calls, because workers would start them during the delay.
+    """
     selection = Selection(calls, counted=counted)
     return action == BulkAction.CANCEL and actions.Cancel(selection).has_due_calls()
 
 
 def _what_is_shown(request: HttpRequest, found: run_preview.Preview, began: datetime) -> str:
-    """The value of the hidden field that binds the run to this preview.
+    """Return the signed value of the hidden field that limits the action to the previewed calls.
 
-    It names each call by its distance from the one before, which compresses well. If counting has
-    stopped early, it has only the time.
+    The value lists the differences between the calls' sequence numbers, which compress well. If the
+    preview stopped counting early, the value is the time at which it began.
     """
     gaps = [later - earlier for earlier, later in pairwise([0, *found.counted])]
     shown = gaps if found.is_complete else began.isoformat()
@@ -242,9 +253,11 @@ def _what_is_shown(request: HttpRequest, found: run_preview.Preview, began: date
 
 
 def _as_shown(request: HttpRequest, calls: CallFilter) -> tuple[CallFilter, list[int] | None]:
-    """The filter and the counted calls of the preview. A script may post without one.
+    """Return the filter and the counted calls of the preview, from the hidden field ``shown``.
 
-    :raises ValueError: the field does not belong to this page
+    The calls are None if the preview was incomplete, or if a program posts without the field.
+
+    :raises ValueError: the field was not signed for this URL
     """
     if "shown" not in request.POST:
         return calls, None
@@ -259,7 +272,10 @@ def _as_shown(request: HttpRequest, calls: CallFilter) -> tuple[CallFilter, list
 
 
 def _form(action: str, data: Any) -> DecisionForm:
-    """The form of a replay run. Cancelling starts nothing, so it needs no pace."""
+    """Adapt the form for replaying dead letters to a bulk action on calls.
+
+    Cancelling starts no calls, so its form asks only for the reason.
+    """
     form = DecisionForm(action, data)
     form.fields["reason"].required = True
     form.fields["rate"].help_text = "Maximum new calls per second."

@@ -20,12 +20,12 @@ from sekali import hidden_text
 
 class DecisionForm(forms.Form):
     reason = ReasonField()
-    #: The same for each submission of one page, so that a double click makes one call.
+    #: Identifies one rendering of the form, so that a double click makes only one call.
     token = forms.UUIDField(widget=forms.HiddenInput, initial=uuid.uuid4)
 
 
 def by_hand_page(request: HttpRequest) -> HttpResponse:
-    """GET shows the form of the chosen kind, and POST shows its values and then makes the call."""
+    """Show the form for a task or operation. One POST previews the call, and the next makes it."""
     kinds = {kind.name: kind for kind in by_hand.runnable_kinds()}
     chosen = request.GET.get("kind", "")
     with suppress(kind_names.Ambiguous):  # the page then offers all names
@@ -42,9 +42,10 @@ def by_hand_page(request: HttpRequest) -> HttpResponse:
     if call and author and call.is_valid() and decision.is_valid():
         values = decision.cleaned_data
         shown = call.digest(values["token"])
-        # The page always sends this field. A program that posts without it needs no confirmation.
+        # Show a preview unless "shown" proves that the operator has seen these values. A program
+        # that posts without that field needs no confirmation.
         if request.POST.get("shown", shown) != shown:
-            with hidden_text.hiding(False):  # this person has typed the values
+            with hidden_text.hiding(False):  # hide nothing that this operator has just typed
                 preview = call.preview()
         elif id := call.start(author, values["reason"], values["token"]):
             if request.user.has_perm("operations.view_operation"):

@@ -19,13 +19,13 @@ from sekali.stored_notes import AttemptNote
 
 
 def worker_of(operation: Operation, last: Attempt | None) -> str:
-    """Celery's name for the worker of its present or last attempt."""
+    """Return Celery's name for the worker of the call's running or last attempt."""
     is_running = operation.state == State.RUNNING
     return (operation.claimed_by if is_running or not last else last.worker).partition("/")[0]
 
 
 def run_time(operation: Operation, last: Attempt | None) -> str:
-    """Of its present or last attempt."""
+    """Return the duration of the call's running or last attempt as text, or "" if it has none."""
     if operation.state == State.RUNNING and operation.started_at:
         return f"{duration(max(0, (timezone.now() - operation.started_at).total_seconds()))} so far"
     if last is None:
@@ -34,15 +34,15 @@ def run_time(operation: Operation, last: Attempt | None) -> str:
 
 
 def queue_of(call: Call) -> str:
-    """Empty for a call of release 0.5 whose route was erased with its arguments."""
+    """Return the call's queue, or "" if release 0.5 erased it together with the arguments."""
     return "" if call.is_erased and not call.operation.queue else queues.of(call.operation)
 
 
 def call_facts(call: Call, *, attempts: int, sensitive: bool) -> dict[str, Any]:
-    """The values of ``operations/call.html``.
+    """Return the context of ``operations/call.html``.
 
-    :param attempts: how many its timeline has
-    :param sensitive: show its result and its personal arguments
+    :param attempts: the number of attempts in the call's timeline
+    :param sensitive: show the call's result and its personal arguments
     """
     operation = call.operation
     last, stored = operation.history.order_by("-epoch").first(), StoredCall(operation.payload)

@@ -1,4 +1,7 @@
-"""The states that pages show, of which each call has exactly one, and their counts above a list."""
+"""The states of calls as the admin shows them, and the count of each state above the list.
+
+The stored state ``pending`` is shown as queued, retrying, scheduled or waiting.
+"""
 
 from collections import Counter
 from collections.abc import Collection
@@ -50,13 +53,16 @@ def state_of(call: Operation | CallRow) -> str:
 
 
 def states_of(calls: QuerySet[Operation]) -> dict[UUID, str]:
-    """The state of each of these calls by its id. Only the columns that decide it are read."""
+    """Return the displayed state of each call by its id, reading only the columns needed."""
     rows: Any = calls.values_list("id", "state", "asleep", "waiting", "attempts", named=True)
     return {call.id: state_of(call) for call in rows}
 
 
 def statuses_of(calls: Collection[Operation]) -> dict[UUID, str]:
-    """The badge of each call with its marks, by its id. This reads only ``STATUS_FIELDS``."""
+    """Return the HTML badge of each call's state, by the call's id.
+
+    A note such as "cancelling" may follow the badge. The calls need only ``STATUS_FIELDS`` loaded.
+    """
     marks = marks_of(calls)
     return {call.pk: _status(call, marks.get(call.pk)) for call in calls}
 
@@ -70,7 +76,7 @@ def _status(call: Operation, mark: str | None) -> str:
 
 
 class Count(NamedTuple):
-    """A number of calls. Unless it is exact, there may be more."""
+    """A number of calls, which is only a lower bound unless ``is_exact`` is true."""
 
     number: int = 0
     is_exact: bool = False
@@ -82,11 +88,11 @@ class Count(NamedTuple):
 
 
 def row(values: dict[str, Any], ids: list[UUID], *, is_complete: bool) -> list[dict[str, Any]]:
-    """A link to each state, with the number of its calls that match the other filters.
+    """Return a link for each state, with the number of calls that match the other filters.
 
     :param values: the cleaned data of the list's form
     :param ids: the calls that the list has found
-    :param is_complete: the list has found all that match
+    :param is_complete: ``ids`` contains every matching call
     """
     chosen = values["state"]
     covered = _SEVERAL.get(chosen, (chosen,))
@@ -113,7 +119,10 @@ def row(values: dict[str, Any], ids: list[UUID], *, is_complete: bool) -> list[d
 
 
 def _count_each(states: list[str], values: dict[str, Any]) -> dict[str, Count]:
-    """The counts share a transaction. A slow count ends it, and the rest get a new transaction."""
+    """Count the calls in each state, and leave out a state whose count times out.
+
+    The counts share a transaction. A timeout aborts it, so the remaining counts get a new one.
+    """
     counts = {}
     wanted = argument_filter(values)
     while states:

@@ -25,9 +25,9 @@ from operations.selection import interventions
 from operations.states.task_results import OF_TASK
 
 CANCEL = "operations.cancel_any_operation"
-#: Children that a page links to by name.
+#: The maximum number of child calls that a call's page links to by name.
 CHILDREN = 5
-#: Seconds after which cancelling stops and says so.
+#: Seconds after which the page stops cancelling, and warns that calls may be left.
 CANCEL_TIME = 15
 
 _CALLS_OF_TASK = f"""
@@ -37,7 +37,7 @@ WHERE {OF_TASK} ORDER BY seq DESC LIMIT 100
 
 
 def context(operation: Operation) -> dict[str, Any] | None:
-    """The variable ``canvas`` of ``operations/canvas.html``."""
+    """Return the variable ``canvas`` of ``operations/canvas.html``, or None without a canvas."""
     if (outline := Outline.of(operation)) is None:
         return None
     place = operation.canvas or {}

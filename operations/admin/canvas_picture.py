@@ -10,13 +10,16 @@ from operations.admin.call_states import state_of
 from operations.celery.canvas.outline import Box, Outline
 from operations.templatetags.sekali_admin import state_label
 
-#: In pixels. A box with a bar is twice as wide.
+#: Sizes in pixels. A box for several calls has a bar of their states, and is twice as wide.
 WIDTH, HEIGHT, GAP, DESCENT, PADDING = 168, 48, 12, 26, 10
 LETTER = 7
 
 
 def picture(outline: Outline, shown: uuid.UUID) -> dict[str, Any]:
-    """:param shown: the operation whose page it is"""
+    """Return the size of the canvas's picture, its boxes and the lines between them.
+
+    :param shown: the id of the call whose page has the picture, and whose box is highlighted
+    """
     depths: dict[Box, int] = {}
     rows, earlier = defaultdict(list), outline.in_order()
     for box in earlier:
@@ -35,14 +38,15 @@ def picture(outline: Outline, shown: uuid.UUID) -> dict[str, Any]:
             (_line(at[before], at[box]), box.unsent)
             for box in at
             for before in box.after
-            # A part that was replaced reaches the body through its replacement.
+            # Skip a line if the box is also reached through a later box. For example, a replaced
+            # task reaches the chord's body through its replacement.
             if not any(before in earlier[other] for other in box.after)
         ],
     }
 
 
 def _place(row: list[Box], centres: dict[Box, int]) -> None:
-    """Siblings are centred below what has led to them, as far as there is room."""
+    """Add a row's boxes to ``centres``, centred below their predecessors where there is room."""
     families = defaultdict(list)
     for box in row:
         families[sum(centres[each] for each in box.after) // max(len(box.after), 1)].append(box)
@@ -82,7 +86,10 @@ def _drawn(box: Box, centre: int, top: int, shown: uuid.UUID) -> dict[str, Any]:
 
 
 def _bar(box: Box, room: int) -> list[tuple[str, int, int]]:
-    """The state, start and width of each segment. One part in ten thousand still shows."""
+    """Return the state, start and width of each segment of a box's bar.
+
+    Segments have a minimum width, so that one call in ten thousand is still visible.
+    """
     least, start, segments, counts = 4, PADDING, [], box.counts()
     for state, count in reversed(counts.items()):
         width = least + (room - least * len(counts)) * count // box.size

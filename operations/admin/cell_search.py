@@ -1,7 +1,7 @@
-"""Looks for a text in the cells of a list, as it prints them.
+"""Searches the rendered cells of an admin list for a text.
 
-A cell may be a sentence or a timetable that no column of the table holds. So a list whose own
-search has found nothing prints its first rows, and compares those.
+A cell may contain a sentence or a timetable that no database column holds. So when a list's
+ordinary search finds nothing, its first rows are rendered and compared with the text.
 """
 
 import html
@@ -16,7 +16,7 @@ from django.utils.html import conditional_escape, strip_tags
 
 from operations.controls.copied_text import CUT, comparable
 
-#: Rows that one search prints.
+#: The maximum number of rows that one search renders.
 PRINTED = 500
 
 

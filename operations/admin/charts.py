@@ -13,9 +13,10 @@ from operations.observability.durations import duration
 
 
 class Period(NamedTuple):
-    """
-    :param step: seconds per bar, and ``unit`` the same in words
-    :param tick: seconds per label of the axis
+    """The time span of a chart.
+
+    :param step: seconds per bar; ``unit`` is the same length in words
+    :param tick: seconds between the labels of the axis
     """
 
     step: int
@@ -33,7 +34,10 @@ PERIODS = {
 
 
 def charts(period: str, kind: str = "") -> list[dict[str, Any]]:
-    """Throughput, errors and waiting time of all kinds; or of one, with its run time."""
+    """Return the charts of throughput, errors and waiting time.
+
+    With ``kind``, they cover only that task or operation, and a chart of its run time is added.
+    """
     span = PERIODS[period]
     series = kind_history.series(span.step, span.points, kind)
     times = [datetime.fromtimestamp(at, timezone.get_current_timezone()) for at in series]
@@ -44,7 +48,7 @@ def charts(period: str, kind: str = "") -> list[dict[str, Any]]:
     def chart(
         title: str, note: str, totals: Sequence[float], *layers: Any, show: Callable[[float], str]
     ) -> dict[str, Any]:
-        """Each layer has a value for each time. All but the first are drawn pale."""
+        """Build one chart. Each layer has a value per bar; layers after the first are pale."""
         tops = _round_times() if show is duration else _round_numbers(1)
         top = next(number for number in tops if number >= max(map(max, layers)))
         bars = [
@@ -91,7 +95,10 @@ def _round_numbers(least: float) -> Iterator[float]:
 
 
 def _round_times() -> Iterator[float]:
-    """Seconds that are a round number in the unit in which they are shown, as are their halves."""
+    """Yield rising candidates, in seconds, for the top of an axis of durations.
+
+    Each candidate and its half are round numbers in the unit in which they are shown.
+    """
     for unit, limit in ((0.01, 101), (120, 7_200), (7_200, 172_800), (172_800, float("inf"))):
         for seconds in _round_numbers(unit):
             if seconds >= limit:

@@ -1,6 +1,6 @@
-"""Looks for a text in the other columns of the list of calls, if no id or argument has it.
+"""Searches calls by state, task, error, queue, tenant or worker, if no id or argument matches.
 
-Most of them have no index, so each gets a short time.
+Most of these columns have no index, so each query has a short timeout.
 """
 
 import re
@@ -22,9 +22,9 @@ from operations.templatetags.sekali_admin import state_label
 
 #: Milliseconds for each statement that searches a column.
 COLUMN_TIME = 1_000
-#: Attempts whose error messages one search compares.
+#: The maximum number of attempts whose error messages one search compares.
 MESSAGES = 1_000
-#: What the list prints beside a state.
+#: The label beside the state of an open call whose cancellation has been requested.
 CANCELLING = "cancelling"
 
 
@@ -40,7 +40,7 @@ class ColumnSearch:
         """Return the rows that have the text, in the first column in which any row has it."""
         columns = list(self._columns())
         too_slow = [column for column, _ in columns]
-        while columns:  # they share a transaction, until a slow one ends it
+        while columns:  # the queries share a transaction; after a timeout, begin a new one
             with bounded.suppress_timeout(), bounded.within(COLUMN_TIME):
                 while columns:
                     column, find = columns.pop(0)
@@ -72,7 +72,10 @@ class ColumnSearch:
         yield "error message", self._by_message
 
     def _by_message(self) -> QuerySet[Any]:
-        """Only what viewers see of a message decides, so that no match reveals a hidden value."""
+        """Return the calls that haven't succeeded and have the text in an error message.
+
+        Messages are compared after redaction, so that a match cannot reveal a hidden value.
+        """
         calls = self.rows.filter(UNFINISHED | NOT_DONE)
         attempts = with_error(Attempt.objects.filter(operation__in=calls), self.text)
         ids = sorted(attempts.values_list("pk", flat=True), reverse=True)
@@ -86,9 +89,10 @@ class ColumnSearch:
         return self.rows.filter(pk__in=found)
 
     def _is_error_of(self, attempt: Attempt) -> bool:
-        """One word must stand alone, and a number must be the whole message.
+        """Return whether the attempt's redacted error matches the search text.
 
-        A customer's number would otherwise find other numbers, such as a status code.
+        A single word must match a whole word, and a number must be the whole message. A customer's
+        number would otherwise find other numbers, such as a status code.
         """
         wanted = copied_text.comparable(self.text)
         message = copied_text.comparable(redacted(attempt.operation, attempt.message))
@@ -101,7 +105,8 @@ class ColumnSearch:
 
 
 def _printed_states() -> dict[str, Q]:
-    # Either mark finds the calls with both, since an operator must check them for the same reason.
+    # A mark is a note such as "done after a lost attempt". Searching for one mark finds the calls
+    # with any mark, since an operator must check them all for the same reason.
     is_marked = Q(STATES["done"], _has_attempt(Q(outcome__in=MARKS)))
     return {state_label(state): condition for state, condition in STATES.items()} | {
         **{text: is_marked for mark in MARKS.values() for text in (mark, f"done {mark}")},

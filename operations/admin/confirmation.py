@@ -1,4 +1,4 @@
-"""The page between an action on selected rows and its effect, which asks for the reason."""
+"""The confirmation page of an action on selected rows, which asks for a reason."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -21,7 +21,7 @@ from operations.controls.call_marks import marks_of
 from operations.models import Operation
 from operations.selection.filter_fields import Instant
 
-#: Rows that the form names one by one. Django accepts 1,000 fields by default.
+#: The most rows that the form posts by id. Django accepts 1,000 fields by default.
 LISTED = 500
 #: Rows of each table that the page shows.
 SHOWN = 10
@@ -37,7 +37,7 @@ def author_of(request: HttpRequest) -> Author:
 
 
 def as_listed(row: object) -> str:
-    """Name a row as its list does, which for a call is by its task, its arguments and its id."""
+    """Return a row's label. A call is shown with its task, arguments and id, as in its list."""
     if not isinstance(row, Operation):
         return kind_names.label(str(row))
     task = link("operation", row.pk, kind_names.label(row.kind))
@@ -66,7 +66,8 @@ def confirm(
         examples = [as_listed(row) for rows in tables for row in rows.order_by()[:SHOWN]]
     names = ("action", "select_across", "_selected_action")
     selection = [(name, value) for name in names for value in request.POST.getlist(name)]
-    # Naming the rows leaves out what matches later. Schedules are not selected by primary key.
+    # Post the calls' ids if they all fit, so that the action leaves out calls that begin to match
+    # later. Schedules keep their selection, which is not by primary key.
     if ids and len(ids) == total and tables[0].model is Operation:
         selection = [("action", request.POST["action"]), *(("_selected_action", id) for id in ids)]
     context: dict[str, Any] = {

@@ -27,7 +27,7 @@ class FilterBar:
 
     @property
     def shown(self) -> list[tuple[forms.BoundField, str, str]]:
-        """Each field that is always in view, with its label and its hint."""
+        """Return each field that is not folded away, with its label and its hint."""
         return [_labelled(each) for each in self.form.visible_fields() if not self._folds(each)]
 
     @property
@@ -40,7 +40,10 @@ class FilterBar:
 
     @property
     def chips(self) -> list[dict[str, Any]]:
-        """Each active filter, with the query of the list without it. Every list has a state."""
+        """Return each active filter, with the query string that removes it.
+
+        The state is left out, since every list has one. A form without folded fields has no chips.
+        """
         return [
             {"label": _label(field), "text": self._text(field), "without": self._without(field)}
             for field in self._active()

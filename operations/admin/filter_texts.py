@@ -1,4 +1,4 @@
-"""A filter of calls in words for people, and as the address of its list."""
+"""Describes a filter of calls for display, and builds the URL of the matching list."""
 
 from django.urls import reverse
 
@@ -9,14 +9,14 @@ from operations.templatetags.sekali_admin import state_label
 
 
 def list_address(calls: CallFilter) -> str:
-    """The list of what a filter matches; empty if no list has such a filter."""
+    """Return the URL of the list of matching calls, or "" if the list cannot apply this filter."""
     if len(calls.kinds) > 1 or len(calls.where) > 1 or calls.cancelled_by:
         return ""
     return reverse("admin:operations_operation_changelist", query=calls.as_query())
 
 
 def call_conditions(calls: CallFilter) -> list[tuple[str, str]]:
-    """Each value of a filter, with its name."""
+    """Return a label and a text for each condition of a filter."""
     times = {"accepted since": calls.since, "accepted before": calls.until}
     named = [
         ("task", ", ".join(map(kind_names.label, calls.kinds))),

@@ -1,4 +1,7 @@
-"""The controls of each kind: accept or refuse, pause, limit. A change is in force at once."""
+"""The list of tasks and operations, and the page that pauses one, limits it or rejects its calls.
+
+A change takes effect at once.
+"""
 
 from typing import TYPE_CHECKING, Any
 
@@ -32,7 +35,7 @@ else:
     _ControlForm = forms.ModelForm
 
 
-#: The page of a kind counts its open dead letters up to this number.
+#: The page of a task or operation counts its open dead letters up to this number.
 COUNTED = 1_000
 
 
@@ -62,9 +65,7 @@ class ControlForm(LateForm, _ControlForm):
         }
 
     def clean(self) -> dict[str, Any]:
-        """
-        :raises forms.ValidationError: a limit is out of range
-        """
+        """Reject a rate or a limit of running calls that is out of range."""
         values = super().clean()
         try:
             kind_controls.check_limits(
@@ -90,24 +91,24 @@ class KindControlAdmin(GuardedAdmin):
         return [path("pause/", view, name="operations_kindcontrol_pause")]
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Load shedding never refuses the calls of a Celery task."""
+        """Hide the fields of load shedding for a Celery task, whose calls are never shed."""
         hidden = ("shed_until", "shed_owners") if obj and celery_kinds.is_task(obj.kind) else ()
         return [name for name in super().get_fields(request, obj) if name not in hidden]
 
     def get_queryset(self, request: HttpRequest) -> Any:
-        """A queue is controlled on the page of pauses."""
+        """Leave out the rows that control queues, which the page "Pause or resume" manages."""
         return super().get_queryset(request).exclude(kind__startswith=QUEUE_CONTROL)
 
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> Any:
-        """The address of a page contains the name of its kind. A primary key is understood, too."""
+        """Look up a task or operation by the name in the URL, or else by its primary key."""
         kind_controls.create_missing_rows()
         named = self.get_queryset(request).filter(kind=kind_names.resolved(object_id)).first()
         return named or super().get_object(request, object_id, from_field)
 
     def change_view(self, request: HttpRequest, object_id: str, *args: Any, **more: Any) -> Any:
-        """GET shows the kind, POST controls it. A refused attempt is in the audit log."""
+        """Show or change the controls. A POST without permission is recorded in the audit log."""
         if request.method == "POST":
             access.require(request.user, access.CONTROL, "kind.control", object_id)
         if request.GET.get("period", "hour") not in PERIODS:
@@ -119,7 +120,7 @@ class KindControlAdmin(GuardedAdmin):
         request: HttpRequest,
         extra_context: dict[str, Any] | None = None,
     ) -> HttpResponse:
-        """Every kind, with its controls and its backlog."""
+        """List each task and operation that is in use, with its controls and its backlog."""
         if not self.has_view_or_change_permission(request):
             raise PermissionDenied
         if request.GET:
@@ -132,7 +133,7 @@ class KindControlAdmin(GuardedAdmin):
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **options: Any
     ) -> HttpResponse:
-        """The controls of a kind, below what it does now."""
+        """Add the health, charts and audit entries of the task or operation to its page."""
         name, period = context["original"].kind, request.GET.get("period", "hour")
         letters = LetterFilter(kind=name).letters()[: COUNTED + 1].count()
         context |= {

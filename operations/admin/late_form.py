@@ -1,4 +1,4 @@
-"""A form that may be sent long after its page was loaded."""
+"""A form that doesn't overwrite what somebody else has changed since its page was loaded."""
 
 from collections.abc import Sequence
 from typing import Any, ClassVar
@@ -10,19 +10,19 @@ from operations.observability.visible_text import visible
 
 
 class LateForm(forms.BaseForm):
-    """Changes only what the person has changed, compared with what the page showed.
+    """Applies only the values that the user has changed on the page.
 
-    Hidden fields of the page hold what it showed. If somebody else has changed the same value
-    since, the form is not valid, and says so.
+    Hidden fields hold the values that the page showed. If somebody else has since given an edited
+    field another value, the form is invalid and shows that value.
     """
 
-    #: The fields whose values are stored already. ``initial`` has what is stored now.
+    #: The fields to check for concurrent changes. ``initial`` must have their stored values.
     compared: ClassVar[Sequence[str]]
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         for name in self.compared:
-            if name in self.fields:  # who may not change anything has none
+            if name in self.fields:  # the form of a read-only user lacks the field
                 self.fields[name].show_hidden_initial = True
 
     def clean(self) -> dict[str, Any]:
@@ -38,17 +38,17 @@ class LateForm(forms.BaseForm):
         return values
 
     def _shown(self, name: str) -> Any:
-        """What the page showed, or what is stored if nobody knows."""
+        """Return the value that the page showed, or the stored value if that is unknown."""
         hidden = self.add_initial_prefix(name)
         try:
             if hidden in self.data:
                 return self.fields[name].clean(self.data[hidden])
         except forms.ValidationError:
-            pass  # an assignee, for example, who has left since
+            pass  # the shown value is no longer valid, such as an assignee who has left
         return self[name].initial
 
     def _tell_of_change(self, name: str, stored: Any) -> None:
-        """The person sees the new value now, and may send the form again to replace it."""
+        """Add an error with the stored value, and let the next submission overwrite that value."""
         data: Any = self.data.copy()  # type: ignore[attr-defined]  # a request's data is frozen
         data[self.add_initial_prefix(name)] = self.fields[name].prepare_value(stored)
         self.data = data

@@ -34,7 +34,10 @@ class Link(NamedTuple):
 
 
 def name_models() -> None:
-    """Label the models. In ``Meta``, a label would take a migration and rename permissions."""
+    """Set the models' verbose names at run time.
+
+    Setting them in ``Meta`` would need a migration and rename the permissions.
+    """
     for model, names in _NAMES.items():
         options = apps.get_model("operations", model)._meta
         options.verbose_name, options.verbose_name_plural = names
@@ -45,7 +48,7 @@ def name_models() -> None:
 
 
 def links(path: str, available_apps: list[dict[str, Any]]) -> dict[str, list[Link]]:
-    """The tabs that a user may open, and on a list, all the lists that share its tab."""
+    """Return the tabs that the user may open and, on a list, the lists that share its tab."""
     path = path.replace("/storedschedule/", "/schedule/")
     allowed = {
         model["object_name"].lower(): Link(url, model["name"], path.startswith(url))
@@ -66,5 +69,5 @@ def links(path: str, available_apps: list[dict[str, Any]]) -> dict[str, list[Lin
 
 
 def _has_requests() -> bool:
-    """A project without ``@idempotent`` views gets no tab for them."""
+    """Return whether any request to an ``@idempotent`` view is stored, and so needs the tab."""
     return bool(StoredResponse.objects.aggregate(last=Max("expires_at"))["last"])

@@ -1,4 +1,4 @@
-"""Operations with all that has happened to them, and their idempotency keys."""
+"""The list of calls with its actions, the page of one call, and the list of idempotency keys."""
 
 import time
 import uuid
@@ -73,11 +73,11 @@ from sekali import celery_kinds
 
 RUN_NOW = "operations.run_operation"
 VIEW_LOGS = "operations.view_attemptlog"
-#: Operations that an action changes in one transaction.
+#: The number of calls that an admin action changes in one transaction.
 BATCH = 500
-#: An action on more rows of a filter than these becomes a run in the background.
+#: If "select all" covers more calls than this, a bulk action handles them in the background.
 FEW = 500
-#: Dead letters whose ids fit into the address of their replay.
+#: The most dead letters in one replay of selected calls, so that their ids fit into a URL.
 REPLAYED = 200
 #: Seconds after which an action stops and says so, before the web server would kill it.
 ACTION_TIME = 15
@@ -135,7 +135,7 @@ class OperationAdmin(ReadOnlyAdmin):
         ]
 
     def get_list_display(self, request: HttpRequest) -> Any:
-        """A list of Celery tasks has the columns that Celery's users know."""
+        """Choose columns by the listed state. Celery tasks alone get their queue and worker."""
         state, kind = request.GET.get("state", ""), request.GET.get("kind", "")
         sorts = {_sort_of(kind_names.resolved(kind))} if kind else _sorts()
         if sorts == {"task"}:
@@ -168,7 +168,7 @@ class OperationAdmin(ReadOnlyAdmin):
                 changelist.remarks.append(STILL_RUNNING)
         changelist.has_successes = values["state"] in ("", State.DONE)
         changelist.bulk_query = request.META[_BULK_QUERY] = bulk_pages.query_of(values)
-        # With another filter, the list of all states can cancel those that are unfinished.
+        # A list of all states offers to cancel its unfinished calls only if it has another filter.
         state = values["state"] or (State.PENDING if changelist.bulk_query else "")
         changelist.bulk_actions = [
             action for action, states in ALLOWED_STATES.items() if state in states
@@ -181,7 +181,11 @@ class OperationAdmin(ReadOnlyAdmin):
         return changelist
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
-        """Finding the matches is the expensive part, so one query counts and identifies them."""
+        """Return the matching calls in order, and store their ids in ``request.META``.
+
+        Finding the matches is expensive, so the paginator counts those ids instead of searching
+        again.
+        """
         rows = rows.defer("result", "returned")
         calls = request.META[_BY_ARGUMENT] = by_argument(rows, values)
         found, wanted = listed(rows, values, calls.ids if calls else ())
@@ -189,7 +193,8 @@ class OperationAdmin(ReadOnlyAdmin):
         remarks = request.META[_REMARKS] = (
             argument_search.warnings(text, calls.ids) if calls else []
         )
-        # The short name of a task leads to that task's list.
+        # If nothing matches, search the other columns. Skip that for the short name of a task,
+        # since or_named_task() then leads to that task's list.
         if calls and not (calls.ids or found.order_by().exists() or kind_names.ending_with(text)):
             search = ColumnSearch(listed(rows, values | {"q": ""})[0], text)
             found = search.matches()
@@ -201,26 +206,30 @@ class OperationAdmin(ReadOnlyAdmin):
                 remarks += wanted.remarks(found)
             request.META[_HAS_MIXED] = bool(some.mixed)
             found = rows.filter(pk__in=some.ids + some.mixed)
-        if values["state"] == "scheduled":  # walk the index to the first match only once
+        # Find the earliest match once, so that later queries start there in the index on due_at.
+        if values["state"] == "scheduled":
             start = found.order_by("due_at").values_list("due_at", flat=True).first()
             found = found.filter(due_at__gte=start) if start else found.none()
         ids = found.order_by().values_list("pk", flat=True)
-        # For a busy kind one index shows that there are many, without a bitmap of all of them.
+        # Try a task's successes first. For a busy task, one index then shows that there are more
+        # than COUNTED calls, and PostgreSQL need not build a bitmap of all of them.
         by_kind = values["kind"] and not values["q"] and not values["state"]
         first = list(ids.filter(STATES["done"])[: COUNTED + 1]) if by_kind else []
         if len(first) <= COUNTED:
             first = list(ids[: COUNTED + 1])
         request.META[_IDS] = first
-        if len(first) <= COUNTED:  # walking the primary key to these few could read every row
+        # Select a few matches by id. Searching again in primary key order could read every row.
+        if len(first) <= COUNTED:
             found = rows.filter(pk__in=first)
-        if values["state"] in ("backlog", "queued"):  # so could walking it to an old backlog
+        # Order a backlog by seq. In primary key order, reaching old calls could read every row.
+        if values["state"] in ("backlog", "queued"):
             return found.order_by("-seq")
         by_time = values["state"] in ("retrying", "scheduled", "waiting")
         return found.order_by("due_at", "pk") if by_time else found.order_by("-pk")
 
     def get_paginator(self, request: HttpRequest, *args: Any, **options: Any) -> Any:
         paginator: Any = super().get_paginator(request, *args, **options)
-        if _IDS in request.META:  # Django's page of a row's history asks for one too
+        if _IDS in request.META:  # missing on Django's history page, which also paginates
             paginator.count = len(request.META[_IDS])
         return paginator
 
@@ -271,7 +280,7 @@ class OperationAdmin(ReadOnlyAdmin):
 
     @admin.display(description="Idempotency key")
     def key(self, row: Operation) -> str:
-        record = row.record  # the admin shows a dash if there is none
+        record = row.record  # raises without a record, and the admin then shows a dash
         return two_lines(record.key, f"sent {record.replays + 1} times" if record.replays else "")
 
     def accepted(self, row: Operation) -> str:
@@ -371,7 +380,7 @@ class OperationAdmin(ReadOnlyAdmin):
         return confirm(request, [rows], "Cancel calls", text, act)
 
     def change_view(self, request: HttpRequest, object_id: str, *_: Any, **__: Any) -> HttpResponse:
-        """The page of one operation, with its timeline."""
+        """Show one call with its timeline."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         operation = next(iter(find(object_id) or in_canvas_with(object_id)), None)
@@ -420,7 +429,7 @@ class OperationAdmin(ReadOnlyAdmin):
 
 
 def _sorts() -> set[str]:
-    """Which of ``task`` and ``operation`` the project has."""
+    """Return a set with "task" if the project has tasks, and "operation" if it has operations."""
     return {_sort_of(kind.name) for kind in registry.kinds()}
 
 
@@ -435,9 +444,11 @@ def _latest(row: Operation) -> Attempt | None:
 def _for_all(
     request: HttpRequest, action: BulkAction, *, needs_preview: bool = False
 ) -> HttpResponse | None:
-    """An action on more than a few rows of a filter leads to the page of a bulk run.
+    """Redirect to the preview of a bulk action if "select all" covers many calls.
 
-    :param needs_preview: a few rows lead there too
+    Return None if the action can be applied within the request.
+
+    :param needs_preview: redirect even if "select all" covers only a few calls
     """
     across = request.POST.get("select_across")
     query, is_all = request.META[_BULK_QUERY], forms.BooleanField().to_python(across)
@@ -450,7 +461,7 @@ def _for_all(
 
 
 def _replay_of(request: HttpRequest, dead: QuerySet[Any]) -> HttpResponse | None:
-    """Lead to the preview of the replay of these dead calls."""
+    """Redirect to the preview of replaying these dead calls, if any has an open dead letter."""
     letters = DeadLetter.objects.filter(state=LetterState.OPEN, operation__in=dead.order_by())
     ids = list(letters.order_by("pk").values_list("pk", flat=True)[: REPLAYED + 1])
     if not ids:
@@ -471,7 +482,10 @@ def _batches(
     shown_at: datetime,
     size: int,
 ) -> Iterator[tuple[list[uuid.UUID], audit.Author]]:
-    """The ids of what the operator saw, with their author, for as long as an action may take."""
+    """Yield batches of the ids of calls made up to ``shown_at``, with the audit log's author.
+
+    After ``ACTION_TIME``, stop and tell the operator how many calls are left.
+    """
     deadline = time.monotonic() + ACTION_TIME
     ids = list(rows.filter(created_at__lte=shown_at).order_by().values_list("pk", flat=True))
     author = author_of(request)

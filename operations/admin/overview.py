@@ -30,10 +30,10 @@ from sekali import lazy
 examine_for_page = lazy.function("operations.diagnostics.doctor.for_pages:examine_for_page")
 MarkdownIt = lazy.function("markdown_it:MarkdownIt")
 
-#: Operations that the overview counts in each state.
+#: The overview counts the calls in each state up to this number.
 COUNTED = 100_000
-#: The checks that have a list with their details. Only their advice is shown, because nearly every
-#: project gets some from the others, and would never see that nothing needs attention.
+#: Maps a check to the admin list with its details. The overview shows advice only from these
+#: checks. Nearly every project gets advice from the others, so the page would never be all clear.
 _LISTS = {
     "workers": "worker",
     "unserved queues": "queue",
@@ -55,7 +55,7 @@ _LISTS = {
 
 
 class PageAdmin(ReadOnlyAdmin):
-    """One page in the admin's index, for those who may view operations."""
+    """A single page that appears in the admin's index, for users who may view calls."""
 
     parameters: tuple[str, ...] = ()
 
@@ -92,7 +92,8 @@ class OverviewAdmin(PageAdmin):
             kinds, groups = examine_tasks(found), backlog.count()
         report = {name: [one for one in found[name] if _is_shown(one, name)] for name in found}
         report["operations"] = [one for kind in kinds for one in kind.findings() if not one.is_over]
-        report["causes"] = report.pop("causes")  # last, since there may be more than the page shows
+        # Move the causes to the end, since there may be more of them than the page shows.
+        report["causes"] = report.pop("causes")
         findings = [(one, _page_of(request, one, name)) for name, one in merged(report)]
         retried = sum(group.retried for group in groups)
         known = {"queued": sum(group.number for group in groups) - retried, "retrying": retried}
@@ -135,7 +136,10 @@ def _is_shown(finding: Finding, check: str) -> bool:
 
 
 def _page_of(request: HttpRequest, finding: Finding, check: str) -> str | None:
-    """Where its button or its details are, relative to the app's index, if any page has them."""
+    """Return the path of the page with a finding's button or details, or None.
+
+    The path is relative to the app's index in the admin.
+    """
     is_pause = any(fact.startswith("pause ") for fact in finding.facts)
     if is_pause and request.user.has_perm(access.CONTROL):
         return "kindcontrol/pause"
@@ -149,8 +153,9 @@ def _page_of(request: HttpRequest, finding: Finding, check: str) -> str | None:
 
 def _count(state: str, period: str, count: int | None) -> dict[str, str]:
     if state not in (State.DONE, State.FAILED, State.CANCELLED):
-        period = ""  # what is unfinished counts however old it is
-    # Sleeping operations are scattered over the table, so each costs a page read.
+        period = ""  # open and dead calls are counted however old they are
+    # Count fewer scheduled and sleeping calls. They are scattered over the table, so PostgreSQL
+    # reads a disk page for each.
     limit = COUNTED // 10 if state in ("scheduled", "waiting") else COUNTED
     if count is None:
         calls, _ = listed(Operation.objects.all(), {"state": state, "period": period})

@@ -63,6 +63,6 @@ class OwnerQuotaAdmin(ListAdmin):
             before={name: form.initial.get(name) for name in _LIMITS} if change else None,
             after={name: getattr(obj, name) for name in _LIMITS},
         )
-        # Not the counts, which requests change at the same time.
+        # Save only the limits, because concurrent requests update the row's counters.
         obj.save(update_fields=_LIMITS if change else None)
         quotas.forget()

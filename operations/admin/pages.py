@@ -47,7 +47,7 @@ def finish(request: HttpRequest, response: TemplateResponse) -> TemplateResponse
 
 
 def with_context(response: HttpResponse, extra_context: Any) -> HttpResponse:
-    """Add what a subclass has passed to a view, as Django's own views do."""
+    """Add a subclass's ``extra_context`` to the response, as Django's own admin views do."""
     if isinstance(response, TemplateResponse) and response.context_data is not None:
         response.context_data.update(extra_context or {})
     return response
@@ -61,7 +61,7 @@ def _escape(response: HttpResponse) -> None:
 
 
 def refuse(request: HttpRequest, error: object, **context: Any) -> HttpResponse:
-    """Respond with 400 and no rows, so that nobody acts on the wrong ones."""
+    """Respond with a 400 page that shows the error and no rows, so nobody acts on wrong rows."""
     response = show(request, admin.site, "page", "Cannot show this list", error=error, **context)
     response.status_code = 400
     return response
@@ -91,10 +91,10 @@ def address(row: Model | None) -> str:
 
 
 def payload_text(operation: Operation | None, payload: Any = None, *, personal: bool) -> str:
-    """A payload as JSON, without its secrets. A long argument is cut.
+    """Return a call's payload as JSON, with secrets hidden and long arguments truncated.
 
-    :param payload: an earlier one, instead of the operation's own
-    :param personal: show its personal values
+    :param payload: an earlier payload, to show instead of the call's current one
+    :param personal: show personal values
     """
     return json_text(Filter.of(operation, payload).payload(personal=personal, brief=True))
 
@@ -104,7 +104,7 @@ def json_text(value: Any) -> str:
 
 
 def decisions(subject: str) -> list[dict[str, Any]]:
-    """The latest entries of the audit log about something, for ``operations/decisions.html``.
+    """Return the latest audit entries about a subject, for ``operations/decisions.html``.
 
     :param subject: as in the audit log, e.g. ``run:7``
     """

@@ -1,4 +1,4 @@
-"""The page on which an operator pauses or resumes a queue, or the kinds that match a pattern."""
+"""The page on which an operator pauses or resumes a queue, or tasks and operations by name."""
 
 from datetime import datetime
 from typing import Any
@@ -101,7 +101,10 @@ def pause_page(request: HttpRequest) -> HttpResponse:
 
 
 def _initial(request: HttpRequest) -> dict[str, str]:
-    """The form for a pause that is in force shows its end, so that an edit keeps that end."""
+    """Return the form's initial values, from the query string.
+
+    If they name a current pause, fill in its end, so that editing the pause keeps that end.
+    """
     initial = {name: request.GET.get(name, "") for name in ("kinds", "queue")}
     pause = pauses.in_force(pauses.patterns_in(initial["kinds"]), initial["queue"])
     if pause and pause.paused_until:
@@ -110,7 +113,7 @@ def _initial(request: HttpRequest) -> dict[str, str]:
 
 
 def _row(pause: Pause) -> dict[str, str]:
-    """Its ``query`` fills the form with what the pause was made as."""
+    """Return a pause's row for the table. ``query`` fills the form with its pattern or queue."""
     name = pauses.name_of(pause)
     queue = name.removeprefix(QUEUE_CONTROL)
     return {
@@ -124,7 +127,7 @@ def _row(pause: Pause) -> dict[str, str]:
 
 
 def _listed(names: list[str]) -> str:
-    """Celery's own tasks are left out, unless there are no others."""
+    """Return the names as one text, without Celery's own tasks unless there are no others."""
     own = [name for name in names if not kind_names.is_built_in(name)]
     return Truncator(", ".join(map(kind_names.label, own or names))).chars(500)
 
@@ -135,7 +138,8 @@ def _act(request: HttpRequest, *, kinds: str, queue: str, reason: str, **ending:
     ending = {field: value for field, value in ending.items() if value is not None}
     if "resume" in request.POST:
         for field, value in ending.items():
-            if not isinstance(value, datetime):  # the page itself fills in the pause's end
+            # Ignore an end time when resuming, because the page may have filled it in.
+            if not isinstance(value, datetime):
                 raise pauses.Invalid(field, "This belongs to a pause. Leave it empty to resume.")
         notes = pause_notes.before_resume(patterns)
         _tell_of_resume(request, pauses.resume(author_of(request), reason, **chosen))
@@ -147,7 +151,7 @@ def _act(request: HttpRequest, *, kinds: str, queue: str, reason: str, **ending:
 
 
 def _end(request: HttpRequest) -> None:
-    """The Resume button of a pause ends no other pause, however old its page is."""
+    """End only the pause whose Resume button was pressed, even if the page is out of date."""
     try:
         reason = ReasonField().clean(request.POST.get("reason"))
     except forms.ValidationError as error:

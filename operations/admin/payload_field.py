@@ -13,12 +13,10 @@ _load = lazy.function("operations.http.json_parser:load")
 
 
 class PayloadField(forms.JSONField):
-    """JSON by the same rules as in a request of a client."""
+    """A JSON field that validates its value as the REST API validates a request's body."""
 
     def to_python(self, value: Any) -> Any:
-        """
-        :raises forms.ValidationError: it is no JSON, or cannot be stored
-        """
+        """Parse the text, and reject JSON that is invalid or cannot be stored."""
         try:
             read = super().to_python(value)
             _load(json.dumps({"value": read}).encode())
@@ -29,5 +27,8 @@ class PayloadField(forms.JSONField):
         return read
 
     def bound_data(self, data: Any, _initial: Any) -> Any:
-        """Show again what was typed, and not what it means: no page can hold half a character."""
+        """Redisplay the typed text.
+
+        Its parsed value may have a lone surrogate, which UTF-8 lacks.
+        """
         return InvalidJSONInput(data or "")

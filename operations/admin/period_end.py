@@ -16,7 +16,7 @@ class PeriodEnd(Instant):
 
     def clean(self, value: Any) -> datetime | None:
         start = super().clean(value)
-        if start is None or start.microsecond:  # such as "5 min ago"
+        if start is None or start.microsecond:  # a relative time such as "5 min ago" is exact
             return start
         try:
             if _is_date(value):  # in local time, where a day may have 23 or 25 hours

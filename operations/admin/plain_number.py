@@ -28,9 +28,9 @@ class WholeNumber(_AsTyped, forms.IntegerField):
 
 
 class PlainNumber(_AsTyped, forms.CharField):
-    """A number by the same rules as in the API and on the command line. Empty: None.
+    """An optional number, parsed as in the API and on the command line. Empty input gives None.
 
-    :param field: the name of the class in ``operations.kinds.fields`` that has those rules
+    :param field: the name of the class in ``operations.kinds.fields`` that parses the number
     """
 
     def __init__(self, field: str, **options: Any) -> None:
@@ -38,9 +38,6 @@ class PlainNumber(_AsTyped, forms.CharField):
         self._field = lazy.function(f"operations.kinds.fields:{field}")
 
     def clean(self, value: Any) -> Any:
-        """
-        :raises forms.ValidationError: the text is not a plain number
-        """
         text = super().clean(value)
         if not text:
             return None

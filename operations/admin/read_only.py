@@ -22,7 +22,7 @@ from operations.controls import bounded
 from operations.dead_letters import access
 from operations.selection.filter_fields import InvalidFilter, single_values
 
-#: Rows that a list counts and pages through.
+#: The maximum number of rows that a list counts and pages through.
 COUNTED = 10_000
 #: Milliseconds after which the query of a list is cancelled.
 TIMEOUT = 10_000
@@ -30,12 +30,12 @@ TOO_LONG = "This query took too long. Narrow the filters."
 
 
 def bounded_queries() -> AbstractContextManager[None]:
-    """Read through indexes, and within :data:`TIMEOUT`."""
+    """Return a context in which queries prefer indexes and stop after :data:`TIMEOUT`."""
     return bounded.within(TIMEOUT)
 
 
 def bounded_count(rows: QuerySet[Any], limit: int = COUNTED) -> int:
-    """The number of rows, or ``limit + 1`` if there are more."""
+    """Return the number of rows, or ``limit + 1`` if there are more than ``limit``."""
     return rows.order_by().values("pk")[: limit + 1].count()
 
 
@@ -57,7 +57,8 @@ class StrictChangeList(ChangeList):
         return {k: v for k, v in super().get_filters_params(params).items() if k not in own}
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
-        if hasattr(self, "queryset"):  # an action asks again, outside bounded_queries()
+        # Reuse the result when an admin action calls this again, outside bounded_queries().
+        if hasattr(self, "queryset"):
             return self.queryset.all()
         self.form = self.model_admin.filter_form(single_values(request.GET))
         self.filter_bar = FilterBar(self.form)
@@ -80,7 +81,7 @@ class SearchForm(forms.Form):
 class ListAdmin(read_only.GuardedAdmin):
     #: Filters in the bar above the list. :meth:`filter_rows` applies them.
     filter_form: type[forms.Form] = forms.Form
-    #: The permission of each action, so that a refused one reaches the audit log.
+    #: The permission that each action needs. A request without it is recorded in the audit log.
     action_permissions: ClassVar[dict[str, str]] = {}
 
     actions: Any = None
@@ -101,7 +102,7 @@ class ListAdmin(read_only.GuardedAdmin):
         return found, may_repeat
 
     def or_printing(self, request: HttpRequest, found: Any, rows: Any, text: str) -> Any:
-        """Return what a search has found, or else the rows whose cells have its text."""
+        """Return ``found`` or, if that is empty, the rows whose rendered cells contain the text."""
         if found.exists():
             return found
         ids, is_cut = [], False
@@ -114,14 +115,17 @@ class ListAdmin(read_only.GuardedAdmin):
         return rows.filter(pk__in=ids)
 
     def listed_apart(self, rows: Any) -> list[Any]:
-        """Divide the rows into those that the list shows on different pages."""
+        """Split the rows into sets that the list shows separately, so that each set is searched."""
         return [rows]
 
     def annotate_page(self, rows: list[Any]) -> None:
         """Add to the rows of one page what is too expensive to compute for all."""
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Only along with a row of the project: deleting a user cascades to tokens and keys."""
+        """Allow deleting a row only in a cascade from another app's page.
+
+        For example, deleting a user also deletes that user's tokens and idempotency keys.
+        """
         page = getattr(request.resolver_match, "url_name", None) or "operations_"
         return obj is not None and not page.startswith("operations_")
 

@@ -1,4 +1,4 @@
-"""The field in which a person says why."""
+"""The form field in which an operator gives the reason for an action."""
 
 from typing import Any
 

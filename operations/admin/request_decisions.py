@@ -1,4 +1,7 @@
-"""The pages on which an operator frees the key of an unknown outcome, or marks it as checked."""
+"""The pages that free a request's idempotency key, or mark the request as checked.
+
+Both are for a request to an ``@idempotent`` view whose outcome is unknown.
+"""
 
 import uuid
 from typing import Any, NamedTuple
@@ -60,7 +63,7 @@ def address(row: Requests) -> str:
 
 
 def buttons(request: HttpRequest, row: Requests) -> list[tuple[str, str]]:
-    """The address and the label of each decision that this user can make on this request."""
+    """Return the URL and label of each decision that the user may make about a stored request."""
     return [
         (reverse(f"admin:operations_requests_{name}", args=[row.public_id]), decision.label)
         for name, decision in DECISIONS.items()

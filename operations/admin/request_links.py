@@ -1,4 +1,4 @@
-"""How pages name a request, and how the pages of calls lead to requests."""
+"""Labels for requests to ``@idempotent`` views, and links to them from the pages of calls."""
 
 from typing import Any
 
@@ -39,7 +39,7 @@ def status_of(row: Requests) -> str:
 
 
 def summary_of(entry: Entry) -> str:
-    """A request in one line, with a link to its page."""
+    """Return a stored request as one line of HTML, with a link to its page."""
     row = entry.request
     details = [local_text(row.created_at), f"key {row.key}" if row.sent_key else "a form"]
     if entry.sender:
@@ -54,14 +54,18 @@ def _link_to(row: Requests) -> str:
 
 
 def link_from(request: HttpRequest, call: Operation) -> str:
-    """The link from a call to the request that has made it. Empty if there is none."""
+    """Return a link to the request that made this call, or "" if the user can see none.
+
+    If an operator has freed the request's idempotency key, link to that audit entry instead.
+    """
     row = request_search.request_of(call, _visible(request))
     if row:
         return format_html("{} {}", _link_to(row), status_of(row))
     if not request.user.has_perm("operations.view_auditentry"):
         return ""
     decisions = AuditEntry.objects.filter(request_audit.of_calls([call.pk]), action=FREE)
-    freed = decisions.order_by("subject").first()  # the order of ids would read the whole log
+    # Order by subject, because first() would order by id and could read the whole audit log.
+    freed = decisions.order_by("subject").first()
     return link("auditentry", freed.pk, "An operator has freed its key") if freed else ""
 
 
@@ -99,7 +103,7 @@ def remarks(request: HttpRequest, changelist: Any) -> list[str]:
 
 
 def _visible(request: HttpRequest) -> QuerySet[Any]:
-    """The requests whose pages this user can open. A project may have left those pages out."""
+    """Return the stored requests that the user may view, or none if their admin isn't installed."""
     try:
         reverse("admin:operations_requests_changelist")
         pages = admin.site.get_model_admin(Requests)

@@ -79,7 +79,7 @@ class RequestAdmin(ReadOnlyAdmin):
         return RequestList
 
     def _sees_only_some_calls(self, request: HttpRequest) -> bool:
-        """Whether a project's subclass restricts the list of calls, for example to one tenant."""
+        """Return whether the project restricts this user's list of calls, such as to one tenant."""
         site = self.admin_site
         if getattr(request.user, "is_superuser", False) or not site.is_registered(Operation):
             return False
@@ -87,7 +87,7 @@ class RequestAdmin(ReadOnlyAdmin):
 
     def get_page_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view(self.decide)
-        # The links of the overview have no query.
+        # The overview's links cannot have a query string, so "unknown/" redirects to the filter.
         unknown = RedirectView.as_view(url="../?only=unknown")
         return [
             path("unknown/", self.admin_site.admin_view(unknown)),
@@ -112,7 +112,7 @@ class RequestAdmin(ReadOnlyAdmin):
         if not (values["q"] or values["before"]):
             if not wanted:
                 return rows.order_by("-expires_at")
-            if values["only"] == "unknown":  # these have an index of their own
+            if values["only"] == "unknown":  # unknown outcomes have their own index
                 return rows.filter(wanted).order_by("-created_at")
         try:
             found = request.META[_FOUND] = request_search.find(
@@ -174,7 +174,7 @@ class RequestAdmin(ReadOnlyAdmin):
         return format_html("<time>{}</time>", f"{local(row.created_at):%Y-%m-%d %H:%M:%S %Z}")
 
     def change_view(self, request: HttpRequest, object_id: str, *_: Any, **__: Any) -> HttpResponse:
-        """The page of one request, with its calls."""
+        """Show one stored request with its calls."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         row: Any = self.get_object(request, object_id)
@@ -208,7 +208,10 @@ def _task(call: Operation) -> str:
 
 
 def _levels_of_messages(row: Requests) -> str:
-    """Name only their levels, such as "error", because their texts may have personal data."""
+    """Return the levels, such as "error", of the Django messages that the view has added.
+
+    The messages' texts are left out, because they may contain personal data.
+    """
     tags = get_level_tags()
     return ", ".join(tags.get(each["level"]) or str(each["level"]) for each in row.messages or ())
 

@@ -32,7 +32,8 @@ def status_of(row: Schedule | StoredSchedule) -> str:
         return state
     if registry.find(row.kind) is None:
         return two_lines(badge("broken"), "This version of the code does not define its task.")
-    ours, postponed, why = row.problem.partition("Postponed. ")  # a middleware may have said why
+    # The text after "Postponed. " may come from the project's middleware, so it may need hiding.
+    ours, postponed, why = row.problem.partition("Postponed. ")
     return two_lines(state, f"{ours}{postponed}{hidden_text.message(why)}")
 
 
@@ -73,7 +74,7 @@ class ScheduleColumns:
 
 
 class ScheduleActions:
-    """For the admin of a model with ``name`` and ``last_at``."""
+    """Admin actions on schedules. The model must have the fields ``name`` and ``last_at``."""
 
     model: Any
 
@@ -82,7 +83,7 @@ class ScheduleActions:
         return _apply(self.model, action, name)
 
     def selected(self, _request: HttpRequest, rows: Any, _action: str, /) -> list[QuerySet[Any]]:
-        """The schedules to which an action applies, table by table."""
+        """Return the schedules to which an action applies, as one queryset for each model."""
         return [rows]
 
     def has_remove_permission(self, request: HttpRequest) -> bool:
@@ -114,7 +115,7 @@ class ScheduleActions:
             return False
         has_run = row.last_at and row.last_at.timestamp() > shown_at.timestamp()
         if action == "run_now" and has_run:
-            return False  # a double click
+            return False  # the schedule has run since the page was shown, as in a double click
         return self.apply(action, name) if model is self.model else _apply(model, action, name)
 
     def control(

@@ -37,7 +37,7 @@ PREVIEWED = 5
 
 
 def values_of(row: StoredSchedule) -> dict[str, Any]:
-    """What the form shows of a schedule."""
+    """Return the form's initial values for a schedule, with secret arguments hidden."""
     values = {name: getattr(row, name) for name in ("name", "kind", "cron", "every", "overlap")}
     return values | {
         "timezone": row.timezone if row.cron else "",
@@ -123,12 +123,12 @@ class ScheduleForm(LateForm, forms.Form):
         return values
 
     def _read_arguments(self, values: dict[str, Any], owner: Any) -> list[tuple[str, str]]:
-        """Set ``submission``, or return the errors."""
+        """Validate the arguments and build ``self.submission``. Return errors as (field, text)."""
         kind = registry.get(values["kind"])
         self.submission = submission = Submission(
             kind, owner=owner, scope=values["scope"], priority=values["priority"]
         )
-        if self.row:  # it keeps the context of its creator, and not that of the operator
+        if self.row:  # an edited schedule keeps its creator's context, not the operator's
             submission.scope = values["scope"]
             submission.captured = json.dumps(self.row.captured) if self.row.captured else None
         arguments = {} if values["arguments"] is None else values["arguments"]
@@ -157,13 +157,19 @@ class ScheduleForm(LateForm, forms.Form):
         return []
 
     def _with_secrets(self, kind: Kind, typed: dict[str, Any]) -> Any:
-        """Put back what the form has hidden, but not for another kind, which might show it."""
+        """Replace the placeholders of hidden arguments with their stored values.
+
+        Restore nothing if another task or operation was chosen, since it might reveal the values.
+        """
         if self.row and self.row.kind in (kind.name, *kind.aliases):
             return restored(typed, self.initial["arguments"], _named(self.row, self.row.payload))
         return restored(typed, None, None)
 
     def _call_of(self, task: Any, kind: Kind, named: dict[str, Any]) -> dict[str, Any]:
-        """The payload of a Celery task. Release 0.5 took only a whole one, which still works."""
+        """Build a Celery call's payload from arguments by name.
+
+        ``named`` may also be a whole payload, which was the only input that release 0.5 accepted.
+        """
         old = StoredCall.payload_of([], {}, {"task": task.name, "delivery_info": {}})
         if not codec.is_json(task.serializer):
             StoredCall(old).note(format=list(codec.format_of("json")))
@@ -175,7 +181,7 @@ class ScheduleForm(LateForm, forms.Form):
         return kind.task.edited(new) if kind.task else new
 
     def _validate(self, kind: Kind, owner: Any, arguments: dict[str, Any]) -> payload.Input:
-        # Unchanged secrets come from the stored input, but only for the same kind and owner.
+        # Unchanged secrets come from the stored input, unless the task or the owner has changed.
         before = StoredSchedule(owner_id=owner, payload={}, payload_revision=kind.payload_revision)
         around: Any = nullcontext()
         if row := self.row:
@@ -186,7 +192,7 @@ class ScheduleForm(LateForm, forms.Form):
             return payload.revalidate(kind, before, arguments)
 
     def timetable(self) -> Timetable | None:
-        """The timetable that the form shows, if it is valid."""
+        """Return the timetable in the form's fields, or None if it is missing or invalid."""
         values = getattr(self, "cleaned_data", self.initial)
         if not values.keys() >= {"every", "cron", "timezone"}:
             return None
@@ -203,7 +209,7 @@ class ScheduleForm(LateForm, forms.Form):
             previous = self.row.next_at.astimezone(UTC)
         for _ in range(PREVIEWED):
             tick = previous = timetable.next_after(tick, previous)
-            # A cron expression may have another zone than the rest of the page.
+            # Show the time in the cron expression's zone, and also in the page's if that differs.
             own = tick.astimezone(ZoneInfo(timetable.timezone)) if timetable.cron else local(tick)
             texts = dict.fromkeys(f"{at:%a %Y-%m-%d %H:%M:%S %Z}" for at in (own, local(tick)))
             runs.append(" = ".join(texts))

@@ -26,7 +26,8 @@ from sekali import task_ids
 
 #: Entries of beat that the page shows.
 BEAT_ENTRIES = 100
-#: Marks the name of a stored schedule in a selection. A later deploy may declare the same name.
+#: The prefix of a stored schedule's checkbox value. The name alone is ambiguous, because a later
+#: deploy may declare a schedule of the same name in code.
 STORED = "stored "
 
 
@@ -35,7 +36,7 @@ def _may_view_declared(request: HttpRequest) -> bool:
 
 
 def _keys(in_code: QuerySet[Any], in_table: QuerySet[Any]) -> QuerySet[Any]:
-    """The name of each schedule, and whether it is stored."""
+    """Return ``(name, is_stored)`` for the schedules of both querysets, ordered by name."""
     first, second = (
         rows.annotate(is_stored=Value(rows is in_table)).values_list("name", "is_stored")
         for rows in (in_code, in_table)
@@ -44,7 +45,7 @@ def _keys(in_code: QuerySet[Any], in_table: QuerySet[Any]) -> QuerySet[Any]:
 
 
 class BothTables(StrictChangeList):
-    """Pages through the names of both tables, and reads the rows of one page."""
+    """A change list of declared and stored schedules that loads only one page's rows."""
 
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
@@ -86,8 +87,8 @@ class ScheduleAdmin(ScheduleColumns, ScheduleActions, ReadOnlyAdmin):
         return paginator
 
     def _matching(self, request: HttpRequest) -> tuple[QuerySet[Any], QuerySet[Any]]:
-        """The declared and the stored schedules that this person may see and has searched for."""
-        # none() would drop out of a union, and take its columns along.
+        """Return the declared and the stored schedules that the user may see and searches for."""
+        # Match no rows with a filter, because none() would drop out of the union with its columns.
         nothing, text = Q(name=""), request.GET.get("q", "")
         declared = self.get_queryset(request).filter(
             Q() if _may_view_declared(request) else nothing
@@ -126,7 +127,7 @@ class ScheduleAdmin(ScheduleColumns, ScheduleActions, ReadOnlyAdmin):
 
 
 def _beat(search: str) -> dict[str, Any]:
-    """Beat's entries that match, the overdue ones first, each with its last call."""
+    """Return the context for Celery beat's matching entries, overdue first, with last calls."""
     words = search.lower().split()
     found = [
         entry

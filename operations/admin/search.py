@@ -1,4 +1,4 @@
-"""The search in the list of operations."""
+"""The search and the filters of the admin's list of calls."""
 
 import time
 import uuid
@@ -57,7 +57,7 @@ class OperationSearchForm(CallFields, SearchForm):
     state = forms.ChoiceField(
         required=False, choices=[(name, name) for name in STATES], widget=forms.HiddenInput
     )
-    state__exact = state  # as in older bookmarks
+    state__exact = state  # Django's name for this filter, which old bookmarks use
     parent_step = forms.IntegerField(required=False, widget=forms.HiddenInput)
     before = forms.UUIDField(required=False, widget=forms.HiddenInput)
 
@@ -76,10 +76,10 @@ class OperationSearchForm(CallFields, SearchForm):
 
 
 def or_named_task(request: HttpRequest, page: HttpResponse) -> HttpResponse:
-    """Lead from a search that has found nothing to the task whose short name it is.
+    """Redirect a search without results to the task whose short name was searched for.
 
-    If the text is also an argument or a username, or fits several tasks, the page only links. A
-    redirect puts the task in the address, so that an action has the calls that the list has shown.
+    If the search has results, is incomplete, or fits several tasks, return ``page`` with links
+    instead. The redirect puts the task in the URL, so that an action applies to the listed calls.
     """
     found = getattr(page, "context_data", {}).get("cl")
     if request.method != "GET" or found is None or found.form.cleaned_data["kind"]:
@@ -97,7 +97,10 @@ def or_named_task(request: HttpRequest, page: HttpResponse) -> HttpResponse:
 
 
 def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | None:
-    """The calls that have the form's text in an argument or link; None if it asks for none."""
+    """Find the calls that have the search text in an argument or in a Celery link.
+
+    Return None if there is no text, or if the text is the id of a call.
+    """
     text, kind, period = values["q"], values["kind"], values["period"]
     if not text:
         return None
@@ -122,13 +125,14 @@ def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | 
 def listed(
     rows: QuerySet[Any], values: dict[str, Any], calls: Sequence[uuid.UUID] = ()
 ) -> tuple[QuerySet[Any], CallFilter]:
-    """The rows of the list with these filters, and the filter whose arguments are left to compare.
+    """Return the rows that match the form, and the filter on arguments for the caller to apply.
 
-    The successes of Celery's own tasks are listed only for somebody who asks for them.
+    Successful calls of ``_CHORES`` are left out, unless the form has a task, search or parent step.
     """
     found, kind = matching(rows, **_without(values, *_BY_ARGUMENT), calls=calls), values.get("kind")
     if not (kind or values.get("q") or values.get("parent_step")):
-        if values["state"] == "done":  # without the column `state`, the index alone is enough
+        # With no further condition on `state`, PostgreSQL can answer from the index alone.
+        if values["state"] == "done":
             found = found.exclude(kind__in=_CHORES)
         elif not values["state"]:
             found = found.exclude(kind__in=_CHORES, state="done")
@@ -137,7 +141,7 @@ def listed(
 
 
 def argument_filter(values: dict[str, Any]) -> CallFilter:
-    """Read the form's condition on an argument. This may search the table for a doubtful text."""
+    """Parse the form's ``where`` condition. An ambiguous text may need a query of the calls."""
     if not values.get("where"):
         return CallFilter()
     kinds = [values["kind"]] if values.get("kind") else []
@@ -181,7 +185,7 @@ def matching(
 
 
 def start_of(period: str, since: datetime | None) -> datetime | None:
-    """The later of the two beginnings."""
+    """Return the later of ``since`` and the start of ``period``, or None if neither is given."""
     starts = [datetime.fromtimestamp(int(time.time()) - PERIODS[period], UTC)] if period else []
     return max([*starts, since] if since else starts, default=None)
 

@@ -1,4 +1,4 @@
-"""The page on which an operator ends the wait of an operation with a signal."""
+"""The page on which an operator sends a signal to a call that is waiting for one."""
 
 import uuid
 
@@ -23,7 +23,7 @@ SIGNAL = "operations.signal_operation"
 
 
 class SignalForm(forms.Form):
-    # The operation may have gone on to its next wait since the page was loaded.
+    # The form names the signal, because the call may be waiting for another by the time it is sent.
     name = forms.CharField(widget=forms.HiddenInput, max_length=200, strip=False)
     value = PayloadField(
         required=False,
@@ -34,7 +34,7 @@ class SignalForm(forms.Form):
     reason = ReasonField()
 
     def clean_value(self) -> object:
-        """Django would turn ``""`` into None, like a field that is left empty."""
+        """Keep the JSON value ``""`` as an empty string, which Django would turn into None."""
         return "" if self.data.get("value", "").strip() == '""' else self.cleaned_data["value"]
 
 

@@ -1,4 +1,4 @@
-"""The top of an operation's page: what holds it or why it ended, and what an operator can do.
+"""The summary on a call's page: why the call waits or has ended, and what an operator can do.
 
 ``operations/situation.html`` shows these values.
 """
@@ -52,12 +52,12 @@ def _hangs(operation: Operation) -> str:
 
 
 def _error(operation: Operation, letter: DeadLetter | None) -> str:
-    """Why it has ended, or why it is being retried."""
+    """Return the redacted error with which the call has ended, or for which it is being retried."""
     error = operation.error or {}
     parts = [error.get("code") or error.get("title"), error.get("detail")]
     if not hidden_text.is_code(error.get("code", "")):
         parts = ["Refused", ": ".join(dict.fromkeys(map(str, filter(None, parts))))]
-    if letter:  # the error of a dead operation is meant for its client, and says less
+    if letter:  # prefer the dead letter: the call's error is meant for clients, and says less
         parts = [letter.error_type or letter.category, letter.message]
     elif operation.state == State.PENDING and operation.attempts > operation.retry_base:
         counted = operation.history.exclude(INTERRUPTION).order_by("-epoch")
@@ -65,5 +65,5 @@ def _error(operation: Operation, letter: DeadLetter | None) -> str:
         parts = ["Its last attempt failed", *last] if last and last[0] else []
     *names, message = parts or [""]
     parts = [*names, message and hidden_text.message(str(message))]
-    with hidden_text.hiding(False):  # the type or the code stays
+    with hidden_text.hiding(False):  # the message was hidden above; keep the error's type or code
         return Filter.of(operation).text(": ".join(str(part) for part in parts if part))

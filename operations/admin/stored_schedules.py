@@ -44,14 +44,17 @@ class StoredScheduleAdmin(ScheduleColumns, ScheduleActions, ListAdmin):
     action_permissions: ClassVar = dict.fromkeys(actions, CONTROL) | {"delete": DELETE}
 
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:  # noqa: ARG002
-        """It has no entry of its own in the admin's index."""
+        """Keep this model out of the admin's index."""
         return {}
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:  # noqa: ARG002
         return may_view_stored(request)
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """A subclass lists only stored schedules, since its columns and filters are for those."""
+        """Show the common list of all schedules, unless this is a project's subclass.
+
+        A subclass lists only stored schedules, since its columns and filters are written for those.
+        """
         if type(self) is StoredScheduleAdmin and self.admin_site.is_registered(Schedule):
             return self.admin_site.get_model_admin(Schedule).changelist_view(request, extra_context)
         return super().changelist_view(request, extra_context)
@@ -59,7 +62,7 @@ class StoredScheduleAdmin(ScheduleColumns, ScheduleActions, ListAdmin):
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, *_: Any, **__: Any
     ) -> HttpResponse:
-        # Arguments may be personal data.
+        # Editing also needs VIEW_SENSITIVE, because the arguments may be personal data.
         needed = [ADD] if object_id is None else [CHANGE, access.VIEW_SENSITIVE]
         action = "schedule.add" if object_id is None else "schedule.change"
         if request.method == "POST":
@@ -98,7 +101,10 @@ class StoredScheduleAdmin(ScheduleColumns, ScheduleActions, ListAdmin):
 
 
 def _audited(row: StoredSchedule) -> dict[str, Any]:
-    """Neither arguments nor a username: nothing can be erased from the audit log."""
+    """Return the schedule's values for the audit log.
+
+    Arguments and usernames are left out, because nothing can be erased from that log.
+    """
     return {
         "task": row.kind,
         "timetable": str(stored.timetable_of(row)),

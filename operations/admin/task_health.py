@@ -20,7 +20,7 @@ _SYMPTOMS = {
 
 
 def examine_tasks(report: Mapping[str, list[Finding]] | None = None) -> list[KindHealth]:
-    """Every registered kind, those with symptoms first.
+    """Return the health of every task and operation, those with the most symptoms first.
 
     :param report: the findings by check, if the page has run the checks already
     """

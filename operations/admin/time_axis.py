@@ -10,15 +10,16 @@ from itertools import pairwise
 
 from operations.observability.durations import duration
 
-#: An idle period is at most this wide, as a share of all the work.
+#: The width of a shortened idle period, as a share of the total time spent working.
 IDLE = 0.2
-#: Seconds of work that the axis has room for, even if there was less.
+#: The least working time, in seconds, from which the width of an idle period is computed.
 LEAST_WORK = 0.05
 LABELS = 4
 
 
 class TimeAxis:
-    """
+    """Maps times to positions between 0 and 1.
+
     :param moments: the beginning and the end of everything that is drawn
     :param work: the periods that are always drawn to scale
     """
@@ -37,7 +38,8 @@ class TimeAxis:
         self._places, shortened = [0.0], []
         for length, is_busy in parts:
             place = self._places[-1]
-            # Saving less than half would only make the axis harder to read.
+            # Shorten an idle period only if that halves it, since breaks make the axis hard to
+            # read.
             if is_shortened := not is_busy and length > 2 * widest:
                 shortened.append((place, widest))
             self._places.append(place + (widest if is_shortened else length))
@@ -47,11 +49,11 @@ class TimeAxis:
         self.shortened = [(place / whole, width / whole) for place, width in shortened]
 
     def place(self, moment: datetime) -> float:
-        """From 0 at the first moment to 1 at the last."""
+        """Return the position of a time, from 0 at the first moment to 1 at the last."""
         return _interpolate(moment.timestamp(), self._times, self._places)
 
     def labels(self) -> list[tuple[float, str]]:
-        """Evenly spaced places, each with the time since the first moment."""
+        """Return evenly spaced positions, each with the time since the first moment."""
         places: dict[str, float] = {}
         for place in (number / LABELS for number in range(LABELS + 1)):
             seconds = _interpolate(place, self._places, self._times) - self._times[0]

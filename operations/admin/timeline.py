@@ -1,6 +1,7 @@
-"""An operation's attempts, steps, calls and waits, for ``operations/timeline.html``.
+"""A call's attempts, steps, requests to dependencies and waits, for ``operations/timeline.html``.
 
-Bars are SVG with positions in attributes, because the content policy forbids inline styles.
+Bars are SVG with positions in attributes, because the Content Security Policy forbids inline
+styles.
 """
 
 import json
@@ -30,9 +31,9 @@ from sekali import celery_kinds
 
 #: Of many attempts or steps, the page shows this many from the beginning and from the end.
 ENDS = 50
-#: Characters. A longer result is not read, since cutting it could expose part of a secret.
+#: A step's result with more characters is not read, since cutting it could expose part of a secret.
 LONGEST_RESULT = 4_000
-#: Seconds. A shorter wait for a resource, rate or breaker is not worth a mention.
+#: A wait for a resource, rate limit or breaker is mentioned only from this many seconds on.
 LEAST_HELD = 0.1
 
 _WORK = ("step", "call", ERROR)
@@ -54,10 +55,10 @@ _CALLS = {"success": "done", "failure": "dead"}
 
 @dataclass
 class Row:
-    """A period, or a moment if it has no ``end``.
+    """One row of the timeline: a period, or a moment if ``end`` is None.
 
-    :param tone: the state whose colour it has
-    :param idle: periods in which it waited for its turn, as beginning, end and tone
+    :param tone: the state whose colour the bar has
+    :param idle: the waits before and after an attempt, each as beginning, end and tone
     """
 
     label: str
@@ -86,7 +87,10 @@ class Row:
 
 
 def timeline(operation: Operation, *, sensitive: bool) -> dict[str, Any]:
-    """:param sensitive: show what steps returned, which may be personal like any result"""
+    """Return the context for a call's timeline.
+
+    :param sensitive: show what steps returned, which may be personal like any result
+    """
     now = operation.finished_at or timezone.now()
     attempts, omitted_attempts = _ends(operation.history.order_by("epoch"))
     steps, omitted_steps = _ends(_steps(operation, sensitive=sensitive))
@@ -96,10 +100,11 @@ def timeline(operation: Operation, *, sensitive: bool) -> dict[str, Any]:
         children = _children(steps)
         done = [_step(step, operation, hidden, children[step.pk], now) for step in steps]
     rows = [*map(_milestone, history.milestones(operation, brief=True)), *runs]
-    if celery_kinds.is_task(operation.kind):  # its page has the arguments by name
+    if celery_kinds.is_task(operation.kind):  # a Celery call's page lists the arguments already
         rows[0].details.pop("payload", None)
     for row in done:
-        # A run that ends in a wait is no attempt, so its steps have no parent.
+        # Nest each step under its attempt. Work that ends in a wait is not stored as an attempt, so
+        # its steps stay at the top level.
         parent = next((run for run in runs if row.is_work and run.contains(row.end or now)), None)
         (parent.parts if parent else rows).append(row)
     for attempt, run in zip(attempts, runs, strict=False):
@@ -119,7 +124,7 @@ def timeline(operation: Operation, *, sensitive: bool) -> dict[str, Any]:
 
 
 def _ends(rows: QuerySet[Any]) -> tuple[list[Any], int]:
-    """The first and the last rows, and how many lie between them."""
+    """Return the first and last ``ENDS`` rows, and the number of rows left out between them."""
     first = list(rows[: 2 * ENDS + 1])
     if len(first) <= 2 * ENDS:
         return first, 0
@@ -163,7 +168,7 @@ def _attempts(attempts: list[Attempt]) -> Iterator[Row]:
             outcome=attempt.shown_outcome,
             details=as_texts(details),
             error=error,
-            # The first item of a batch has the handler's log.
+            # Link to the batch's first call, which has the handler's log.
             address=address(Operation(pk=batch["first"])) if batch else "",
             idle=idle,
             is_work=True,
@@ -186,7 +191,7 @@ def _running(operation: Operation, now: datetime) -> Iterator[Row]:
 
 
 def _pending(operation: Operation, rows: list[Row], now: datetime) -> Iterator[Row]:
-    """The time since it last ran, unless one of its steps already shows that wait."""
+    """Yield a row for a pending call's current wait, unless a step already shows that wait."""
     if operation.state != State.PENDING or operation.waiting:
         return
     start = max((row.end for row in rows if row.is_work and row.end), default=operation.created_at)
@@ -222,7 +227,7 @@ def _step(
     row.tone = "done" if row.is_work else "waiting"
     if step.type in _WITH_CHILDREN:
         row.address = _list_of_children(step.pk)
-    # The statement that cancels an operation also ends its open waits.
+    # Cancelling a call ends its open waits in the same statement, so the two times are equal.
     is_cancelled = operation.state == State.CANCELLED and step.finished_at == operation.finished_at
     if step.type == ERROR:
         row.name = name.removeprefix("(").removesuffix(")")
@@ -244,14 +249,15 @@ def _result(step: Any) -> str | None:
     if step.short_result is None:
         return f"({step.size:,} characters)"
     value = json.loads(step.short_result, object_hook=_without_tag)
-    # The second pass finds card numbers that are no text.
+    # Redact the JSON text as well, to hide card numbers that are stored as numbers.
     return storable(redact(json.dumps(redact_value(value), ensure_ascii=False)))
 
 
 def _without_tag(value: dict[str, Any]) -> Any:
-    """``{"$decimal": "9.50"}`` reads as ``"9.50"``. Decoding would import classes and run queries.
+    """Strip the type tag from a stored value: ``{"$decimal": "9.50"}`` becomes ``"9.50"``.
 
-    Private attributes are left out, because types such as ``SecretStr`` keep their value there.
+    Real decoding would import classes and run queries. Private attributes are left out, because
+    types such as ``SecretStr`` keep their value there.
     """
     tag = next(iter(value), "")
     if not tag.startswith("$"):
@@ -266,7 +272,7 @@ def _without_tag(value: dict[str, Any]) -> Any:
 
 
 def _children(steps: list[Step]) -> dict[int, list[tuple[str, int, str]]]:
-    """For each step, the states of its children with their number and the address of their list."""
+    """Return, by step, each state of its child calls with their number and their list's URL."""
     parents = [step.pk for step in steps if step.type in _WITH_CHILDREN]
     counts = Operation.objects.filter(parent_step__in=parents).values_list("parent_step", "state")
     found = defaultdict(list)

@@ -1,4 +1,4 @@
-"""The overview's comparison of each kind's run time and worker time with the period before."""
+"""Compares each task's run time and worker time with the previous period, for the overview."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,11 +16,11 @@ class Comparison:
 
     @property
     def slowdown(self) -> float:
-        """How many times as long an attempt takes as before; 0 if that is unknown."""
+        """Return the ratio of the current run time to the previous one, or 0 if that is unknown."""
         return self.now.run_time / self.before.run_time if self.before.run_time else 0
 
 
-#: The orders of the table, each with its label and the number by which it descends.
+#: The table's sort orders, each with its label and its key. The largest value comes first.
 ORDERS: dict[str, tuple[str, Callable[[Comparison], float]]] = {
     "health": ("Health", lambda _: 0),
     "run_time": ("Run time", lambda one: one.now.run_time),
@@ -33,7 +33,7 @@ ORDERS: dict[str, tuple[str, Callable[[Comparison], float]]] = {
 def compared(
     kinds: list[KindHealth], period: str, order: str
 ) -> list[tuple[KindHealth, Comparison]]:
-    """The rows of the table. Kinds that are equal in this order keep their places."""
+    """Return each task with its comparison, sorted by ``order``. Ties keep their given order."""
     now, before = kind_history.usage(PERIODS[period].step, PERIODS[period].points)
     rows = [
         (kind, Comparison(*(each.get(kind.status.kind, Usage()) for each in (now, before))))

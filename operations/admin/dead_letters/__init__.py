@@ -1,4 +1,4 @@
-"""Reviewing dead letters: groups, letters, decisions, and the runs that carry them out."""
+"""Admin pages for dead letters, their causes, and the bulk actions that replay or discard them."""
 
 from operations.admin.dead_letters.groups import LetterGroupAdmin
 from operations.admin.dead_letters.letters import DeadLetterAdmin

@@ -1,4 +1,4 @@
-"""A filter of dead letters in words for people."""
+"""Describes a filter of dead letters for display."""
 
 from collections.abc import Mapping
 
@@ -8,13 +8,14 @@ from operations.admin.pages import local_text
 from operations.controls import kind_names
 from operations.dead_letters import groups
 
-#: Characters of a value that are shown. There may be a thousand ids.
+#: The most characters shown of a filter's value, which may be a list of a thousand ids.
 LONGEST = 100
 
 
 def conditions(query: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Name each value of a filter. A group has a signature, which tells nobody anything: its error
-    stands for it.
+    """Return a label and a text for each condition of a filter.
+
+    A cause (``group``) is described by its error, because its signature is only a hash.
 
     :param query: from ``LetterFilter.as_query``
     """

@@ -1,6 +1,6 @@
-"""The page on which an operator sees what a decision would do, and then makes it.
+"""The page that previews replaying or discarding dead letters, and starts that bulk action.
 
-Its address holds the action and the filter. So a decision is always about everything that matches.
+The URL holds the action and a filter, and the action applies to all dead letters that match.
 """
 
 from dataclasses import replace
@@ -34,7 +34,7 @@ _DEFAULT = Pace()
 
 
 class DecisionForm(forms.Form):
-    """The reason for a run, and how carefully it proceeds."""
+    """The reason for a bulk action, and the limits on its speed and failures."""
 
     reason = ReasonField()
     canary = WholeNumber(
@@ -47,7 +47,7 @@ class DecisionForm(forms.Form):
         initial=_DEFAULT.failure_limit,
         help_text="Pause when more than this fraction fails again (0 to 1).",
     )
-    #: The last letter that the preview has counted.
+    #: The id of the newest dead letter at the time of the preview. Later ones are left out.
     newest = forms.IntegerField(required=False, min_value=0, max_value=letter_filter.LARGEST_ID)
     force = forms.BooleanField(
         required=False,
@@ -62,7 +62,8 @@ class DecisionForm(forms.Form):
             del self.fields["force"]
 
     def pace(self) -> Pace:
-        """
+        """Return the canary size, rate and failure limit that were entered.
+
         :raises ValueError: a value is out of bounds
         """
         values = self.cleaned_data
@@ -70,7 +71,7 @@ class DecisionForm(forms.Form):
 
 
 def decide_page(request: HttpRequest) -> HttpResponse:
-    """GET shows the preview, POST starts the run."""
+    """Preview the bulk action in the URL on GET, and start it on POST."""
     if (action := request.GET.get("action", "")) not in RunAction.values:
         raise Http404
     try:
@@ -83,9 +84,9 @@ def decide_page(request: HttpRequest) -> HttpResponse:
 def decide(
     request: HttpRequest, action: RunAction, letters: LetterFilter, *, calls_at: str = ""
 ) -> HttpResponse:
-    """The same for a filter that has been read.
+    """Preview a bulk action on the dead letters of a parsed filter, or start it on POST.
 
-    :param calls_at: the address of the list of operations, if the filter selects its dead calls
+    :param calls_at: the URL of the list of calls, if the operator has selected dead calls there
     :raises InvalidFilter: the arguments of too many calls would have to be read
     """
     if request.method != "POST" and not request.user.has_perm(access.VIEW):
@@ -136,7 +137,7 @@ def decide(
 
 
 def redirect_to_run(request: HttpRequest, run: ReplayRun, *, is_new: bool) -> HttpResponse:
-    """Lead to the page of a run. It says how far that is, and how to undo it."""
+    """Redirect to the page of a bulk action, with a message if it had been started already."""
     if not is_new:
         text = f"{run.author_name} has already started an identical run."
         if runs.takes_later_letters(run):
@@ -148,5 +149,5 @@ def redirect_to_run(request: HttpRequest, run: ReplayRun, *, is_new: bool) -> Ht
 
 
 def one_letter(letter: int) -> LetterFilter:
-    """The filter that matches one open letter."""
+    """Return the filter that matches only the open dead letter with this id."""
     return LetterFilter(id=(letter,))

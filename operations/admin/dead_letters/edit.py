@@ -1,6 +1,6 @@
-"""The page on which an operator edits the payload of a dead operation and replays it.
+"""The page on which an operator edits the arguments of a dead call and replays it.
 
-A dead compensation has one field instead: the proof that its effects are undone by hand.
+For a dead compensation, the page instead asks for proof that the effects were undone by hand.
 """
 
 import hashlib
@@ -28,12 +28,12 @@ from operations.models import DeadLetter
 from operations.selection import runs
 from sekali.stored_call import StoredCall
 
-#: The names of the form's own fields. No field of a payload can have them: they hold a hyphen.
+#: The names of the form's own fields. The hyphen keeps them from clashing with an argument's name.
 REASON, SHOWN = "decision-reason", "decision-shown"
 
 
 def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
-    """The first POST shows the difference, the second one replays the operation."""
+    """Show the form. The first POST previews the changes, and the second replays the call."""
     if request.method == "POST":
         subject = f"letter:{letter}"
         access.require(request.user, access.VIEW_SENSITIVE, "letter.edit", subject)
@@ -77,7 +77,7 @@ def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
 
 
 def _obstacle(letter: DeadLetter) -> str:
-    """Why there is nothing to type; empty: the form can be used."""
+    """Return why the dead letter's arguments cannot be edited, or "" if they can."""
     if letter.state != LetterState.OPEN:
         return f"This dead letter is already {letter.state}."
     if letter.kind.endswith(COMPENSATION_SUFFIX):
@@ -96,7 +96,7 @@ def _obstacle(letter: DeadLetter) -> str:
 
 
 def _form(letter: DeadLetter, request: HttpRequest, editor: ArgumentFields) -> forms.Form:
-    """A form with a field for each argument or member of the payload, and one for the reason."""
+    """Build a form with a field for each argument, or for a compensation's proof, and a reason."""
     fields: dict[str, forms.Field] = {**editor.fields}
     if letter.kind.endswith(COMPENSATION_SUFFIX):
         text = (
@@ -114,7 +114,7 @@ def _form(letter: DeadLetter, request: HttpRequest, editor: ArgumentFields) -> f
 
 
 def _new_payload(letter: DeadLetter, form: forms.Form, editor: ArgumentFields) -> Payload | None:
-    """The payload that was typed; None if it is not valid, which the form then says."""
+    """Return the edited payload. If it is invalid, add the errors to the form and return None."""
     if not form.is_valid():
         return None
     values, hidden = form.cleaned_data, Filter.of(letter.operation)

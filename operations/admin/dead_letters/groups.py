@@ -1,4 +1,7 @@
-"""Groups of dead letters: the largest first, and a page for who looks after one."""
+"""The list of causes, largest first, and the page of one cause.
+
+A cause (``LetterGroup``) groups the dead letters that have the same error.
+"""
 
 from typing import Any
 
@@ -29,13 +32,13 @@ from sekali import hidden_text, lazy
 
 summary_rows = lazy.function("operations.dead_letters.representation:LetterSummary.rows")
 
-#: Dead letters that the page of a group shows.
+#: The number of dead letters that the page of a cause lists.
 SAMPLES = 5
 _BARS = "▁▂▃▄▅▆▇█"
 
 
 class CareForm(LateForm, forms.Form):
-    """Who looks after a group, and what they know about it."""
+    """The assignee of a cause, a note about it, and the time until which it is muted."""
 
     compared = ("assignee", "note", "muted_until")
 
@@ -54,7 +57,8 @@ class CareForm(LateForm, forms.Form):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         users = get_user_model()
-        # Also the present one, who may have left. Otherwise any change would remove them.
+        # Offer the active staff, and the current assignee even if that user is no longer among
+        # them. Otherwise saving any change would remove the assignee.
         flags = {"is_staff", "is_active"} & {field.name for field in users._meta.fields}
         known = Q(pk__isnull=False, **dict.fromkeys(flags, True))
         known |= Q(pk=getattr(self.initial["assignee"], "pk", None))
@@ -98,7 +102,7 @@ class LetterGroupAdmin(ReadOnlyAdmin):
                 Q(pk__in=groups.signatures_starting(text))
                 | Q(kinds__contains=[kind_names.resolved(text)])
             )
-            # A cause has only the message of its newest letter.
+            # A cause stores only its newest message, so search the dead letters' messages too.
             if request.user.has_perm(access.VIEW) and not found.filter(open__gt=0).exists():
                 letters = LetterFilter(error=text).letters()
                 found = queryset.filter(pk__in=letters.values("signature"))
@@ -148,7 +152,7 @@ class LetterGroupAdmin(ReadOnlyAdmin):
         return two_lines(group.assignee or "-", f"{muted} {group.note}")
 
     def group_page(self, request: HttpRequest, signature: str) -> HttpResponse:
-        """GET shows the group with its newest letters, POST stores who looks after it."""
+        """Show a cause with its newest dead letters. POST saves its assignee, note and mute."""
         if request.method != "POST" and not self.has_view_permission(request):
             raise PermissionDenied
         groups.count_changes()
@@ -197,12 +201,12 @@ class LetterGroupAdmin(ReadOnlyAdmin):
 
 
 def _message_of(group: LetterGroup) -> str:
-    """A group keeps the message of its newest letter. The other letters may have other values."""
+    """Return the cause's message, labelled "Newest" if older dead letters may have other ones."""
     return f"Newest: {group.message}" if group.total > 1 else group.message
 
 
 def _newest(letters: QuerySet[DeadLetter], *, sensitive: bool) -> dict[str, Any]:
-    """Return the details of the newest dead letter, which are empty if there is no letter."""
+    """Return the details of the newest dead letter, or an empty dictionary if there is none."""
     letter = DeadLetter.objects.filter(pk__in=letters[:1]).select_related("operation").first()
     if letter is None:
         return {}
@@ -218,6 +222,6 @@ def _newest(letters: QuerySet[DeadLetter], *, sensitive: bool) -> dict[str, Any]
 
 
 def _bars(counts: list[int]) -> str:
-    """A small chart: one character an hour."""
+    """Return hourly counts as a small chart such as "▁▃█", with one character for each hour."""
     highest = max(*counts, 1)
     return "".join(_BARS[round(count / highest * (len(_BARS) - 1))] for count in counts)

@@ -1,4 +1,4 @@
-"""Dead letters: the filtered list, one letter, and the address of every decision."""
+"""The list of dead letters, the page of one, and the URLs for replaying and discarding them."""
 
 from typing import Any, ClassVar
 from urllib.parse import urlencode
@@ -38,7 +38,7 @@ _FILTER = "sekali.letter_filter"
 
 
 class LetterSearchForm(FilterForm):
-    """The shared filter, with a search. Its box also shows a ``text`` from the address."""
+    """The filter of dead letters, with a search box that also shows the URL's ``text`` filter."""
 
     q = forms.CharField(label="Search", required=False, max_length=512)
     kind = TypedKindName(required=False, max_length=100)
@@ -187,10 +187,10 @@ class DeadLetterAdmin(ReadOnlyAdmin):
 
 
 def _decider(letter: DeadLetter) -> str:
-    """Return who has replayed or discarded the dead letter. Nobody has if it has expired.
+    """Return who has replayed or discarded the dead letter, or "" if it has expired.
 
-    The audit log keeps the name of a deleted account. An entry without ``before`` records an
-    attempt that lacked the permission.
+    The audit log is read first, because it keeps the name of a deleted account. Entries without
+    ``before`` are ignored, since they record a request that lacked the permission.
     """
     entries = AuditEntry.objects.filter(subject=f"letter:{letter.pk}", before__isnull=False)
     if name := entries.order_by("-at").values_list("author_name", flat=True).first():
@@ -200,9 +200,9 @@ def _decider(letter: DeadLetter) -> str:
 
 
 def _filter(request: HttpRequest) -> LetterFilter:
-    if _FILTER not in request.META:  # a search takes several queries
+    if _FILTER not in request.META:  # cache the filter, since a search takes several queries
         form = LetterSearchForm(single_values(request.GET))
-        form.full_clean()  # the change list has refused an invalid one
+        form.full_clean()  # the change list has already rejected an invalid form
         request.META[_FILTER] = form.letter_filter()
     letters: LetterFilter = request.META[_FILTER]
     return letters
@@ -212,12 +212,12 @@ def _to_preview(request: HttpRequest, action: str, letters: QuerySet[Any]) -> Ht
     if request.POST.get("select_across") == "1":
         chosen = _filter(request)
     else:
-        # The ticked letters may be gone, and no ids would mean every letter.
+        # If the selected dead letters are gone, use the id 0. An empty tuple would match them all.
         chosen = LetterFilter(id=tuple(letters.values_list("pk", flat=True)[:1_001]) or (0,))
     query = {"action": action, **chosen.as_query(), "list": request.GET.urlencode()}
     return HttpResponseRedirect(reverse("admin:operations_deadletter_decide", query=query))
 
 
 def _number(text: str) -> int:
-    """A primary key; 0 if the text is none."""
+    """Return the text as a primary key, or 0 if it cannot be one."""
     return int(text) if text.isascii() and text.isdecimal() and len(text) < 19 else 0

@@ -1,4 +1,4 @@
-"""Replay runs: their list, and the page that shows one and controls it."""
+"""The list of bulk actions (``ReplayRun``), and the page that shows and controls one."""
 
 from datetime import datetime
 from math import ceil
@@ -35,9 +35,9 @@ from sekali import lazy
 
 RunDetails = lazy.function("operations.selection.representation:RunDetails")
 
-#: Seconds without a step after which the page says that no dispatcher works on the run.
+#: Seconds without progress after which the page says that no dispatcher advances the bulk action.
 STALLED = 15
-#: What people can do with a run, and whether that needs a rate.
+#: The buttons that control a bulk action, and whether each one takes a rate.
 _ACTIONS = {"pause": False, "resume": True, "rate": True, "cancel": False}
 
 
@@ -61,7 +61,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
         return two_lines(run.author_name, run.reason)
 
     def run_page(self, request: HttpRequest, run: int) -> HttpResponse:
-        """GET shows the run, POST controls it."""
+        """Show a bulk action on GET. POST pauses, resumes or cancels it, or changes its rate."""
         if request.method == "POST":
             access.require(request.user, access.VIEW_RUNS, "run.change", f"run:{run}")
         elif not self.has_view_permission(request):
@@ -78,7 +78,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
         shown = ReplayRun(
             filter=shown_filter(found.filter), selection=shown_filter(found.selection)
         )
-        # A list without the hidden part of a filter would have other rows.
+        # Don't link to the list if part of the filter is hidden: the link would show other rows.
         has_links = (shown.filter, shown.selection) == (found.filter, found.selection)
         calls = CallFilter.of(shown) if shown.selection is not None else None
         return show(
@@ -115,14 +115,17 @@ class ReplayRunAdmin(ReadOnlyAdmin):
 
 
 def _shown_state(run: ReplayRun) -> str:
-    """Return the run's state for people. The stored state is ``running`` even before the start."""
+    """Return the state to display, which may also be "scheduled" or "undone".
+
+    The stored state of a bulk action is ``running`` even before its start.
+    """
     if run.state == RunState.RUNNING and run.starts_at > timezone.now():
         return "scheduled"
     return "undone" if is_undone(run) else str(run.state)
 
 
 class ControlForm(forms.Form):
-    """What people type for an action. An action that needs no rate ignores the field."""
+    """The reason for changing a bulk action, and a rate if the pressed button takes one."""
 
     reason = ReasonField(required=False)
     rate = Number(required=False)
@@ -165,7 +168,7 @@ def _control(request: HttpRequest, run: ReplayRun) -> None:
 
 
 def _time_left(run: ReplayRun, now: datetime) -> str:
-    """An estimate from the speed since the last resume; empty: there is none."""
+    """Estimate the time left from the speed since the start or last resume; "" if unknown."""
     resumed = AuditEntry.objects.filter(
         subject=f"run:{run.pk}", action="run.resume", before__isnull=False
     ).aggregate(latest=Max("at"))["latest"]

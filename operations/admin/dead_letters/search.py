@@ -1,6 +1,6 @@
 """Turns a search in the list of dead letters into a filter.
 
-"Replay all that match" gets that filter, so a decision means what the list has shown.
+"Replay all that match" gets that filter, so it applies to the dead letters that the list shows.
 """
 
 from collections.abc import Iterator
@@ -15,15 +15,18 @@ from operations.selection import letter_filter
 from operations.selection.filter_fields import InvalidFilter
 from operations.selection.letter_filter import LetterFilter
 
-#: Dead letters whose ids fit into the address of a decision.
+#: The most dead letters that a filter names by id, so that the ids fit into a URL.
 NAMED = 200
 
 
 def narrowed(letters: LetterFilter, text: str) -> LetterFilter:
-    """Add the first reading of a text that finds a letter to the list's other filters.
+    """Return the filter ``letters``, narrowed by a search text.
 
-    :raises InvalidFilter: too many letters have the text in an argument, or it is the short name
-        of several tasks that have letters
+    The text is tried as an error, a task, an owner and so on. The first meaning that finds a dead
+    letter is used.
+
+    :raises InvalidFilter: too many dead letters have the text in an argument, or the text is the
+        short name of several tasks that have dead letters
     """
     for name, value in _readings(letters, text):
         if found := _if_any(letters, name, value):
@@ -39,11 +42,12 @@ def narrowed(letters: LetterFilter, text: str) -> LetterFilter:
     ids = letters.letters().filter(operation__in=having).values_list("pk", flat=True)
     if ids:
         return replace(letters, id=tuple(sorted(ids)))
-    return _of_short_name(letters, text) or replace(letters, id=(0,))  # no ids would mean all
+    # The id 0 matches nothing, whereas an empty tuple would match every dead letter.
+    return _of_short_name(letters, text) or replace(letters, id=(0,))
 
 
 def _if_any(letters: LetterFilter, name: str, value: str) -> LetterFilter | None:
-    """Add one filter to the others, unless no letter would be left."""
+    """Return the filter with ``name=value`` added, or None if no dead letter would match."""
     given = letters.as_query()
     with suppress(InvalidFilter):  # the text is no value of that filter
         found = letter_filter.parse(given | {name: value})

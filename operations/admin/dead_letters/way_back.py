@@ -1,6 +1,6 @@
-"""The filtered list from which a person has come, to go on there after a decision.
+"""Remembers the filtered list of dead letters, so that an operator can return to it later.
 
-``?list=`` holds the query of that list, and every page on the way passes it on.
+``?list=`` holds the query string of that list, and each following page passes it on.
 """
 
 from urllib.parse import urlencode
@@ -10,13 +10,13 @@ from django.urls import reverse
 
 
 def kept(request: HttpRequest) -> str:
-    """The part of an address that passes the list on; empty: the person came from elsewhere."""
+    """Return ``list=...`` for the next page's URL, or "" if there is no filter to remember."""
     query = _query(request)
     return urlencode({"list": query}) if query else ""
 
 
 def address(request: HttpRequest) -> str:
-    """The address of the list, with its filter if there is one."""
+    """Return the URL of the list of dead letters, with the remembered filter."""
     query = QueryDict(_query(request)).urlencode()
     return reverse("admin:operations_deadletter_changelist") + (f"?{query}" if query else "")
 
