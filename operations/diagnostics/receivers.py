@@ -14,12 +14,12 @@ from django.core.validators import validate_email
 
 from sekali.conf import conf
 
-#: Seconds that a mail server gets, unless the project has chosen a time. Django has no limit.
+#: The timeout for a mail server in seconds, unless the project sets one. Django's default is none.
 MAIL_TIMEOUT = 20
 
-#: No escape works in every chat, so these become characters that look alike and mean nothing.
+#: Replaces markup characters with lookalikes, because no way of escaping works in every chat.
 _MARKUP = str.maketrans("<>[]`*~|\\", "\u2039\u203a()'\u2217\u223c\u00a6\u2216")
-#: Where a space without width breaks up a mention, an entity or a link.
+#: The places where a zero-width space is inserted to break up a mention, an entity or a link.
 _JOINTS = re.compile(r"(?<=[@&#])|(?<=:)(?=//)")
 _EMPHASIS = re.compile(r"(?<![^\W_])_|_(?![^\W_])")
 
@@ -47,7 +47,7 @@ class Message(NamedTuple):
 class Receiver:
     """One entry of ``SEKALI_NOTIFY``."""
 
-    #: Its place in the setting, from 1.
+    #: The receiver's position in the setting, starting at 1.
     number: int
     address: str = field(repr=False)
 
@@ -65,11 +65,11 @@ class Receiver:
 
     @property
     def keeps_alerts(self) -> bool:
-        """Whether it opens an alert for each problem, as PagerDuty does."""
+        """Return whether the receiver opens an alert for each problem, as PagerDuty does."""
         return self.is_url and not self.fault() and bool(_key_parameter(_plugin(self.address)))
 
     def fault(self) -> str:
-        """Why nothing can be sent to it; empty if it looks right."""
+        """Return why the receiver's address cannot be used, or "" if it looks valid."""
         try:
             if self.is_url:
                 _plugin(self.address)
@@ -82,15 +82,15 @@ class Receiver:
         return ""
 
     def plain(self, text: str) -> str:
-        """The text, changed so that this receiver reads no markup in it."""
+        """Return the text, changed so that this receiver interprets none of it as markup."""
         if not self.is_url:
-            return text.replace("=?", "= ?")  # in a header, that begins an encoded word
+            return text.replace("=?", "= ?")  # in a mail header, "=?" begins an encoded word
         return _EMPHASIS.sub("\u02cd", _JOINTS.sub("\u200b", text.translate(_MARKUP)))
 
     def send(self, message: Message) -> None:
         """Deliver a message.
 
-        :raises NotDelivered: it may work later
+        :raises NotDelivered: the address is invalid or sending has failed; a later try may work
         """
         if fault := self.fault():
             raise NotDelivered(fault)
@@ -104,7 +104,7 @@ class Receiver:
 
     def _mail(self, message: Message) -> bool:
         if getattr(settings, "MAILERS", None) and (mailers := getattr(mail, "mailers", None)):
-            backend = mailers.default  # Django 6.1 makes a new one each time
+            backend = mailers.default  # safe to change: Django 6.1 makes a new backend each time
             if getattr(backend, "timeout", MAIL_TIMEOUT) is None:
                 backend.timeout = MAIL_TIMEOUT
         else:
@@ -123,13 +123,13 @@ class Receiver:
         return bool(is_sent)
 
     def _url_for(self, key: str) -> str:
-        """The URL with the parameters that give a problem its own alert, unless it sets them."""
+        """Return the URL, adding any missing parameters that give the problem its own alert."""
         plugin = _plugin(self.address)
         if not (parameter := _key_parameter(plugin)):
             return self.address
         wanted = {parameter: key}
         if "map" in plugin.template_args.get("action", {}).get("values", ()):
-            wanted["action"] = "map"  # by default, some open an alert for a success too
+            wanted["action"] = "map"  # by default, some services open an alert for a success too
         _, has_query, query = self.address.partition("?")
         added = {name: value for name, value in wanted.items() if name not in parse_qs(query)}
         return self.address + ("&" if has_query else "?") + urlencode(added)
@@ -141,7 +141,7 @@ def _service(url: str) -> Any:
     except ImportError:
         raise NotDelivered("a URL needs pip install 'sekali[notify]'") from None
     service = apprise.Apprise()
-    with suppress(ValueError):  # which may quote the URL
+    with suppress(ValueError):  # the error's message may quote the URL, which is a secret
         if service.add([url]):
             return service
     raise NotDelivered("Apprise does not accept this URL")

@@ -1,4 +1,4 @@
-"""System checks: a setting that would break a promise of the platform stops the start.
+"""Django system checks that keep a process from starting with unsafe settings.
 
 ``operations.apps`` registers them. The codes are those of ``manage.py check``.
 """
@@ -33,9 +33,9 @@ TAGS = (TAG, "locks")
 
 
 def exit_on_error() -> None:
-    """End this process if a check fails, as a management command does by itself.
+    """Exit if a system check fails, as a management command does.
 
-    For the programs of Celery, which would log any other exception and go on.
+    This raises ``SystemExit``, because Celery's programs would log any other exception and go on.
     """
     for module, reason in discovery.skipped.items():
         log.warning("module_skipped", extra={"skipped": module, "reason": reason})
@@ -53,13 +53,13 @@ def exit_on_error() -> None:
 
 
 def exit_without_postgres() -> None:
-    """For processes that would otherwise log the same error for ever."""
+    """Exit unless the database is PostgreSQL, instead of logging the same error for ever."""
     for error in check_deployed_database():
         raise SystemExit(str(error))
 
 
 def check_order_of_timeouts(**_: Any) -> list[CheckMessage]:
-    """A timeout must be shorter than another one that would interrupt it."""
+    """Check that each timeout is shorter than the timeouts that would interrupt it."""
     uses_rabbitmq = conf.BROKER_URL.startswith("amqp")
     limits = [kind.time_limit for kind in registry.kinds() if kind.time_limit < NO_LIMIT]
     time_limit = max(limits, default=0) if uses_rabbitmq else 0
@@ -120,9 +120,7 @@ def check_order_of_timeouts(**_: Any) -> list[CheckMessage]:
 def _check_below(
     id: str, shorter: tuple[str, float], longer: tuple[str, float], hint: str
 ) -> CheckMessage | None:
-    """
-    :param shorter: name and seconds of the timeout that must be shorter than ``longer``
-    """
+    """Return an error unless ``shorter`` is below ``longer``. Each is a name and seconds."""
     if shorter[1] < longer[1]:
         return None
     message = f"{shorter[0]} ({shorter[1]:g} s) is not below {longer[0]} ({longer[1]:g} s)."
@@ -168,7 +166,7 @@ def check_isolation(**_: Any) -> list[CheckMessage]:
 
 
 def check_database(**_: Any) -> list[CheckMessage]:
-    """Only a warning, since the project may run its own tests on another engine."""
+    """Warn if the database isn't PostgreSQL. This is no error, since tests may use another one."""
     return [checks.Warning(error.msg, id="operations.W015") for error in check_deployed_database()]
 
 
@@ -191,7 +189,10 @@ SOURCES = (
 
 
 def check_assignments(**_: Any) -> list[CheckMessage]:
-    """A project that assigns one of the sources would change only half of what it means."""
+    """Report an error if the project's settings change one of ``SOURCES`` by assignment.
+
+    The settings derived from it would still have the value from the environment.
+    """
     if not hasattr(settings, "DATABASE_CONNECTION"):
         return []  # the project does not import sekali.settings
     hint = (
@@ -206,7 +207,7 @@ def check_assignments(**_: Any) -> list[CheckMessage]:
 
 
 def check_variables(**_: Any) -> list[CheckMessage]:
-    """Each variable ``SEKALI_…`` must be a setting. A misspelt one would change nothing."""
+    """Report each environment variable ``SEKALI_…`` that is no setting, such as a misspelt one."""
     conf.variables()
     return [
         _no_such_setting(checks.ERROR, "operations.E018", *names) for names in env.unknown(PREFIX)
@@ -214,7 +215,10 @@ def check_variables(**_: Any) -> list[CheckMessage]:
 
 
 def check_setting_names(**_: Any) -> list[CheckMessage]:
-    """The same for Django's settings. Only a warning, since the project may use the name itself."""
+    """Warn about unknown Django settings named ``SEKALI_…``.
+
+    This is no error, since the project may use the name for its own purposes.
+    """
     known = {each.name for each in conf.variables()} | {each.formerly for each in conf.declared()}
     return [
         _no_such_setting(
@@ -233,9 +237,9 @@ def _no_such_setting(level: int, id: str, name: str, similar: str = "") -> Check
 
 
 def check_retention(**_: Any) -> list[CheckMessage]:
-    """Keys must not be kept for longer than operations.
+    """Warn if idempotency keys are kept for longer than calls.
 
-    An operation is kept as long as its key, so each pruning would read such operations in vain.
+    A call is kept as long as its key, so each pruning would read such calls in vain.
     """
     kinds = (kind for kind in registry.kinds() if kind.retention is None)
     longest = max((kind.key_retention.total_seconds() for kind in kinds), default=0)
@@ -247,7 +251,10 @@ def check_retention(**_: Any) -> list[CheckMessage]:
 
 
 def check_cron(**_: Any) -> list[CheckMessage]:
-    """Only a warning, since earlier releases accepted these expressions."""
+    """Warn about ambiguous cron expressions.
+
+    They are no error, since earlier releases took them.
+    """
     return [
         checks.Warning(f"Operation kind {kind.name!r}: {doubt}", id="operations.W031")
         for kind in registry.kinds()
@@ -256,7 +263,10 @@ def check_cron(**_: Any) -> list[CheckMessage]:
 
 
 def check_templates(**_: Any) -> list[CheckMessage]:
-    """A name without braces is a constant, which all operations of the kind would share."""
+    """Warn if a template is a parameter's name without braces, such as ``resource="order"``.
+
+    That is a constant, which all calls of the task or operation would share.
+    """
     return [
         checks.Warning(
             f"Operation kind {kind.name!r}: {option}={template!r} is the same for all its "

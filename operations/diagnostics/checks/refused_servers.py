@@ -1,4 +1,4 @@
-"""Which of its servers refuse this process, and why: one line for each, without the password."""
+"""Finds the servers that this process cannot connect to, and says why, without passwords."""
 
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
@@ -22,9 +22,10 @@ TIMEOUT = 1.0
 
 
 class Refusal(NamedTuple):
-    """
+    """A failed connection to a server.
+
     :param setting: the environment variable that names the server
-    :param address: its value, without the password
+    :param address: the server's URL, without the password
     """
 
     setting: str
@@ -36,7 +37,7 @@ class Refusal(NamedTuple):
 
 
 def refusals(besides: Collection[str] = ()) -> Iterator[Refusal]:
-    """Connect to each server once. Takes some seconds for one that does not answer.
+    """Connect to each server once, and yield the failures. A silent server takes some seconds.
 
     :param besides: environment variables whose servers are not asked
     """
@@ -54,13 +55,13 @@ def refusals(besides: Collection[str] = ()) -> Iterator[Refusal]:
         try:
             ask()
         except (DatabaseError, BrokerUnavailable, RedisError, OSError) as error:
-            # PostgreSQL repeats itself on further lines.
+            # Keep only the first line of the error, which PostgreSQL repeats on further lines.
             reason = str(error).strip().partition("\n")[0] or type(error).__name__
             yield Refusal(setting, redact(address), redact(reason))
 
 
 def log_refusals(besides: Collection[str] = ()) -> None:
-    """Log what refuses this process when it starts. Later each part logs its own outages."""
+    """Log each server that is unreachable at startup. Later outages are logged where they occur."""
     for refusal in refusals(besides):
         log.error("server_refuses", extra=refusal._asdict())
 

@@ -5,12 +5,12 @@
 ``for_pages``     runs those that a page can wait for
 ``finding``       what a check reports
 ``servers``       settings, connections, clocks, permissions, migrations
-``kinds``         the health of each kind
+``kinds``         the health of each task and operation
 ``fleet``         workers, queues, hanging tasks, schedules, deployments
 ``causes``        why there are dead letters
 ``growth``        how large the tables will get
 ``requests``      unknown outcomes, and responses that nobody prunes
-``work``          dispatcher, operations, leases, cache, dependencies
+``work``          dispatcher, calls, leases, cache, dependencies
 ================  ==================================================================
 """
 

@@ -1,11 +1,14 @@
 """The check that reports why there are dead letters.
 
-A problem is one cause in one kind, since some causes, such as a time-out, look the same in all
-kinds. It lasts until its dead letters are decided and the replayed calls have ended.
+A *cause* groups the dead letters with the same error. Each cause is reported for each task or
+operation separately, since some causes, such as a timeout, look the same in all. The problem lasts
+until its dead letters are replayed or discarded, and the replayed calls have ended.
 
-A message with an argument in it can make each failure a cause of its own. So beyond the first few,
-the causes with one exception in one kind are one problem. The stored notices keep this division
-stable: a cause keeps the subject that it has, and gets none while that shared problem lasts.
+An error message that quotes an argument can make each failure a cause of its own. So beyond the
+first few, a task's causes with the same exception type share one problem.
+
+A *subject* names a problem in the stored notices, which keep this division stable. A cause keeps
+the subject that it has, and a new cause gets none of its own while the shared problem lasts.
 """
 
 import json
@@ -21,14 +24,15 @@ from sekali.celery_kinds import CELERY_PREFIX
 
 #: Report at most this many causes separately for one task and exception type.
 SEPARATE = 5
-#: A group has one counter for all its kinds. With several, so many letters of each are counted.
+#: A cause has one counter for all its tasks. If it has several tasks, the dead letters of each are
+#: counted by a query, up to this number.
 COUNTED = 1000
 
 _NOTICES = """
 SELECT subject, bool_or(ended_at IS NULL) AS lasts FROM operations_notice
 WHERE deployment = ANY(%(names)s::text[]) AND source = 'causes' GROUP BY subject
 """
-#: Each cause in each of its kinds, with the two subjects that it can have. In a notice of
+#: Selects a row for each cause and task, with its own subject and the shared one. In a notice of
 #: release 0.6, the subject is the bare signature.
 _CAUSES = f"""
 SELECT signature, kind, name, error, open, first_seen, cardinality(kinds) > 1 AS has_several_kinds,
@@ -65,7 +69,8 @@ SELECT name, error, CASE WHEN is_separate THEN signature END AS signature,
     min(kind) AS kind, is_muted
 FROM divided GROUP BY 1, 2, 3, 4, is_muted ORDER BY letters DESC, 1, 2, 3
 """  # noqa: S608
-#: It also finds an open letter, since a replay may have failed after the counters were read.
+#: Selects the subjects whose replayed calls haven't ended. An open dead letter counts too, since a
+#: replay may have failed after the counters were read.
 _REPLAYING = f"""
 WITH wanted AS MATERIALIZED (
     SELECT * FROM ({_CAUSES}) AS cause, LATERAL (
@@ -86,7 +91,7 @@ SELECT DISTINCT subject, name, error FROM wanted, LATERAL (
 
 
 def check_causes() -> Iterator[Finding]:
-    """Each cause of open dead letters, without the error's message, which may quote arguments."""
+    """Report each cause of open dead letters, without its message, which may quote arguments."""
     groups.count_changes()
     notices = fetch_all(_NOTICES, {"names": deployments.spellings()})
     known = {"known": [notice["subject"] for notice in notices]}
@@ -110,7 +115,7 @@ def check_causes() -> Iterator[Finding]:
 
 
 def _muted(cause: Row) -> Finding:
-    """Return advice that stands for the problem, so that nobody is told that it has ended."""
+    """Return advice for a muted cause, which keeps its problem from being announced as resolved."""
     return Finding(
         f"{cause['error']} in {cause['name']} is muted.",
         "Its dead letters are reported again when the mute ends.",

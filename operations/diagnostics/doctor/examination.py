@@ -21,7 +21,7 @@ from operations.diagnostics.doctor import (
 from operations.diagnostics.doctor.finding import Check, Finding
 from sekali import hidden_text
 
-#: By name: the server that a check asks first, and the check.
+#: Maps each check's name to the first server that it contacts, and to its function.
 CHECKS: dict[str, tuple[str, Check]] = {
     "settings": ("the lease server", servers.check_settings),
     "database": ("PostgreSQL", servers.check_database),
@@ -63,7 +63,7 @@ CHECKS: dict[str, tuple[str, Check]] = {
 }
 #: The checks that ask other servers after their first one.
 ALSO_ASKS = {"clocks": ("the lease server", "the broker"), "connections": ("the lease server",)}
-#: A server that lets a check fail after so many seconds is not asked again.
+#: If a check raises after more than this many seconds, later checks of its server are skipped.
 SLOW = 1.0
 #: The result of a check that needs what an unapplied migration creates.
 UNMIGRATED = Finding(
@@ -76,7 +76,7 @@ _UNDEFINED = (errors.UndefinedTable, errors.UndefinedColumn, errors.UndefinedFun
 
 
 def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]]:
-    """The name of each check, and what it finds. A check that fails is a finding itself."""
+    """Yield the name and the findings of each check. An exception becomes a finding too."""
     silent: set[str] = set()
     is_unmigrated = False
     snapshot = Snapshot()
@@ -102,7 +102,7 @@ def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]
 
 
 def failure(name: str, error: Exception) -> Finding:
-    """The result of a check that has raised this error, whose message may quote users' text."""
+    """Return the finding for a check that has raised. While text is hidden, omit the message."""
     message = "" if hidden_text.is_on() else " ".join(str(error).split())
     reason = message or type(error).__name__
     return Finding(
@@ -116,7 +116,7 @@ def failure(name: str, error: Exception) -> Finding:
 
 
 def needing_only(servers: set[str]) -> list[str]:
-    """The names of the checks that ask no other servers than these."""
+    """Return the names of the checks that contact only these servers."""
     return [
         name
         for name, (first, _) in CHECKS.items()

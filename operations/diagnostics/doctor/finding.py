@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 from sekali import celery_kinds
 
 RUNBOOK = (Path(__file__).parent / "runbook").resolve()
-#: A finding takes over the sentences of so many others.
+#: A merged finding that would get too long keeps this many added sentences, and counts the rest.
 _ADDED = 3
 
 
@@ -18,8 +18,8 @@ _ADDED = 3
 class Calls:
     """The calls that a finding is about.
 
-    :param of_operations: without a kind, whether they are operations rather than Celery calls
-    :param cause: the signature of their dead letters, by which only letters can be listed
+    :param of_operations: without ``kind``, whether they are calls of operations or of Celery tasks
+    :param cause: the signature of their dead letters, which are then listed instead of the calls
     """
 
     state: str
@@ -30,12 +30,12 @@ class Calls:
 
     @property
     def model(self) -> str:
-        """The model whose list in the admin has them."""
+        """Return the name of the model whose admin list shows these calls."""
         return "deadletter" if self.cause else "operation"
 
     @property
     def query(self) -> str:
-        """The query string of their list in the admin."""
+        """Return the query string that selects these calls in the admin's list."""
         if self.cause:
             return urlencode({"group": self.cause, "kind": self.kind})
         values = {"state": self.state, "kind": self.kind, "queue": self.queue}
@@ -43,7 +43,7 @@ class Calls:
 
     @property
     def command(self) -> str:
-        """The command that lists them."""
+        """Return the management command that lists these calls."""
         if self.cause:
             options = ["--group", self.cause, "--kind", self.kind]
             return f"manage.py dead_letters list {shlex.join(options)}"
@@ -57,24 +57,24 @@ class Calls:
 
 @dataclass(frozen=True)
 class Finding:
-    """Something that is wrong.
+    """A problem that a check has found.
 
-    :param action: what to do about it, with commands
-    :param runbook: the name of its page in the runbook
-    :param advice: a suggestion, which does not fail ``manage.py doctor``
-    :param needs_decision: ``doctor --json`` has it even if it is advice
-    :param subject: names the problem for as long as it lasts, while its text changes. People are
-        notified only of problems that have one, and these must quote no arguments
-    :param page: the model whose list in the admin tells more, or that and a primary key
-    :param hides_others: the check may not have seen its other problems, so none has ended
-    :param stands_for: the same, but only for the problems whose subjects begin with these words
-    :param facts: names for what it reports. Checks that see the same problem use the same names
-    :param addition: the sentence that is kept if other findings report all its facts
+    :param action: what to do about the problem, with commands
+    :param runbook: the name of the problem's page in the runbook
+    :param advice: the finding is a suggestion, which does not fail ``manage.py doctor``
+    :param needs_decision: ``doctor --json`` includes the finding even if it is advice
+    :param subject: a stable name for the problem, whose text may change. People are notified only
+        of problems with a subject, and these must quote no arguments
+    :param page: the name of the model whose admin page tells more, and optionally a primary key
+    :param hides_others: the check may have missed other problems, so none counts as resolved
+    :param stands_for: like ``hides_others``, but only for subjects that begin with these words
+    :param facts: names for what is reported. Checks that see the same problem use the same names
+    :param addition: the sentence that is kept if other findings report all of ``facts``
     :param tasks: the tasks that pages must not call healthy, if their own figures don't show why
     :param action_on_page: replaces an ``action`` that advises a command, where a page has a button
-    :param is_over: none of its calls is open or dead, so the overview leaves it out
-    :param is_muted: an operator has muted it, so the overview leaves it out
-    :param problem_in_notice: replaces a ``problem`` that may quote arguments in a notification
+    :param is_over: no affected call is open or dead, so the overview omits the finding
+    :param is_muted: an operator has muted the problem, so the overview omits the finding
+    :param problem_in_notice: in a notification, replaces a ``problem`` that may quote arguments
     """
 
     problem: str
@@ -103,12 +103,12 @@ Check = Callable[[], Iterable[Finding]]
 def merged(report: Mapping[str, list[Finding]]) -> list[tuple[str, Finding]]:
     """Return each problem once, with the name of its check.
 
-    A finding whose facts are all reported already joins the finding that has reported the first
-    of them. The result is advice only if both are, so that it agrees with the exit code.
+    A finding whose ``facts`` are all reported already is merged into the finding that reported its
+    first fact. The result is advice only if both are, so that it agrees with doctor's exit code.
     """
     groups: list[tuple[str, list[Finding]]] = []
     by_fact: dict[str, list[Finding]] = {}
-    # These two checks see only symptoms, so the others get the first word.
+    # Take these two checks last. They see only symptoms, so other findings should lead a merge.
     for name in sorted(report, key=lambda each: each in ("operations", "dead letters")):
         for finding in report[name]:
             if finding.facts and by_fact.keys() >= set(finding.facts):
@@ -129,6 +129,6 @@ def _joined(first: Finding, *others: Finding) -> Finding:
     all_calls = [each.calls for each in (first, *others) if each.calls]
     calls = next(iter(all_calls), None)
     if calls and calls.kind and any(each.kind != calls.kind for each in all_calls):
-        # A list has either one kind or all.
+        # The admin's list filters by at most one task, so link to the calls of all tasks.
         calls = Calls(calls.state, of_operations=not celery_kinds.is_task(calls.kind))
     return replace(first, problem=" ".join([first.problem, *added]), advice=is_advice, calls=calls)

@@ -24,13 +24,14 @@ from operations.states import deployments
 from operations.states.deployments import COUNTED
 from sekali import celery_kinds
 
-#: A queue with workers is a problem once a call has waited for so many seconds, and until none has
-#: waited for ``START_TIME``. With one limit, a steady backlog could begin and end all the time.
+#: A queue with workers becomes a problem once a call has waited this many seconds. The problem ends
+#: when no call has waited for ``START_TIME``. With a single limit, a steady backlog could be
+#: reported and resolved over and over.
 LONGEST_WAIT = 900
 
 
 def check_workers() -> Iterator[Finding]:
-    """Each sort of worker that the project needs is running, and so is one for each operation."""
+    """Report a missing ``celery worker`` or ``sekali_worker``, if the project needs one."""
     running = [each for each in workers.running() if not each.is_foreign]
     needed = workers.needed_roles()
     if Role.CELERY_WORKER in needed:
@@ -64,7 +65,10 @@ def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
 def _without_workers(
     role: Role, names: Iterable[str], running: list[workers.Worker]
 ) -> tuple[str, ...]:
-    """The facts that follow when no worker of this sort reads these queues."""
+    """Return the ``facts`` of a finding that no worker of this role reads these queues.
+
+    Other checks' findings about the same facts are then merged into that finding.
+    """
     facts = (role, *(f"queue {role} {name}" for name in names))
     return facts if any(each.dispatches for each in running) else (*facts, "no dispatcher")
 
@@ -96,7 +100,10 @@ def _check_sekali_workers(running: list[workers.Worker]) -> Iterator[Finding]:
 
 
 def check_unserved_queues() -> Iterator[Finding]:
-    """Each queue with work that could start has enough workers. Any call can name a new queue."""
+    """Report each queue whose startable calls have no worker, or have waited too long.
+
+    The queues are taken from the waiting calls, since any call can name a new queue.
+    """
     for queue in queues.delays():
         waited, falls_behind = duration(queue.seconds), f"behind {queue.role} {queue.name}"
         about_queue = partial(
@@ -119,14 +126,15 @@ def check_unserved_queues() -> Iterator[Finding]:
                 f"The queue {queue.name} has fallen behind. A call has waited there for {waited}.",
                 f"See what its workers are doing, or start another: {queue.start_command}",
                 "backlog",
-                # check_workers() reports a missing sekali_worker.
+                # Without workers this is advice, since check_workers() reports a missing
+                # sekali_worker.
                 advice=queue.seconds < LONGEST_WAIT or not queue.workers,
                 subject=falls_behind,
             )
 
 
 def check_hanging() -> Iterator[Finding]:
-    """No attempt runs for far longer than its kind usually does."""
+    """Report attempts that have run far longer than is usual for their task or operation."""
     by_kind = defaultdict(list)
     for attempt in hanging.attempts():
         by_kind[attempt.kind].append(attempt)
@@ -148,7 +156,7 @@ def check_hanging() -> Iterator[Finding]:
 
 
 def check_schedules() -> Iterator[Finding]:
-    """Sekali's schedules and beat's entries make their calls in time."""
+    """Report overdue schedules, a stopped beat, and beat's overdue or misnamed entries."""
     for name, seconds in overdue().items():
         yield Finding(
             f"The schedule {name} is overdue by {duration(seconds)}.",
@@ -210,7 +218,7 @@ def _why_overdue(entry: beat.Entry) -> str:
 
 
 def check_deployments() -> Iterator[Finding]:
-    """No call waits for a deployment that has no process left to send it."""
+    """Report calls that wait for another deployment. This is only advice while that one runs."""
     others, running = deployments.foreign(COUNTED), workers.running_deployments()
     for name, number in others:
         yield Finding(

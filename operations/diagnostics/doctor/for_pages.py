@@ -1,4 +1,4 @@
-"""Runs every check that a page can wait for."""
+"""Runs the checks of ``doctor`` that are quick enough for an admin page."""
 
 from typing import NamedTuple
 

@@ -11,9 +11,9 @@ from operations.kinds import registry
 from sekali.conf import conf
 
 _DAY = 86_400
-#: An operation's indexes and its other rows take about so many bytes.
+#: The estimated bytes that a call takes in indexes and related rows, besides its own row.
 OVERHEAD = 700
-#: From so many operations on, the size of the tables says more than a sample of their rows.
+#: From this many stored calls on, a call's size is estimated from the size of the tables.
 MANY = 5000
 
 _SIZES = """
@@ -42,13 +42,13 @@ SELECT kind, count(*) AS number, avg(size)::float8 AS size FROM (
 
 
 def check_growth() -> Iterator[Finding]:
-    """How large the tables get. It is only advice, since PostgreSQL cannot tell its free space."""
+    """Estimate how large the tables will get, as advice: PostgreSQL cannot tell its free space."""
     seconds, activity = kind_history.last_day()
     if not activity:
         return
     (sizes,) = fetch_all(_SIZES, {})
     taken = f"The tables take {_size(sizes['bytes'] + sizes['letter_bytes'])}."
-    if (sizes["age"] or 0) < _DAY:  # the first hours may hold one burst, or none of the daily ones
+    if (sizes["age"] or 0) < _DAY:  # less than a day may overstate a burst, or miss a daily one
         yield _advice(f"{taken} Their growth can be estimated after the first day of work.")
         return
     period = min(seconds, sizes["age"])
@@ -84,7 +84,7 @@ def _bytes_of_an_operation(sizes: Row) -> float:
     sampled: float = sizes["row_bytes"] + OVERHEAD
     if sizes["operations"] < MANY:
         return sampled
-    # After a large deletion most of the files is free space, which new rows will use.
+    # Cap the estimate, because after a large deletion the files are mostly reusable free space.
     return float(min(sizes["bytes"] / sizes["operations"], 5 * sampled))
 
 

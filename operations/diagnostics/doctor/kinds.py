@@ -1,4 +1,4 @@
-"""The health of each kind, from its controls, backlog, recent attempts, breakers and workers."""
+"""The health of each task and operation, from its controls, backlog, attempts and workers."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -17,14 +17,14 @@ from operations.states import unknown_kinds
 from sekali import celery_kinds
 from sekali.celery_kinds import IS_PLANNED_RETRY, QUEUE_CONTROL
 
-#: Seconds within which an operation should start that lacks only a worker.
+#: A call counts as delayed once it has waited this many seconds for nothing but a worker.
 START_TIME = 300
 #: A pause without an end seems forgotten once one of its calls has been due for so many seconds.
 FORGOTTEN_AFTER = 3600
-#: A kind is failing when more than this fraction of its recent attempts raised an error.
+#: A task or operation is failing when more than this fraction of its recent attempts had an error.
 FAILING = 0.1
 
-#: The errors of a kind among the latest attempts, with the present state of their calls.
+#: Selects the recent errors of one task or operation, with the current state of each call.
 _ERRORS = f"""
 SELECT error_type, dependency,
     (SELECT state FROM operations_operation WHERE id = operation_id) AS state
@@ -36,8 +36,9 @@ FROM (
 WHERE kind = %(kind)s AND outcome IN ('retry', 'dead', 'lost') AND NOT {IS_PLANNED_RETRY}
 ORDER BY finished_at DESC LIMIT 100
 """  # noqa: S608
-#: The kinds whose recent losses all come from one kill, and have left no call dead. One kill takes
-#: attempts that run at the same moment. The period is that of ``kind_history.recent()``.
+#: Selects the tasks and operations whose recently lost attempts all come from one killed worker and
+#: left no call dead. Attempts count as one kill if they all ran at the same moment. The period is
+#: that of ``kind_history.recent()``.
 _RESCUED = """
 SELECT kind, count(*) AS losses FROM (
     SELECT * FROM operations_attempt
@@ -51,15 +52,15 @@ HAVING max(started_at) <= min(finished_at) AND bool_and(next_delay IS NOT NULL)
 
 @dataclass(frozen=True)
 class KindHealth:
-    """The state of one kind, from which its symptoms and findings are derived.
+    """The state of a task or operation, from which its symptoms and findings are derived.
 
     :param recent: the attempts of the last five minutes
     :param breakers: the state of each dependency's circuit breaker
-    :param has_worker: False if it has work for a queue that nobody consumes
-    :param slow_queues: those of its queues in which a call has waited for too long
+    :param has_worker: False if the task needs a queue that no worker consumes
+    :param slow_queues: the task's queues in which a call has waited for too long
     :param reported: the symptoms that other checks have found
-    :param rescued: how many of the recent errors are the losses of a single kill
-    :param is_muted: all causes of its dead letters are muted
+    :param rescued: how many of the recent errors are attempts lost when one worker was killed
+    :param is_muted: all causes of the task's dead letters are muted
     """
 
     status: kind_status.KindStatus
@@ -82,7 +83,7 @@ class KindHealth:
 
     @property
     def symptoms(self) -> list[str]:
-        """What is wrong, the worst first."""
+        """Return labels for what is wrong, such as "no worker", the worst first."""
         status = self.status
         found = {
             "no worker": not self.has_worker,
@@ -101,7 +102,7 @@ class KindHealth:
         return [name for name, applies in found.items() if applies]
 
     def findings(self) -> Iterator[Finding]:
-        """The symptoms that need an operator."""
+        """Return a finding for each symptom that needs an operator."""
         kind, name = self.status.kind, celery_kinds.task_name(self.status.kind)
         waiting = f"Backlog: {self.status.pending:,}."
         calls = Calls("backlog", kind) if self.status.pending else None
@@ -127,7 +128,7 @@ class KindHealth:
                 action_on_page="To accept them, tick Accepting on its page.",
             ),
         }
-        if not self.status.paused:  # the paused queue or task has a finding of its own
+        if not self.status.paused:  # another queue or task is paused, and has its own finding
             del findings["paused"]
         if "failing" in self.symptoms:
             findings["failing"] = self._failing(name)
@@ -140,7 +141,7 @@ class KindHealth:
         state = next((each for each in ("retrying", "dead", *states) if each in states), "retrying")
         problem = f"{self.error_rate} of the recent attempts of {name} failed."
         is_over = not (self.has_letters or self.status.pending or self.status.running)
-        # An error that a retry has overcome is no problem beside those that last.
+        # Ignore the errors of calls that have since succeeded, unless there are no others.
         lasting = [row for row in errors if row["state"] != "done"] or errors
         return Finding(
             problem,
@@ -165,7 +166,7 @@ def _is_failing(recent: kind_history.Activity, rescued: int = 0) -> bool:
 
 
 def examine_kinds() -> list[KindHealth]:
-    """Every registered kind: those with symptoms first, then the busiest."""
+    """Return the health of every task and operation: most symptoms first, then the busiest."""
     with backlog.Snapshot().shared():
         places, statuses = queues.statuses(), kind_status.list_kinds()
     unserved = {kind for each in places if each.is_unserved for kind in each.kinds}
@@ -197,7 +198,7 @@ def examine_kinds() -> list[KindHealth]:
 
 
 def check_paused_queues() -> Iterator[Finding]:
-    """No queue is paused. A pause that ends by itself is only mentioned."""
+    """Report each paused queue. A pause that ends by itself is only advice."""
     for queue, pause in pauses.of_queues().items():
         yield Finding(
             f"The queue {queue} is {pauses.describe(pause)}.",
@@ -211,7 +212,7 @@ def check_paused_queues() -> Iterator[Finding]:
 
 
 def check_forgotten_pauses() -> Iterator[Finding]:
-    """No pause without an end holds a call that has been due for an hour.
+    """Report each pause without an end that holds a call which has been due for an hour.
 
     A dispatcher repeats this check for its notifications, so it reads only a sample of the backlog.
     """
@@ -238,7 +239,7 @@ def check_forgotten_pauses() -> Iterator[Finding]:
 
 
 def check_unknown_kinds() -> Iterator[Finding]:
-    """The workers know the kind of every operation that waits."""
+    """Report waiting calls of a task or operation that the workers don't know."""
     for kind, number in unknown_kinds.waiting().items():
         backlog = f"{number:,}" + " or more" * (number >= unknown_kinds.MOST_COUNTED)
         problem = f"The workers do not know the kind {kind}. Backlog: {backlog}."

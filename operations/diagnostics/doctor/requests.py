@@ -17,7 +17,7 @@ from sekali.conf import conf
 
 
 def check_unknown_outcomes() -> Iterator[Finding]:
-    """No request without a transaction is waiting for an operator."""
+    """Report requests whose outcome is unknown, and which no operator has checked yet."""
     number, oldest = unknown_outcomes.summary()
     if oldest:
         age = duration((timezone.now() - oldest).total_seconds())
@@ -34,7 +34,10 @@ def check_unknown_outcomes() -> Iterator[Finding]:
 
 
 def check_responses() -> Iterator[Finding]:
-    """Stored responses are deleted in time. A project without jobs may run nothing that does so."""
+    """Report expired stored responses that nothing has deleted.
+
+    A project that uses only ``@idempotent`` may run no worker or dispatcher to delete them.
+    """
     grace = timedelta(seconds=max(PRUNING_TIME, 2 * conf.SEKALI_PRUNE_INTERVAL))
     late = StoredResponse.objects.filter(expires_at__lt=Now() - grace)
     if oldest := late.aggregate(oldest=Min("expires_at"))["oldest"]:

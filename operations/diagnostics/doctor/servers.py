@@ -33,14 +33,14 @@ from sekali.in_memory import check_servers, is_in_memory
 
 #: Seconds by which two clocks may differ.
 CLOCK_TOLERANCE = 1.0
-#: Used connections of PostgreSQL, as a fraction of all.
+#: Report a problem above this fraction of PostgreSQL's ``max_connections``.
 MOST_CONNECTIONS = 0.8
-#: Used memory of a shared Redis server, as a fraction of its limit.
+#: Report a problem once a shared Redis server uses this fraction of its ``maxmemory``.
 MOST_MEMORY = 0.8
 
 
 def check_settings() -> Iterator[Finding]:
-    """The system checks of the platform: the order of time-outs, the eviction policy of leases."""
+    """Report Sekali's system checks, and advise hiding users' text in the REST API."""
     for message in (*checks.run_checks(tags=TAGS), *check_servers()):
         if not message.is_silenced():
             yield Finding(
@@ -57,14 +57,18 @@ def check_settings() -> Iterator[Finding]:
 
 
 def _may_serve_staff_routes() -> bool:
-    """A worker's host may be unable to import the views, which must not fail the check."""
+    """Return whether the project serves the staff's REST routes, or False if its URLs don't load.
+
+    A worker's host may be unable to import the views, which must not fail the check.
+    """
     try:
         return serves_staff_routes()
     except Exception:  # noqa: BLE001  (Django's own check reports a broken URLconf)
         return False
 
 
-#: PostgreSQL hides the type of another role's session. A background process lacks one of the ids.
+#: Counts client connections. PostgreSQL hides ``backend_type`` for other roles, so those count if
+#: they have both a database and a user, which background processes don't.
 _CONNECTIONS = """
 SELECT count(*), current_setting('max_connections')::int FROM pg_stat_activity
 WHERE COALESCE(backend_type = 'client backend', datid IS NOT NULL AND usesysid IS NOT NULL)
@@ -72,7 +76,7 @@ WHERE COALESCE(backend_type = 'client backend', datid IS NOT NULL AND usesysid I
 
 
 def check_database() -> Iterator[Finding]:
-    """PostgreSQL answers, and has connections left."""
+    """Check that PostgreSQL responds and has connections left."""
     with sql_cursor() as cursor:
         cursor.execute(_CONNECTIONS)
         used, most = cursor.fetchone() or (0, 1)
@@ -85,7 +89,7 @@ def check_database() -> Iterator[Finding]:
 
 
 def check_worker_connections() -> Iterator[Finding]:
-    """PostgreSQL has room for what busy workers open. Idle ones hold much less."""
+    """Warn if the workers, once busy, could use up most of PostgreSQL's connections."""
     if not needs_own_broker():
         return
     needed = sum(each.connections for each in capacities(queues_by_worker()).values())
@@ -102,7 +106,7 @@ def check_worker_connections() -> Iterator[Finding]:
 
 
 def check_migrations() -> Iterator[Finding]:
-    """The database has every migration of this code."""
+    """Report unapplied migrations."""
     executor = MigrationExecutor(connection)
     missing = len(executor.migration_plan(executor.loader.graph.leaf_nodes()))
     if missing:
@@ -124,7 +128,7 @@ SELECT
 
 
 def check_role() -> Iterator[Finding]:
-    """The role in PostgreSQL may do what the platform does, and little else."""
+    """Report if the PostgreSQL role lacks privileges on Sekali's tables, or has needless ones."""
     tables = [
         model._meta.db_table
         for app in ("operations", "locks")
@@ -150,7 +154,7 @@ def check_role() -> Iterator[Finding]:
 
 
 def check_broker() -> Iterator[Finding]:
-    """The project's brokers take messages. So does Sekali's own, and it does not evict them."""
+    """Check that all brokers accept messages, and that Sekali's own broker doesn't evict them."""
     for address, reason in connections.refusing_brokers():
         yield _refuses_writes(f"The broker {address}", reason)
     if not needs_own_broker():
@@ -203,7 +207,7 @@ def _refuses_writes(broker: str, reason: str) -> Finding:
 
 
 def check_layout() -> Iterator[Finding]:
-    """When one Redis server stops being enough."""
+    """Report a Redis server that the cache shares with messages or leases, and how full it is."""
     cache, *others = map(place_of, (conf.CACHE_URL, conf.BROKER_URL, conf.LOCKS_URL))
     if cache not in others or not uses_redis() or is_in_memory(conf.CACHE_URL):
         return
@@ -232,7 +236,7 @@ def _memory(client: Any) -> dict[str, Any]:
 
 
 def check_queues() -> Iterator[Finding]:
-    """Each queue exists, with the arguments that all processes declare."""
+    """Check that each queue on Sekali's own broker exists with the declared arguments."""
     if not needs_own_broker():
         return
     for queue in (*registry.queues(), HOUSEKEEPING, DEAD_LETTER):
@@ -245,7 +249,7 @@ def check_queues() -> Iterator[Finding]:
 
 
 def check_cache() -> Iterator[Finding]:
-    """The cache answers, and views can use it."""
+    """Check that the cache responds, and that ``ATOMIC_REQUESTS`` doesn't make views bypass it."""
     if uses_redis():
         CacheServer().totals()
     names = ", ".join(entry.name for entry in entries() if not entry.in_transactions)
@@ -259,14 +263,14 @@ def check_cache() -> Iterator[Finding]:
 
 
 def check_clocks() -> Iterator[Finding]:
-    """The clocks of this host and of all servers agree. RabbitMQ does not tell its time."""
+    """Compare this host's clock with each server's. RabbitMQ doesn't tell its time."""
     clocks = {"PostgreSQL": _database_time}
     if uses_redis() and not is_in_memory(conf.LOCKS_URL):
         clocks["the lease server"] = _lease_server_time
     if needs_own_broker() and _is_broker_redis():
         clocks["the broker"] = _broker_time
     for server, read in clocks.items():
-        read()  # connects, which takes time
+        read()  # connect first, so that connecting is not part of the measurement
         before = time.time()
         there = read()
         after = time.time()

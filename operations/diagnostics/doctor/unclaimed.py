@@ -1,4 +1,7 @@
-"""Finds Celery calls that are sent again and again. They wait until an operator decides."""
+"""Finds Celery calls whose messages keep leaving their queue without a worker claiming the call.
+
+Such calls stay pending until an operator acts.
+"""
 
 from collections.abc import Iterator
 
@@ -9,7 +12,7 @@ from sekali import celery_kinds
 
 
 def check_unclaimed_calls() -> Iterator[Finding]:
-    """A worker claims each call whose message has left its queue."""
+    """Report each task and queue with such calls, and name the likely cause."""
     found = delivery.find_not_claimed()
     running = workers.running() if found else []
     for kind, queue, messages, why in found:

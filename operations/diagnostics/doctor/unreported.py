@@ -1,4 +1,4 @@
-"""Checks that Celery has heard of each task that has succeeded."""
+"""Finds successful Celery calls whose result or links haven't reached the backend or broker."""
 
 from collections.abc import Iterator
 
@@ -12,7 +12,7 @@ from operations.states import unreported
 
 
 def check_unreported_results() -> Iterator[Finding]:
-    """No success waits for the result backend or the broker, and none was given up."""
+    """Report successes that wait for the result backend or broker, or that Sekali gave up on."""
     for summary in unreported.summaries():
         yield _given_up(summary) if summary["is_given_up"] else _waiting(summary)
 
@@ -26,7 +26,7 @@ def _waiting(oldest: Row) -> Finding:
     )
     if oldest["with_links"]:
         problem += f" With unsent links: {oldest['with_links']:,}."
-    error_type = oldest["reason"].partition(":")[0]  # a notification has no error's text
+    error_type = oldest["reason"].partition(":")[0]  # notifications must not quote the message
     action = (
         "Restore that server or correct its URL, and don't call the tasks again. The last error of "
         f"call {oldest['id']} was {error_type}. Look for success_not_reported in the workers' logs."
@@ -38,7 +38,11 @@ def _waiting(oldest: Row) -> Finding:
 
 
 def _given_up(latest: Row) -> Finding:
-    """Unsent links are a problem for a day, so that people are notified, and advice after that."""
+    """Return the finding about successes that Sekali has given up reporting to Celery.
+
+    With unsent links it is a problem for a day, so that people are notified. Otherwise it is
+    advice.
+    """
     count, with_links = latest["count"], latest["with_links"]
     problem = f"Sekali has given up reporting {count:,} task{pluralize(count)} that succeeded."
     action = "Don't call such a task again."

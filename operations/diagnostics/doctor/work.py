@@ -1,4 +1,4 @@
-"""Checks of the work: whether operations are sent, taken, finished and decided about."""
+"""Checks that calls are sent, started and finished, and that none waits for an operator."""
 
 from collections.abc import Iterator
 
@@ -33,11 +33,11 @@ from sekali.in_memory import is_in_memory
 
 #: Seconds after which something that should have happened is late.
 GRACE = 30
-#: The same for the deletion of old rows.
+#: Seconds by which the deletion of expired rows may be late.
 PRUNING_TIME = 86_400
-#: The same for the end of a transaction.
+#: Seconds after which an open transaction is reported.
 OLD_TRANSACTION = 60
-#: The same for the next end of an attempt in a process that makes several.
+#: Seconds after which a process that runs several attempts, and ends none, may be stuck.
 STANDSTILL = 60
 #: People are notified of a lease that is this many times as old as ``SEKALI_LOCKS_OLD_AFTER``.
 HUNG_LEASE_FACTOR = 12
@@ -50,7 +50,7 @@ FROM operations_brokermark
 
 
 def check_dispatcher() -> Iterator[Finding]:
-    """A dispatcher makes rounds."""
+    """Report if no dispatcher has reached the broker within ``GRACE``."""
     with sql_cursor() as cursor:
         cursor.execute(_DISPATCHER)
         (silent,) = cursor.fetchone() or (None,)
@@ -72,7 +72,7 @@ WHERE state = 'running' AND due_at < statement_timestamp() - interval '{GRACE} s
 
 
 def check_claims() -> Iterator[Finding]:
-    """Operations whose worker died are rescued."""
+    """Report calls whose worker has died, and which no dispatcher has made pending again."""
     (lost,) = fetch_all(_LOST, deployments.parameters())
     if lost["count"]:
         yield Finding(
@@ -82,8 +82,8 @@ def check_claims() -> Iterator[Finding]:
         )
 
 
-#: Processes that have begun and ended nothing of late. With them: the longest recent attempt of
-#: the kinds that they are running, if there was one.
+#: Selects the processes that hold several claims, but haven't begun or ended an attempt lately.
+#: ``longest`` is the longest recent attempt of the same operations, or NULL.
 _STANDING_STILL = f"""
 WITH busy AS (
     SELECT regexp_replace(claimed_by, '#[^#]*$', '') AS process,
@@ -111,8 +111,8 @@ ORDER BY process LIMIT 10
 
 
 def check_progress() -> Iterator[Finding]:
-    """No process with threads holds its claims and finishes nothing."""
-    # All claims of a ``celery worker`` bear the name of its main process.
+    """Report threaded worker processes that hold several claims and finish none of them."""
+    # Check only what sekali_worker runs. A celery worker's claims all name its main process.
     kinds = [kind.name for kind in registry.pulled_kinds()]
     for row in fetch_all(_STANDING_STILL, {"limit": STANDSTILL, "kinds": kinds}):
         if row["seconds"] > 2 * (row["longest"] or 0):
@@ -122,18 +122,19 @@ def check_progress() -> Iterator[Finding]:
                 f"Look at manage.py operation {row['example']}. If its threads wait for each "
                 "other, SIGUSR1 makes the process print their stacks. Then restart the worker.",
                 "backlog",
-                advice=row["longest"] is None,  # these kinds may just be slow
+                # with nothing to compare, the calls may just be slow
+                advice=row["longest"] is None,
             )
 
 
 def check_operations() -> Iterator[Finding]:
-    """No kind is failing, delayed or switched off."""
+    """Report tasks and operations that are failing, delayed, paused or rejecting calls."""
     for kind in examine_kinds():
         yield from kind.findings()
 
 
 def check_dead_letters() -> Iterator[Finding]:
-    """No dead letter is waiting for a decision, unless its cause is muted."""
+    """Report open dead letters, except those whose cause is muted."""
     letters = DeadLetter.objects.filter(state=LetterState.OPEN)
     for signature, kinds in groups.muted().items():
         letters = letters.exclude(signature=signature, kind__in=kinds)
@@ -148,7 +149,8 @@ def check_dead_letters() -> Iterator[Finding]:
         )
 
 
-#: No message is owed for a problem that has returned before its end could be told.
+#: Selects the receivers whose notification has been due for five minutes, despite attempts to send
+#: it. None is due for a problem that returned before its end was announced.
 _UNDELIVERED = """
 SELECT DISTINCT receiver FROM operations_notice
 WHERE deployment = ANY(%(names)s::text[]) AND taken_until IS NOT NULL
@@ -158,7 +160,7 @@ WHERE deployment = ANY(%(names)s::text[]) AND taken_until IS NOT NULL
 
 
 def check_notifications() -> Iterator[Finding]:
-    """Each receiver of notifications can be reached."""
+    """Report receivers in ``SEKALI_NOTIFY`` that are invalid or don't accept messages."""
     rows = fetch_all(_UNDELIVERED, {"names": deployments.spellings()})
     failing = {row["receiver"]: "it has accepted no message for minutes" for row in rows}
     for receiver in receivers():
@@ -170,7 +172,7 @@ def check_notifications() -> Iterator[Finding]:
 
 
 def check_runs() -> Iterator[Finding]:
-    """No replay run is waiting for an operator."""
+    """Report paused bulk actions."""
     for run in ReplayRun.objects.filter(state=RunState.PAUSED)[:10]:
         yield Finding(
             f"Run {run.pk} is paused. {run.pause_reason}",
@@ -182,7 +184,7 @@ def check_runs() -> Iterator[Finding]:
 
 
 def check_leases() -> Iterator[Finding]:
-    """No lease is held for longer than attempts take."""
+    """Report leases that have been held for longer than ``SEKALI_LOCKS_OLD_AFTER``."""
     has_leases = needs_redis() or conf.LOCKS_BACKEND == "postgres"
     for lease in filter(is_old, held_leases() if has_leases else ()):
         holder = f"{lease.process or f'Process {lease.pid}'} on {lease.host}"
@@ -214,7 +216,7 @@ def leases_are_quick_to_check() -> bool:
 
 
 def check_invalidations() -> Iterator[Finding]:
-    """Invalidations reach the cache."""
+    """Report cache invalidations that have been pending for too long."""
     pending = invalidation_records.pending()
     if pending.is_late:
         yield Finding(
@@ -226,7 +228,7 @@ def check_invalidations() -> Iterator[Finding]:
 
 
 def check_dependencies() -> Iterator[Finding]:
-    """The circuit breakers are closed."""
+    """Report each circuit breaker that is not closed."""
     for status in dependencies.list_statuses():
         if status.state != "closed":
             yield Finding(
@@ -245,7 +247,8 @@ WHERE datname = current_database() AND backend_type = 'client backend' AND pid <
   AND xact_start < statement_timestamp() - %(limit)s * interval '1 second'
 ORDER BY xact_start LIMIT 1
 """
-#: Of another role's session, PostgreSQL shows the transaction ids, but not the type or the times.
+#: Selects the oldest transaction of another role. PostgreSQL hides its times, so its age is
+#: measured in transaction ids.
 _OLDEST_HIDDEN_TRANSACTION = """
 SELECT pid, usename, GREATEST(age(backend_xid), age(backend_xmin)) AS since
 FROM pg_stat_activity
@@ -256,7 +259,7 @@ ORDER BY since DESC LIMIT 1
 
 
 def check_old_transactions() -> Iterator[Finding]:
-    """No transaction keeps PostgreSQL from removing old row versions."""
+    """Warn about open transactions that keep vacuum from removing old row versions."""
     for row in fetch_all(_OLDEST_TRANSACTION, {"limit": OLD_TRANSACTION}):
         yield Finding(
             f"The transaction of session {row['pid']} (role {row['usename']}) has held back "
@@ -276,7 +279,7 @@ def check_old_transactions() -> Iterator[Finding]:
 
 
 def check_pruning() -> Iterator[Finding]:
-    """Old operations are deleted in time."""
+    """Report expired calls that should have been deleted more than a day ago."""
     if prune.is_late(PRUNING_TIME):
         yield Finding(
             "Expired operations should have been deleted more than a day ago.",
@@ -285,7 +288,7 @@ def check_pruning() -> Iterator[Finding]:
 
 
 def check_time_limits() -> Iterator[Finding]:
-    """No attempt runs for longer than its kind allows."""
+    """Report attempts that are still running well past their time limit."""
     limits = {kind.name: kind.time_limit for kind in registry.kinds()}
     if (shortest := min(limits.values(), default=conf.SEKALI_TIME_LIMIT)) == NO_LIMIT:
         return

@@ -3,7 +3,7 @@
 =======================  =============================================================
 ``server``               answers ``/metrics``
 ``collector``            reads all sources at each scrape
-``operation_metrics``    from PostgreSQL: operations, attempts, dead letters
+``operation_metrics``    from PostgreSQL: calls, attempts, dead letters
 ``queue_metrics``        from the broker
 ``dependency_metrics``   circuit breakers and retry budgets, from the server of the leases
 ``lease_metrics``        held leases, and the counters of ``locks.leases``

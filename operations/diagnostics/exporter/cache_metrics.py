@@ -1,4 +1,4 @@
-"""The cache: its counters, and invalidations that wait."""
+"""Metrics of the cache's counters and pending invalidations."""
 
 from collections import defaultdict
 
@@ -12,7 +12,7 @@ _SUMMARIES = {
     metrics.CACHE_WAIT: ("waited", "waited_us"),
     metrics.CACHE_LOAD: ("load", "load_us"),
 }
-#: By metric, the values of its last label and the counters with their numbers.
+#: For each metric, maps the values of its last label to the names of the cache's counters.
 _COUNTERS = {
     metrics.CACHE_VALUES: {
         name: name for name in ("hit", "stale", "miss", "bypassed", "unavailable")
@@ -28,7 +28,7 @@ _COUNTERS = {
 
 
 def values() -> Samples:
-    """The counters of all processes.
+    """Yield the counters of each cache entry, summed over all processes.
 
     :raises CacheUnavailable: the cache does not answer
     """
@@ -45,7 +45,7 @@ def values() -> Samples:
 
 
 def invalidations() -> Samples:
-    """Invalidations that are recorded in PostgreSQL."""
+    """Yield the number of pending cache invalidations, and the age of the oldest."""
     pending = invalidation_records.pending()
     yield Sample(metrics.INVALIDATIONS_PENDING, pending.number)
     yield Sample(metrics.INVALIDATIONS_OLDEST, pending.oldest)

@@ -1,4 +1,4 @@
-"""Reads all sources at each scrape. A source that does not answer hides no other one."""
+"""Reads all sources of metrics at each scrape. If one source fails, the others are still read."""
 
 import threading
 import time
@@ -37,7 +37,7 @@ from operations.observability.metrics import METRICS, SOURCE_SECONDS, SOURCE_UP,
 
 log = logs.get_logger(__name__)
 
-#: By the name of the source: the server that it asks, and the function that reads it.
+#: Maps a source's name to the server that it contacts, and the function that yields its samples.
 SOURCES: dict[str, tuple[str, Callable[[], Samples]]] = {
     "backlog": ("postgresql", operation_metrics.backlog),
     "dead_letters": ("postgresql", operation_metrics.dead_letters),
@@ -52,7 +52,8 @@ SOURCES: dict[str, tuple[str, Callable[[], Samples]]] = {
     "cache": ("cache", cache_metrics.values),
     "problems": ("exporter", problem_metrics.problems),
 }
-#: A server that lets a source fail after so many seconds is not asked again in the same scrape.
+#: If a source fails after more than this many seconds, the scrape skips that server's other
+#: sources.
 SLOW = 1.0
 
 
@@ -80,14 +81,14 @@ class SekaliCollector(Collector):
                 ]
                 for sample in (*(found or ()), *about):
                     samples[sample.metric.name].append(sample)
-            # Each scrape has a thread of its own.
+            # Close the database connections, because the next scrape runs in another thread.
             connections.close_all()
         for metric in METRICS.values():
             yield _family(metric, samples[metric.name])
 
 
 def _read(name: str, read: Callable[[], Samples]) -> list[Sample] | None:
-    """The samples of a source; None if that failed."""
+    """Return a source's samples. If reading them fails, log that and return None."""
     try:
         return list(read())
     except Exception as error:  # noqa: BLE001  (the other sources must be read all the same)

@@ -8,7 +8,7 @@ _STATES = ("closed", "open", "half-open", "recovering")
 
 
 def statuses() -> Samples:
-    """The state that all processes share."""
+    """Yield the shared breaker state, retry budget and running calls of each dependency."""
     for status in dependencies.list_statuses():
         for state in _STATES:
             yield Sample(metrics.BREAKER, status.state == state, (status.name, state))

@@ -15,7 +15,7 @@ from operations.states import deployments
 
 
 def consumers() -> Samples:
-    """The processes, and what waits for them in each queue."""
+    """Yield the number of running processes by role, and each queue's backlog and workers."""
     running = [each for each in workers.running() if not (each.is_foreign or each.is_lost)]
     for role in Role:
         yield Sample(metrics.NODES, sum(each.role == role for each in running), (role.value,))
@@ -25,7 +25,8 @@ def consumers() -> Samples:
         yield Sample(metrics.QUEUE_OLDEST, queue.oldest, (queue.name, queue.role.value))
         yield Sample(metrics.QUEUE_WORKER_WAIT, queue.worker_wait, (queue.name, queue.role.value))
         if queue.workers or queue.is_unserved:
-            # Of two with one name, the first is the one that lacks a worker.
+            # Both sorts of worker may have a queue of this name. Keep the first, since statuses()
+            # puts a queue without workers first.
             served.setdefault(queue.name, (len(queue.workers), queue.capacity))
     if Role.SEKALI_WORKER in workers.needed_roles():
         sizes = [each.capacity for each in running if each.serves(Role.SEKALI_WORKER, HOUSEKEEPING)]
@@ -36,7 +37,7 @@ def consumers() -> Samples:
 
 
 def late_work() -> Samples:
-    """What ``doctor`` would report about hanging tasks, schedules, deployments and requests."""
+    """Yield metrics for hanging attempts, late schedules, stranded calls and unknown outcomes."""
     hung = Counter(each.kind for each in hanging.attempts())
     for kind in {*hung, *(kind.name for kind in registry.kinds())}:
         yield Sample(metrics.HANGING, hung[kind], (kind,))

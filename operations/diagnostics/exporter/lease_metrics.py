@@ -1,4 +1,4 @@
-"""Leases: those that are held, and what happened to others."""
+"""Metrics of the held leases, and counters of acquired, rejected and lost leases."""
 
 from collections import defaultdict
 
@@ -11,7 +11,7 @@ from sekali.conf import conf
 
 
 def leases() -> Samples:
-    """The held leases, and the counters of all processes."""
+    """Yield the number of held leases, the oldest one's age, and all processes' counters."""
     held = held_leases()
     yield Sample(metrics.LEASES, len(held))
     yield Sample(metrics.LEASES_OLDEST, held[0].age if held else 0.0)
@@ -20,7 +20,7 @@ def leases() -> Samples:
         try:
             sent = process_counts.totals()
         except LeaseUnavailable:
-            return  # rather than counters that fall to zero
+            return  # omit the counters, so that they don't seem to fall to zero
         for (name, *labels), total in sent.items():
             if name == process_counts.LEASES:
                 counts[labels[0]] += total

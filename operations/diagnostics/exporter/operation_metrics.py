@@ -1,4 +1,4 @@
-"""Operations, attempts and dead letters, from PostgreSQL."""
+"""Metrics of calls, attempts and dead letters, from PostgreSQL."""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -19,7 +19,8 @@ from sekali.database import sql_cursor
 #: Batches of attempts that one scrape adds to the totals, at most. Each takes about 0.2 s.
 BATCHES = 10
 
-# The oldest ones, so that their age is right. Kinds as in ``ledger_totals``.
+# Counts the oldest 100,000 open dead letters, so that the greatest age is right. As in
+# ``ledger_totals``, an unroutable message without a call gets an empty ``kind``.
 _LETTERS = """
 SELECT CASE WHEN operation_id IS NULL AND category = 'unroutable' THEN '' ELSE kind END AS kind,
     category, count(*), extract(epoch FROM statement_timestamp() - min(created_at))::float8
@@ -28,8 +29,8 @@ FROM (
     WHERE state = 'open' ORDER BY id LIMIT 100000
 ) AS letter GROUP BY 1, 2
 """
-# Where no dispatcher has ever run, since the database was made. Without a value nobody would be
-# alerted.
+# Selects the seconds since a dispatcher last reached the broker. If none ever has, count from the
+# first migration, because a missing value would trigger no alert.
 _DISPATCHER = """
 SELECT extract(epoch FROM statement_timestamp() - COALESCE(
     (SELECT max(confirmed_at) FROM operations_brokermark),
@@ -38,7 +39,7 @@ SELECT extract(epoch FROM statement_timestamp() - COALESCE(
 
 
 def backlog() -> Samples:
-    """What waits and runs now, and what operators have set."""
+    """Yield each task's backlog, running calls and controls, and the dispatcher's silence."""
     with Snapshot().shared():
         known, groups = kind_status.list_kinds(), count_backlog()
     yield from _unknown_kinds(groups, {kind.kind for kind in known})
@@ -68,7 +69,7 @@ def backlog() -> Samples:
 
 
 def _unknown_kinds(groups: list[Group], known: set[str]) -> Samples:
-    """This deployment's waiting calls of other kinds, such as a task that was removed."""
+    """Yield the backlog of tasks and operations that this code lacks, such as removed ones."""
     by_kind = defaultdict(list)
     for group in groups:
         if group.kind not in known and group.reason != "deployment":
@@ -76,13 +77,13 @@ def _unknown_kinds(groups: list[Group], known: set[str]) -> Samples:
     for kind, of_kind in by_kind.items():
         yield Sample(metrics.PENDING, sum(group.number for group in of_kind), (kind,))
         yield Sample(metrics.OLDEST, max(group.oldest for group in of_kind), (kind,))
-        # Autoscalers read these, and more workers would not start such a call.
+        # Report zero to autoscalers, because more workers would not start such a call.
         for metric in (metrics.READY, metrics.STARTABLE, metrics.WORKER_WAIT):
             yield Sample(metric, 0, (kind,))
 
 
 def attempts() -> Samples:
-    """Totals over all attempts that ever ended, also those that were pruned.
+    """Yield the totals of all attempts that ever ended, including pruned ones.
 
     :raises NotCountedYet: the exporter is new, and needs some more scrapes
     """
@@ -103,9 +104,10 @@ def attempts() -> Samples:
 
 
 def _watched() -> Iterator[tuple[str, tuple[str, ...]]]:
-    """The totals that alerts watch, by name and labels.
+    """Yield the name and labels of each total that must be exported even while it is zero.
 
-    A counter that begins with its first events hides them from rate() and increase().
+    Alerts use ``rate()`` and ``increase()``, which miss the events with which a counter first
+    appears.
     """
     yield "dead_letters", ("", Category.UNROUTABLE)
     for kind in registry.kinds():
@@ -129,7 +131,7 @@ def _histograms(
         lambda: dict.fromkeys((*ledger_totals.BOUNDS, float("inf")), 0.0)
     )
     for (kind, bound), count in buckets.items():
-        # A bound of an earlier version counts as the next one of today.
+        # An earlier release may have stored other bounds. Round up to the next current one.
         upper = next(known for known in by_kind[kind] if float(bound) <= known)
         by_kind[kind][upper] += count
     for kind, counts in by_kind.items():
@@ -137,7 +139,7 @@ def _histograms(
 
 
 def dead_letters() -> Samples:
-    """The dead letters that wait for a decision, and the runs that decide about them."""
+    """Yield the metrics of open dead letters and of unfinished bulk actions."""
     for action_and_state, count in unfinished_runs.count_runs().items():
         yield Sample(metrics.RUNS, count, action_and_state)
     for state, count in unfinished_runs.count_letters().items():

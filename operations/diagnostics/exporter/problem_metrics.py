@@ -35,7 +35,7 @@ _results: _Results | None = None
 
 
 def problems() -> Samples:
-    """The last result of each check that has run inside :func:`examining`.
+    """Yield the number of problems that each check last found, while :func:`examining` runs.
 
     :raises TimeoutError: a check is stuck, for example behind a lock
     """
@@ -49,7 +49,7 @@ def problems() -> Samples:
 
 @contextmanager
 def examining() -> Iterator[threading.Thread]:
-    """Repeat the checks in a thread while the block runs. Its end does not wait for a check."""
+    """Repeat the checks in a thread while the block runs. Exiting doesn't wait for the thread."""
     global _results  # noqa: PLW0603
     _results, stop = _Results(), threading.Event()
     thread = threading.Thread(

@@ -1,4 +1,4 @@
-"""The counts that processes send."""
+"""Metrics that each process counts for itself, such as HTTP requests."""
 
 from collections import Counter, defaultdict
 
@@ -10,7 +10,7 @@ from operations.observability.metrics import METRICS
 
 
 def counts() -> Samples:
-    """The sums over all processes."""
+    """Yield each count, summed over all processes."""
     totals: Counter[tuple[str, ...]] = Counter()
     buckets: defaultdict[str, dict[float, float]] = defaultdict(
         lambda: dict.fromkeys(request_counts.BOUNDS, 0.0)
@@ -25,7 +25,7 @@ def counts() -> Samples:
                 totals[metrics.SUBMISSIONS.name, route, result] += total
         elif name == request_counts.MICROSECONDS:
             seconds[labels[0]] = total / 1e6
-        elif name in METRICS:  # others were counted by another version
+        elif name in METRICS:  # skip names that only another release knows
             totals[name, *labels] += total
     for (name, *labels), total in totals.items():
         yield Sample(METRICS[name], total, tuple(labels))

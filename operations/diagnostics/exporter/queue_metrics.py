@@ -21,7 +21,7 @@ log = logs.get_logger(__name__)
 
 
 def queues() -> Samples:
-    """The length of each queue. Those with the same name on several brokers are added up."""
+    """Yield each queue's length, adding up queues of the same name on different brokers."""
     lengths: Counter[str] = Counter()
     if needs_own_broker():
         for queue in (*registry.queues(), HOUSEKEEPING, DEAD_LETTER):
@@ -40,7 +40,7 @@ def queues() -> Samples:
 
 
 def _lengths_of_task_queues(app: Any) -> dict[str, int]:
-    """Ask about each queue that has a waiting call, or is a task's usual one."""
+    """Return the length of each Celery queue that has a waiting call or is a task's default."""
     places = {
         place_of(group.kind, group.queue)
         for group in backlog.already_counted()

@@ -26,7 +26,7 @@ class _Handler(WSGIRequestHandler):
 
 
 def make_exporter(host: str, port: int) -> ThreadingWSGIServer:
-    """The server, listening. If ``METRICS_TOKEN`` is set, only requests with it get metrics.
+    """Return a listening server. If ``METRICS_TOKEN`` is set, scrapes must send it.
 
     :raises OSError: the address is taken
     """

@@ -15,7 +15,8 @@ COUNTED = 10_000
 #: Seconds for which a page waits for the broker.
 TIMEOUT = 1.0
 
-#: A message has left its queue if it has led to a claim, or if a worker has received a later one.
+#: Counts, by queue, the cancelled calls whose message may still be in the broker. A message has
+#: left if it has led to a claim, or if a worker has received a later one.
 _NOT_RECEIVED = f"""
 WITH cancelled AS (
     SELECT kind, queue, deployment, sent_at, started_at, payload FROM operations_operation
@@ -35,11 +36,14 @@ GROUP BY queue ORDER BY queue
 
 
 def by_queue() -> list[Row]:
-    """Estimate how many each queue holds. The broker is asked only if there seem to be some."""
+    """Estimate the messages of cancelled calls in each queue.
+
+    The broker is asked for a queue's length only if the database suggests that there are some.
+    """
     kinds = [kind.name for kind in registry.kinds() if kind.runs_on_celery_worker]
     parameters = {"kinds": kinds, **deployments.parameters()}
     rows = fetch_all(_NOT_RECEIVED, parameters, indexed=True) if kinds else []
-    with suppress(Exception):  # each transport has its own, and doctor reports the outage
+    with suppress(Exception):  # transports raise different errors; doctor reports the outage
         for row in rows:
             if (length := _length(row["queue"], row["kind"])) <= row["number"]:
                 row.update(number=length, may_be_more=False)
@@ -52,7 +56,7 @@ def _purge_command(queue: str) -> str:
 
 
 def _length(queue: str, kind: str) -> int:
-    """Ask the broker, because a purge leaves no trace in the database."""
+    """Return the queue's length in the broker, since a purge leaves no trace in the database."""
     app = selection.app_of(declaration.tasks[kind])
     with connections.new_producer(app, timeout=TIMEOUT) as producer:
         return connections.state_of(app, producer, queue).length

@@ -1,6 +1,6 @@
-"""The details of an event in an operation's history, in words for people.
+"""Formats the details of an event in a call's history as text.
 
-``--json`` has all details by name. These words leave out what only Sekali itself needs.
+The text leaves out internal details, which ``--json`` includes.
 """
 
 import json
@@ -21,7 +21,7 @@ _PHRASES = {
     "interrupted by": ", interrupted by {}",
     "id": ": id {}",
 }
-#: These follow as sentences. Any other detail reads "Name: value."
+#: These details follow the event's name as sentences. Any other detail reads "Name: value."
 _SENTENCES = {
     "error": "{}",
     "why": "{}",
@@ -34,7 +34,7 @@ _SENTENCES = {
 
 
 def as_texts(details: dict[str, Any]) -> dict[str, str]:
-    """The details that have a value, by their names in words."""
+    """Return the non-empty details as texts, by readable names, without the internal ones."""
     return {
         "task" if name == "kind" else name.replace("_", " "): shown(name, value)
         for name, value in details.items()
@@ -54,7 +54,8 @@ def shown(name: str, value: Any) -> str:
             return duration(value)
         case str() if name in ("worker", "claimed_by"):
             node, _, rest = value.partition("#")[0].partition("/")
-            # Only the children of ``sekali_worker`` make claims in their own name, with a time.
+            # A child of sekali_worker names itself "pid.time". A bare pid is a worker's main
+            # process.
             pid, _, created = rest.partition(".")
             process = "process" if created else "main process"
             return f"{node} ({process} {pid})" if pid.isdigit() else node
@@ -64,7 +65,7 @@ def shown(name: str, value: Any) -> str:
 
 
 def in_words(what: str, details: dict[str, Any]) -> str:
-    """One line, such as "attempt ended: lost after 42 s. WorkerLost: The worker stopped." """
+    """Return a line such as "attempt ended: lost after 42 s. WorkerLost: The worker stopped"."""
     texts = as_texts({name: value for name, value in details.items() if value != 0})
     if "error" in texts and "message" in texts:
         texts["error"] += f": {texts.pop('message')}"

@@ -1,4 +1,4 @@
-"""Attempts that have run for far longer than those of their kind usually do."""
+"""Finds attempts that have run far longer than is usual for their task or operation."""
 
 import time
 import uuid
@@ -9,9 +9,10 @@ from operations.database import fetch_all
 from operations.diagnostics.figures import kind_history
 from operations.states.shared_sql import CLAIM_IS_ALIVE, RUNNING
 
-#: An attempt hangs when it has taken so many times as long as 95 % of its kind did in a week.
+#: An attempt may run this many times as long as its task's p95 run time in the last week.
 FACTOR = 10
-#: It gets at least so many seconds; and more if its kind has had fewer than ``KNOWN`` attempts.
+#: No attempt counts as hanging before ``SHORTEST`` seconds, or before ``SHORTEST_IF_NEW`` if its
+#: task has had fewer than ``KNOWN`` attempts in the last week.
 SHORTEST, SHORTEST_IF_NEW = 60, 3600
 KNOWN = 3
 _WEEK = 7 * 86_400
@@ -29,9 +30,10 @@ ORDER BY started_at LIMIT 10000
 
 @dataclass(frozen=True)
 class Hanging:
-    """
-    :param seconds: for how long it has run
-    :param usual: the median of its kind in seconds; None if no attempt has ended within a week
+    """An attempt that seems to hang.
+
+    :param seconds: how long the attempt has run
+    :param usual: its task's median run time in seconds; None if no attempt has ended within a week
     """
 
     id: uuid.UUID
@@ -42,7 +44,7 @@ class Hanging:
 
 
 def attempts() -> list[Hanging]:
-    """The operations that hang, the longest first."""
+    """Return the attempts that seem to hang, the longest first."""
     rows = fetch_all(_RUNNING_LONG, {"shortest": SHORTEST}, indexed=True)
     times = {kind: _run_times(kind) for kind in {row["kind"] for row in rows}}
     limits = {kind: _limit(buckets) for kind, buckets in times.items()}
@@ -60,8 +62,8 @@ def _run_times(kind: str) -> Counter[int]:
 def _limit(buckets: Counter[int]) -> float:
     if buckets.total() < KNOWN:
         return max(SHORTEST_IF_NEW, FACTOR * kind_history.percentile(buckets, 1))
-    # Among few attempts, one earlier hang would otherwise hide the next.
+    # Ignore the slowest attempt. Among few attempts, one earlier hang would hide the next.
     usual = buckets - Counter([max(buckets)])
-    # A kind whose calls differ widely gets twice the time of its slow ones.
+    # Allow at least twice the p99.5 run time, for a task whose run times vary widely.
     slow = kind_history.percentile(usual, 0.995)
     return max(FACTOR * kind_history.percentile(usual, 0.95), 2 * slow)

@@ -1,4 +1,4 @@
-"""The history of one operation, from everything that is stored about it."""
+"""The history of one call, from everything that is stored about it."""
 
 import re
 import uuid
@@ -38,10 +38,10 @@ _READY = "ready for a worker"
 
 
 class Event(NamedTuple):
-    """Something that happened to an operation.
+    """Something that has happened to a call.
 
-    :param at: None for what is so now
-    :param about: a row that tells more
+    :param at: the time, or None if the event describes the current state
+    :param about: a related row that pages can link to
     """
 
     at: datetime | None
@@ -52,12 +52,12 @@ class Event(NamedTuple):
 
     @property
     def shown(self) -> dict[str, str]:
-        """The details that there are, as texts."""
+        """Return the non-empty details as texts."""
         return as_texts(self.details)
 
     @property
     def text(self) -> str:
-        """What happened and its details, in one line."""
+        """Return the event and its details as one line."""
         return in_words(self.what, self.details)
 
 
@@ -70,13 +70,13 @@ def progress_text(operation: Operation, separator: str = ": ") -> str:
 
 
 def deferred_why(operation: Operation) -> str:
-    """Why its handler has put it off; empty if it is not deferred."""
+    """Return why the handler has deferred the call, or "" if the call is not deferred."""
     is_deferred = operation.deferred_since and operation.is_open
     return redacted(operation, operation.deferred_why) if is_deferred else ""
 
 
 def waiting_text(operation: Operation) -> str:
-    """What it waits for, without the details that are meant for its owner."""
+    """Return what the call waits for, without the details that are meant for its owner."""
     if not (wait := operation.waiting):
         return deferred_why(operation)
     text = f"{wait['type']} {_shown_name(operation, wait.get('name') or '')}".strip()
@@ -86,7 +86,7 @@ def waiting_text(operation: Operation) -> str:
 
 
 def find(text: str) -> list[Operation]:
-    """The operation with this id, or those with this idempotency key or Celery task id."""
+    """Return the call with this id, or else the calls with this idempotency key or task id."""
     try:
         found = list(Operation.objects.filter(pk=uuid.UUID(text)))
     except ValueError:
@@ -96,8 +96,8 @@ def find(text: str) -> list[Operation]:
 
 
 def stored_logs(operation: Operation) -> list[AttemptLog]:
-    """What its handler logged in the last twenty runs that logged anything, oldest first."""
-    # A run has two rows if it ended just as its heartbeat was storing the log so far.
+    """Return the logs of the call's last twenty attempts that logged anything, oldest first."""
+    # Take each attempt's newest row. It has two if it ended while a heartbeat was storing its log.
     latest = operation.logs.order_by("-started_at", "-pk").distinct("started_at")
     logs, hidden = list(latest[:20])[::-1], Filter.of(operation)
     for log in logs:
@@ -106,20 +106,20 @@ def stored_logs(operation: Operation) -> list[AttemptLog]:
 
 
 def attempts_begun(operation: Operation) -> int:
-    """As many as its timeline shows. ``attempts`` leaves out the interrupted ones."""
+    """Count the call's attempts, including the interrupted ones that ``attempts`` leaves out."""
     is_running = operation.state == State.RUNNING and operation.started_at is not None
     return operation.history.count() + is_running
 
 
 def killed_runs(operation: Operation) -> set[datetime]:
-    """The start of each attempt whose process ended before it could store the rest of its log."""
+    """Return the start time of each attempt that was killed, and whose log may be incomplete."""
     was_killed = Q(outcome__in=(Outcome.LOST, Outcome.REVOKED))
     was_killed |= Q(error_type__regex=r"(^|\.)(WorkerLostError|TimeLimitExceeded|Terminated)$")
     return set(operation.history.filter(was_killed).values_list("started_at", flat=True))
 
 
 def local_log(log: AttemptLog) -> str:
-    """Its text, with the time of each record in the current time zone. They are stored in UTC."""
+    """Return the log's text, with each record's time converted from UTC to the current zone."""
     day = log.started_at.astimezone(UTC).date()
 
     def shifted(clock: re.Match[str]) -> str:
@@ -129,7 +129,7 @@ def local_log(log: AttemptLog) -> str:
 
 
 def links(operation: Operation) -> dict[str, str]:
-    """Addresses of its log lines and errors elsewhere, if the settings say where these are."""
+    """Return the URLs of the call's logs and errors in other tools, if the settings have them."""
     templates = {"Logs": conf.SEKALI_LOGS_URL, "Errors": conf.SEKALI_ERRORS_URL}
     id, request = str(operation.pk), quote(operation.request_id, safe="")
     return {
@@ -140,7 +140,7 @@ def links(operation: Operation) -> dict[str, str]:
 
 
 def history(operation: Operation) -> list[Event]:
-    """All events in their order, then what is so now. Personal values are left out."""
+    """Return the call's events in order, and then its current state, without personal values."""
     attempts = list(operation.history.order_by("epoch"))
     with Filter.of(operation).applied():
         past = [
@@ -150,8 +150,8 @@ def history(operation: Operation) -> list[Event]:
         undeleted = list(_invalidations(attempts))
     accepted, *later = milestones(operation)
     events = [accepted, *past, *later]
-    # A replay is noted just after it has made the operation ready. So that event stays with the
-    # next one, which is the beginning of its attempt.
+    # Sort "ready for a worker" by the time of the next event, the start of its attempt. A replay is
+    # recorded just after it has made the call ready, and would otherwise come between the two.
     times = [
         events[index + (event.what == _READY)].at or operation.created_at
         for index, event in enumerate(events)
@@ -167,9 +167,9 @@ def history(operation: Operation) -> list[Event]:
 
 
 def milestones(operation: Operation, *, brief: bool = False) -> list[Event]:
-    """The events outside of its attempts and steps, beginning with its acceptance.
+    """Return the call's events other than attempts and steps, beginning with its acceptance.
 
-    :param brief: cut each long argument, as a page does
+    :param brief: truncate long arguments, as the admin does
     """
     letters = list(DeadLetter.objects.filter(operation=operation).order_by("pk"))
     hidden = Filter.of(operation)
@@ -185,7 +185,10 @@ def milestones(operation: Operation, *, brief: bool = False) -> list[Event]:
 
 
 def _same_task(operation: Operation) -> Iterator[Event]:
-    """A replacement and a second ``retry()`` of one run keep the id of their Celery task."""
+    """Yield an event for each other call with the same Celery task id.
+
+    ``replace()`` makes such a call, and so does a second ``retry()`` in one attempt.
+    """
     task_id = celery_kinds.is_task(operation.kind) and StoredCall(operation.payload).task_id
     if isinstance(task_id, str):
         others = _of_task(task_id, operation.request_id).exclude(pk=operation.pk)[:50]
@@ -209,7 +212,7 @@ def _of_task(task_id: str, request_id: str = "") -> QuerySet[Operation]:
 
 
 def redacted(operation: Operation | None, text: str) -> str:
-    """A stored text about an operation, without its hidden values."""
+    """Return a stored text about a call, with the call's hidden values removed."""
     return Filter.of(operation).text(text)
 
 
@@ -251,7 +254,7 @@ def _acceptance(operation: Operation, hidden: Filter, *, brief: bool) -> Iterato
 
 
 def _attempt(attempt: Attempt) -> Iterator[Event]:
-    """Its wait for a worker, its beginning, its calls and its end."""
+    """Yield an attempt's events: its wait, its start, its requests to dependencies and its end."""
     if attempt.queued_at:
         yield Event(attempt.queued_at, _READY, {})
     yield Event(
@@ -293,19 +296,19 @@ def _shown_lease(key: str) -> str:
 
 
 def calls_of(attempt: Attempt) -> Iterator[tuple[str, datetime, float, str]]:
-    """The dependency, beginning, seconds and result of each call."""
+    """Yield the dependency, start, seconds and result of each request that the attempt has made."""
     for call in (attempt.details or {}).get("calls", []):
         at = attempt.started_at + timedelta(seconds=call["after"])
         yield call["dependency"], at, call["seconds"], _RESULTS.get(call["result"], "unknown")
 
 
 def invalidated_by(attempt: Attempt) -> list[str]:
-    """Each key once, although every transaction of the attempt records its own."""
+    """Return the cache keys that the attempt's transactions have invalidated, each once."""
     return list(dict.fromkeys((attempt.details or {}).get("invalidated", [])))
 
 
 def shown_keys(attempt: Attempt) -> list[str]:
-    """The keys that it has invalidated, without the values of the surrounding filter."""
+    """Return the cache keys that the attempt has invalidated, redacted by the active ``Filter``."""
     return [hidden_text.key(redact_key(key)) for key in invalidated_by(attempt)]
 
 
@@ -322,13 +325,13 @@ def _parent_and_signals(operation: Operation, hidden: Filter) -> Iterator[Event]
 
 
 def steps_of(operation: Operation) -> QuerySet[Any]:
-    """In their order, and without reading their results."""
+    """Return the call's steps in order, without loading their results, except caught errors."""
     error = Case(When(type=ERROR, then="result"))
     return operation.steps.defer("result").annotate(error=error).order_by("pk")
 
 
 def _steps(operation: Operation) -> Iterator[Event]:
-    """Steps, waits and children. Their values may be personal, and are left out."""
+    """Yield the events of steps, waits and children, without results, which may be personal."""
     for step in steps_of(operation):
         step.name = redact(step.name)
         if step.type in ("children", "compensation"):
@@ -346,7 +349,7 @@ def _steps(operation: Operation) -> Iterator[Event]:
 
 
 def caught_error(step: Any) -> str:
-    """:param step: from :func:`steps_of`"""
+    """Return the redacted error that the handler has caught, for a step from :func:`steps_of`."""
     return hidden_text.error(storable(redact(stored_errors.summary(step.error))[:MESSAGE_LIMIT]))
 
 
@@ -357,7 +360,7 @@ def _dead_letter(letter: DeadLetter) -> Event:
 
 
 def _decisions(letters: list[DeadLetter]) -> Iterator[Event]:
-    """What people decided, or were not allowed to, and the compensations that followed."""
+    """Yield operators' decisions on the dead letters, denied ones too, and any compensations."""
     subjects = [f"letter:{letter.pk}" for letter in letters]
     for entry in AuditEntry.objects.filter(subject__in=subjects):
         after = entry.after or {}
@@ -389,7 +392,7 @@ def _compensation(id: str) -> Iterator[Event]:
 
 
 def undeleted_keys(attempts: list[Attempt]) -> list[str]:
-    """The invalidated keys that the cache still has to delete."""
+    """Return the cache keys that these attempts have invalidated, and that aren't deleted yet."""
     keys = {key for attempt in attempts for key in invalidated_by(attempt)}
     return sorted(
         set(InvalidationRecord.objects.filter(key__in=keys).values_list("key", flat=True))
@@ -408,22 +411,23 @@ def _present(operation: Operation) -> Event:
         "attempts": operation.attempts,
         "deferrals": operation.deferrals,
         "claimed_by": operation.claimed_by,
-        "progress": progress_text(operation, " "),  # programs read it from --json
+        "progress": progress_text(operation, " "),  # keep this separator: programs read --json
     }
     if operation.is_open:
         details |= {"message_sent": operation.sent_at, "not_before": operation.not_before}
         if operation.deferred_since:
-            # It lies ahead during a wait that doesn't count towards the limit.
+            # deferred_since is in the future during a wait that doesn't count towards the deferral
+            # limit.
             since = min(operation.deferred_since, datetime.now(UTC))
             details |= {"waits_since": since, "why": deferred_why(operation)}
     else:
-        # Not the result, which may be personal.
+        # Show the error but not the result, which may be personal.
         details |= {"error": Filter.of(operation).error(operation.error)}
     return Event(None, f"now {operation.state}", details)
 
 
 def waits(operation: Operation) -> Iterator[Event]:
-    """What holds it now."""
+    """Yield an event for each reason why a pending call is waiting now."""
     if operation.state == State.PENDING and operation.waiting:
         yield Event(None, f"it waits: {waiting_text(operation)}", {})
     elif operation.state == State.PENDING:
@@ -433,7 +437,7 @@ def waits(operation: Operation) -> Iterator[Event]:
 
 
 def leases(operation: Operation) -> Iterator[Event]:
-    """Who holds its resource."""
+    """Yield an event for each holder of a lease on the call's resource."""
     if operation.resource:
         try:
             held = [lease for lease in held_leases() if lease.key == operation.resource]

@@ -1,4 +1,4 @@
-"""What each kind did over time, from totals per minute and hour plus the newest attempts."""
+"""Statistics of each task and operation, from totals per minute and hour plus new attempts."""
 
 import time
 from collections import Counter, defaultdict
@@ -10,8 +10,9 @@ from sekali.database import sql_cursor
 
 
 class Activity(NamedTuple):
-    """
-    :param done: attempts that finished their operation, also with a business refusal
+    """The totals of the attempts in a period.
+
+    :param done: attempts that ended their call as done or refused
     :param errors: attempts that raised an error or lost their worker
     :param waited: seconds that all attempts together waited for a worker
     """
@@ -23,10 +24,10 @@ class Activity(NamedTuple):
 
 
 class Usage(NamedTuple):
-    """What one kind took from the workers in a period.
+    """The worker time that one task or operation has used in a period.
 
     :param run_time: the mean seconds of an attempt, or of an item of a batch
-    :param share: its part of the time that workers spent on all kinds, from 0 to 1
+    :param share: the fraction of all worker time, from 0 to 1
     """
 
     attempts: int = 0
@@ -34,7 +35,7 @@ class Usage(NamedTuple):
     share: float = 0
 
 
-# One statement, so that no attempt is seen both inside and outside the totals.
+# The totals and the uncounted attempts are read in one statement, so that no attempt counts twice.
 _LAST = "(SELECT max(id) FROM operations_attempt)"
 _UNCOUNTED = ledger_totals.ACTIVITY % {
     "after": f"""greatest({_LAST} - {2 * ledger_totals.BATCH},
@@ -57,7 +58,7 @@ _READ_RUN_TIMES = f"""
 SELECT {_INTERVAL}, key::int, sum(value::bigint)::bigint
 FROM {_TOTALS}, jsonb_each_text(run_times) GROUP BY 1, 2
 """
-#: The totals of earlier releases have only the buckets.
+#: Sums the run times. Totals from earlier releases lack ``ran``, so their buckets give an estimate.
 _READ_USAGE = f"""
 SELECT at < to_timestamp(%(middle)s) AS is_earlier, kind, sum(attempts)::bigint, sum(COALESCE(ran, (
     SELECT sum(value::bigint * {ledger_totals.GROWTH}::float8 ^ key::int) / 1000
@@ -68,18 +69,21 @@ FROM {_TOTALS} GROUP BY 1, 2
 
 
 def recent() -> dict[str, Activity]:
-    """The current minute and the five before it, by kind."""
+    """Return the activity of each task and operation in this minute and the five before it."""
     return _read("kind", span=60, since=time.time() - 360, kind="")
 
 
 def last_day() -> tuple[float, dict[str, Activity]]:
-    """The current hour and the 24 before it: their length in seconds, and what each kind did."""
+    """Return the seconds in this hour and the 24 before it, and each task's activity in them."""
     since = (time.time() // 3600 - 24) * 3600
     return time.time() - since, _read("kind", span=3600, since=since, kind="")
 
 
 def series(step: int, points: int, kind: str = "") -> dict[int, Activity]:
-    """The latest intervals of ``step`` seconds, by the Unix time of their start, oldest first."""
+    """Return the activity in the last ``points`` intervals of ``step`` seconds, oldest first.
+
+    The keys are the Unix times at which the intervals start.
+    """
     since = _start(step, points)
     found = _read(_INTERVAL, span=min(step, 3600), since=since, kind=kind, step=step)
     return {at: found.get(at, Activity()) for at in range(since, since + points * step, step)}
@@ -90,7 +94,7 @@ def _start(step: int, points: int) -> int:
 
 
 def usage(step: int, points: int) -> tuple[dict[str, Usage], dict[str, Usage]]:
-    """By kind, for the period of :func:`series` and for the period of that length before it."""
+    """Return each task's usage in the period of :func:`series`, and in the period before it."""
     middle = _start(step, points)
     with sql_cursor() as cursor:
         parameters: Any = {"span": min(step, 3600), "since": middle - step * points, "kind": ""}
@@ -106,7 +110,7 @@ def usage(step: int, points: int) -> tuple[dict[str, Usage], dict[str, Usage]]:
 
 
 def run_times(kind: str, step: int, since: int) -> dict[int, Counter[int]]:
-    """For each interval of :func:`series`, how many attempts are in each bucket of run time."""
+    """Count the attempts in each bucket of run time, for each interval of ``step`` seconds."""
     found: dict[int, Counter[int]] = defaultdict(Counter)
     with sql_cursor() as cursor:
         parameters: Any = {"span": min(step, 3600), "since": since, "kind": kind, "step": step}
@@ -117,7 +121,10 @@ def run_times(kind: str, step: int, since: int) -> dict[int, Counter[int]]:
 
 
 def percentile(buckets: Mapping[int, int], share: float) -> float:
-    """The seconds within which this share of the attempts ended, give or take 5%; 0 for none."""
+    """Return the seconds within which this share of the attempts ended, give or take 5%.
+
+    Return 0 if there are no attempts.
+    """
     left = share * sum(buckets.values())
     for bucket in sorted(buckets):
         left -= buckets[bucket]

@@ -1,4 +1,4 @@
-"""Status of every kind: its control, its backlog, and whether new operations are refused."""
+"""The status of each task and operation: what operators have set, and its backlog."""
 
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -15,20 +15,20 @@ from sekali.celery_kinds import QUEUE_CONTROL
 
 @dataclass(frozen=True)
 class KindStatus:
-    """A kind, its control, and its operations that have not ended.
+    """A task or operation, with its controls and the counts of its open calls.
 
-    :param pending: without those that are scheduled for later, or suspended
-    :param ready: pending operations that wait for no retry, deferral or decision
-    :param startable: pending operations that more workers would start
-    :param held: how many of the others wait for each of ``backlog.REASONS``
+    :param pending: pending calls, without those that are scheduled for later or sleeping
+    :param ready: pending calls that wait for no retry, deferral or decision
+    :param startable: pending calls that more workers would start
+    :param held: how many of the other pending calls wait for each of ``backlog.REASONS``
     :param behind_dead: the deprecated name of ``blocked``
-    :param blocked: pending operations that wait behind a dead one until a person decides
-    :param oldest: seconds since the oldest operation became due that has never started, without
-        the blocked ones
-    :param worker_wait: the longest time for which an operation has been startable, in seconds
-    :param shedding: new operations are refused, since too many wait; at least those of the
-        owners who have the most waiting
-    :param paused_by: the names of the pauses that hold it, or a queue to which its calls go
+    :param blocked: pending calls that wait behind a dead call until an operator decides
+    :param oldest: the longest time that a call has been due without ever starting, in seconds.
+        Blocked calls don't count
+    :param worker_wait: the longest time for which a call has been startable, in seconds
+    :param shedding: too many calls wait, so new ones are rejected, at least from the owners who
+        have the most waiting
+    :param paused_by: the names of the pauses that hold the task, or a queue to which its calls go
     """
 
     kind: str
@@ -64,7 +64,7 @@ class KindStatus:
 
 
 class _Known(NamedTuple):
-    """What a status needs of a kind. The defaults are for a task that only workers have."""
+    """The declared values that a status needs. The defaults suit a task that only workers have."""
 
     name: str
     queue: str
@@ -84,7 +84,7 @@ SELECT * FROM (
 
 
 def list_kinds() -> list[KindStatus]:
-    """The status of every kind, in the order of their registration, then those only of workers."""
+    """Return the status of each registered task and operation, then of those only workers have."""
     stored = {
         row["kind"]: {name: row[name] for name in row.keys() - {"kind"} if row[name] is not None}
         for row in fetch_all(_STORED, {}, indexed=True)

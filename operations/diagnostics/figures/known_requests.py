@@ -1,4 +1,4 @@
-"""What is known about the requests to ``@idempotent`` views that had a key."""
+"""Describes the stored requests to ``@idempotent`` views that have a given idempotency key."""
 
 from collections.abc import Iterable
 from uuid import UUID
@@ -6,7 +6,7 @@ from uuid import UUID
 from operations.models.requests import Requests, RequestState
 from operations.observability.durations import local
 
-#: Different users and scopes may use the same key. So many of their requests are named.
+#: The most requests that are described. Different users and scopes may use the same key.
 NAMED = 5
 _OUTCOMES = {
     RequestState.UNKNOWN: " Its outcome is unknown.",
@@ -26,7 +26,7 @@ def known_requests(key: str, without: Iterable[UUID] = ()) -> list[str]:
 
 
 def outcome_of(row: Requests) -> str:
-    """Say how a request has ended, in words that continue a sentence about it."""
+    """Return how a request has ended, as the end of a sentence, such as "got status 201"."""
     ending = "is running or was lost" if row.status is None else f"got status {row.status}"
     return f"{ending}.{_OUTCOMES.get(row.state, '')}"
 

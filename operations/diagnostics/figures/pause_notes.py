@@ -1,4 +1,4 @@
-"""What the command and the page tell an operator about pauses."""
+"""The notes that ``manage.py kinds`` and the admin show when an operator pauses or resumes."""
 
 from collections.abc import Collection, Iterable, Iterator
 
@@ -16,7 +16,7 @@ from sekali.celery_kinds import QUEUE_CONTROL
 
 
 def concerned(names: Collection[str], kinds: Iterable[KindStatus]) -> list[KindStatus]:
-    """The kinds that have one of these controls, or whose queue has."""
+    """Return the tasks and operations that are in ``names``, or whose queue's control is."""
     return [
         kind
         for kind in kinds
@@ -25,7 +25,7 @@ def concerned(names: Collection[str], kinds: Iterable[KindStatus]) -> list[KindS
 
 
 def holders(kinds: Collection[KindStatus]) -> Iterator[str]:
-    """A sentence for each pause that holds some of these kinds."""
+    """Yield a sentence for each pause that holds some of these tasks and operations."""
     for pause in PauseSet.read().pauses.values():
         name = pauses.name_of(pause)
         held = [kind_names.label(kind.kind) for kind in kinds if name in kind.paused_by]
@@ -41,7 +41,7 @@ def _end_and_reason(pause: Pause) -> str:
 
 
 def before_pause(kinds: Collection[str], queue: str) -> list[str]:
-    """What may surprise the author of this pause: what it replaces, and whom else it stops."""
+    """Return warnings about a new pause: the pause that it replaces, and other deployments."""
     notes = []
     earlier = pauses.in_force(kinds, queue)
     if earlier:
@@ -66,7 +66,7 @@ def _other_deployments() -> list[str]:
 
 
 def before_resume(kinds: Collection[str]) -> list[str]:
-    """Why this resume leaves other pauses in force, if it comes after the end of its own pause."""
+    """Return a note if "resume all" leaves other pauses, because its own pause has expired."""
     found = (PauseSet.read().pause_of_all(pattern) for pattern in kinds if is_all(pattern))
     return [
         f"The pause of {pauses.name_of(pause)} had already ended by itself, so other pauses stay. "
@@ -77,7 +77,7 @@ def before_resume(kinds: Collection[str]) -> list[str]:
 
 
 def fed_by_beat(kinds: Collection[KindStatus]) -> Iterator[str]:
-    """A sentence for each entry of beat that calls one of these kinds while it is paused."""
+    """Yield a sentence for each entry of beat that keeps calling one of these paused tasks."""
     paused = {kind.kind for kind in kinds if kind.paused_by}
     for entry in beat.entries() if paused else ():
         if entry.enabled and celery_kinds.of_task(entry.task) in paused:

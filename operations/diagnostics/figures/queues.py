@@ -17,7 +17,8 @@ from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
 from sekali.stored_call import StoredCall
 
-#: The rate comes from the attempts of so many seconds, or from so many attempts if that is less.
+#: A queue's rate is measured over ``RATE_PERIOD`` seconds, or the last ``RATE_ATTEMPTS`` attempts
+#: if those span less time.
 RATE_PERIOD, RATE_ATTEMPTS = 300, 2000
 #: How many scheduled calls are counted, the soonest first. Each costs a read of a table page.
 MOST_SCHEDULED = 50_000
@@ -32,7 +33,8 @@ SELECT kind, queue, count(*) AS number FROM (
     WHERE asleep AND finished_at IS NULL AND {IS_OURS} ORDER BY due_at LIMIT {MOST_SCHEDULED}
 ) AS soonest GROUP BY 1, 2
 """
-#: ``unlisted``: the workers without a row, so those of release 0.5, that have just ended one.
+#: Selects the attempts that end per minute, by task and queue. ``unlisted`` names the workers that
+#: have just ended an attempt but have no row in ``operations_node``, as in release 0.5.
 _ENDED = f"""
 WITH recent AS (
     SELECT operation_id, finished_at, outcome, split_part(worker, '/', 1) AS worker
@@ -59,16 +61,17 @@ FROM recent, LATERAL (
 
 @dataclass(frozen=True)
 class Queue:
-    """
-    :param role: the sort of worker that it needs. The two sorts share no queue, whatever its name
-    :param waiting: the calls or operations that are due and have not started
-    :param startable: those of them that more workers would start
-    :param held: how many of the others wait for each of ``backlog.REASONS``
-    :param oldest: the longest time for which one has been due, in seconds
-    :param worker_wait: the longest time for which one has been startable, in seconds
+    """The backlog, rate and workers of one queue.
+
+    :param role: ``celery worker`` or ``sekali_worker``. They share no queue, even of the same name
+    :param waiting: the calls that are due and have not started
+    :param startable: the waiting calls that more workers would start
+    :param held: how many of the other calls wait for each of ``backlog.REASONS``
+    :param oldest: the longest time for which a call has been due, in seconds
+    :param worker_wait: the longest time for which a call has been startable, in seconds
     :param rate: the attempts that end in a minute
-    :param capacity: how many tasks its workers can run at once, from this queue or others
-    :param kinds: those that depend on it: its operations, and the tasks with startable calls
+    :param capacity: how many calls the queue's workers can run at once, from this queue or others
+    :param kinds: the operations that use the queue, and the tasks with startable calls in it
     """
 
     name: str
@@ -90,7 +93,10 @@ class Queue:
 
     @property
     def is_unserved(self) -> bool:
-        """A Celery queue may have no worker while nothing is startable, as with an autoscaler."""
+        """Return whether the queue needs a worker and has none.
+
+        A Celery queue needs none while no call is startable, so an autoscaler may stop them all.
+        """
         return not self.workers and (self.startable > 0 or self.role == Role.SEKALI_WORKER)
 
     @property
@@ -101,7 +107,7 @@ class Queue:
 def statuses(
     running: list[Worker] | None = None, *, also: Iterable[tuple[Node.Role, str]] = ()
 ) -> list[Queue]:
-    """The queues that have a task, a call or a Celery worker. Those without a worker come first.
+    """Return the queues that have a task, a call or a Celery worker, the unserved ones first.
 
     :param running: the result of ``workers.running()``, if the caller has it
     :param also: the role and the name of further queues to list
@@ -154,7 +160,7 @@ def scheduled() -> Counter[tuple[Node.Role, str]]:
 
 
 def known() -> list[str]:
-    """The queues that have a kind, a call, a worker or a control."""
+    """Return the names of the queues that have a task, operation, call, worker or control."""
     controls = KindControl.objects.filter(kind__startswith=QUEUE_CONTROL)
     with backlog.Snapshot().shared():
         names = {queue.name for queue in statuses(also=scheduled())}
@@ -163,9 +169,9 @@ def known() -> list[str]:
 
 @dataclass(frozen=True)
 class Delay:
-    """A queue with work that more workers would start.
+    """A queue with calls that more workers would start.
 
-    :param seconds: the longest time for which a call or operation has been startable there
+    :param seconds: the longest time for which a call has been startable there
     """
 
     name: str
@@ -179,7 +185,9 @@ class Delay:
 
 
 def delays(running: list[Worker] | None = None) -> list[Delay]:
-    """The queues with startable work, the longest wait first. No backlog makes this costlier.
+    """Return the queues with startable calls, the longest wait first.
+
+    Only a sample of the backlog is read, so the cost doesn't grow with the backlog.
 
     :param running: the result of ``workers.running()``, if the caller has it
     """
@@ -196,17 +204,17 @@ def delays(running: list[Worker] | None = None) -> list[Delay]:
 
 
 def unlisted_workers() -> set[str]:
-    """The Celery workers of release 0.5 that have just ended an attempt. They keep no row."""
+    """Return the Celery workers that have just ended an attempt but keep no row, as in 0.5."""
     return {name for (role, _), rows in _by_queue(_ENDED).items() for name in _unlisted(role, rows)}
 
 
 def of(operation: Operation) -> str:
-    """Its queue; empty if only the broker knows where its route ends."""
+    """Return the call's queue, or "" if only the broker knows where the call is routed."""
     return _place_of(operation)[1]
 
 
 def has_worker(operation: Operation) -> bool:
-    """False if it is certain that no worker consumes the operation's queue."""
+    """Return False only if it is certain that no worker consumes the call's queue."""
     role, name = _place_of(operation)
     if not name or any(worker.serves(role, name) for worker in workers.running()):
         return True

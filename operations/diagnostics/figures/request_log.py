@@ -1,4 +1,4 @@
-"""The users and calls of requests, read together for a page or a list."""
+"""Loads the users and calls of stored requests to ``@idempotent`` views."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from operations.controls.users import names_of
 from operations.models import Operation
 from operations.models.requests import Requests
 
-#: The log has no row for a request whose key has not been committed.
+#: Explains an empty search: a request's row is invisible until its transaction commits.
 STILL_RUNNING = (
     "A request that is still running in its transaction can't be seen yet, not even by its "
     "idempotency key."
@@ -24,10 +24,10 @@ NOT_FOUND = (
 
 @dataclass(frozen=True)
 class Entry:
-    """A request with what other tables say about it.
+    """A stored request, with its user's name and its calls.
 
     :param username: empty if the request had no user, or if that user has no row
-    :param calls: those that are stored, the oldest first
+    :param calls: the request's calls that are still stored, the oldest first
     """
 
     request: Requests
@@ -36,13 +36,13 @@ class Entry:
 
     @property
     def sender(self) -> str:
-        """Who has sent it. Empty for an anonymous caller."""
+        """Return who has sent the request, or "" for an anonymous client."""
         owner = self.request.owner
         return self.request.caller or self.username or (f"user {owner}" if owner else "")
 
     @property
     def absent_calls(self) -> int:
-        """The number of its calls that were rolled back, have joined another, or were pruned."""
+        """Return how many of the request's calls were rolled back, merged or pruned."""
         return len(self.request.calls or ()) - len(self.calls)
 
 

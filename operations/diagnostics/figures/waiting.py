@@ -1,4 +1,4 @@
-"""What holds a pending operation now. A limit that has room for it is no reason."""
+"""Explains why a pending call hasn't started. A limit is named only while it is used up."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -20,9 +20,9 @@ from sekali.celery_kinds import QUEUE_CONTROL
 
 
 class Reason(NamedTuple):
-    """Why an operation waits.
+    """One reason why a call waits.
 
-    :param about: a row that tells more
+    :param about: a related row that pages can link to
     """
 
     text: str
@@ -30,7 +30,7 @@ class Reason(NamedTuple):
 
 
 def reasons(operation: Operation) -> list[Reason]:
-    """Why a pending operation has not begun, at least one reason."""
+    """Return at least one reason why a pending call has not started."""
     if operation.deployment:
         deployments.refresh()
         if not deployments.is_ours(operation.deployment):
@@ -59,7 +59,7 @@ def reasons(operation: Operation) -> list[Reason]:
         found.append(Reason("it waits for its resource"))
     if not found and backlog.waits_for_batch(operation.pk, kind):
         found.append(Reason(f"its batch may take {duration(kind.batch_wait)} to fill"))
-    # A limit holds back only an operation that could start otherwise.
+    # Name a limit only if nothing else holds the call back.
     return found or [*_limited(operation, kind, control)] or [_no_worker(operation)]
 
 
@@ -70,7 +70,7 @@ def _unknown(kind: str) -> Reason:
 
 
 def blocked_by(operation: Operation) -> Operation | None:
-    """Return the first dead operation that blocks this one; None: nothing blocks it."""
+    """Return the earliest dead call that blocks this call's resource, or None."""
     if operation.state != State.PENDING or operation.kind not in registry.blockable():
         return None
     dead = _first_dead(operation)
@@ -98,7 +98,7 @@ def _limited(operation: Operation, kind: Kind, control: KindControl) -> Iterator
         running = Operation.objects.filter(kind=kind.name, state=State.RUNNING)
         if running.filter(due_at__isnull=False).count() >= control.max_running:
             yield Reason(f"its kind is limited to {control.max_running} at once", control)
-    # An operator's rate holds for all keys, so it is asked about first.
+    # Check an operator's rate before the declared one, because it applies to every rate key.
     if control.rate and _rate_holds(replace(kind, rate="", rate_key=""), None):
         yield Reason(f"its kind is limited to {control.rate:g} attempts a second", control)
     elif kind.rate and (operation.throttled or _rate_holds(kind, operation.rate_key)):
@@ -147,6 +147,6 @@ def _first_dead(operation: Operation) -> Operation | None:
 
 
 def _on_same(operation: Operation) -> QuerySet[Operation]:
-    """The operations on the same resource, without their payloads, which may be large."""
+    """Return the calls on the same resource, without their payloads, which may be large."""
     found = Operation.objects.filter(resource=operation.resource).exclude(resource="")
     return found.only("kind", "seq")

@@ -1,8 +1,8 @@
-"""The stored notices: one row for each problem and receiver.
+"""Stores which problems each receiver has been told of, as one *notice* per problem and receiver.
 
-They let each receiver be told once, however many processes run the checks. A sender takes rows
-for a while, and notes afterwards what it has sent. If it dies in between, the message is sent
-again rather than lost.
+So a receiver is told once, however many processes run the checks. A sender reserves notices for a
+while, and marks them after sending. If it dies in between, the message is sent again rather than
+lost.
 """
 
 import json
@@ -15,15 +15,15 @@ from operations.diagnostics.receivers import Receiver
 from operations.states import deployments
 from sekali.one_line import one_line
 
-#: Seconds for which a sender has its rows, and after which a failed message is tried again.
+#: Seconds for which a sender reserves notices, and after which a failed message is sent again.
 TAKEN_FOR, RETRY_AFTER = 300, 60
 #: The seconds for which a problem must have been gone before it has ended.
 CALM = 20
 
 _AGO = "statement_timestamp() - interval '1 second' *"
-#: A problem that returns before its end was told has never ended. One that nobody was told of,
-#: and that was gone for long enough, begins anew. It keeps the deployment's name that it began
-#: under, although the workers may have learnt another spelling since.
+#: Stores a notice for each problem and receiver. A problem that returns before its end was
+#: announced continues. An unannounced one that was gone for ``CALM`` seconds begins anew. A notice
+#: keeps its first deployment name, although workers may have learnt another spelling since.
 _BEGIN = f"""
 INSERT INTO operations_notice AS old
     (deployment, receiver, source, subject, problem, action, link, began_at, told)
@@ -42,7 +42,8 @@ SET problem = excluded.problem, action = excluded.action, link = excluded.link, 
         THEN excluded.began_at ELSE old.began_at END
 WHERE NOT old.told OR old.ended_at IS NOT NULL
 """  # noqa: S608
-#: Also for a receiver that was removed from the setting, whose rows would otherwise stay for ever.
+#: Ends the problems that a check no longer finds. This includes the notices of receivers that were
+#: removed from the setting, which would otherwise stay for ever.
 _END = """
 UPDATE operations_notice SET ended_at = statement_timestamp()
 WHERE deployment = ANY(%(names)s::text[]) AND source = %(source)s AND ended_at IS NULL
@@ -82,7 +83,7 @@ WHERE id = ANY(%(ids)s)
 
 
 def record(source: str, findings: Sequence[Finding], receivers: Sequence[Receiver]) -> None:
-    """Note the problems that one check finds now. Its other problems have ended."""
+    """Store the problems that a check has found, and end those that it no longer finds."""
     problems = {_stored(each.subject): each for each in findings if not each.advice}
     problems.pop("", None)
     check = {"names": deployments.spellings(), "source": source}
@@ -100,7 +101,9 @@ def _stored(subject: str) -> str:
 
 
 def take(receiver: Receiver, patience: Mapping[str, float]) -> list[Row]:
-    """What this receiver is yet to hear. A row with ``told`` stands for the end of its problem.
+    """Reserve and return the notices that are due for this receiver.
+
+    A row with ``told`` announces the end of its problem, and any other row the beginning.
 
     :param patience: by check, the seconds for which a problem must have lasted
     """

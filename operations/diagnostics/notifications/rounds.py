@@ -18,8 +18,8 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: The checks that people hear of, each with the seconds for which a problem must have lasted. A
-#: deploy or an autoscaler leaves a queue without a worker for a moment.
+#: The checks that send notifications, each with the seconds for which a problem must have lasted.
+#: The delay ignores brief problems, such as a queue without a worker during a deploy.
 PATIENCE: dict[str, float] = {
     "causes": 0,
     "hanging tasks": 0,
@@ -33,7 +33,7 @@ PATIENCE: dict[str, float] = {
     "forgotten pauses": 0,
     "leases": 0,
 }
-#: The checks of every round. Listing the leases reads every key of their Redis database.
+#: The checks of every round. Leases are checked less often, since that scans their Redis database.
 _FREQUENT = [name for name in PATIENCE if name != "leases"]
 #: The seconds between two runs of the checks while ``doctor --notify`` waits.
 PAUSE = 10
@@ -43,7 +43,10 @@ _next_lease_check = 0.0
 
 
 def start() -> None:
-    """Start a round for the dispatcher, which waits neither for the checks nor for a receiver."""
+    """Start a thread that runs the checks and notifies, unless the last one is still running.
+
+    The dispatcher calls this, and must wait neither for the checks nor for a receiver.
+    """
     if not _is_running("sekali-doctor"):
         _start("sekali-doctor", _examine_and_send)
 
@@ -57,7 +60,7 @@ def notify_now(report: Mapping[str, Sequence[Finding]]) -> list[str]:
     failures = dict.fromkeys(receivers(), "")
     for pauses_left in range(math.ceil(max(PATIENCE.values()) / PAUSE), -1, -1):
         _record((source, report[source]) for source in PATIENCE if source in report)
-        # Asked first, or a notice could become ready between the two statements and stay unsent.
+        # Ask before take(), or a notice could become due between the two and stay unsent.
         must_wait = pauses_left > 0 and notices.any_undecided(receivers(), PATIENCE)
         for receiver in receivers():
             if not failures[receiver]:
@@ -78,7 +81,7 @@ def _examine_and_send() -> None:
 
 
 def _should_check_leases() -> bool:
-    """Return True once in ``SEKALI_LOCKS_OLD_AFTER``, unless their Redis is large or down."""
+    """Return True once per ``SEKALI_LOCKS_OLD_AFTER``, unless the lease server is large or down."""
     global _next_lease_check  # noqa: PLW0603
     if monotonic() < _next_lease_check:
         return False

@@ -16,17 +16,17 @@ from operations.observability.durations import duration
 from sekali.conf import conf
 from sekali.one_line import one_line
 
-#: More problems than this share one message if they begin or end together. It lists as many.
+#: If more problems than this begin or end together, they share one message, which lists this many.
 SEPARATE = 5
 _LOCAL = ("localhost", ".localhost", "127.0.0.1", "[::1]")
 
 
 def messages(notices: Sequence[Row], receiver: Receiver) -> Iterator[tuple[Message, list[Row]]]:
-    """Each message that the receiver is to get, with the notices that it covers."""
+    """Yield each message for the receiver, with the notices that the message covers."""
     sender = one_line(f"Sekali {conf.SEKALI_DEPLOYMENT}".strip())
     for has_ended in (False, True):
         rows = [row for row in notices if row["told"] == has_ended]
-        # An alert for several problems could not be closed when one of them ends.
+        # Never combine problems for a service with alerts, which must close each alert separately.
         are_joined = len(rows) > SEPARATE and not receiver.keeps_alerts
         for together in [rows] if are_joined else [[row] for row in rows]:
             first = together[0]
@@ -54,7 +54,10 @@ def _paragraph(notice: Row, plain: Callable[[str], str]) -> str:
 
 
 def texts_of(finding: Finding) -> dict[str, str]:
-    """The texts of its notice. In a project without an admin, a command lists the calls."""
+    """Return the problem, action and link to store in a finding's notice.
+
+    In a project without the admin, the action also names a command that lists the calls.
+    """
     action, link = one_line(finding.action), link_to(finding.page)
     if finding.calls and link:
         link = f"Calls: {link_to([finding.calls.model])}?{finding.calls.query}\n{link}"
@@ -65,7 +68,7 @@ def texts_of(finding: Finding) -> dict[str, str]:
 
 
 def link_to(page: Sequence[str]) -> str:
-    """The address of a page in the admin; empty in a project without one."""
+    """Return the absolute URL of an admin page, or "" if the project has no admin."""
     model, *key = page
     admin = _admin_url()
     return admin and f"{admin}operations/{model}/" + "".join(f"{each}/change/" for each in key)
@@ -77,7 +80,7 @@ def _admin_url() -> str:
     hosts = [host.lstrip(".") for host in settings.ALLOWED_HOSTS if host not in _LOCAL]
     origins = [*settings.CSRF_TRUSTED_ORIGINS, *(f"https://{host}" for host in hosts)]
     origin = next((each for each in origins if "*" not in each), "http://localhost:8000")
-    # A worker may have no URLs, or be unable to import them. The message matters more.
+    # A worker may have no URLconf, or be unable to import it. Then notify without a link.
     with suppress(Exception):
         return urljoin(origin, reverse("admin:index"))
     return ""
