@@ -20,7 +20,7 @@ def add_author_arguments(parser: argparse.ArgumentParser, *, reason_required: bo
 
 
 def author_of(username: str | None) -> Author:
-    """The author with this user name; None: the login on this machine.
+    """Return the audit log's author for a username, or for the system login if that is None.
 
     :raises CommandError: there is no such user
     """

@@ -35,7 +35,7 @@ from operations.selection.runs import Pace
 from sekali import celery_kinds
 from sekali.one_line import one_line
 
-#: What a command reads of the arguments of calls before it answers.
+#: Limits the time that a preview or ``--group-by`` spends reading the arguments of calls.
 LIMITS = Limits(seconds=60)
 #: The options that narrow the calls of a pattern.
 FILTERS = ("where", "state", "since", "until", "queue", "scope", "confirm_names", "cancelled_by")
@@ -68,7 +68,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 class BulkActions:
-    """The three actions, for the options of one command.
+    """Carries out ``waiting``, ``cancel`` or ``run-again`` with the options of one command line.
 
     :raises InvalidFilter: an option is invalid
     """
@@ -81,11 +81,11 @@ class BulkActions:
         values = {name: options[name] for name in FILTERS if name != "where"}
         if values["state"] is None and not self.is_again:
             values["state"] = "pending"
-        ids = options["id"]  # call_command() passes a single id as it is
+        ids = options["id"]  # call_command() may pass one id instead of a list
         self.ids = [str(ids)] if isinstance(ids, str | UUID) else list(ids or ())
         if ids is not None and not (self.ids and all(self.ids)):
             raise CommandError("--id: Enter a value, or leave it out.")
-        #: Whether a bulk cancel alone names the calls, which may be both tasks and operations.
+        #: Whether ``--cancelled-by`` has no pattern, and so selects both tasks and operations.
         self.is_whole_cancel = bool(
             options["cancelled_by"] and options["pattern"] is None and not options["operations"]
         )
@@ -94,17 +94,18 @@ class BulkActions:
         self.calls = call_filter.parse(() if self.is_whole_cancel else self.kinds, values, where)
 
     def _named_kinds(self, state: str | None) -> list[str]:
-        """A pattern means tasks, unless ``--operations`` is given.
+        """Return the tasks that match the pattern or, with ``--operations``, the operations.
 
-        One that fits no task stands for operations, except in ``cancel`` and in a ``waiting``
-        without a filter. Scripts that were written when those knew only tasks rely on that.
+        A pattern that matches no task selects operations, except in ``cancel`` and in ``waiting``
+        without a filter. Shell scripts from the time when those knew only tasks rely on that.
         """
         names = {kind.name for kind in registry.kinds()}
         if not self.is_again or state == State.DEAD:  # calls may have outlived their task's code
             stored = Operation.objects.filter(STATES["dead" if state == State.DEAD else "pending"])
             names.update(stored.order_by().values_list("kind", flat=True).distinct())
         pattern = self.options["pattern"] or "*"
-        # A ``DurableTask`` has a kind for each further queue.
+        # Don't complete a name that exists as "name@queue", a DurableTask's name on a further
+        # queue.
         if not any(name.startswith(celery_kinds.of_task(f"{pattern}@")) for name in names):
             pattern = whole_name(pattern, is_bulk_action=self.options["action"] != "waiting")
         tasks = [name for name in names if kind_names.fits(name, celery_kinds.of_task(pattern))]
@@ -259,7 +260,7 @@ class BulkActions:
         return pace
 
     def _replay(self, pace: Pace) -> None:
-        """Running a dead call again is the replay of its dead letter."""
+        """Replay the dead letters of the matching dead calls, or preview that without a reason."""
         letters = LetterFilter(calls=self.calls, limits=Limits())
         letters = letters.first(self.limit) if self.limit else letters
         if not self.options["reason"]:
@@ -342,7 +343,8 @@ class BulkActions:
         )
         if found.is_complete and not found.count:
             raise CommandError(" ".join(["No such call can run again.", *self._notes(found)]))
-        # If a dispatcher of release 0.7 looked for the calls, it would take these repeats too.
+        # If the preview has skipped repeats, store the counted calls. A dispatcher of release 0.7
+        # that applied the filter itself would run those repeats again too.
         is_listed = found.is_complete and surprises.OWN_REPEAT in found.skipped
         run, is_new = self._start(pace, found.counted if is_listed else None)
         for note in self._notes(found) if is_new else ():
@@ -350,7 +352,10 @@ class BulkActions:
         run_output.report_start(self.command, run, self.options)
 
     def _cancel(self) -> None:
-        """This process helps to carry the run out, so that it ends even if no worker is running."""
+        """Start a bulk cancel and, unless ``--no-wait`` is given, wait for its end.
+
+        This process cancels calls too, so that the bulk action ends even if no worker is running.
+        """
         self._write_remarks()
         run, is_new = self._start(None)
         if self.options["wait"] is False:
@@ -411,5 +416,5 @@ def _cell(column: str, value: Any) -> str:
 
 
 def _about_dead(count: int) -> list[str]:
-    """A user of Celery looks for a task that has raised an error among the failed ones."""
+    """Return a hint about ``--state dead``, since Celery's users expect errors under "failed"."""
     return [f"{count:,} dead calls match. For those, use: --state dead"] if count else []

@@ -43,7 +43,7 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
     if not value or storable(value) != value:
         raise CommandError("Give the value to look for, as valid text.")
     among = Operation.objects.all()
-    if not options["operations"]:  # a script that cancels what it finds expects Celery calls
+    if not options["operations"]:  # shell scripts that cancel the matches expect only Celery calls
         among = among.filter(kind__startswith=CELERY_PREFIX)
     found = find(value, limit=limit_of(options) or LIMIT, among=among, before=options["before"])
     calls = [Call(row) for row in Operation.objects.filter(pk__in=found.ids).order_by("-pk")]
@@ -77,7 +77,10 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
 
 
 def mention_losses(command: BaseCommand, ids: Iterable[uuid.UUID | str]) -> None:
-    """Name the listed calls that have a mark, so that the list can keep its columns."""
+    """Write a note such as "<id> is done after a lost attempt." for each call that needs one.
+
+    The notes go to stderr, so that the list on stdout keeps its columns.
+    """
     marks = marks_of(Operation.objects.filter(pk__in=ids).only("state"))
     for row in Operation.objects.filter(pk__in=marks).order_by("seq"):
         command.stderr.write(one_line(f"{_id_of(Call(row))} is done {marks[row.pk]}."), str)

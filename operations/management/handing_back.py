@@ -22,7 +22,7 @@ from sekali import celery_kinds
 
 
 def run(command: BaseCommand, options: dict[str, Any]) -> None:
-    """Hand back the calls that wait for their time. Without a reason, only count them."""
+    """Hand delayed calls back to Celery. Without a reason, only count them."""
     if not options["pattern"]:
         raise CommandError("Name the calls by a pattern. '*' stands for all.")
     pattern = celery_kinds.of_task(options["pattern"])
@@ -61,7 +61,10 @@ def _why_not(call: Row) -> str:
 
 
 def _send_all(ids: list[uuid.UUID], author: audit.Author, reason: str) -> int:
-    """Give each call its own transaction, so that an interruption can repeat only one."""
+    """Hand back these calls, and return their number.
+
+    Each call has its own transaction, so that an interruption can duplicate only one call.
+    """
     count = 0
     with stored_calls.Producers(stored_calls.confirming) as producers:
         for id in ids:
@@ -72,7 +75,7 @@ def _send_all(ids: list[uuid.UUID], author: audit.Author, reason: str) -> int:
                             author, "operation.hand_back", f"operation:{id}", reason=reason
                         )
                         _send(call, producers)
-            except Exception as error:  # each transport has its own
+            except Exception as error:  # each of Kombu's transports raises its own errors
                 raise CommandError(
                     f"Calls handed back: {count:,}. Then {id} failed, and is still stored: "
                     f"{refusals.reason(error)}"
@@ -82,7 +85,7 @@ def _send_all(ids: list[uuid.UUID], author: audit.Author, reason: str) -> int:
 
 
 def _send(call: Row, producers: stored_calls.Producers) -> None:
-    """Publish the call's next message without a ticket, so that any worker runs it."""
+    """Publish the call's message without the header that names its row, so any worker runs it."""
     task = declaration.tasks[call["kind"]]
     message = stored_calls.next_message(task, call)
     app = stored_calls.app_of(task, message.app, call["deployment"])

@@ -1,4 +1,4 @@
-"""How commands preview and start a run over dead letters."""
+"""How commands preview and start a bulk action on dead letters."""
 
 import json
 from typing import Any

@@ -25,9 +25,10 @@ def whole_name(name: str, *, is_bulk_action: bool = False) -> str:
 
 
 def check_name(what: str, name: str, known: Iterable[str], listed_by: str) -> None:
-    """
+    """Reject an unknown name, and suggest the closest known one.
+
     :param listed_by: the command that shows the known names
-    :raises CommandError: the name is not among them; the message suggests the nearest
+    :raises CommandError: the name is not in ``known``
     """
     names = sorted(set(known))
     if name in names:

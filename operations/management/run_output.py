@@ -1,4 +1,4 @@
-"""How commands show replay runs, and wait for them."""
+"""How commands print bulk actions (``ReplayRun``), and wait for them to end."""
 
 import json
 import sys
@@ -18,18 +18,19 @@ from operations.selection.run_results import not_succeeded
 from operations.selection.runs import takes_later_letters
 from sekali.one_line import one_line
 
-#: Exit code of a command that has waited: the run is not done, or some operations are dead again.
+#: The exit code after ``--wait`` if the bulk action is not done, or some of its calls have failed.
 INCOMPLETE = 3
-#: Seconds between two checks of a run.
+#: Seconds between two polls of a bulk action.
 INTERVAL = 0.5
-#: Seconds between two steps of a command that helps. Others can change the run only between them.
+#: Seconds between two steps when the command advances a bulk action itself. Other processes can
+#: change the bulk action only between steps.
 HELPING_INTERVAL = 0.02
-#: Seconds without a step after which the command says that no dispatcher works on the run.
+#: Seconds without progress after which the command asks whether a dispatcher is running.
 STALLED = 15
 
 
 def write_runs(out: OutputWrapper, runs: list[ReplayRun], *, as_json: bool) -> None:
-    """Write runs, each in one line, or all as a JSON array."""
+    """Write bulk actions, each in one line, or all as a JSON array."""
     if as_json:
         out.write(json.dumps([_as_json(RunRepresentation, run) for run in runs]))
         return
@@ -51,7 +52,7 @@ def _as_json(representation: type[RunRepresentation], run: ReplayRun) -> dict[st
 
 
 def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
-    """Write one run, and below it why dead letters have not succeeded; or all as a JSON array."""
+    """Write one bulk action and why items have not succeeded, as text or as a JSON array."""
     if as_json:
         out.write(json.dumps([_as_json(RunDetails, run)]))
         return
@@ -64,9 +65,9 @@ def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
 
 
 def report_equal_run(command: BaseCommand, run: ReplayRun, limit: int | None = None) -> None:
-    """Say that a command has found this run instead of starting one.
+    """Say that an identical bulk action exists, so that the command has not started one.
 
-    :raises CommandError: a person has paused the run, so the command's work would not be done
+    :raises CommandError: an operator has paused that bulk action, so the work would not be done
     """
     if stored.is_paused_by_person(run):
         raise CommandError(
@@ -80,7 +81,7 @@ def report_equal_run(command: BaseCommand, run: ReplayRun, limit: int | None = N
 
 
 def report_start(command: BaseCommand, run: ReplayRun, options: dict[str, Any]) -> None:
-    """Write a run that a command has started, with ``--wait`` after its end."""
+    """Write the bulk action that a command has started. With ``--wait``, first wait for its end."""
     if options["wait"]:
         wait_for_end(run)
     write_run(command.stdout, run, as_json=options["json"])
@@ -91,15 +92,16 @@ def report_start(command: BaseCommand, run: ReplayRun, options: dict[str, Any]) 
 
 
 def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:
-    """Wait until a run is done, cancelled or paused. Say so if nobody carries it out.
+    """Wait until a bulk action is done, cancelled or paused. Warn if it makes no progress.
 
-    :param helping: make steps of the run in this process too
+    :param helping: also advance the bulk action in this process
     """
     step, since = run.advanced_at, time.monotonic()
     has_told = False
     total = run.total + stored.count_uncollected(run)
     unit = ACTIONS[run.action].unit
-    with tqdm(desc=str(run), total=total, unit=unit, disable=None) as bar:  # terminals only
+    # With disable=None, tqdm shows the progress bar only on a terminal.
+    with tqdm(desc=str(run), total=total, unit=unit, disable=None) as bar:
         while run.state == RunState.RUNNING:
             if helping:
                 advance_run(run.pk, run.action)
@@ -120,6 +122,6 @@ def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:
 
 
 def exit_unless_complete(run: ReplayRun) -> None:
-    """Exit with :data:`INCOMPLETE` unless every operation has succeeded or was skipped."""
+    """Exit with :data:`INCOMPLETE` unless the bulk action is done without failures."""
     if run.state != RunState.DONE or run.failed:
         sys.exit(INCOMPLETE)

@@ -37,7 +37,8 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
         command.stdout.write(
             json.dumps({"arguments": values}) if options["json"] else typed_values.lines(values)
         )
-        # It fails, so that a script which lacks the reason does not seem to have made its call.
+        # Exit with an error, so that a shell script without --reason doesn't seem to have made its
+        # call.
         raise CommandError("No call was made. To make it, add a --reason for the audit log.")
     if values is not None:
         typed_values.write(command, values)
@@ -54,7 +55,7 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
 
 
 def _typed_for(kind: Kind, options: dict[str, Any]) -> dict[str, str]:
-    """The options of ``run`` as the data of its form."""
+    """Convert ``--set`` and ``--owner`` into the data of a ``CallForm``."""
     fields, data = by_hand.CallForm(kind).fields, {}
     for text in options["set"] or ():
         name, equals, value = text.partition("=")

@@ -12,7 +12,7 @@ from operations.selection.filter_fields import CallFields, InvalidFilter
 from operations.selection.run_preview import Preview
 from sekali.one_line import one_line
 
-#: Tenants that a preview names.
+#: The maximum number of tenants that a preview names.
 TENANTS = 20
 _ACTIONS: dict[str, dict[str, Any]] = {
     "where": {"action": "append", "metavar": "NAME=VALUE"},
@@ -29,7 +29,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 @contextmanager
 def naming_options() -> Iterator[None]:
-    """Turn an invalid filter into the error of a command."""
+    """Turn ``InvalidFilter`` into a ``CommandError`` that names the invalid options."""
     try:
         yield
     except InvalidFilter as error:
@@ -39,7 +39,7 @@ def naming_options() -> Iterator[None]:
 
 
 def limit_of(options: Mapping[str, Any]) -> int | None:
-    """The value of ``--limit``, if it is given."""
+    """Return the validated ``--limit``, or None if it is not given."""
     limit: int | None = options["limit"]
     if limit is not None and limit < 1:
         raise CommandError("--limit must be at least 1.")
@@ -47,7 +47,7 @@ def limit_of(options: Mapping[str, Any]) -> int | None:
 
 
 def tenants(scopes: Mapping[str, int]) -> list[str]:
-    """The line that counts the calls of each tenant; none if there are no counts."""
+    """Return a list with one line that counts each tenant's calls, or an empty list."""
     named = [f"{scope or '(none)'} {count:,}" for scope, count in scopes.items()]
     more = f", and {len(named) - TENANTS:,} more" * (len(named) > TENANTS)
     line = f"By tenant: {', '.join(named[:TENANTS])}{more}. To choose one, add --scope."
@@ -61,7 +61,7 @@ def write_remarks(command: BaseCommand, remarks: list[str]) -> None:
 
 
 def notes(found: Preview) -> list[str]:
-    """The lines about what a preview has not reached, and what would hold up or skip items."""
+    """Return lines about what a preview hasn't counted, and what would pause or be skipped."""
     lines = list(found.remarks)
     if found.back_to:
         lines.append(

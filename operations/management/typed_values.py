@@ -8,7 +8,7 @@ from sekali.one_line import one_line
 
 
 def lines(values: Mapping[str, str]) -> str:
-    """:param values: each value with its type, by the name of its argument"""
+    """Return a line ``name = text`` for each argument. The text has its value and type."""
     return "".join(one_line(f"{name} = {text}") + "\n" for name, text in values.items())
 
 

@@ -166,7 +166,7 @@ class Command(ReportCommand):
             self._line(row["id"], row["state"], row["kind"], cause, row["message"])
 
     def _line(self, *values: object) -> None:
-        """Write values in one line. A tab is between them, and in none of them."""
+        """Write the values as one tab-separated line, with their own whitespace collapsed."""
         texts = (one_line(" ".join(str(value).split())) for value in values)
         self.stdout.write("\t".join(texts))
 
@@ -237,7 +237,7 @@ def _add_filter(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("id", nargs="*", help="Only these dead letters.")
     for name, field in FilterForm.base_fields.items():
         if name != "id" and name not in CallFields.base_fields:
-            # argparse formats the text.
+            # Escape "%", because argparse treats a help text as a format string.
             parser.add_argument(f"--{name}", help=str(field.help_text).replace("%", "%%"))
     selecting.add_arguments(parser)
 
@@ -261,7 +261,10 @@ def _filter(options: dict[str, Any], *, is_bulk_action: bool = False) -> LetterF
 
 
 def _check_column(column: str, name: str, declared: list[str], listed_by: str) -> None:
-    """Dead letters outlive the code that declared their kind or dependency."""
+    """Reject a name that is neither declared nor stored in this column of a dead letter.
+
+    Stored names count, because dead letters outlive the code of their task or dependency.
+    """
     if name not in declared:
         stored = DeadLetter.objects.order_by().values_list(column, flat=True).distinct()
         check_name(column, name, [*declared, *stored], listed_by)
@@ -290,7 +293,10 @@ def _members(texts: list[str]) -> dict[str, str]:
 
 
 def _task_for(letter: DeadLetter, names: set[str]) -> Any:
-    """The letter's task, unless these are names of the stored message's members."""
+    """Return the dead letter's Celery task, by whose parameters ``names`` are read.
+
+    Return None if there is no task, or if a name means a part of the payload, such as ``args``.
+    """
     task = declaration.tasks.get(letter.kind)
     if task is None:
         return None
@@ -318,7 +324,8 @@ def _changed(
             try:
                 if of_call := declaration.tasks.get(letter.kind):
                     reader = arguments.reader(task, name) if task else Reader()
-                    # Other old values give no type, since --set to=7 has always been a number.
+                    # Without an annotation, use the old value's type only if it is in FROM_TEXT.
+                    # Otherwise --set to=7 would stop being a number, as it has always been.
                     if type(value := loaded(old.get(name))) in FROM_TEXT or reader.types:
                         reader = reader.or_like(value)
                     pasted = PastedValues(reader.read, warn=partial(warn, name))
@@ -337,7 +344,7 @@ def _named(task: Any, payload: Payload) -> Payload:
 
 
 def _with_types(letter: DeadLetter, payload: Payload, names: list[str]) -> dict[str, str]:
-    """The value and the type of each of these arguments. Hidden values stay hidden."""
+    """Return each named argument's value and type as text. Hidden values stay hidden."""
     task = _task_for(letter, set(names))
     fields = {} if task else fields_of(shape_of(payload_edit.editable_kind(letter).serializer))
     new, shown = _named(task, payload), _named(task, Filter.of(letter.operation, payload).payload())
@@ -354,7 +361,7 @@ def _with_types(letter: DeadLetter, payload: Payload, names: list[str]) -> dict[
 def _differences(
     letter: DeadLetter, new: Payload, options: dict[str, Any]
 ) -> list[tuple[str, Any, Any]]:
-    """Hidden values stay hidden, although they are listed as changed."""
+    """Return each changed argument with its old and new value, redacted unless ``--sensitive``."""
     assert letter.operation is not None
     task = _task_for(letter, set(_members(options.get("set", []))))
     both = letter.operation.payload, new

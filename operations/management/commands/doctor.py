@@ -21,7 +21,7 @@ from sekali.one_line import one_line
 
 class Command(ReportCommand):
     help = "Check servers, workers and operations, and suggest fixes. Exit with 1 on a problem."
-    requires_system_checks: Any = []  # they are among the findings
+    requires_system_checks: Any = []  # doctor reports failed system checks as findings
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
@@ -52,7 +52,7 @@ class Command(ReportCommand):
             sys.exit(1)
 
     def _write_report(self, report: dict[str, list[Finding]]) -> None:
-        """A database that is down or not migrated is one problem, however many checks need it."""
+        """Write the findings. A database that is down or not migrated is reported only once."""
         failed = [name for name in report if any(each.hides_others for each in report[name])]
         unchecked = [name for name in failed if CHECKS[name][0] == "PostgreSQL"]
         unchecked = unchecked[1:] if "database" in failed else []
@@ -81,7 +81,7 @@ class Command(ReportCommand):
             self.stdout.write(f"           Runbook: {RUNBOOK / finding.runbook}.md")
 
     def _list_workers(self) -> None:
-        with suppress(DatabaseError):  # which is among the findings
+        with suppress(DatabaseError):  # the findings already report a database error
             for worker in workers.running():
                 self.stdout.write(one_line(_describe(worker)))
 

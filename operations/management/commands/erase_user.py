@@ -16,7 +16,7 @@ from operations.housekeeping.text_erasure import TextErasure
 from operations.management.author import author_of
 from sekali.one_line import one_line
 
-#: So many of the rows that stay for one reason are named, unless the verbosity is higher.
+#: The most names in each list of the report. ``-v 2`` lists them all.
 _NAMED = 20
 
 
@@ -78,7 +78,7 @@ def _text_of(given: str | list[str] | None) -> PersonalText | None:
     if given is None:
         return None
     try:
-        # ``call_command()`` passes a single text as it is.
+        # call_command() may pass one text instead of a list.
         return PersonalText([given] if isinstance(given, str) else given)
     except ValueError as error:
         raise CommandError(f"--text: {error}") from None
@@ -93,7 +93,8 @@ def _user_named(username: str | None) -> Any:
 
 def _require_settled(user: Any, *, takes_lock: bool) -> None:
     if takes_lock:
-        # The foreign key makes new operations wait for this lock, so none loses its payload.
+        # Lock the user's row. New calls wait for it through their foreign key, so none loses its
+        # payload.
         QuerySet(type(user)).select_for_update().get(pk=user.pk)
     if unsettled := personal_data.unsettled(user.pk):
         raise CommandError(
@@ -145,7 +146,7 @@ def _listed(names: list[str], most: int | None) -> list[str]:
 
 
 def _about_text(erasure: TextErasure, *, is_dry: bool, most: int | None) -> list[str]:
-    """Say where the text is erased, and name what keeps it."""
+    """Return lines that say where the text is erased, and which rows keep it."""
     places = [_number(len(erasure.calls), "call")]
     places += [f"{_number(count, 'row')} of {table}" for table, count in erasure.rows.items()]
     erased, left = ("Would erase", "Would leave") if is_dry else ("Erased", "Left")

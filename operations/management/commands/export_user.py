@@ -1,4 +1,4 @@
-"""``manage.py export_user``: print a user's operations."""
+"""``manage.py export_user``: print a user's calls, requests, schedules and tokens."""
 
 import argparse
 import json

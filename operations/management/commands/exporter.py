@@ -42,7 +42,8 @@ class Command(ReportCommand):
         except OSError as error:
             raise CommandError(f"Cannot listen on {host}:{port}: {error.strerror}.") from None
         for number in (signal.SIGTERM, signal.SIGINT):
-            # From another thread, since it waits until the server has stopped.
+            # Call shutdown() in another thread, because it blocks until serve_forever() has
+            # returned.
             signal.signal(number, lambda *_: threading.Thread(target=server.shutdown).start())
         tell_ready()
         with server, traces.unrecorded(), problem_metrics.examining():

@@ -121,7 +121,10 @@ class Command(ReportCommand):
                 (self.stderr if options["json"] else self.stdout).write(one_line(note))
 
     def _pause_or_resume(self, options: dict[str, Any]) -> tuple[list[str], list[str]]:
-        """Return the names of the chosen controls, and notes for the operator."""
+        """Pause or resume.
+
+        Return the names of the affected controls, and notes for the operator.
+        """
         is_made = not options["all"] and pauses.held_by(options["kinds"])
         if not is_made and (options["kinds"] or options["all"] or not options["queue"]):
             self._names(options)

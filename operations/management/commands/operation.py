@@ -184,7 +184,7 @@ def _request_line(entry: Entry) -> str:
 
 
 def _request_report(entry: Entry) -> dict[str, Any]:
-    """``sekali_requests find ID`` has the rest."""
+    """Return a request's id, status and state. ``sekali_requests find ID`` prints the rest."""
     row = entry.request
     return {"id": str(row.public_id), "status": row.status, "state": row.state}
 
@@ -206,7 +206,10 @@ def _after_cancel(operation: Operation) -> str:
 
 
 def _value(text: str | None) -> Any:
-    """Other text does not stand for a string, since ``False`` would then be a true value."""
+    """Parse ``--value`` as JSON.
+
+    Invalid JSON is rejected instead of being sent as a string, since ``"False"`` would be true.
+    """
     try:
         value = json.loads("null" if text is None else text)
         json_parser.load(json.dumps({"value": value}).encode())

@@ -71,7 +71,7 @@ class Command(ReportCommand):
             exit_unless_complete(run)
 
     def _run(self, options: dict[str, Any]) -> ReplayRun:
-        """Do what is asked for; return the run as it is then."""
+        """Carry out the subcommand, and return the bulk action in its resulting state."""
         id = options["run"]
         if options["action"] == "show":
             run = ReplayRun.objects.get(pk=id)

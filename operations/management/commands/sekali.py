@@ -21,7 +21,7 @@ def _commands() -> dict[str, str]:
 
 class Command(BaseCommand):
     help = "Run one of Sekali's commands, also if another app has a command of the same name."
-    requires_system_checks = ()  # the command runs its own
+    requires_system_checks = ()  # the named command runs its own checks
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(

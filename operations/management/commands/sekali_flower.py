@@ -15,7 +15,8 @@ class Command(BaseCommand):
     requires_system_checks = TAGS
 
     def add_arguments(self, parser: CommandParser) -> None:
-        # Kubernetes sets it for a Service named "flower". Flower itself would fail on it too.
+        # Kubernetes sets FLOWER_PORT to a URL if a Service is named "flower". Remove that value,
+        # which neither this command nor Flower can parse.
         if os.getenv("FLOWER_PORT", "").startswith("tcp://"):
             del os.environ["FLOWER_PORT"]
         parser.add_argument("--address", default=os.getenv("FLOWER_ADDRESS", "127.0.0.1"))
@@ -27,6 +28,6 @@ class Command(BaseCommand):
         logins = import_string("operations.worker.flower.prepare")()
         options = [f"--address={address}", f"--port={port}", f"--basic_auth={','.join(logins)}"]
         app = import_string("operations.worker.flower.watch_all_workers")()
-        os.environ.pop("CELERY_APP", None)  # Celery's command line would prefer it to ``app``
-        # A flowerconfig.py in the project is meant for the project's own Flower.
+        os.environ.pop("CELERY_APP", None)  # Celery would prefer this variable to ``app``
+        # Ignore the project's flowerconfig.py, which is meant for the project's own Flower.
         app.start(["flower", f"--conf={os.devnull}", *options])

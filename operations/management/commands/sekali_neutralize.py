@@ -22,7 +22,7 @@ from sekali.conf import conf
 
 #: A database in which somebody else has stored a call within this time is no copy.
 _RECENT = timedelta(minutes=2)
-#: Ids have the time of their caller's clock, which may be behind.
+#: Extra time when searching calls by id. An id contains its caller's time, which may be behind.
 _CLOCK_ALLOWANCE = timedelta(minutes=10)
 
 
@@ -50,14 +50,18 @@ class Command(ReportCommand):
 
 
 def _about_database() -> str:
-    """Ask the connection, since the settings may leave the host to ``PGHOST`` or to a service."""
+    """Return a sentence that names the database and its host.
+
+    The values come from the connection, since the settings may leave them to ``PGHOST`` or a
+    service.
+    """
     connection.ensure_connection()
     info = connection.connection.info
     return f"This is the database {info.dbname} on {info.host}, port {info.port}."
 
 
 def _check_that_it_is_a_copy(deployment: str) -> None:
-    """Refuse the two likely mistakes: production's settings, and production's database."""
+    """Raise ``CommandError`` if the settings or the database seem to be production's."""
     if not conf.SEKALI_DEPLOYMENT:
         raise CommandError("Give the copy a SEKALI_DEPLOYMENT of its own, such as 'staging'.")
     if deployment != conf.SEKALI_DEPLOYMENT:
@@ -77,17 +81,19 @@ def _check_that_it_is_a_copy(deployment: str) -> None:
 
 
 def _other_recent_caller() -> str:
-    """Name who else stores calls here, as production does while its workers are stopped.
+    """Return who else has recently stored a call in this database, or "".
 
-    PostgreSQL's sessions would prove nothing, because a pooler shares and keeps them. Names are
-    compared as they are, since two deployments on one broker count as the same elsewhere.
+    Production stores calls even while its workers are stopped. Open connections would prove
+    nothing, because a pooler shares and keeps them. Deployment names are compared literally, since
+    the usual comparison treats two deployments on one broker as the same.
     """
     earliest = first_id((timezone.now() - _RECENT - _CLOCK_ALLOWANCE).timestamp())
     recent = Operation.objects.filter(pk__gte=earliest, created_at__gt=Now() - _RECENT)
     names = set(recent.order_by().values_list("deployment", flat=True).distinct())
     if others := sorted(name for name in names if name and name != conf.SEKALI_DEPLOYMENT):
         return f"The deployment {others[0]!r}"
-    # An operation names no deployment. It may be that of any whose workers have been here.
+    # An operation's call names no deployment. Suspect it if another deployment has had processes
+    # here.
     strangers = Node.objects.exclude(deployment=conf.SEKALI_DEPLOYMENT)
     return "Some process" if None in names and strangers.exists() else ""
 

@@ -16,7 +16,8 @@ from operations.management.author import add_author_arguments, author_of
 from operations.states import deployments
 
 _BULK = ("waiting", "cancel", "run-again")
-#: The actions that take each option. Ignoring a filter could act on the wrong calls.
+#: The actions that accept each option. Other actions reject it, since an ignored filter could make
+#: them act on the wrong calls.
 _ONLY_FOR = {
     **dict.fromkeys(bulk_actions.FILTERS, _BULK),
     "operations": (*_BULK, "find"),
@@ -120,7 +121,7 @@ class Command(ReportCommand):
 
 
 def _check_options(options: dict[str, Any]) -> None:
-    """Refuse what does not fit the action, and make a missing reason an empty one."""
+    """Reject options that don't fit the action, and replace a missing reason with ""."""
     action = options["action"]
     if (reason := options["reason"]) is None:
         options["reason"] = ""
@@ -135,7 +136,7 @@ def _check_options(options: dict[str, Any]) -> None:
 
 
 def _describe(task: Any) -> dict[str, Any]:
-    """A task that is selected is durable only if its calls have a place to be stored."""
+    """Describe a task for the list. Without a database for its calls, it is not durable."""
     described = differences.describe(task)
     if described["durable"] and (why := left_out.why_no_database()):
         reason = f"its calls are not stored, since {why}."
@@ -150,7 +151,10 @@ def _author(options: dict[str, Any]) -> audit.Author:
 
 
 def _deployment_to_adopt(given: str | None) -> str:
-    """Without a name, the only other deployment that has calls and no running process."""
+    """Return the name of the deployment to adopt.
+
+    The default is the only other deployment that has calls and no running process.
+    """
     if not (others := deployments.adoptable()):
         raise CommandError("No other deployment has calls that wait, run or are dead.")
     if given and given in others:

@@ -37,7 +37,7 @@ from sekali import discovery
 from sekali.celery import app
 from sekali.conf import conf
 
-#: In the environment of the worker that ``--reload`` starts.
+#: This environment variable marks the worker that ``--reload`` starts as a subprocess.
 _RELOADED = "RUN_SEKALI_WORKER"
 #: The default of ``--connections``. With more, busy threads mostly compete for the GIL.
 CONNECTIONS = 5
@@ -82,7 +82,7 @@ class Command(BaseCommand):
             return
         handler = logging.StreamHandler()
         handler.setFormatter(TextFormatter())
-        logging.basicConfig(handlers=[handler])  # unless LOGGING has handlers
+        logging.basicConfig(handlers=[handler])  # does nothing if the root logger has handlers
         logging_setup.choose_level(options["loglevel"])
         logging_setup.restart_listeners_in_forks()
         _assume_role("worker")
@@ -102,7 +102,10 @@ class Command(BaseCommand):
             sys.exit(code)
 
     def _run_with_reloader(self) -> None:
-        """Django's reloader runs its program in a thread, where Celery cannot handle signals."""
+        """Run the worker in a subprocess, and restart it whenever a Python file changes.
+
+        Django's reloader would run the worker in a thread, where Celery cannot handle signals.
+        """
         from watchfiles import PythonFilter, watch  # noqa: PLC0415  (workers need not load it)
 
         signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -149,7 +152,8 @@ def _run_threads(node: str, options: dict[str, Any], common: dict[str, Any]) -> 
 
     threads = options["threads"]
     pooled = options["connections"] or min(threads + 1, CONNECTIONS)
-    app.conf[THREADS_CAPACITY] = Capacity(threads, pooled + 1, node)  # and one for heartbeats
+    # Each process has one connection for heartbeats, besides its pool.
+    app.conf[THREADS_CAPACITY] = Capacity(threads, pooled + 1, node)
     supervisor = Supervisor(
         node,
         options["concurrency"] or os.cpu_count() or 1,
@@ -162,9 +166,12 @@ def _run_threads(node: str, options: dict[str, Any], common: dict[str, Any]) -> 
 
 @contextmanager
 def _dispatcher(presence: Presence) -> Iterator[None]:
-    """Run a dispatcher in a fork, which keeps the worker's row. Each ends with the other."""
+    """Run a dispatcher in a forked process, which also keeps the worker's ``Node`` row fresh.
+
+    If either process ends, the other stops too.
+    """
     connections.close_all()
-    gc.freeze()  # keeps the memory shared
+    gc.freeze()  # keeps the garbage collector from copying memory that the fork shares
     fork = multiprocessing.get_context("fork").Process(
         target=_dispatch, args=[os.getpid(), presence]
     )
@@ -184,7 +191,7 @@ def _dispatcher(presence: Presence) -> Iterator[None]:
     finally:
         worker_ended.set()
         fork.terminate()
-        fork.join(2)  # it may be waiting for a server, and is safe to kill at any point
+        fork.join(2)  # the dispatcher may be waiting for a server, and is always safe to kill
         fork.kill()
 
 
@@ -196,7 +203,7 @@ def _dispatch(worker: int, presence: Presence) -> None:
 
     threading.Thread(target=stop_with_worker, daemon=True).start()
     _assume_role("dispatcher")
-    # Readiness and liveness are the worker's to report.
+    # Only the worker reports readiness and liveness, so turn both off in the dispatcher.
     os.environ.pop("NOTIFY_SOCKET", None)
     conf.SEKALI_ALIVE_PATH = ""
     try:
@@ -206,5 +213,5 @@ def _dispatch(worker: int, presence: Presence) -> None:
 
 
 def _assume_role(role: str) -> None:
-    conf.forget()  # some defaults depend on it
+    conf.forget()  # drop the cached settings, since some defaults depend on the role
     session.configure(role)

@@ -1,4 +1,4 @@
-"""``manage.py settings``: what is in force."""
+"""``manage.py settings``: show the current value of each setting."""
 
 import argparse
 from collections import defaultdict
@@ -13,7 +13,7 @@ from sekali.conf import conf
 
 class Command(ReportCommand):
     help = "Show each setting with its current value, without secrets. * marks one that is set."
-    # It is needed most when a check fails.
+    # Skip the system checks, because this command is needed most when one fails.
     requires_system_checks = ()
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:

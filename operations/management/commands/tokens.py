@@ -85,5 +85,5 @@ def _user(username: str) -> Any:
 
 
 def _record(action: str, id: int) -> None:
-    """Into the audit log, like the same decision in the admin."""
+    """Record the action in the audit log, as the admin does."""
     audit.record(author_of(None), action, f"token:{id}", reason="By 'manage.py tokens'.")
