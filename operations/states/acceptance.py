@@ -1,4 +1,7 @@
-"""Acceptance: (nothing) → pending."""
+"""Stores new calls as ``pending``, each together with the record of its idempotency key.
+
+A call with a ``unique`` value may instead be *merged* into a waiting call with the same value.
+"""
 
 import json
 import uuid
@@ -25,15 +28,15 @@ from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 from sekali.stored_call import IDENTITY, StoredCall
 
-#: The shortest ``Retry-After`` of a refusal, in seconds.
+#: The shortest ``Retry-After`` for a rejected call, in seconds.
 SHORTEST_WAIT = 10
 
 
 @dataclass(frozen=True)
 class Accepted:
-    """An operation as a client may see it.
+    """The columns of a call that its client may see.
 
-    :param replayed: the key was known already, and this request changed nothing
+    :param replayed: the idempotency key was known already, so no new call was stored
     """
 
     operation: dict[str, Any]
@@ -42,8 +45,8 @@ class Accepted:
     fingerprint_version: int
 
 
-#: The row of the kind, if it refuses new operations of the owner. ``array_position`` also finds
-#: NULL, which stands for the operations without an owner.
+#: The control row of a task or operation, if it rejects this owner's new calls. ``array_position``
+#: also finds NULL, which stands for calls without an owner.
 _REFUSING = """
 operations_kindcontrol WHERE kind = %(kind)s AND (NOT accepting OR (
     shed_until > statement_timestamp()
@@ -69,7 +72,8 @@ _TIMES = """(
     ) AS latest
 ) AS times"""
 
-#: A limit keeps a backlog in the table. A new message would pass it, so the dispatcher sends that.
+#: Whether a rate or concurrency limit is holding earlier calls back. The new call's message would
+#: overtake them, so the caller leaves sending to the dispatcher.
 _WOULD_OVERTAKE = f"""CASE WHEN %(has_rate)s OR EXISTS (
     SELECT FROM operations_kindcontrol
     WHERE kind = %(kind)s AND (rate IS NOT NULL OR max_running IS NOT NULL)
@@ -80,8 +84,8 @@ _WOULD_OVERTAKE = f"""CASE WHEN %(has_rate)s OR EXISTS (
     ORDER BY priority * -1, {TENANT}, seq LIMIT 1
 ) IS NOT NULL ELSE false END"""
 
-#: So many may wait for a resource before a further call gets no message of its own. Workers would
-#: only set it aside, and the calls on other resources would queue behind all such messages.
+#: Once this many calls wait for a resource, the caller publishes no message for a further one.
+#: Workers would only set it aside, and calls on other resources would queue behind such messages.
 CROWD = 20
 _IS_CROWDED = f"""CASE WHEN o.resource = '' THEN false ELSE (
     SELECT seq FROM operations_operation
@@ -93,8 +97,8 @@ _ADMITTED = f"""
     SELECT %(kind)s::text AS kind, %(resource)s::text AS resource, %(rate_key)s::text AS rate_key
     WHERE {_IS_ADMITTED}
 """
-#: The record of the key comes first. If the key is known, nothing is inserted there, and then
-#: there is no operation either.
+#: Inserts the record of the idempotency key, before the call. If the key is known, this returns no
+#: row, and so no call is inserted either.
 _RECORD = f"""
     INSERT INTO operations_idempotencyrecord
         (owner_id, scope, kind, key, fingerprint, fingerprint_version, operation_id, replays,
@@ -114,7 +118,7 @@ _DELAYED = {
     "asleep": "start > statement_timestamp()",
     "expires_at": "deadline",
 }
-#: The values that all statements for a single operation share.
+#: The column values of all statements that insert a single call.
 _SINGLE: new_rows.Values = {
     **new_rows.copied(),
     **_OF_KIND,
@@ -163,8 +167,8 @@ ACCEPT_UNIQUE = _ACCEPT.format(f"""AND (SELECT {_TRY_LOCK}) AND NOT EXISTS (
     {unique_values.calls_with(_VALUE)} WHERE id <> ALL(%(seen)s::uuid[])
 )""")
 
-#: The same for an operation that is due at once, and has no deadline, unique value or message.
-#: A connection of the project plans each statement anew, and this one is much quicker to plan.
+#: Inserts a call that is due at once, and has no deadline, unique value or message. The project's
+#: connections plan each statement anew, and this one is much quicker to plan than ``ACCEPT``.
 _INSERT_NOW = f"""
 {new_rows.insert(**_SINGLE, **new_rows.DUE_NOW, **new_rows.WITHOUT_MESSAGE, unique_key=None)}
 FROM {{}} RETURNING {VISIBLE_COLUMNS}, false AS sent
@@ -173,7 +177,8 @@ ACCEPT_NOW = f"WITH admitted AS ({_ADMITTED}) {_INSERT_NOW.format('admitted')}"
 ACCEPT_NOW_BY_KEY = f"""
 WITH admitted AS ({_ADMITTED}), record AS ({_RECORD}) {_INSERT_NOW.format("record")}
 """
-#: The same for a Celery call that is sent at once. It inserts nothing if the kind has a control.
+#: A quickly planned insert for a Celery call that is sent at once. ``ACCEPT_SENT_BY_KEY`` inserts
+#: nothing if the task has a control, such as a limit.
 _INSERT_SENT = new_rows.insert(
     **_SINGLE,
     **new_rows.defaults("run_after", "asleep", "expires_at", "unique_key", "canvas"),
@@ -189,7 +194,7 @@ WITH admitted AS (
 ), record AS ({_RECORD})
 {_INSERT_SENT} FROM record RETURNING {VISIBLE_COLUMNS}, true AS sent
 """
-#: The parameters that only ``ACCEPT`` knows.
+#: If any of these parameters is set, the quicker variants of ``ACCEPT`` cannot be used.
 _OPTIONS = ("at", "delay", "deadline", "lifetime", "debounce", "unique_key", "canvas")
 
 
@@ -223,9 +228,11 @@ ORDER BY merged.created_at
 #: The columns that :func:`_merging` adds to those of a call.
 _SEARCH_COLUMNS = {"seen", "fitting", "is_taken", "is_admitted", "sees_commits", "has_lock"}
 _SEARCH_COLUMNS |= {"began", "lock_timeout", "left_resource"}
-#: With ``ANY(ARRAY(...))``, the planner would expect ten rows, and read all of a small table.
+#: Matches the calls that the new call may merge with. With ``ANY(ARRAY(...))`` instead of ``IN``,
+#: the planner would expect ten rows, and read all of a small table.
 _FITS = "id IN (SELECT id FROM same WHERE fits)"
-#: PostgreSQL checks this again under the row's lock, since a worker may just have taken the call.
+#: Whether new calls can still merge into a stored call. PostgreSQL checks this again under the
+#: row's lock, since a worker may just have claimed the call.
 _TAKES_CALLS = f"{IS_UNIQUE} AND unique_key <> id::text AND {_IS_ADMITTED}"
 _IS_PENDING = f"(state = 'pending' AND {_TAKES_CALLS}) IS TRUE"
 
@@ -249,7 +256,8 @@ def _for_both_calls(request: str) -> str:
     )), '{{sekali,is_merged}}', 'true')"""
 
 
-#: Without ``debounce`` the waiting call keeps its message, which must serve the new call too.
+#: Whether the waiting call's queue, expiry, result and time limits suit the new call too. Without
+#: ``debounce``, the waiting call keeps its message.
 _SERVES_CALL = f"""o.queue IS NOT DISTINCT FROM %(queue)s::text AND (NOT {_IS_TASK} OR (
     ({_ITS_EXPIRES} IS NULL OR {_OWN_EXPIRES} IS NOT NULL)
     AND (%(ignores_result)s OR NOT {_IGNORES_RESULT})
@@ -258,8 +266,9 @@ _SERVES_CALL = f"""o.queue IS NOT DISTINCT FROM %(queue)s::text AND (NOT {_IS_TA
 _STARTS_LATER = "(o.asleep AND o.state = 'pending' AND o.not_before > start) IS TRUE"
 _EXPIRES_SOONER = "(o.expires_at < COALESCE(deadline, 'infinity')) IS TRUE"
 
-#: The weakest lock. Until the caller commits, it keeps the handler from starting, which must see
-#: what the caller has changed. Other callers, claims and the dispatcher do not wait for it.
+#: Merges into a waiting call without changing it, under the weakest row lock. The lock keeps the
+#: handler from starting until the caller commits, so that the handler sees the caller's writes.
+#: Other callers, claims and the dispatcher do not wait for this lock.
 JOIN_UNIQUE = _merging(
     _SERVES_CALL,
     f"""
@@ -270,14 +279,15 @@ ORDER BY seq + 0 LIMIT 1 FOR KEY SHARE OF o SKIP LOCKED
 """,
 )
 
-#: The next two statements lock the row until the caller commits, and claims pass over a locked row.
-#: So callers that overlap could keep it from starting for ever. Once a worker has found it locked,
-#: a caller whose transaction ``is_open`` is the last one to join, as if the operation had started.
+#: The ``unique_key`` after a merge. The next two statements lock the row until the caller commits,
+#: and claims skip locked rows, so overlapping callers could keep the call from ever starting. Once
+#: a worker has found the row locked, the next caller in a transaction replaces the key with the
+#: call's id. No later call then merges into it.
 _LAST_CALL = """CASE WHEN %(is_open)s AND EXISTS (
     SELECT FROM operations_heartbeat WHERE operation = o.id AND claimed_by = ''
 ) THEN o.id::text ELSE o.unique_key END"""
 
-#: The operation stands for both calls, so it gets the earlier start and the later deadline.
+#: Merges into a waiting call, which gets the earlier start and the later deadline of the two.
 JOIN_WITH_TIMES = f"""
 UPDATE operations_operation AS o
 SET run_after = COALESCE(earlier, run_after), not_before = COALESCE(earlier, not_before),
@@ -297,7 +307,8 @@ WHERE o.id = prior.id
 RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
 """
 
-#: Whoever has made an earlier call of a Celery task waits for its result under that call's id.
+#: The new call's Celery request, with the ids of the waiting call. The earlier caller waits for the
+#: result under that task id.
 _REQUEST_WITH_EARLIER_ID = f"""
     SELECT COALESCE(jsonb_object_agg(key, value), '{{}}') FROM (
         SELECT * FROM jsonb_each(%(payload)s::jsonb -> 'celery') WHERE key NOT IN {IDENTITY}
@@ -309,8 +320,8 @@ _UNDER_EARLIER_ID = (
 )
 _OWN_DEADLINE = """COALESCE(%(deadline)s::timestamptz,
     GREATEST(start, statement_timestamp()) + %(lifetime)s::float8 * interval '1 second')"""
-#: The last call decides, unless one of the calls has Celery's ``expires``. The option ``expires``
-#: counts from the start, so such a deadline moves with the start.
+#: The deadline after a debounce. The latest call decides, unless one of the calls has Celery's
+#: ``expires``. Sekali's option ``expires`` counts from the start, so that deadline moves with it.
 _DEBOUNCED_DEADLINE = f"""CASE
     WHEN NOT {_IS_TASK} OR COALESCE({_ITS_EXPIRES}, {_OWN_EXPIRES}) IS NULL THEN {_OWN_DEADLINE}
     WHEN o.expires_at IS NULL OR {_OWN_DEADLINE} IS NULL THEN NULL
@@ -318,11 +329,12 @@ _DEBOUNCED_DEADLINE = f"""CASE
     ELSE GREATEST({_OWN_DEADLINE}, o.expires_at + (start - o.not_before))
 END"""
 
-#: The waiting operation becomes that of the latest call. The lock keeps claims away until the
-#: caller commits. One that has reached ``max_delay`` keeps its place in the order and its message.
+#: Gives the waiting call the arguments and start time of the new call. The row lock keeps claims
+#: away until the caller commits. A call that has reached ``max_delay`` keeps its place in the order
+#: and its message.
 #:
-#: After a long transaction, several operations may wait with one value. All that are not locked get
-#: the new arguments. The newest must be among them, or its older arguments would run last.
+#: After a long transaction, several calls may wait with one value. All that are not locked get the
+#: new arguments. The newest must be among them, or its older arguments would run last.
 _DEBOUNCE = f"""
 UPDATE operations_operation AS o
 SET payload = CASE WHEN {_IS_TASK} THEN {_UNDER_EARLIER_ID} ELSE %(payload)s::jsonb END,
@@ -373,17 +385,18 @@ def accept(
     expects_new_key: bool = False,
     **columns: Any,
 ) -> dict[str, Any] | None:
-    """Insert an operation and the record of its key, or neither.
+    """Insert a call and the record of its idempotency key, or neither.
 
     :param payload: JSON data or text
-    :param send: the operation needs a message of its own, which the caller publishes now
-    :param unique_key: counts only without ``key``, since an operation has at most one record
-    :param debounce: counts only where ``unique_key`` does
+    :param send: the call needs a message of its own, which the caller publishes now
+    :param unique_key: ignored if ``key`` is given, since a call has at most one idempotency key
+    :param debounce: applies only where ``unique_key`` does
     :param expects_new_key: the caller has just looked for the key, so it pays to try a statement
         that is quicker to plan
     :param columns: the statement's other parameters
-    :returns: the operation, with ``sent`` if the caller must publish it; or the waiting one with
-        this ``unique_key``; or None if the key is known or the kind refuses, see :func:`refusal`
+    :returns: the new call's row, with ``sent`` if the caller must publish it, or the waiting call
+        into which it was merged. None if the key is known or the call is rejected; see
+        :func:`refusal`
     """
     parameters = {
         "priority": 0,
@@ -459,7 +472,10 @@ def _merge(parameters: Row) -> Row:
 
 
 def _insert_with_lock(parameters: Row, found: Row) -> Row | None:
-    """Insert a call, if possible under its value itself, where earlier releases look for it."""
+    """Insert a call while holding the lock of its ``unique`` value.
+
+    If possible, ``unique_key`` is the value itself, because earlier releases look for that.
+    """
     own = {"seen": array(found["seen"] or ())}
     # Above READ COMMITTED, a conflict with a row that the transaction cannot see would abort it.
     may_abort = parameters["is_open"] and not found["sees_commits"]
@@ -482,7 +498,8 @@ def _celery_parameters(parameters: Row) -> Row:
 def _key_parameters(owner: Any, scope: str, key: str | None) -> dict[str, Any]:
     """Return the parameters that identify the record of an idempotency key.
 
-    Earlier releases need the constraint on (owner, kind, key), so other keys have their own.
+    Earlier releases need the unique constraint on (owner, kind, key). So a key with a scope or
+    without an owner puts both into ``key_scope``, which has its own constraint.
     """
     if owner is not None and not scope:
         return {"key": key, "key_owner": owner, "key_scope": ""}
@@ -508,12 +525,12 @@ WHERE o.id = %(id)s
 
 
 def find_new(id: uuid.UUID) -> dict[str, Any] | None:
-    """What :func:`accept` has returned for this id, if it has committed."""
+    """Return the call's row as :func:`accept` does, or None if its insert has not committed."""
     return fetch_one(FIND_NEW, {"id": id})
 
 
 def _insert_items(**caller: str | None) -> str:
-    """Return the SQL that inserts an operation for each element of ``items``.
+    """Return the SQL that inserts a call for each element of ``items``.
 
     :param caller: the values of an item's owner, unique key, parent and copied columns
     """
@@ -546,7 +563,8 @@ _OF_MANY_CALLERS = _insert_items(
     unique_key="own.unique_key",
     parent_step=None,
 )
-#: The record gives the owner the type of its column, which depends on the project's users.
+#: Inserts calls of different callers. ``jsonb_populate_record`` casts each owner to the type of its
+#: column, which depends on the project's user model.
 ACCEPT_EACH = f"""
 {_OF_MANY_CALLERS}, jsonb_populate_record(NULL::operations_operation, item->5) AS own
 WHERE NOT EXISTS (SELECT FROM {_REFUSING.replace("%(owner)s", "own.owner_id")})
@@ -566,9 +584,9 @@ def accept_many(
     expires: timedelta | datetime | None = None,
     **columns: Any,
 ) -> None:
-    """Insert operations without keys, in this order, for the dispatcher to send.
+    """Insert calls without idempotency keys, in this order, for the dispatcher to send.
 
-    :param rows: the id, payload, validated input, resource and rate key of each
+    :param rows: the id, payload, validated input, resource and rate key of each call
     """
     quoted = json.JSONEncoder().encode
     items = ",".join(
@@ -581,10 +599,11 @@ def accept_many(
 
 
 def accept_each(rows: Sequence[Row], debounce: timedelta | None) -> set[uuid.UUID]:
-    """:func:`accept_many` for operations of one kind that differ in owner, scope and context.
+    """Like :func:`accept_many`, but the calls may differ in owner, scope and context.
 
-    :param rows: the columns of each, as for :func:`accept`. The times are those of the first
-    :returns: the ids of those inserted: not the refused, nor those whose unique value is in use
+    :param rows: each call's columns, as for :func:`accept`. All get the first row's ``kind`` and
+        times
+    :returns: the inserted ids. A call is left out if it is rejected or its unique value is in use
     """
     quoted = json.JSONEncoder(default=str).encode
 
@@ -600,14 +619,14 @@ def accept_each(rows: Sequence[Row], debounce: timedelta | None) -> set[uuid.UUI
     return {row["id"] for row in fetch_all(ACCEPT_EACH, parameters)}
 
 
-#: Refused although the kind accepts operations: then it sheds load.
+#: Selects why calls are rejected. If ``accepting`` is still true, the reason is load shedding.
 REFUSAL = f"SELECT accepting AS overloaded, wait FROM {_REFUSING}"
 
 
 def refusal(kind: str, owner: Any) -> tuple[bool, int] | None:
-    """Why the kind accepts no new operations of this owner; None if it accepts them.
+    """Return why a task or operation rejects this owner's new calls, or None if it doesn't.
 
-    :returns: whether too much is waiting (otherwise an operator has stopped the kind), and the
+    :returns: whether too many calls wait (otherwise an operator has turned accepting off), and the
         seconds after which a client may try again
     """
     row = fetch_one(REFUSAL, {"kind": kind, "owner": owner})
@@ -615,9 +634,10 @@ def refusal(kind: str, owner: Any) -> tuple[bool, int] | None:
 
 
 _ADMIT = f"SELECT EXISTS (SELECT FROM {_REFUSING}) AS is_refusing"
-#: Asks whether a kind refuses a call that will be stored later in the transaction.
+#: Asks whether a call that will be stored later in the transaction must be rejected.
 ADMIT = f"{_ADMIT}, NULL AS seq"
-#: Also reserves the call's ``seq``. Unlike an INSERT, this needs a privilege on the sequence.
+#: Like ``ADMIT``, but also reserves the call's ``seq``. Unlike an INSERT, that needs a privilege on
+#: the sequence.
 ADMIT_IN_ORDER = f"""
 {_ADMIT}, CASE WHEN has_sequence_privilege(name, 'USAGE, UPDATE') THEN nextval(name) END AS seq
 FROM pg_get_serial_sequence('operations_operation', 'seq') AS name
@@ -626,15 +646,17 @@ _TAKE_PLACE = "UPDATE operations_operation SET seq = %(seq)s WHERE id = %(id)s"
 
 
 def take_place(id: uuid.UUID, seq: int) -> None:
-    """Give a new operation the ``seq`` that its transaction has reserved for it."""
+    """Give a new call the ``seq`` that its transaction has reserved for it."""
     execute(_TAKE_PLACE, {"id": id, "seq": seq})
 
 
 _IS_KEY = "owner_id = %(key_owner)s AND kind = %(kind)s AND key = %(key)s"
 _IS_SCOPED_KEY = "owner_id IS NULL AND scope = %(key_scope)s AND kind = %(kind)s AND key = %(key)s"
 
-#: The commit does not wait for the disk: after a crash of the server, at most the last replays are
-#: not counted. In a transaction of the caller it would hold for all that this one commits.
+#: Finds the call of an idempotency key, and counts the duplicate request. In autocommit mode, the
+#: commit doesn't wait for the disk, since a crash can lose only the last counts. Inside the
+#: caller's transaction, ``synchronous_commit`` stays, because it applies to the caller's writes
+#: too.
 FIND_BY_KEY = f"""
 WITH record AS (
     UPDATE operations_idempotencyrecord
@@ -668,7 +690,7 @@ def add_key(id: uuid.UUID, *, kind: str, key: str, retention: timedelta) -> bool
 def find_by_key(
     *, owner: Any, kind: str, key: str, scope: str = "", expects_new_key: bool = False
 ) -> Accepted | None:
-    """Find the operation of a key, and count the replay.
+    """Return the call with this idempotency key, or None, and count the duplicate request.
 
     :param expects_new_key: first ask only whether the key is known, which is much quicker to plan
     """
@@ -695,5 +717,5 @@ FROM operations_operation AS o WHERE id = %(id)s
 
 
 def first_payload(id: uuid.UUID) -> Any:
-    """The payload with which an operation was accepted, before any edit; None if it is pruned."""
+    """Return the call's original payload, before any edit, or None if the call was pruned."""
     return (fetch_one(FIRST_PAYLOAD, {"id": id}) or {}).get("payload")
