@@ -13,7 +13,7 @@ from locks.cache import invalidation_records
 from locks.models import InvalidationRecord
 from sekali import hidden_text
 
-_CAUSE = "The cache is down or refuses writes, or no dispatcher runs. Readers may get old values."
+_CAUSE = "The cache is down or rejects writes, or no dispatcher runs. Readers may get old values."
 
 
 @admin.register(InvalidationRecord)

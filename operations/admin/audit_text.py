@@ -99,7 +99,7 @@ def sentence(entry: AuditEntry) -> str:
     if not (verbs := _VERBS.get(entry.action.rpartition(".")[2])):
         return f"{who} recorded {entry.action} for {subject}."
     if entry.reason.startswith("Refused: the permission ") and not (entry.before or entry.after):
-        tried = "start a run" if entry.action == "run.start" else verbs[0].format(subject)
+        tried = "start a bulk action" if entry.action == "run.start" else verbs[0].format(subject)
         return f"{who} was not allowed to {tried}."
     if _is_undo(entry):
         return f"{who} undid {subject} before it had changed anything."

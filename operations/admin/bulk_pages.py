@@ -168,7 +168,7 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
         else:
             if request.user.has_perm(access.VIEW_RUNS):
                 return redirect_to_run(request, run, is_new=is_new)
-            messages.success(request, f"Run {run.pk} carries this out in the background.")
+            messages.success(request, f"Bulk action {run.pk} carries this out in the background.")
             return redirect("admin:operations_operation_changelist")
     began = timezone.now()
     with bounded_queries():

@@ -93,7 +93,7 @@ def _unreported(operation: Operation) -> dict[str, str]:
         lost = "Some or all of its links were never sent. Call them by hand if they are needed."
     return {
         "Never reported": f"{lost} Sekali gave up at {local_text(row.expires_at)}, after "
-        f"{reason}. The task itself has succeeded, so don't run it again."
+        f"{reason}. The call itself has succeeded, so don't run it again."
     }
 
 

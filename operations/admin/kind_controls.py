@@ -60,7 +60,7 @@ class ControlForm(LateForm, _ControlForm):
         model = KindControl
         fields = ("accepting", "paused", "rate", "max_running")
         help_texts = {
-            "accepting": "Clear to refuse new calls. Their callers then get NotAccepting.",
+            "accepting": "Clear to reject new calls. Their callers then get NotAccepting.",
             "paused": "Running calls finish; the others wait.",
         }
 

@@ -364,12 +364,12 @@ class OperationAdmin(ReadOnlyAdmin):
             return page
         rows = rows.filter(UNFINISHED, cancel_requested=False)
         of_operations = (
-            "Operations that have not started are cancelled immediately. Others, and their "
+            "An operation's unstarted calls are cancelled immediately. Others, and their "
             "children, stop at their next step. What they have done stays, unless their task has "
             "a compensation. "
         )
         of_tasks = (
-            "A Celery task that waits will not run. Cancelling does not stop one that is running, "
+            "A Celery call that waits will not run. Cancelling does not stop one that is running, "
             "unless it has steps or calls check_cancelled(). What it has done stays, and it is "
             "not retried. The rest of its chain does not start. "
             "To stop it at once, use Terminate on its page. "

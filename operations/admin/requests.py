@@ -224,7 +224,7 @@ def _facts(entry: Entry) -> dict[str, Any]:
     elif not row.method:
         repeats = "Not recorded"
     elif not row.has_response:
-        repeats = "They are refused, and recorded only in the log"
+        repeats = "They are rejected, and recorded only in the log"
     sender = entry.sender or "None"
     if row.caller or row.owner:
         query = {"caller": row.caller} if row.caller else {"owner": row.owner}

@@ -79,7 +79,7 @@ class ScheduleForm(LateForm, forms.Form):
     overlap = forms.ChoiceField(
         required=False,
         choices=[("", "As the task declares"), ("allow", "Allow"), ("skip", "Skip")],
-        help_text="What a tick does while the last run has not ended.",
+        help_text="What happens if the schedule is due while its last call has not ended.",
     )
     reason = ReasonField()
 

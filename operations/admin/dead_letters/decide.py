@@ -139,9 +139,9 @@ def decide(
 def redirect_to_run(request: HttpRequest, run: ReplayRun, *, is_new: bool) -> HttpResponse:
     """Redirect to the page of a bulk action, with a message if it had been started already."""
     if not is_new:
-        text = f"{run.author_name} has already started an identical run."
+        text = f"{run.author_name} has already started an identical bulk action."
         if runs.takes_later_letters(run):
-            text += " It takes the letters that have died since then too."
+            text += " It also takes the dead letters that have arrived since then."
         messages.info(request, text)
     page = reverse("admin:operations_replayrun_change", args=[run.pk])
     kept = way_back.kept(request)

@@ -68,7 +68,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
     change_list_template = "operations/letters.html"
     search_help_text = (
         "The search finds a part of an error. Otherwise it looks for a task, owner, category or "
-        "argument, or for the id of a letter, cause or call."
+        "argument, or for the id of a dead letter, cause or call."
     )
     ordering = ("-pk",)
     actions = ("replay", "discard")

@@ -139,7 +139,7 @@ class ControlForm(forms.Form):
 def _control(request: HttpRequest, run: ReplayRun) -> None:
     action = request.POST.get("action", "")
     if action not in _ACTIONS:
-        messages.error(request, "Choose what to do with the run.")
+        messages.error(request, "Choose what to do with the bulk action.")
         return
     author = access.require(
         request.user, access.needed_for(run.action), f"run.{action}", f"run:{run.pk}"

@@ -90,7 +90,7 @@ def test_a_run_is_paused_slowed_and_cancelled_on_its_page(admin: Client) -> None
     assert control("resume", rate="5")[:2] == ("running", 5)
     assert "at least" in control("rate", rate="0")[2]
     assert control("rate", rate="x")[:2] == ("running", 5)
-    assert control("stop")[::2] == ("running", "Choose what to do with the run.")
+    assert control("stop")[::2] == ("running", "Choose what to do with the bulk action.")
     assert control("cancel", rate="5/s", reason="no")[0] == "cancelled"
     assert "can no longer be changed" in control("resume")[2]
 
