@@ -14,7 +14,7 @@ from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.lab.scripted.models import Counter
 
-COVERS = "`@leased` covers the job's transaction"
+COVERS = "`@leased` covers the attempt's transaction"
 WAITS = "A call waits for the lease of its own lost attempt"
 
 
