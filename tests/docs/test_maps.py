@@ -45,9 +45,10 @@ def test_a_module_that_is_missing_from_its_map_is_noticed(tmp_path):
     assert missing_from_map(tmp_path) == ["new"]
 
 
-@pytest.mark.parametrize("subject", ["`delay()`", "task", "form"])
+@pytest.mark.parametrize("subject", ["`delay()`", "`celery worker`", "`@idempotent`"])
 def test_a_walk_through_the_code_names_a_few_files_that_exist(subject):
-    walk = read("architecture").partition(f"## One {subject}\n\n")[2].partition("\n\n")[0]
+    walk = read("architecture").partition(f"## How {subject} ")[2].partition("\n1. ")[2]
+    walk = walk.partition("\n\n")[0]
     paths = set(re.findall(r"`([\w/]+\.py)`", walk))
     assert 6 <= len(paths) <= 8
     assert [path for path in paths if not (TREE / "operations" / path).exists()] == []
