@@ -34,7 +34,14 @@ from operations.controls.audit import Author
 from operations.dead_letters import access
 from operations.models import ReplayRun
 from operations.observability.redaction import HIDDEN
-from operations.selection import actions, call_filter, progress, run_preview, runs, surprises
+from operations.selection import (
+    actions,
+    call_filter,
+    progress,
+    run_preview,
+    runs,
+    unexpected_matches,
+)
 from operations.selection.call_filter import CallFilter
 from operations.selection.filter_fields import InvalidFilter, single_values
 from operations.selection.letter_filter import LetterFilter
@@ -187,7 +194,7 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
         shown=_what_is_shown(request, found, began),
         kinds=found.kinds.items(),
         scopes=found.scopes.items(),
-        surprises=surprises.sentences(found.surprises),
+        surprises=unexpected_matches.sentences(found.surprises),
         left_out=sum(found.surprises.values()),
         skipped=found.skipped.items(),
         examples=[as_listed(row) for row in found.examples],

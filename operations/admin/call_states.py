@@ -17,7 +17,7 @@ from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.search import argument_filter, listed
 from operations.celery.canvas.outline import CallRow
 from operations.controls import bounded
-from operations.controls.call_marks import marks_of
+from operations.controls.interrupted_calls import marks_of
 from operations.models import Operation
 from operations.selection import call_filter
 

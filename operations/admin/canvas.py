@@ -15,7 +15,7 @@ from operations.admin.canvas_picture import picture
 from operations.admin.confirmation import ConfirmationForm
 from operations.admin.pages import address, show
 from operations.celery.caller import results
-from operations.celery.canvas import prospects, stopping
+from operations.celery.canvas import status_text, stopping
 from operations.celery.canvas.outline import Outline, canvas_of, task_id_of
 from operations.choices import OPEN, State
 from operations.dead_letters import access
@@ -45,7 +45,7 @@ def context(operation: Operation) -> dict[str, Any] | None:
     later = Operation.objects.filter(seq__gt=operation.seq).order_by("seq")
     children = later.filter(children_of(task_id_of(operation) or "", outline.id))
     named = list(children.values_list("pk", "payload__celery__task")[: CHILDREN + 1])
-    failed = [call for box in outline.boxes for call in prospects.failed_in(box)]
+    failed = [call for box in outline.boxes for call in status_text.failed_in(box)]
     return {
         "id": outline.id,
         "is_cut": outline.is_cut,
@@ -54,8 +54,8 @@ def context(operation: Operation) -> dict[str, Any] | None:
         "has_more_children": len(named) > CHILDREN,
         "group": place.get("group"),
         "picture": picture(outline, operation.pk),
-        "prospects": prospects.of_chords(outline),
-        "marked": prospects.marked_in(outline),
+        "prospects": status_text.of_chords(outline),
+        "marked": status_text.marked_in(outline),
         "failed": failed if any(len(box.calls) > 1 for box in outline.boxes) else [],
         "dead": sum(call.state == State.DEAD for call in outline.calls if call.place),
         "remains": outline.is_cut or any(call.state in OPEN for call in outline.calls),

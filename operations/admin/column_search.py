@@ -11,7 +11,7 @@ from typing import Any
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
 from operations.controls import bounded, copied_text, kind_names
-from operations.controls.call_marks import MARKS
+from operations.controls.interrupted_calls import MARKS
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.diagnostics.figures.history import redacted
 from operations.models import Attempt

@@ -17,7 +17,7 @@ from operations.admin.reason_field import ReasonField
 from operations.celery.operators.describing import arguments_line
 from operations.controls import kind_names
 from operations.controls.audit import Author
-from operations.controls.call_marks import marks_of
+from operations.controls.interrupted_calls import marks_of
 from operations.models import Operation
 from operations.selection.filter_fields import Instant
 

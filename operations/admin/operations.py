@@ -22,6 +22,7 @@ from django.utils.text import Truncator
 
 from operations.admin import bulk_pages, call_facts, call_states, canvas, request_links
 from operations.admin.by_hand_page import by_hand_page
+from operations.admin.call_summary import situation
 from operations.admin.column_search import ColumnSearch
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import json_text, relative, show, two_lines
@@ -34,7 +35,6 @@ from operations.admin.read_only import (
 )
 from operations.admin.search import OperationSearchForm, by_argument, listed, or_named_task
 from operations.admin.signal_page import signal_page
-from operations.admin.situation import situation
 from operations.admin.terminate_page import terminate_page
 from operations.admin.timeline import timeline
 from operations.celery.operators.describing import (
@@ -67,7 +67,7 @@ from operations.kinds.hidden import Filter
 from operations.models import Attempt, DeadLetter, IdempotencyRecord, Operation
 from operations.models.attempt import INTERRUPTION
 from operations.models.operation import NOT_DONE
-from operations.selection import call_filter, interventions, run_again, surprises
+from operations.selection import call_filter, interventions, run_again, unexpected_matches
 from operations.selection.actions import ALLOWED_STATES
 from sekali import celery_kinds
 
@@ -341,8 +341,10 @@ class OperationAdmin(ReadOnlyAdmin):
         )
         with bounded_queries():
             dead_count = bounded_count(dead)
-            counts = Counter(rows.order_by().values_list(surprises.SURPRISE, flat=True)[:COUNTED])
-        unexpected = surprises.sentences(counts)
+            counts = Counter(
+                rows.order_by().values_list(unexpected_matches.SURPRISE, flat=True)[:COUNTED]
+            )
+        unexpected = unexpected_matches.sentences(counts)
         needs_preview = bool(unexpected) or request.GET.get("state") == State.DEAD
         if page := _for_all(request, BulkAction.RUN_AGAIN, needs_preview=needs_preview):
             return page

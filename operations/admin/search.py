@@ -28,7 +28,7 @@ from operations.models.stored_response import operations_of_key
 from operations.selection import call_filter
 from operations.selection.call_filter import CallFilter
 from operations.selection.filter_fields import CallFields, Instant, TypedKindName
-from operations.states import loops
+from operations.states import map_calls
 from sekali import celery_kinds
 
 #: Calls that one search by argument lists.
@@ -109,7 +109,7 @@ def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | 
             return None
     start = start_of(period, values["since"])
     end = first_id(values["until"].timestamp()) if values["until"] else None
-    of_kind = Q(kind=kind) | loops.over([kind]) if kind else Q()
+    of_kind = Q(kind=kind) | map_calls.over([kind]) if kind else Q()
     among = matching(rows, **_without(values, "q", "kind", *_BY_ARGUMENT)).filter(of_kind)
     found = finding.find(
         text,

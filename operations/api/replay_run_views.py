@@ -20,7 +20,7 @@ from operations.api.operator_access import MaySeeLetters, MaySeeRuns, StaffView
 from operations.api.request_validation import body_of, refuse_query, validate
 from operations.choices import LetterState, RunAction
 from operations.dead_letters import access, payload_edit
-from operations.dead_letters.obstacles import CannotReplay
+from operations.dead_letters.skip_reasons import CannotReplay
 from operations.errors import InvalidKey
 from operations.http import idempotency_key, schema
 from operations.http.problem import ApiProblem

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from django.db import Error
 
 from operations.kinds import registry
-from operations.states.fronts import Fronts
+from operations.states.first_due import Fronts
 from operations.states.messages import Envelope
 from sekali.conf import conf
 

@@ -14,8 +14,8 @@ from operations.celery.beat import on_beat_init
 from operations.celery.caller import call_path, groups, hooks, left_out, revoking
 from operations.celery.calls import addresses
 from operations.celery.canvas import chords
-from operations.celery.tasks import declaration, discovery, other_applications, selection
-from operations.celery.tasks.selection import Selection
+from operations.celery.tasks import declaration, discovery, durability, other_applications
+from operations.celery.tasks.durability import Selection
 from operations.observability import logs
 from sekali import celery_hooks, in_memory, lazy
 
@@ -97,13 +97,13 @@ def _times(**options: Any) -> dict[str, Any]:
     for name, value in given.items():
         if not (isinstance(value, timedelta) or (name == "keep_arguments" and value is True)):
             raise TypeError(f"{name} takes a timedelta, such as timedelta(days=7), not {value!r}.")
-    for problem in selection.problems_with_keeping(given):
+    for problem in durability.problems_with_keeping(given):
         raise ValueError(problem)
     return given
 
 
 def _switched_off(**switches: bool) -> dict[str, bool]:
-    for problem in selection.problems_with_switches(switches):
+    for problem in durability.problems_with_switches(switches):
         raise TypeError(problem)
     return {name: False for name, is_on in switches.items() if not is_on}
 
@@ -115,8 +115,8 @@ def _install(chosen: Selection, app: Any) -> None:
     project may not have configured the application yet.
     """
     app = getattr(app, "_get_current_object", lambda: app)()
-    is_installed = app in selection.applications
-    selection.applications[app] = chosen
+    is_installed = app in durability.applications
+    durability.applications[app] = chosen
     if is_installed:
         return
     app.send_task = partial(_send_task, app, vars(app).get("send_task"))
@@ -139,9 +139,9 @@ def _install(chosen: Selection, app: Any) -> None:
 def _on_worker_init(sender: Any, **_: Any) -> None:
     """Check a starting worker of any application, before Celery creates its bootsteps."""
     app = sender.app
-    if hasattr(app, "has_project_tasks") and app not in selection.applications:
+    if hasattr(app, "has_project_tasks") and app not in durability.applications:
         return  # Sekali's own worker checks itself
-    is_durable = app in selection.applications
+    is_durable = app in durability.applications
     is_reached = not left_out.why_without_store(app) and other_applications.shares_broker(app)
     if is_durable or is_reached:
         celery_hooks.require(celery_hooks.CELERY_WORKER, app=app)
@@ -160,7 +160,7 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
             if not each.is_silenced():
                 about = {"check": each.id, "reason": each.msg, "hint": each.hint}
                 log.warning("system_check", extra=about)
-        if app in selection.applications:
+        if app in durability.applications:
             celery_hooks.require(celery_hooks.CELERY_WORKER, consumer=sender.consumer)
             _check_reuse(app)
 
@@ -172,9 +172,9 @@ def _check_reuse(app: Any) -> None:
 
     The worker then connects anew for every task, and otherwise runs as usual.
     """
-    chosen = selection.applications[app]
+    chosen = durability.applications[app]
     if chosen.reuse_connections and (missing := celery_hooks.missing(celery_hooks.KEPT_SESSIONS)):
-        selection.applications[app] = replace(chosen, reuse_connections=False)
+        durability.applications[app] = replace(chosen, reuse_connections=False)
         reason = f"The installed libraries do not have {', '.join(missing)}."
         log.warning("connections_not_reused", extra={"reason": reason})
 
@@ -230,7 +230,7 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
 
 
 def _is_selected(task: Any) -> bool:
-    return selection.runs_on_celery_worker(task) and selection.is_durable(task)
+    return durability.runs_on_celery_worker(task) and durability.is_durable(task)
 
 
 def _is_other_broker(app: Any, connection: Any) -> bool:

@@ -11,14 +11,14 @@ from django.core import checks
 
 from locks.leases import marks
 from operations.celery.caller import left_out
-from operations.celery.tasks import declaration, discovery, other_applications, selection
+from operations.celery.tasks import declaration, discovery, durability, other_applications
 from operations.kinds import registry
 
 
 def check_selection(**_: Any) -> list[checks.CheckMessage]:
     """Report what ``only=`` and ``exclude=`` do that the project probably did not mean."""
     messages: list[checks.CheckMessage] = []
-    for app in list(selection.applications):
+    for app in list(durability.applications):
         tasks = discovery.tasks_to_choose_from(app)
         messages += [*_unmatched_patterns(app, tasks), *_ignored_options(tasks)]
     return messages
@@ -41,7 +41,7 @@ def _ignored_options(tasks: dict[str, Any]) -> Iterator[checks.CheckMessage]:
     An ``atomic`` task would then silently commit half of its changes.
     """
     for name, task in sorted(tasks.items()):
-        if ignored := selection.ignored_options(task):
+        if ignored := durability.ignored_options(task):
             yield checks.Warning(
                 f"make_durable() leaves {name} to Celery, so these options have no effect: "
                 f"{ignored}.",
@@ -59,7 +59,7 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
     messages: list[checks.CheckMessage] = []
     tasks = (declaration.tasks.get(kind.name) for kind in registry.kinds())
     for task in dict.fromkeys(filter(None, tasks)):
-        value = selection.options_of(task).get("keep_arguments")
+        value = durability.options_of(task).get("keep_arguments")
         if value and not isinstance(value, bool | timedelta):
             message = f"{task.name} has keep_arguments={value!r}, which counts as True."
             hint = "To erase the arguments after some time, pass a timedelta."
@@ -97,7 +97,7 @@ def _options_outside(task: Any) -> list[str]:
     own, *bases = task.__class__.__mro__
     if not vars(own).get("_decorated"):  # a class of the project's has attributes of its own
         return []
-    names = (vars(own).keys() & declaration.OPTIONS) - selection.own_options_of(task).keys()
+    names = (vars(own).keys() & declaration.OPTIONS) - durability.own_options_of(task).keys()
     return sorted(name for name in names if not any(hasattr(base, name) for base in bases))
 
 
@@ -116,7 +116,7 @@ def check_applications(**_: Any) -> list[checks.CheckMessage]:
     """
     if not (others := other_applications.without_make_durable()):
         return []
-    durable = [task for app in list(selection.applications) for task in app._tasks.values()]
+    durable = [task for app in list(durability.applications) for task in app._tasks.values()]
     bypassed = {other_applications.bypassing(task): task.name for task in durable}
     messages: list[checks.CheckMessage] = []
     for app in others:
@@ -142,7 +142,7 @@ def check_store(**_: Any) -> list[checks.CheckMessage]:
 
     This is no error, since the project may run its own tests on another engine.
     """
-    if not (selection.applications and (why := left_out.why_no_database())):
+    if not (durability.applications and (why := left_out.why_no_database())):
         return []
     message = f"make_durable() has no effect, and no task is durable: {why}."
     hint = "Sekali's tables must be in the database 'default', on PostgreSQL."

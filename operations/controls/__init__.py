@@ -3,7 +3,7 @@
 1. Work is limited:
 
    - ``kind_controls`` lets operators switch off, pause or limit a task or operation. Start there.
-   - ``pauses`` pauses those or queues, ``pause_set`` adds up all pauses, and ``piles`` finds the
+   - ``pauses`` pauses those or queues, ``pause_set`` adds up all pauses, and ``pause_backlog`` finds the
      calls that have piled up during a pause.
    - ``load_shedding`` rejects new calls while too many wait, and ``quotas`` limits an owner.
 
@@ -11,7 +11,7 @@
 
    - ``workers`` lists who is working, and ``worker_tasks`` the Celery tasks that they know.
    - ``backlog`` tells work that lacks a worker from work that is held.
-   - ``call_marks`` finds the calls that are done after an attempt that never finished.
+   - ``interrupted_calls`` finds the calls that are done after an attempt that never finished.
    - ``needed_servers`` says which servers the project needs.
 
 3. Operators search:

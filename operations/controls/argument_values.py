@@ -30,7 +30,7 @@ from operations.models import Operation
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
-from operations.states import loops
+from operations.states import map_calls
 
 #: How many payloads are in memory at once.
 LOADED = 200
@@ -149,7 +149,7 @@ def _is_stored(text: str, kinds: Collection[str]) -> bool:
 
     Celery doesn't check types, so a value that looks like a typing error may be real.
     """
-    rows = Operation.objects.filter(Q(kind__in=[*kinds, *loops.KINDS]) if kinds else Q())
+    rows = Operation.objects.filter(Q(kind__in=[*kinds, *map_calls.KINDS]) if kinds else Q())
     with bounded.suppress_timeout(), bounded.within(copied_text.LOOKUP_TIME):
         return bool(value_search.containing(rows, text, limit=1))
     return False
@@ -213,7 +213,7 @@ def calls_in(
 
     :param confirm_names: also name positional arguments that the task's decorator might move
     """
-    kind = registry.find(loops.inner_kind(row.kind, row.payload))
+    kind = registry.find(map_calls.inner_kind(row.kind, row.payload))
     if not (kind and kind.task):
         kind = registry.find(row.kind)
     if not (kind and kind.task) or (kind.name == row.kind and not kind.task.doubtful_names):

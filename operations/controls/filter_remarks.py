@@ -12,7 +12,7 @@ from django.utils.text import Truncator
 from operations.controls import argument_values, kind_names, value_search
 from operations.kinds import Kind, registry
 from operations.kinds.value_text import loaded, parsed, spellings
-from operations.states import loops
+from operations.states import map_calls
 from sekali import hidden_text
 
 #: A remark counts at most this many calls.
@@ -129,7 +129,7 @@ def _doubts(
     for kind in kinds:
         if kind.task is None or kind.task.doubtful_names is None:
             continue
-        task, of_kind = kind.task, rows.filter(Q(kind=kind.name) | loops.over([kind.name]))
+        task, of_kind = kind.task, rows.filter(Q(kind=kind.name) | map_calls.over([kind.name]))
         ids = value_search.containing(of_kind, text, limit=COUNTED + 1)
         read = rows.filter(pk__in=ids).values_list("id", "kind", "payload", "validated", named=True)
         count = 0

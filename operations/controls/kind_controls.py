@@ -13,7 +13,7 @@ from typing import Any
 
 from django.db.models.functions import Now
 
-from operations.controls import audit, kind_names, pause_set, piles, worker_tasks
+from operations.controls import audit, kind_names, pause_backlog, pause_set, worker_tasks
 from operations.controls.audit import Author
 from operations.controls.pause_set import PauseSet, key_of
 from operations.database import execute, fetch_all, read_committed
@@ -129,7 +129,7 @@ def _release_waiting_calls(pauses: PauseSet) -> set[str]:
 
     Those tasks get the pause's resume rate. Return their names.
     """
-    waiting = piles.kinds_waiting_for(pauses.released)
+    waiting = pause_backlog.kinds_waiting_for(pauses.released)
     for pause in pauses.pauses.values():
         pauses.slow(pause, [kind for name in pause.slows for kind in waiting.get(name, ())])
         pause.slows = [name for name in pause.slows if not name.startswith(QUEUE_CONTROL)]

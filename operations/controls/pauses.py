@@ -14,7 +14,7 @@ from itertools import chain
 from types import EllipsisType
 from typing import Protocol
 
-from operations.controls import kind_controls, kind_names, piles, worker_tasks
+from operations.controls import kind_controls, kind_names, pause_backlog, worker_tasks
 from operations.controls.audit import Author
 from operations.controls.pause_set import (
     ALL,
@@ -263,8 +263,8 @@ def lift_rates() -> None:
         return
     seen = PauseSet.read()
     free = {name for each in seen.pauses.values() for name in each.slows if not seen.holding(name)}
-    done = free - piles.left(seen.slowed, paused=False)
-    needed_later = piles.left(dict.fromkeys(done, seen.now), paused=True)
+    done = free - pause_backlog.left(seen.slowed, paused=False)
+    needed_later = pause_backlog.left(dict.fromkeys(done, seen.now), paused=True)
     if done <= needed_later - seen.slowed.keys():
         return
     reason = "All that had piled up during the pause has started."

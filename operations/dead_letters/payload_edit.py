@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from operations.dead_letters import effects
-from operations.dead_letters.obstacles import CannotReplay
+from operations.dead_letters.skip_reasons import CannotReplay
 from operations.errors import BadPayload, NotReady
 from operations.kinds import Kind, Payload, UnknownKind, drf, registry
 from operations.kinds.payload import Input, revalidate

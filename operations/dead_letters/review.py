@@ -1,7 +1,7 @@
 """Replays or discards one dead letter, and records that in the audit log.
 
 An operator starts a bulk action, which calls these functions. The bulk action has already checked
-with ``obstacles`` that the step is allowed, so this module rechecks only what may have changed
+with ``skip_reasons`` that the step is allowed, so this module rechecks only what may have changed
 since.
 """
 
@@ -18,7 +18,7 @@ from operations.choices import LetterState
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.dead_letters import drift, payload_edit
-from operations.dead_letters.obstacles import CannotReplay
+from operations.dead_letters.skip_reasons import CannotReplay
 from operations.dead_letters.system_user import system_user
 from operations.errors import NotAccepting
 from operations.kinds import drf, registry

@@ -21,7 +21,7 @@ from operations.dispatch.dependency_pacing import DependencyPacing
 from operations.dispatch.helper_threads import with_progress
 from operations.kinds import Kind, registry
 from operations.states import batches, next_up, rates
-from operations.states.fronts import Fronts, last_starts
+from operations.states.first_due import Fronts, last_starts
 from operations.states.messages import Envelope
 from operations.states.outbox import Due
 from sekali.conf import conf

@@ -19,7 +19,7 @@ from operations.celery.operators.backend_states import BackendStates
 from operations.celery.operators.describing import HOW_TO_KEEP, arguments_line
 from operations.choices import ENDED, BulkAction, RunAction, RunState, State
 from operations.controls import argument_values, kind_names
-from operations.controls.call_marks import as_field, marks_of
+from operations.controls.interrupted_calls import as_field, marks_of
 from operations.controls.operation_conditions import STATES
 from operations.kinds import registry
 from operations.management import finding, letter_runs, run_output, selecting
@@ -27,7 +27,14 @@ from operations.management.author import author_of
 from operations.management.names import whole_name
 from operations.models import Operation, ReplayRun
 from operations.observability.durations import local
-from operations.selection import actions, call_filter, interventions, run_preview, runs, surprises
+from operations.selection import (
+    actions,
+    call_filter,
+    interventions,
+    run_preview,
+    runs,
+    unexpected_matches,
+)
 from operations.selection.call_filter import Limits
 from operations.selection.letter_filter import LetterFilter
 from operations.selection.run_results import not_succeeded
@@ -303,7 +310,9 @@ class BulkActions:
     def _notes(self, found: run_preview.Preview) -> list[str]:
         notes = selecting.tenants(found.scopes) + _about_dead(found.dead)
         notes += selecting.notes(found)
-        notes += [f"Among these calls, {text}" for text in surprises.sentences(found.surprises)]
+        notes += [
+            f"Among these calls, {text}" for text in unexpected_matches.sentences(found.surprises)
+        ]
         if found.erased:
             unknown = " The filter by an argument could not be applied there." * bool(
                 self.calls.where
@@ -345,7 +354,7 @@ class BulkActions:
             raise CommandError(" ".join(["No such call can run again.", *self._notes(found)]))
         # If the preview has skipped repeats, store the counted calls. A dispatcher of release 0.7
         # that applied the filter itself would run those repeats again too.
-        is_listed = found.is_complete and surprises.OWN_REPEAT in found.skipped
+        is_listed = found.is_complete and unexpected_matches.OWN_REPEAT in found.skipped
         run, is_new = self._start(pace, found.counted if is_listed else None)
         for note in self._notes(found) if is_new else ():
             self.err.write(note, str)

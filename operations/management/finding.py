@@ -16,8 +16,8 @@ from operations.celery.operators.describing import (
 )
 from operations.celery.operators.finding import find
 from operations.controls import argument_search, argument_values
-from operations.controls.call_marks import as_field, marks_of
 from operations.controls.filter_remarks import HOW_VALUES_MATCH
+from operations.controls.interrupted_calls import as_field, marks_of
 from operations.kinds import registry
 from operations.management.selecting import limit_of, write_remarks
 from operations.models import Operation

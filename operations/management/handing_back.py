@@ -10,7 +10,7 @@ from django.db import transaction
 
 from operations.celery.calls import publishing, refusals
 from operations.celery.dispatcher import stored_calls
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.controls import audit, kind_names
 from operations.database import Row
 from operations.kinds import registry
@@ -49,9 +49,9 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
 
 def _why_not(call: Row) -> str:
     task = declaration.tasks[call["kind"]]
-    if not selection.runs_on_celery_worker(task):
+    if not durability.runs_on_celery_worker(task):
         return "their task runs on sekali_worker"
-    if selection.is_durable(task):
+    if durability.is_durable(task):
         return "their task is still durable. First deploy make_durable(app, only=[])"
     if call["has_steps"]:
         return "they have begun their steps, or a job waits for them"

@@ -5,7 +5,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
-from operations.celery.canvas import prospects
+from operations.celery.canvas import status_text
 from operations.choices import RunAction
 from operations.dead_letters import finished
 from operations.kinds import Payload
@@ -39,7 +39,7 @@ def write_preview(
         command.stdout.write(f"{found.with_effects} have had effects")
     if found.unknown_effects:
         command.stdout.write(f"{found.unknown_effects} are not atomic, and may have had effects")
-    expected = prospects.after_replay(letters.letters()) if action == RunAction.REPLAY else ()
+    expected = status_text.after_replay(letters.letters()) if action == RunAction.REPLAY else ()
     for sentence in (*found.warnings, *expected):
         command.stdout.write(one_line(sentence))
     for line in notes(found):
@@ -57,7 +57,7 @@ def start(
     write_remarks(command, letters.remarks())
     if action == RunAction.REPLAY:
         _, warnings = finished.before_replay(letters.letters())
-        write_remarks(command, [*warnings, *prospects.after_replay(letters.letters())])
+        write_remarks(command, [*warnings, *status_text.after_replay(letters.letters())])
     elif action == RunAction.DISCARD:
         write_remarks(command, finished.before_discard(letters.letters()))
     run, is_new = runs.start(

@@ -22,13 +22,13 @@ from operations.controls import bounded
 from operations.controls.audit import Author
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.dead_letters import drift, review
-from operations.dead_letters.obstacles import CannotReplay, find_obstacles, of_unknown_own_tasks
+from operations.dead_letters.skip_reasons import CannotReplay, find_obstacles, of_unknown_own_tasks
 from operations.errors import NotAccepting
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import DeadLetter, Operation
 from operations.models.operation import NOT_DONE
 from operations.observability import logs
-from operations.selection import call_filter, interventions, run_again, surprises
+from operations.selection import call_filter, interventions, run_again, unexpected_matches
 from operations.selection.call_filter import CallFilter
 from operations.selection.filter_fields import InvalidFilter
 from operations.selection.query import Item, Selection
@@ -211,7 +211,9 @@ class RunAgain(_OnCalls):
                 default=Value(""),
             ),
             # Undoing a cancel also brings back the calls that were repeats of earlier ones.
-            "surprise": Value("") if self.selection.calls.cancelled_by else surprises.SURPRISE,
+            "surprise": Value("")
+            if self.selection.calls.cancelled_by
+            else unexpected_matches.SURPRISE,
         }
 
     def existed_at(self, confirmed: datetime) -> Q:

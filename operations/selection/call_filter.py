@@ -20,7 +20,7 @@ from operations.database import array
 from operations.kinds import Kind, registry
 from operations.models import Operation, ReplayItem, ReplayRun
 from operations.selection.filter_fields import Instant, InvalidFilter
-from operations.states import loops
+from operations.states import map_calls
 from sekali import celery_kinds, hidden_text
 
 #: The fewest and the most payloads that one statement loads for a comparison.
@@ -73,8 +73,8 @@ class CallFilter:
             # A call that was running may have reached its own end in spite of the cancel.
             found &= Q(pk__in=items.values("operation"), state=State.CANCELLED)
         if self._may_be_in_loops():
-            found &= Q(kind__in=kinds) | loops.over(kinds)
-            kinds += loops.KINDS
+            found &= Q(kind__in=kinds) | map_calls.over(kinds)
+            kinds += map_calls.KINDS
         return found & selecting(self.state, kinds, since, until, self.queue)
 
     def remarks(self, rows: QuerySet[Any]) -> list[str]:
@@ -91,7 +91,7 @@ class CallFilter:
         """
         if not any(map(celery_kinds.is_task, self.kinds)):
             return False
-        done = Operation.objects.filter(STATES["done"], kind__in=loops.KINDS)
+        done = Operation.objects.filter(STATES["done"], kind__in=map_calls.KINDS)
         return self.state != "done" or done.exists()
 
     def as_query(self) -> dict[str, str]:

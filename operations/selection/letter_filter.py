@@ -25,7 +25,7 @@ from operations.models.canvas_lookups import in_canvas
 from operations.selection import call_filter
 from operations.selection.call_filter import CallFilter, Found, Limits
 from operations.selection.filter_fields import CallFields, Instant, InvalidFilter, KindName
-from operations.states import loops
+from operations.states import map_calls
 from sekali import celery_kinds, hidden_text
 
 #: Matches dead letters in every state.
@@ -182,9 +182,9 @@ def _of_kind(kind: str) -> Q:
 
     Payloads are searched only if some ``map()`` or chunk has a dead letter, since that is costly.
     """
-    of_loops = DeadLetter.objects.filter(kind__in=loops.KINDS)
+    of_loops = DeadLetter.objects.filter(kind__in=map_calls.KINDS)
     if celery_kinds.is_task(kind) and of_loops.exists():
-        over_it = of_loops.filter(operation__in=Operation.objects.filter(loops.over([kind])))
+        over_it = of_loops.filter(operation__in=Operation.objects.filter(map_calls.over([kind])))
         return Q(kind=kind) | Q(pk__in=over_it)
     return Q(kind=kind)
 

@@ -16,7 +16,7 @@ from operations.choices import ItemState
 from operations.controls import bounded
 from operations.kinds import registry
 from operations.models import ReplayRun
-from operations.selection import call_filter, stored, surprises
+from operations.selection import call_filter, stored, unexpected_matches
 from operations.selection.actions import Action
 from operations.selection.call_filter import Limits
 from operations.selection.query import Item
@@ -70,16 +70,18 @@ def scan(action: Action, limits: Limits, *within: Q, run: ReplayRun | None = Non
 
     own_repeats = set()
     if items and selection.counted is None:
-        own_repeats = surprises.repeats_of_stopped_runs(selection.calls, run.pk if run else None)
+        own_repeats = unexpected_matches.repeats_of_stopped_runs(
+            selection.calls, run.pk if run else None
+        )
     for item in items:
         if item.id in mixed:
             item.skip(call_filter.MIXED)
         elif item.note:
             item.state = ItemState.SKIPPED
         elif item.id in own_repeats:
-            item.skip(surprises.OWN_REPEAT)
+            item.skip(unexpected_matches.OWN_REPEAT)
         elif item.surprise and selection.skip_surprises:
-            item.skip(surprises.NOTES[item.surprise])
+            item.skip(unexpected_matches.NOTES[item.surprise])
     return Scan(items, is_complete, reached)
 
 

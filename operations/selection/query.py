@@ -58,7 +58,7 @@ class Item:
     :param seq: the place of the call in the order of acceptance
     :param kind: empty if the call has been pruned
     :param note: why the item is skipped
-    :param surprise: a key of ``surprises.NOTES``; empty for an ordinary call
+    :param surprise: a key of ``unexpected_matches.NOTES``; empty for an ordinary call
     :param is_in_chord: the call is a part of a chord, and has not succeeded
     """
 

@@ -71,7 +71,7 @@ class Preview:
     #: The first few calls that the bulk action would act on.
     examples: list[Operation] = field(default_factory=list)
     #: How many counted calls the operator may not expect, such as revoked ones, by the keys of
-    #: ``surprises.NOTES``.
+    #: ``unexpected_matches.NOTES``.
     surprises: dict[str, int] = field(default_factory=dict)
     #: How many counted calls have made their chord fail. Running them again doesn't revive the
     #: chord.

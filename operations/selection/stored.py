@@ -30,7 +30,7 @@ from operations.models.run_state_field import stored_state
 from operations.selection import letter_filter
 from operations.selection.call_filter import CallFilter
 from operations.selection.query import Item, Selection
-from operations.states import loops
+from operations.states import map_calls
 from sekali.database import sql_cursor
 
 #: SQL that is true if ``later`` is a newer dead letter of the call that ``item`` follows.
@@ -102,7 +102,7 @@ def range_of(calls: CallFilter, extent: dict[str, tuple[UUID, UUID]]) -> dict[st
     # Narrow the filter to the tasks and operations that have calls, because the dispatcher must
     # know each one whose arguments it compares. Don't narrow it if there is a ``map()`` or chunk,
     # whose inner task isn't in ``extent``.
-    if calls.where and not extent.keys() & set(loops.KINDS):
+    if calls.where and not extent.keys() & set(map_calls.KINDS):
         columns["selection"] = replace(calls, kinds=tuple(extent)).as_json()
     return columns
 

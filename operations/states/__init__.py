@@ -30,7 +30,7 @@ The modules follow the life of a call.
 2. The call waits, and is sent to a worker:
 
    - ``outbox`` gets due calls to workers, for the dispatcher.
-   - ``fronts`` finds the first due call of each operation.
+   - ``first_due`` finds the first due call of each operation.
    - ``messages`` says which messages the caller of a statement must publish.
    - ``delivery`` follows the next message of a Celery call.
    - ``receipts`` records what Celery workers have received.
@@ -44,7 +44,7 @@ The modules follow the life of a call.
    - ``next_up`` has the rule for what starts next.
    - ``admission`` is the part of that rule for resources.
    - ``rates`` is the part for rates and for an operator's controls.
-   - ``loops`` applies a task's controls to its ``map()`` and ``chunks()``.
+   - ``map_calls`` applies a task's controls to its ``map()`` and ``chunks()``.
    - ``candidates`` lists what a worker process tries to claim next.
    - ``batch_candidates`` does that for an operation that takes batches.
    - ``claims`` claims a call, and checks that the claim still holds.
@@ -86,7 +86,7 @@ At any stage:
    - ``shared_sql`` has the parts that several statements use.
    - ``bookmarks`` keeps scans short while vacuum is held back.
    - ``cutoff`` lets a search skip the old entries of its index.
-   - ``copies`` ends all work in a copy of the database.
+   - ``neutralizing`` ends all work in a copy of the database.
    - ``simulation`` stands in for the dispatcher and the clock in users' tests.
    - ``aliases`` has the names that earlier releases exported.
    - ``deprecated`` has the functions that only those names need.

@@ -16,7 +16,7 @@ from operations.database.prepared import Statement
 from operations.database.stale_reads import ON_WRITABLE_SERVER
 from operations.errors import ClaimLost
 from operations.kinds import registry
-from operations.states import loops, next_up, rates
+from operations.states import map_calls, next_up, rates
 from operations.states.claimed_row import ClaimedRow
 from operations.states.shared_sql import (
     CLAIM_IS_ALIVE,
@@ -129,7 +129,7 @@ class ClaimRequest:
             "limited": self.limited,
             "controlled": False,
             "own_queue": known.queue if known and known.runs_on_celery_worker else None,
-            "is_loop": self.kind in loops.KINDS,
+            "is_loop": self.kind in map_calls.KINDS,
             "on_failure": True if known and known.on_failure else None,
             "debounced": bool(known and known.debounce),
             "shares": bool(known and known.concurrency > 1),

@@ -25,7 +25,7 @@ from django.db import transaction
 from operations.database import Row, array, fetch_all, finds, persistently
 from operations.database.prepared import Statement
 from operations.kinds import Kind, registry
-from operations.states import bookmarks, loops, rates
+from operations.states import bookmarks, map_calls, rates
 from operations.states import claim_parts as part
 from operations.states.admission import ADMITTED
 from operations.states.bookmarks import FIRST_SEQ
@@ -310,7 +310,7 @@ def search(
     parameters["besides"] = array(besides) if besides else None
     parameters["deployments"] = None if deployments is None else array(deployments)
     parameters["paused_queues"] = array(paused_queues) if paused_queues else None
-    parameters["is_loop"] = kind.name in loops.KINDS
+    parameters["is_loop"] = kind.name in map_calls.KINDS
     parameters["cutoff"] = cutoff and cutoff.for_a_search()
     wanted = 1 if is_deep else size
     first = fetch_all(_FIRST, {**parameters, "size": wanted}, prepared=True)

@@ -28,7 +28,7 @@ from operations.database import (
     search,
 )
 from operations.kinds import Kind, registry
-from operations.states import loops
+from operations.states import map_calls
 from operations.states.claimed_row import ClaimedRow
 from operations.states.shared_sql import IS_DUE, RUNNING
 from sekali.celery_kinds import QUEUE_CONTROL
@@ -137,7 +137,7 @@ QUEUE_IS_OPEN = f"""(%(own_queue)s::text IS NULL OR NOT EXISTS (
 _PAUSED = "SELECT kind FROM operations_kindcontrol WHERE paused"
 #: Whether ``o`` is a ``map()``, ``starmap()`` or ``chunks()`` of a paused task. The payload is read
 #: only while something is paused.
-IS_PAUSED_LOOP = f"(EXISTS ({_PAUSED}) AND {loops.INNER_KIND} IN ({_PAUSED})) IS TRUE"
+IS_PAUSED_LOOP = f"(EXISTS ({_PAUSED}) AND {map_calls.INNER_KIND} IN ({_PAUSED})) IS TRUE"
 #: A condition of the claim: the candidate in ``next`` does not loop over a paused task. The call's
 #: row is read again, because ``next`` has no payload.
 LOOP_IS_OPEN = f"""(NOT %(is_loop)s OR NOT EXISTS (

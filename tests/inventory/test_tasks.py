@@ -1,6 +1,5 @@
 """The shop with ``SHOP_TASKS``, and the switch to it."""
 
-
 import pytest
 
 from inventory.models import Product

@@ -12,8 +12,8 @@ from django.core.exceptions import ImproperlyConfigured
 
 from deploy.local import TREE
 from operations.celery import application, make_durable
-from operations.celery.tasks import selection
-from operations.celery.tasks.selection import Selection
+from operations.celery.tasks import durability
+from operations.celery.tasks.durability import Selection
 from sekali import celery_hooks
 from sekali.celery_hooks import CELERY_WORKER, SEKALI_WORKER
 
@@ -61,7 +61,7 @@ def test_a_hook_that_another_library_has_wrapped_is_not_missing(monkeypatch):
 
 
 def test_make_durable_names_the_hook_that_it_fails_without(monkeypatch):
-    monkeypatch.setattr("operations.celery.tasks.selection.applications", {})
+    monkeypatch.setattr("operations.celery.tasks.durability.applications", {})
     monkeypatch.delattr(Celery, "_get_backend")
     with pytest.raises(ImproperlyConfigured, match=r"Celery\._get_backend, which Celery 5"):
         make_durable(Celery(set_as_current=False, fixups=[]))
@@ -74,13 +74,13 @@ def test_another_error_is_left_as_it_is():
 
 def test_without_a_hook_of_psycopg_a_worker_only_stops_reusing_connections(monkeypatch, caplog):
     app = Celery(set_as_current=False, fixups=[])
-    monkeypatch.setattr(selection, "applications", {app: Selection(None, (), {}, True)})
+    monkeypatch.setattr(durability, "applications", {app: Selection(None, (), {}, True)})
     application._check_reuse(app)
-    assert selection.applications[app].reuse_connections
+    assert durability.applications[app].reuse_connections
     for name in ("_connect_attempt", "_connect_gen"):
         monkeypatch.setattr(psycopg.Connection, name, lambda _renamed: None, raising=False)
     application._check_reuse(app)
-    assert not selection.applications[app].reuse_connections
+    assert not durability.applications[app].reuse_connections
     assert "psycopg.Connection._connect_gen" in caplog.records[-1].reason
 
 

@@ -20,7 +20,7 @@ from operations.admin.filter_texts import call_conditions
 from operations.admin.pages import refuse, show
 from operations.admin.plain_number import Number, WholeNumber
 from operations.admin.reason_field import ReasonField
-from operations.celery.canvas import prospects
+from operations.celery.canvas import status_text
 from operations.choices import RunAction
 from operations.dead_letters import access, effects
 from operations.models import ReplayRun
@@ -122,7 +122,7 @@ def decide(
         preview=found,
         kinds=found.kinds.items(),
         on_discard=[(kind, effects.on_discard(kind)) for kind in found.kinds if kind],
-        prospects=prospects.after_replay(letters.letters()) if action == RunAction.REPLAY else (),
+        prospects=status_text.after_replay(letters.letters()) if action == RunAction.REPLAY else (),
         skipped=found.skipped.items(),
         scopes=found.scopes.items(),
         examples=[as_listed(row) for row in found.examples],

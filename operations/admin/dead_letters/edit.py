@@ -16,11 +16,11 @@ from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.decide import one_letter, redirect_to_run
 from operations.admin.pages import show
 from operations.celery.calls import arguments, codec
-from operations.celery.canvas import prospects
+from operations.celery.canvas import status_text
 from operations.celery.tasks import declaration
 from operations.choices import LetterState, RunAction
 from operations.dead_letters import access, effects, payload_edit
-from operations.dead_letters.obstacles import CannotReplay
+from operations.dead_letters.skip_reasons import CannotReplay
 from operations.kinds import Payload, drf
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.hidden import Filter
@@ -71,7 +71,7 @@ def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
         differences=[] if payload is None else editor.differences(payload),
         effects=effects.described(found.operation) if effects.are_unknown(found.operation) else "",
         shown=_digest(payload) if payload is not None else "",
-        prospects=prospects.after_replay(one_letter(letter).letters()),
+        prospects=status_text.after_replay(one_letter(letter).letters()),
         shown_name=SHOWN,
     )
 

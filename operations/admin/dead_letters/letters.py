@@ -16,7 +16,7 @@ from operations.admin.dead_letters.edit import edit_page
 from operations.admin.pages import badge, link, payload_text, relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin, bounded_queries
 from operations.admin.timeline import timeline
-from operations.celery.canvas import prospects
+from operations.celery.canvas import status_text
 from operations.celery.operators.describing import Call, arguments_line
 from operations.choices import LetterState
 from operations.controls import argument_search, kind_names
@@ -170,7 +170,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
             list=way_back.kept(request),
             letter=details,
             call=call,
-            chords=prospects.of_part(letter.operation) if letter.operation else [],
+            chords=status_text.of_part(letter.operation) if letter.operation else [],
             original=letter.replaced_payload
             and Call.of(Operation(kind=letter.kind, payload=letter.replaced_payload)),
             effects=effects.described(letter.operation) if letter.operation else "",

@@ -10,7 +10,7 @@ from celery import schedules
 from celery.utils.time import maybe_make_aware
 from django.apps import apps
 
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.controls import workers
 from operations.database import fetch_all
 from operations.states import deployments
@@ -56,7 +56,7 @@ class Entry:
 
 def entries() -> list[Entry]:
     """Return the entries from the settings, from beat's records and from django-celery-beat."""
-    if not selection.applications:
+    if not durability.applications:
         return []  # beat records its calls only under make_durable()
     found = {entry.name: entry for entry in _configured()}
     deployments.refresh()
@@ -153,7 +153,7 @@ def estimated_run(schedule: Any, since: datetime) -> datetime | None:
 
 def in_settings() -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the name and the fields of each entry in ``beat_schedule``."""
-    for app in list(selection.applications):
+    for app in list(durability.applications):
         for name, entry in app.conf.beat_schedule.items():
             yield str(name), entry if isinstance(entry, dict) else vars(entry)
 

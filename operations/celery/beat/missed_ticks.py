@@ -15,7 +15,7 @@ from django.apps import apps
 
 from operations.celery.beat import entries
 from operations.celery.calls import arguments
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.models.node import BeatEntry
 from operations.states import deployments
 
@@ -28,7 +28,7 @@ def settle(task: Any, args: Any, kwargs: Any, task_id: str) -> None:
         if not (fields and entry.is_overdue):
             continue
         if _comparable(task, fields.get("args"), fields.get("kwargs")) == given:
-            _record(entry, fields["schedule"], selection.app_of(task), task_id)
+            _record(entry, fields["schedule"], durability.app_of(task), task_id)
 
 
 def _entries_of(task: Any) -> Iterator[tuple[str, dict[str, Any]]]:

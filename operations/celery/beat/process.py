@@ -21,7 +21,7 @@ from django.db import connections
 
 from operations.celery.beat import ticks
 from operations.celery.beat.entries import describe, next_run
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.database import Row, execute, fetch_all
 from operations.dispatch.presence import Presence, in_background, name_for
 from operations.dispatch.turns import take_turns
@@ -82,7 +82,7 @@ _DELETE = f"DELETE FROM operations_beatentry WHERE {_IS_OURS} AND name = ANY(%(n
 
 def start(scheduler: Any) -> None:
     """Wrap the scheduler, and start the thread that records and dispatches."""
-    for task in filter(selection.runs_on_celery_worker, scheduler.app.tasks.values()):
+    for task in filter(durability.runs_on_celery_worker, scheduler.app.tasks.values()):
         declaration.kind_of(task)
     tasks = partial(declaration.kinds_by_name, scheduler.app)
     diary, presence = Diary(scheduler), Presence(Node.Role.BEAT, name_for("beat"), tasks=tasks)

@@ -15,7 +15,7 @@ from celery import schedules
 from celery.utils.time import maybe_make_aware
 
 from operations.celery.beat.entries import estimated_run
-from operations.celery.calls.places import Origin
+from operations.celery.calls.canvas_position import Origin
 from operations.observability import logs
 
 log = logs.get_logger(__name__)

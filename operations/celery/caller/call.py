@@ -14,11 +14,11 @@ from typing import Any
 from operations.celery.caller import causes
 from operations.celery.caller.causes import Cause
 from operations.celery.caller.kept_messages import KeptMessages
-from operations.celery.calls import addresses, places, publishing, running
+from operations.celery.calls import addresses, canvas_position, publishing, running
 from operations.celery.calls.message import Message, request_id_of
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import renewal
-from operations.celery.tasks.selection import options_needing_row
+from operations.celery.tasks.durability import options_needing_row
 from operations.kinds import Kind
 from operations.observability import logs, traces
 from operations.submission import Submission, check_key, check_scope, key_text, owner_id
@@ -94,7 +94,7 @@ class OutgoingCall:
             scope=scope,
             owner=owner_id(self.own.get("owner")),
             priority=self._rank(),
-            canvas=places.place_of(headers, self.options),
+            canvas=canvas_position.place_of(headers, self.options),
             queue=self.message.queue if self.kind.runs_on_celery_worker else None,
             variant=self._variant() if self.kind.unique else "",
             can_be_refused=self._begins_new_work(),
@@ -151,7 +151,7 @@ class OutgoingCall:
         message has all that the row needs. ``unique``, ``expires`` and ``fifo`` rule it out: a
         worker neither merges calls, nor knows when and in which order they were made.
         """
-        kind, origin = self.kind, places.origin.get()
+        kind, origin = self.kind, canvas_position.origin.get()
         needs_caller = kind.unique or kind.expires or kind.fifo or self._has_callers_values()
         return bool(
             origin and origin.calls_once and kind.runs_on_celery_worker and not needs_caller
@@ -177,7 +177,7 @@ class OutgoingCall:
         A follow-up gets a key, so that it is stored once even if the task before it runs again
         after a lost worker.
         """
-        if origin := places.origin.get():
+        if origin := canvas_position.origin.get():
             return origin.key_of(self)
         run = running.current.get()
         if run and self.cause.is_follow_up and not (self.kind.unique or self.has_own_key):
@@ -189,7 +189,7 @@ class OutgoingCall:
             not self.kind.runs_on_celery_worker
             or options_needing_row(self.task)
             or self._has_callers_values()
-            or ((origin := places.origin.get()) and origin.needs_row)
+            or ((origin := canvas_position.origin.get()) and origin.needs_row)
         )
 
     def _has_callers_values(self) -> bool:
@@ -203,7 +203,7 @@ class OutgoingCall:
         Sekali doesn't track a running task that is not durable. So only the message shows that a
         call continues such a task.
         """
-        if origin := places.origin.get():
+        if origin := canvas_position.origin.get():
             return origin.is_new_work
         counters = map(self.message.headers.get, ("retries", "replaced_task_nesting"))
         return self.cause is Cause.CODE and not (self.options.get("parent_id") or any(counters))

@@ -26,9 +26,9 @@ from operations.celery.caller import (
     groups,
     inserting,
     left_out,
+    non_transactional,
     retries,
     rollbacks,
-    separate,
     uncommitted,
 )
 from operations.celery.caller.call import OutgoingCall
@@ -235,7 +235,7 @@ def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool =
 
     :param has_returned: the code that has made the calls can no longer get an error
     """
-    for is_separate, same in groupby(calls, separate.applies_to):
+    for is_separate, same in groupby(calls, non_transactional.applies_to):
         if is_separate:
             _store_separately(list(same), producer)
         else:
@@ -249,8 +249,8 @@ def _store_separately(calls: Sequence[OutgoingCall], producer: Any) -> None:
     """
     try:
         with database.second_connection():
-            _store_on_connection(calls, producer, block=separate.without_waiting)
-    except separate.NeedsCallersTransaction as why:
+            _store_on_connection(calls, producer, block=non_transactional.without_waiting)
+    except non_transactional.NeedsCallersTransaction as why:
         for call in calls:
             log.warning("task_waits_for_commit", extra={"task": call.task.name, "reason": str(why)})
         _store_on_connection(calls, producer)

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Any
 
-from operations.celery.calls import places, running
+from operations.celery.calls import canvas_position, running
 
 
 class Cause(Enum):
@@ -35,7 +35,7 @@ def cause_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> Cause:
 
     :param options: the options of ``send_task()``
     """
-    run, origin = running.current.get(), places.origin.get()
+    run, origin = running.current.get(), canvas_position.origin.get()
     if run and _is_retry(run, headers):
         return Cause.RETRY
     if origin:

@@ -9,7 +9,7 @@ from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connection, connections, router
 
 from operations.celery.calls import addresses
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.database import DatabaseUnavailable, execute, persistently
 from operations.observability import logs
 
@@ -95,7 +95,7 @@ def refuse_key(name: str, own: Mapping[str, Any], why: str) -> None:
 
 def report_ignored_key(task: Any, own: Mapping[str, Any]) -> None:
     """Warn that an eager call of a durable task runs even if its key has been used."""
-    if own.get("key") is not None and selection.is_durable(task):
+    if own.get("key") is not None and durability.is_durable(task):
         reason = "An eager call is not stored. Test keys with operations.testing.drain()."
         log.warning("task_key_ignored", extra={"task": task.name, "reason": reason})
 

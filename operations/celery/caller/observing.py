@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from celery import Celery, Task
 from celery.contrib.django.task import DjangoTask
 
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 
 #: The methods that call a task, each with its class. ``delay()`` uses the first.
 METHODS = (
@@ -40,12 +40,12 @@ def call_of(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call 
 
 
 def _call_by_name(name: str) -> Call:
-    tasks = [app.tasks[name] for app in selection.applications if name in app.tasks]
-    durable = next(filter(selection.is_durable, tasks), None)
+    tasks = [app.tasks[name] for app in durability.applications if name in app.tasks]
+    durable = next(filter(durability.is_durable, tasks), None)
     return _call_of_task(durable) if durable else Call(name, False, waits_for_commit=False)
 
 
 def _call_of_task(task: Any, *, is_on_commit: bool = False) -> Call:
-    is_durable = selection.is_durable(task)
-    is_transactional = is_durable and selection.is_switched_on(task, "transactional")
+    is_durable = durability.is_durable(task)
+    is_transactional = is_durable and durability.is_switched_on(task, "transactional")
     return Call(task.name, is_durable, is_transactional or is_on_commit)

@@ -35,7 +35,7 @@ from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.held_calls import HeldCalls
 from operations.celery.caller.kept_messages import Hook
 from operations.celery.caller.uncommitted import Packed, PublishingHook, Uncommitted
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.errors import NotAccepting, QuotaUsedUp
 from operations.middleware import chain
 from operations.observability import logs
@@ -405,7 +405,7 @@ class _CallOnCommit(PublishingHook):
 
     def _is_left_to_celery(self) -> bool:
         task = self._task
-        if not selection.has_base_class(task):
+        if not durability.has_base_class(task):
             return False
         return bool(task._publishes_at_once(*self._given, **self._options))
 
@@ -450,10 +450,10 @@ def _withdraw(call: OutgoingCall) -> bool:
 
 def _can_precede_commit(task: Any, options: dict[str, Any]) -> bool:
     """Return whether the call can be made before the commit, since a rollback would undo it all."""
-    if not selection.is_durable(task) or task.app.conf.task_always_eager:
+    if not durability.is_durable(task) or task.app.conf.task_always_eager:
         return False
     names_broker = options.get("connection") or options.get("producer")
-    is_wrapped = _is_patched(task) or selection.wrapper_of_calls(task)
+    is_wrapped = _is_patched(task) or durability.wrapper_of_calls(task)
     return not (names_broker or is_wrapped or left_out.why_without_store(task.app))
 
 
@@ -462,7 +462,7 @@ def _is_patched(task: Any) -> bool:
 
     Such a test expects the method to be called only after the commit.
     """
-    app = selection.app_of(task)
+    app = durability.app_of(task)
     ways = task.delay, task.apply_async, Task.apply_async, app.send_task, type(app).send_task
     is_mocked = any(hasattr(way, "mock_calls") for way in ways)
     return is_mocked or bool(vars(task).keys() & {"delay", "apply_async"})

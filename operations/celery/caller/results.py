@@ -16,7 +16,7 @@ from django.db import connection
 
 from operations.celery.caller import blocking, database, left_out
 from operations.celery.calls import codec, running
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.choices import OPEN, Category, State
 from operations.database import DatabaseUnavailable, Row, fetch_all, persistently
 from operations.database.stale_reads import confirming_absence
@@ -59,7 +59,7 @@ def erase_copies(result: Any) -> None:
         result.backend, _BeforeBackend
     ):
         return  # without a result backend, ``Operations.forget()`` erases the only copy
-    is_ours = app in selection.applications or any(map(selection.is_durable, app._tasks.values()))
+    is_ours = app in durability.applications or any(map(durability.is_durable, app._tasks.values()))
     if is_ours and can_be_stored(result.id) and not left_out.why_without_store(app):
         blocking.query(partial(_erase_copies, app, str(result.id)))
 

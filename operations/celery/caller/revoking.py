@@ -13,8 +13,8 @@ from django.db import connection, transaction
 
 from locks.transactions import is_in_test_case
 from operations.celery.caller import blocking, database, left_out, on_commit, results, rollbacks
-from operations.celery.calls import places
-from operations.celery.tasks import selection
+from operations.celery.calls import canvas_position
+from operations.celery.tasks import durability
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
 from operations.states.task_payloads import IS_REPLAY
@@ -85,10 +85,10 @@ class Cancelling:
     def revoke(self, task_id: Any, *args: Any, **options: Any) -> Any:
         broadcast = super().revoke  # type: ignore[misc]
         ids = task_id if isinstance(task_id, list | tuple | set) else [task_id]
-        if places.is_unsent_body(ids):
+        if canvas_position.is_unsent_body(ids):
             return None
         on_commit.store_calls_with_ids(ids)
-        if self.app in selection.applications:
+        if self.app in durability.applications:
             # Cancel the rows, and broadcast too: a worker may already hold the message, or have to
             # terminate the task.
             if not left_out.why_without_store(self.app):

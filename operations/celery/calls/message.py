@@ -15,7 +15,7 @@ from kombu.exceptions import EncodeError
 
 from operations.celery.calls import codec
 from operations.errors import BadPayload
-from operations.states import loops
+from operations.states import map_calls
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.names import name_of
 from sekali.stored_call import CANVAS, Notes, StoredCall, unpacked
@@ -51,7 +51,7 @@ class Message:
     #: Which of the headers ``argsrepr`` and ``kwargsrepr`` still have Celery's default value.
     default_reprs: tuple[str, ...] = ()
     #: The task that ``map()``, ``starmap()`` or ``chunks()`` calls for each item; see
-    #: ``states.loops``.
+    #: ``states.map_calls``.
     loops_over: str = ""
 
     @classmethod
@@ -225,7 +225,7 @@ def arguments_in(body: Any) -> tuple[Any, Any]:
 
 
 def _loops_over(task: str | None, payload: dict[str, Any]) -> str:
-    return loops.inner_kind(f"{CELERY_PREFIX}{task}", payload).removeprefix(CELERY_PREFIX)
+    return map_calls.inner_kind(f"{CELERY_PREFIX}{task}", payload).removeprefix(CELERY_PREFIX)
 
 
 def _reprs(app: Any, args: Any, kwargs: Any) -> dict[str, str]:

@@ -9,7 +9,7 @@ from celery import states
 from kombu.exceptions import OperationalError
 
 from operations.celery.calls import signatures
-from operations.celery.calls.places import Origin
+from operations.celery.calls.canvas_position import Origin
 from operations.celery.canvas import recording
 from operations.database import DatabaseUnavailable
 from operations.observability import logs

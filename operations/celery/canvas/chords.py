@@ -22,11 +22,11 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from operations.celery.caller import left_out
-from operations.celery.calls import places, report, running, signatures
+from operations.celery.calls import canvas_position, report, running, signatures
 from operations.celery.calls.addresses import deployment_of
 from operations.celery.canvas import recording
 from operations.celery.canvas.body import Body
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.dispatch import duties
 from operations.states import chords
 from sekali import lazy
@@ -66,7 +66,7 @@ def _begin(
     if not left_out.why_without_store(backend.app):
         parent = backend.app.current_worker_task
         root = body.options.get("root_id") or (parent and parent.request.root_id)
-        canvas = places.canvas_id(root, {"chord": body, "group_id": group})
+        canvas = canvas_position.canvas_id(root, {"chord": body, "group_id": group})
         mark = {"id": str(_new_id(str(group))), "group": str(group), "canvas": canvas}
         body.options[signatures.MARK] = mark
         is_redis = lazy.is_instance(backend, "celery.backends.redis:RedisBackend")
@@ -74,7 +74,7 @@ def _begin(
             # Don't consume a generator of results. The Redis backend neither reads nor nests those.
             results = ()
         _unsized.set((*_unsized.get()[-_DEEPEST:], (mark, results)))
-    if not (running.current.get() or places.origin.get()):
+    if not (running.current.get() or canvas_position.origin.get()):
         return celerys(header, body, **options)
     # Ignore the ``IntegrityError`` that django-celery-results raises for a chord which a lost
     # worker has already begun.
@@ -90,7 +90,7 @@ def _new_id(group: str) -> uuid.UUID:
     A frozen chord keeps its group id, but gets a new chord id each time it is called. Only a repeat
     after a lost worker gets the same chord id.
     """
-    if sender := places.origin.get():
+    if sender := canvas_position.origin.get():
         return uuid.uuid5(uuid.UUID(sender.keys), group)
     if run := running.current.get():
         run.follow_ups[group] += 1
@@ -181,13 +181,13 @@ def _durable_task(app: Any, request: Any) -> Any:
     task = app.tasks.get(getattr(request, "task_name", None) or getattr(request, "task", None))
     return (
         task
-        if task and selection.runs_on_celery_worker(task) and selection.is_durable(task)
+        if task and durability.runs_on_celery_worker(task) and durability.is_durable(task)
         else None
     )
 
 
 def _chord(mark: dict[str, Any], task: Any) -> chords.Chord:
-    deployment = deployment_of(selection.app_of(task))
+    deployment = deployment_of(durability.app_of(task))
     return chords.Chord(mark["id"], mark["canvas"], task.name, deployment, mark.get("size"))
 
 

@@ -12,7 +12,7 @@ from celery.result import task_join_will_block
 
 from operations.celery.caller import call_path
 from operations.celery.calls import publishing, report, signatures
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 
 
 def check_servers(task: Any, link: Any) -> None:
@@ -27,7 +27,7 @@ def check_servers(task: Any, link: Any) -> None:
     while tasks := signatures.tasks_of(link) if signatures.type_of(link) else None:
         link = tasks[0]
     called = task.app.tasks.get(link.get("task"))
-    if called is not None and selection.is_durable(called):
+    if called is not None and durability.is_durable(called):
         return
     is_ignored = signatures.options_of(link).get("ignore_result", called and called.ignore_result)
     if not (is_ignored or task_join_will_block()):

@@ -10,7 +10,7 @@ from kombu import serialization
 
 from operations.celery.calls import codec, publishing, running, servers, signatures
 from operations.celery.canvas.body import Body
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.database import Row
 from operations.dispatch.helper_threads import with_progress
 from operations.middleware import chain
@@ -37,7 +37,7 @@ def finish() -> None:
         task.name: task
         for task in list(declaration.tasks.values())
         if running.has_backend(task)
-        and selection.runs_on_celery_worker(task)
+        and durability.runs_on_celery_worker(task)
         and (may_unpickle or task.backend.serializer != "pickle")
     }
     rows = chords.find_overdue(list(tasks), may_unpickle=may_unpickle) if tasks else []

@@ -23,7 +23,7 @@ from operations.celery.calls.publishing import Ticket
 from operations.celery.calls.running import Start
 from operations.celery.child.executor import Claimed, ProjectExecutor
 from operations.celery.child.handing_over import START, Handover, NotRun, Unstored
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.database import is_outage
 from operations.observability import logs
 
@@ -32,14 +32,14 @@ log = logs.get_logger(__name__)
 
 def prepare_child(**_: Any) -> None:
     """Wrap the tracers that a child of the pool has just built."""
-    for app in list(selection.applications):
+    for app in list(durability.applications):
         wrap_tracers(app)
 
 
 def wrap_tracers(app: Any) -> None:
     for task in list(app._tasks.values()):
         tracer = task.__trace__
-        if tracer and not isinstance(tracer, _Tracer) and selection.can_be_claimed(task):
+        if tracer and not isinstance(tracer, _Tracer) and durability.can_be_claimed(task):
             task.__trace__ = _Tracer(task, tracer)
 
 

@@ -23,7 +23,7 @@ from operations.celery.calls import own_connection, running
 from operations.celery.child import handing_over, session
 from operations.celery.child.handing_over import Unstored
 from operations.celery.dispatcher import dispatching
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.database import DatabaseUnavailable, RowLocked, deadline, persistently
 from operations.errors import ClaimLost
 from operations.kinds import Kind
@@ -177,7 +177,7 @@ class ProjectExecutor(Executor):
         return _is_prefork() or request.get("id") in state.revoked or may_match_stamps
 
     def _reusing_connections(self) -> AbstractContextManager[None]:
-        chosen = selection.applications[selection.app_of(self._delivery.task)]
+        chosen = durability.applications[durability.app_of(self._delivery.task)]
         return session.reused() if _is_prefork() and chosen.reuse_connections else nullcontext()
 
     def _final(self, claim: Claim, ending: AnyEnding) -> AnyEnding:

@@ -18,12 +18,12 @@ from celery.exceptions import SoftTimeLimitExceeded
 from kombu.exceptions import EncodeError
 
 from operations.celery.caller import database, hooks
-from operations.celery.calls import places, report, running, signatures
+from operations.celery.calls import canvas_position, report, running, signatures
 from operations.celery.calls.report import Report
 from operations.celery.calls.running import Run
 from operations.celery.canvas import chords, links
 from operations.celery.child import backend_retries
-from operations.celery.tasks import selection, unawaited
+from operations.celery.tasks import durability, unawaited
 from operations.choices import LinksSent
 from operations.observability import logs
 from operations.states.ending_types import Unreported
@@ -132,7 +132,7 @@ def _has_own_sending(task: Any) -> bool:
     An override may read the running task's state. That of tenant-schemas-celery does, so the
     dispatcher would send a link for the wrong tenant.
     """
-    classes = type(selection.app_of(task)).__mro__
+    classes = type(durability.app_of(task)).__mro__
     return any("send_task" in vars(cls) for cls in classes if cls is not Celery)
 
 
@@ -212,7 +212,7 @@ def _begin_report(run: Run, error: Exception) -> None:
         hostname=run.request.get("hostname") or "",
         captured=claim.row.captured,
         scope=claim.scope,
-        canvas=places.canvas_id(None, {}),
+        canvas=canvas_position.canvas_id(None, {}),
         replays=running.replays(claim),
         retries=run.request.get("retries"),
         follow_ups=dict(run.follow_ups),

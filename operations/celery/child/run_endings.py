@@ -30,7 +30,7 @@ from operations.celery.calls.running import (
 )
 from operations.celery.child import reporting
 from operations.celery.tasks import declaration, outcomes
-from operations.celery.tasks.selection import has_steps, is_durable, options_of
+from operations.celery.tasks.durability import has_steps, is_durable, options_of
 from operations.database import DatabaseUnavailable, persistently
 from operations.errors import BadResult, Refused
 from operations.kinds import invocation

@@ -15,7 +15,7 @@ from operations.attempts.claim import Claim
 from operations.attempts.running_job import RunningJob
 from operations.celery.caller import blocking
 from operations.celery.calls import running
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.errors import ClaimLost
 from operations.python_api.current_claim import CurrentClaim
 from operations.states import steps
@@ -89,7 +89,7 @@ class _StoredClaim(CurrentClaim):
             self._claim.go_on_unless(is_cancelled)
 
     def _check_declared(self) -> None:
-        if self._run and not selection.has_steps(self._run.task):
+        if self._run and not durability.has_steps(self._run.task):
             raise RuntimeError(
                 f"To use steps, the task {self._run.task.name} needs sekali={{'steps': True}}."
             )

@@ -24,7 +24,7 @@ from operations.attempts.claim import Claim
 from operations.attempts.running_job import RunningJob
 from operations.attempts.unseen_commits import invalidate_early
 from operations.celery.caller.hooks import install_for_attempts
-from operations.celery.calls import codec, hiding, places, report
+from operations.celery.calls import canvas_position, codec, hiding, report
 from operations.celery.calls.arguments import function_of
 from operations.celery.calls.message import Message
 from operations.celery.calls.running import (
@@ -42,7 +42,7 @@ from operations.celery.child import reporting
 from operations.celery.child.run_endings import ending_of_run, reported_failure
 from operations.celery.child.task_claim import Abandoned
 from operations.celery.tasks import autoretry, outcomes, unawaited
-from operations.celery.tasks.selection import options_of
+from operations.celery.tasks.durability import options_of
 from operations.dependencies import calling_attempt
 from operations.errors import Cancelled, ClaimLost
 from operations.observability.redaction import redact
@@ -67,7 +67,7 @@ def run(
     task = delivery.task if delivery else task
     args, kwargs, request = _read(task, claim, delivery)
     hiding.hide_in_texts(task, claim, args, kwargs)
-    if places.follows_stopped(claim, request):
+    if canvas_position.follows_stopped(claim, request):
         raise Cancelled
     this = Run(task, claim, request, args)
     reporting.prepare(this)

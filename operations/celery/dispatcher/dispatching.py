@@ -15,7 +15,7 @@ from functools import partial
 from operations.broker import BrokerUnavailable
 from operations.celery.calls import addresses, connections, publishing, servers
 from operations.celery.dispatcher import endings, lost_calls, stored_calls
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.dispatch.dependency_pacing import DependencyPacing
 from operations.dispatch.helper_threads import with_progress
 from operations.kinds import registry
@@ -75,7 +75,7 @@ def step() -> None:
         searched = [] if has_been_away else sorted(kinds)
         servers.run("the brokers of all applications", partial(_look_after_brokers, searched))
     endings.announce([kind.name for kind in known])
-    for app in list(selection.applications):
+    for app in list(durability.applications):
         if publishing.breaker_of(app).is_open:
             raise BrokerUnavailable(f"{addresses.address_of(app)} takes no messages.")
 
@@ -90,7 +90,7 @@ def _look_after_brokers(kinds: list[str]) -> None:
 def _send_due(due: list[str], until: float) -> None:
     while due:
         for kind in with_progress(due.copy()):
-            app = selection.app_of(declaration.tasks[kind])
+            app = durability.app_of(declaration.tasks[kind])
             (allowance,) = _memory.pacing.allowances([registry.get(kind)])
             limit = BATCH if allowance.limit is None else min(allowance.limit, BATCH)
             if publishing.breaker_of(app).is_open or not limit:

@@ -18,10 +18,10 @@ from celery.utils.nodenames import gethostname
 
 from operations.celery.caller import results
 from operations.celery.calls import publishing, running, servers
+from operations.celery.calls.canvas_position import Origin
 from operations.celery.calls.message import Message
-from operations.celery.calls.places import Origin
 from operations.celery.dispatcher import events
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.choices import State
 from operations.database import Row, persistently
 from operations.dispatch.helper_threads import with_progress
@@ -60,7 +60,7 @@ def _is_news(row: Row) -> bool:
     # Celery has seen this failure itself. Only a ``Reject`` on ``sekali_worker`` is still
     # unreported, because Celery reports that in the main process of a ``celery worker``.
     is_rejected = AttemptNote.read(row["note"]).state == states.REJECTED
-    return is_rejected and not selection.runs_on_celery_worker(declaration.tasks[row["kind"]])
+    return is_rejected and not durability.runs_on_celery_worker(declaration.tasks[row["kind"]])
 
 
 def _try_to_tell(row: Row) -> bool:

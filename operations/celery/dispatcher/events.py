@@ -4,7 +4,7 @@ from typing import Any
 
 from operations.celery.calls import refusals
 from operations.celery.dispatcher import stored_calls
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -15,8 +15,8 @@ workers: set[Any] = set()
 
 def send(task: Any, type: str, **fields: Any) -> None:
     """Send an event. Like Celery's own events, it may be lost while the broker is down."""
-    app = selection.app_of(task)
-    if not (selection.runs_on_celery_worker(task) and task.send_events and _are_wanted(app)):
+    app = durability.app_of(task)
+    if not (durability.runs_on_celery_worker(task) and task.send_events and _are_wanted(app)):
         return
     try:
         with stored_calls.Producers() as producers:

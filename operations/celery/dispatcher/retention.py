@@ -8,7 +8,7 @@ from django.db import transaction
 
 from operations.celery.calls import message
 from operations.celery.tasks import declaration
-from operations.celery.tasks.selection import options_of
+from operations.celery.tasks.durability import options_of
 from operations.controls import audit
 from operations.database import Row
 from operations.kinds import registry

@@ -19,7 +19,7 @@ from operations.celery.calls import (
 )
 from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.database import Row
 from operations.dispatch.helper_threads import with_progress
 from operations.observability import logs
@@ -192,8 +192,8 @@ def app_of(task: Any, name: str, deployment: str | None) -> Any:
 
     A ``shared_task`` is in every application.
     """
-    own = selection.app_of(task)
-    if not (others := [app for app in list(selection.applications) if app is not own]):
+    own = durability.app_of(task)
+    if not (others := [app for app in list(durability.applications) if app is not own]):
         return own
     names = deployments.with_synonyms({deployment or ""})
     return max(own, *others, key=lambda a: (a.main == name, addresses.deployment_of(a) in names))

@@ -18,8 +18,8 @@ from celery._state import pop_current_task, push_current_task
 
 from operations.celery.caller import causes
 from operations.celery.calls import publishing, report, running, servers, signatures
+from operations.celery.calls.canvas_position import Origin
 from operations.celery.calls.message import Message
-from operations.celery.calls.places import Origin
 from operations.celery.calls.report import Report
 from operations.celery.canvas import chords, links
 from operations.celery.tasks import declaration

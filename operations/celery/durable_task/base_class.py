@@ -11,7 +11,7 @@ from operations.celery.caller import call_path, hooks, left_out, revoking
 from operations.celery.caller.results import DurableResult
 from operations.celery.calls import routes, running
 from operations.celery.durable_task import not_stored
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 
 
 class DurableTask(DjangoTask):
@@ -33,7 +33,7 @@ class DurableTask(DjangoTask):
     @classmethod
     def bind(cls, app: Any) -> Any:
         bound = super().bind(app)
-        if cls.name and selection.is_durable(cls) and not selection.runs_on_celery_worker(cls):
+        if cls.name and durability.is_durable(cls) and not durability.runs_on_celery_worker(cls):
             hooks.install()
             not_stored.watch(cls.name)
             revoking.extend_control(app)
@@ -53,13 +53,13 @@ class DurableTask(DjangoTask):
         options |= {"task_id": task_id, "producer": producer, "shadow": shadow}
         options |= {"link": link, "link_error": link_error}
         call = partial(super().apply_async, args, kwargs)
-        if selection.runs_on_celery_worker(self):
+        if durability.runs_on_celery_worker(self):
             return call(**options)
         own = call_path.take_own_options(options)
         publishing: AbstractContextManager[None] = nullcontext()
         if self.app.conf.task_always_eager:
             left_out.report_ignored_key(self, own)
-        elif selection.should_be_durable(self):
+        elif durability.should_be_durable(self):
             run = running.run_of(task_id)
             if run and (
                 run.is_in_retry or options.get("retries", 0) > run.request.get("retries", 0)
@@ -80,16 +80,16 @@ class DurableTask(DjangoTask):
         self, /, args: Any = None, kwargs: Any = None, *_: Any, **options: Any
     ) -> bool:
         """Return whether this call is left to Celery, and so must not be made before the commit."""
-        if selection.runs_on_celery_worker(self):
+        if durability.runs_on_celery_worker(self):
             return False
         return bool(not_stored.why(self, routes.of_call(self, options, args, kwargs)))
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802
-        is_stored = selection.is_durable(self) and connection.vendor == "postgresql"
+        is_stored = durability.is_durable(self) and connection.vendor == "postgresql"
         if (
             self.app.conf.task_always_eager
             or not is_stored
-            or selection.runs_on_celery_worker(self)
+            or durability.runs_on_celery_worker(self)
         ):
             return super().AsyncResult(task_id, **kwargs)
         return DurableResult(task_id, self.backend, self.name, self.app, **kwargs)

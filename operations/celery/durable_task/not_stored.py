@@ -8,7 +8,7 @@ from django.db import connection
 
 from operations.celery.caller import left_out
 from operations.celery.calls.message import arguments_in
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 
 _durable_names: set[str] = set()
 
@@ -16,7 +16,7 @@ _durable_names: set[str] = set()
 def why(task: Any, options: Mapping[str, Any]) -> str:
     """Return why this call of a ``DurableTask`` cannot be stored, or "" if it can."""
     queue = options["queue"]
-    if selection.is_incompatible_library(task):
+    if durability.is_incompatible_library(task):
         return f"its library serializes it with {task.serializer}"
     if connection.vendor != "postgresql":
         return "the default database is not PostgreSQL"

@@ -12,7 +12,7 @@ from operations.celery.caller import left_out
 from operations.celery.caller.call import OutgoingCall, before_storing
 from operations.celery.calls import arguments
 from operations.celery.endpoint import parameters
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.errors import KeyReused
 from operations.kinds import Kind, Payload, seals
 from operations.kinds.fingerprint import halves
@@ -36,7 +36,7 @@ def kind_of(task: Any) -> Kind:
             "kind takes a Celery task itself, not a signature or a class. To start a chain, "
             "write a task that calls it."
         )
-    if not selection.is_durable(task):
+    if not durability.is_durable(task):
         raise ImproperlyConfigured(
             f"The calls of {task.name} are not stored, so they can't have a key. Call "
             "make_durable() for its application, and don't leave the task out with only=, "
@@ -81,7 +81,7 @@ class TaskEndpoint:
         app = self.task.app
         if app.conf.task_always_eager:
             why = "task_always_eager is set"
-        elif selection.runs_on_celery_worker(self.task):
+        elif durability.runs_on_celery_worker(self.task):
             why = left_out.why_without_store(app)
         else:
             why = left_out.why_no_database()

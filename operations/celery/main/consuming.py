@@ -19,7 +19,7 @@ from operations.celery.calls.publishing import Ticket, unconfirmed_id
 from operations.celery.child import claiming
 from operations.celery.main import requests, requeueing, verdicts, writes
 from operations.celery.main.verdicts import Verdict
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.observability import logs
 from operations.states import delivery, unknown_kinds
 
@@ -44,7 +44,7 @@ class Claims(bootsteps.Step):
             tasks = {
                 name: task
                 for name, task in parent.app.tasks.items()
-                if selection.can_be_claimed(task)
+                if durability.can_be_claimed(task)
             }
             for task in tasks.values():
                 if not issubclass(base := symbol_by_name(task.Request), requests.StoredRequest):
@@ -105,7 +105,7 @@ def _after_failed_write(task: Any, message: Any) -> Verdict:
     The message runs, unless its call has no row and the task has options that need one. ``writes``
     has already logged the failure.
     """
-    lacks_row = unconfirmed_id(message.headers) and selection.options_needing_row(task)
+    lacks_row = unconfirmed_id(message.headers) and durability.options_needing_row(task)
     return Verdict.DROP if lacks_row else Verdict.RUN
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from django.db import transaction
 
-from operations.celery.calls import addresses, places, routes
+from operations.celery.calls import addresses, canvas_position, routes
 from operations.celery.calls.message import OWN, Message, request_id_of, task_id_of
 from operations.celery.calls.publishing import Ticket, is_redelivered
 from operations.celery.tasks import declaration
@@ -129,7 +129,7 @@ def _columns(task: Any, kind: Kind, id: uuid.UUID, received: Any, queue: str) ->
     payload = declaration.named_arguments(task, args, kwargs) | message.payload()
     if StoredCall(payload).copies:
         StoredCall(payload).note_personal(kind.personal)
-    canvas = places.place_of(message.headers, request | {"link": request.get("callbacks")})
+    canvas = canvas_position.place_of(message.headers, request | {"link": request.get("callbacks")})
     if canvas:
         StoredCall(payload).note(canvas=canvas["id"])
     task_id = str(message.headers["id"])

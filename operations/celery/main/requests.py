@@ -42,7 +42,7 @@ from operations.celery.child.run_endings import ending_of_run
 from operations.celery.child.session import ProjectSession
 from operations.celery.main import missing_rows, requeueing, writes
 from operations.celery.tasks import declaration
-from operations.celery.tasks.selection import options_of
+from operations.celery.tasks.durability import options_of
 from operations.choices import Category, State
 from operations.middleware import chain
 from operations.observability import logs, process_exits

@@ -23,7 +23,7 @@ from operations.celery.calls import own_connection, receipts, running
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main import shared_memory, writes
 from operations.celery.main.tickets import snapshot, tickets_of
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.controls import pauses
 from operations.database import deadline
 from operations.dependencies import bulkhead
@@ -57,8 +57,8 @@ class Upkeep(bootsteps.StartStopStep):
 
     def include_if(self, parent: Any) -> bool:
         app = parent.app
-        tasks = {task for task in app.tasks.values() if selection.is_of_project(task)}
-        selected = sorted(task.name for task in tasks if selection.is_durable(task))
+        tasks = {task for task in app.tasks.values() if durability.is_of_project(task)}
+        selected = sorted(task.name for task in tasks if durability.is_durable(task))
         if why := left_out.why_without_store(app):
             if selected and "DATABASES" in why:
                 raise SystemExit(

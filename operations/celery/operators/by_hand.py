@@ -16,9 +16,9 @@ from django.utils.crypto import salted_hmac
 from kombu.exceptions import EncodeError
 
 from operations.celery.beat import missed_ticks
-from operations.celery.caller import separate
+from operations.celery.caller import non_transactional
 from operations.celery.calls import arguments
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.controls import audit, kind_names
 from operations.controls.audit import Author
 from operations.controls.users import find_user
@@ -51,7 +51,7 @@ def runnable_kinds() -> Iterator[Kind]:
         if kind.alias_of or kind.is_follow_up or kind_names.is_built_in(kind.name):
             continue
         if task is None or (
-            selection.is_durable(task) and kind.name == declaration.kind_name(task.name)
+            durability.is_durable(task) and kind.name == declaration.kind_name(task.name)
         ):
             yield kind
 
@@ -158,7 +158,7 @@ class CallForm(forms.Form):
         try:
             # Commit the call together with its audit entry, even if the task has
             # ``transactional=False``.
-            with transaction.atomic(), separate.suspended():
+            with transaction.atomic(), non_transactional.suspended():
                 id = self._call(given, key) if self.task else self._submit(given, key)
                 subject = f"operation:{id}"
                 if not AuditEntry.objects.filter(action=ACTION, subject=subject).exists():

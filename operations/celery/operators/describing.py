@@ -5,7 +5,7 @@ from functools import cached_property
 from typing import Any
 
 from operations.celery.calls import arguments
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.choices import State
 from operations.controls import argument_values, kind_names
 from operations.kinds.hidden import Filter
@@ -87,7 +87,7 @@ def arguments_line(operation: Operation) -> str:
 def erases_arguments() -> bool:
     """Return whether any task of the project erases a call's arguments once it succeeds."""
     return any(
-        not selection.options_of(task).get("keep_arguments")
+        not durability.options_of(task).get("keep_arguments")
         for kind, task in declaration.tasks.items()
         if not kind_names.is_built_in(kind)
     )

@@ -9,7 +9,7 @@ from django.db import transaction
 
 from operations.celery.calls import connections
 from operations.celery.operators.describing import Call
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.choices import State
 from operations.controls import workers
 from operations.controls.audit import Author
@@ -126,7 +126,7 @@ def _ask_worker(operation: Operation, tell: Callable[[bool, str], object]) -> No
 def _address(operation: Operation) -> tuple[Any, str]:
     """Return the application whose worker runs the call, and the call's task id in that worker."""
     if registry.get(operation.kind).runs_on_celery_worker:
-        return selection.app_of(declaration.tasks[operation.kind]), Call(operation).task_id
+        return durability.app_of(declaration.tasks[operation.kind]), Call(operation).task_id
     # Import Sekali's own Celery application only now, since a project with only tasks does not need
     # it.
     return resolve_name("sekali.celery:app"), str(operation.pk)

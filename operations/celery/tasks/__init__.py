@@ -2,7 +2,7 @@
 
 A module belongs here if it reads or applies that definition.
 
-- Which tasks are durable: ``discovery``, ``selection`` and ``other_applications``.
+- Which tasks are durable: ``discovery``, ``durability`` and ``other_applications``.
 - What a task declares: ``options``, from which ``declaration`` makes the task's ``Kind``.
 - What follows from that: ``outcomes`` and ``unawaited`` watch the task's function, and
   ``autoretry`` retries a failed commit. ``renewal`` gives an old call the task's present limits and

@@ -17,9 +17,9 @@ from django.utils.module_loading import import_string
 
 from operations.celery.calls import arguments, codec, hiding, routes
 from operations.celery.calls.message import Message
-from operations.celery.tasks import renewal, selection
+from operations.celery.tasks import durability, renewal
+from operations.celery.tasks.durability import options_of
 from operations.celery.tasks.options import TaskOptions
-from operations.celery.tasks.selection import options_of
 from operations.errors import UnknownKind
 from operations.kinds import Kind, option_types, registry
 from operations.kinds.kind import NO_LIMIT, names_in
@@ -54,7 +54,7 @@ def kind_of(task: Any, queue: str | None = None) -> Kind | None:
     except UnknownKind:
         own = declare(task)
     # On ``celery worker``, one ``Kind`` serves all queues, because each message names its queue.
-    if selection.runs_on_celery_worker(task):
+    if durability.runs_on_celery_worker(task):
         return own if own.runs_on_celery_worker else declare(task)
     if queue in (None, own.queue):
         return own
@@ -82,7 +82,7 @@ def declare_all(by_name: Mapping[str, Any]) -> None:
     ours = {
         name: task
         for name, task in list(by_name.items())
-        if selection.runs_on_celery_worker(task) or selection.is_durable(task)
+        if durability.runs_on_celery_worker(task) or durability.is_durable(task)
     }
     for name, task in ours.items():
         if name == task.name:
@@ -113,7 +113,7 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     described = _described(task)
     options: Any = {"atomic": False, "incidental": [REQUEST], **options_of(task)}
     options["atomic"], others = bool(options["atomic"]), options.pop("queues", ())
-    for name in ("keep_arguments", "dead_letter_retention", "steps", *selection.SWITCHES):
+    for name in ("keep_arguments", "dead_letter_retention", "steps", *durability.SWITCHES):
         options.pop(name, None)  # these are read from the task, and ``Kind`` doesn't take them
     # Copy the time and rate limits only for ``sekali_worker``. ``celery worker`` enforces them
     # itself.
@@ -148,13 +148,13 @@ def _described(task: Any) -> Task:
         return renewal.changes(task, time_limits(task), payload, deployment)
 
     on_celery_worker, is_decorated = (
-        selection.runs_on_celery_worker(task),
+        durability.runs_on_celery_worker(task),
         arguments.is_decorated(task),
     )
     return Task(
         runs_on_celery_worker=on_celery_worker,
-        reruns_lost=selection.is_switched_on(task, "rerun_lost"),
-        has_steps=selection.has_steps(task),
+        reruns_lost=durability.is_switched_on(task, "rerun_lost"),
+        has_steps=durability.has_steps(task),
         max_retries=partial(_max_retries, task),
         # Take ``run`` from the class, because ``autoretry_for``, ``atomic`` and Sentry wrap it on
         # the instance.
@@ -193,8 +193,8 @@ def _limits(task: Any, options: dict[str, Any]) -> dict[str, Any]:
 
 def problems_with(task: Any) -> Iterator[str]:
     """Yield each reason why the task cannot be durable."""
-    if not (selection.app_of(task) in selection.applications or codec.is_json(task.serializer)):
-        if selection.is_incompatible_library(task):
+    if not (durability.app_of(task) in durability.applications or codec.is_json(task.serializer)):
+        if durability.is_incompatible_library(task):
             yield f"it stays with Celery, since its library serializes it with {task.serializer}."
         else:
             yield (
@@ -207,15 +207,15 @@ def problems_with(task: Any) -> Iterator[str]:
         yield "sekali= takes a dictionary of options, or False."
     for name in sorted(options_of(task).keys() - OPTIONS):
         yield f"sekali= has no option {name!r}. Choose from: {', '.join(sorted(OPTIONS))}."
-    yield from selection.problems_with_keeping(options_of(task))
-    yield from selection.problems_with_switches(options_of(task))
+    yield from durability.problems_with_keeping(options_of(task))
+    yield from durability.problems_with_switches(options_of(task))
     if isinstance(options_of(task).get("queues"), str):
         yield "queues takes a list."
     if not isinstance(options_of(task).get("steps", False), bool):
         yield "steps takes True or False."
-    elif selection.has_steps(task) and options_of(task).get("atomic"):
+    elif durability.has_steps(task) and options_of(task).get("atomic"):
         yield "steps and atomic exclude each other, since each step has a transaction of its own."
-    elif options_of(task).get("retry_failed_steps") and not selection.has_steps(task):
+    elif options_of(task).get("retry_failed_steps") and not durability.has_steps(task):
         yield "retry_failed_steps needs steps."
     yield from _problems_with_parameters(task)
 

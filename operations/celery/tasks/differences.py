@@ -8,11 +8,11 @@ from typing import Any
 from celery import signals
 
 from operations.celery.calls import routes
-from operations.celery.tasks import declaration, other_applications, selection, unawaited
+from operations.celery.tasks import declaration, durability, other_applications, unawaited
 
 
 def describe(task: Any) -> dict[str, Any]:
-    is_durable, is_projects = selection.is_durable(task), _is_for_projects_worker(task)
+    is_durable, is_projects = durability.is_durable(task), _is_for_projects_worker(task)
     differences = _on_projects_worker(task) if is_projects else _on_sekali_worker(task)
     if (app := other_applications.bypassing(task)) is not None:
         name = other_applications.name_of(app)
@@ -37,20 +37,20 @@ def _if_async(task: Any) -> Iterator[str]:
 
 def _is_for_projects_worker(task: Any) -> bool:
     # A task with its own strategy, as with celery-batches, always needs a ``celery worker``.
-    return selection.runs_on_celery_worker(task) or selection.has_own_strategy(task)
+    return durability.runs_on_celery_worker(task) or durability.has_own_strategy(task)
 
 
 def _on_projects_worker(task: Any) -> Iterator[str]:
-    if selection.has_own_strategy(task):
+    if durability.has_own_strategy(task):
         yield "it stays with Celery, since it has its own strategy. Keep its base class."
-    elif selection.is_durable(task):
+    elif durability.is_durable(task):
         yield from _locks(task)
-    elif ignored := selection.ignored_options(task):
+    elif ignored := durability.ignored_options(task):
         yield f"its calls are not stored, so these options have no effect: {ignored}."
 
 
 def _locks(task: Any) -> Iterator[str]:
-    if cls := selection.wrapper_of_calls(task):
+    if cls := durability.wrapper_of_calls(task):
         yield (
             f"{cls.__name__} has its own way of calling it. If that takes a lock, a rollback "
             "leaves the lock behind. Its delay_on_commit() stores the call only after the commit."
@@ -58,10 +58,10 @@ def _locks(task: Any) -> Iterator[str]:
 
 
 def _on_sekali_worker(task: Any) -> Iterator[str]:
-    if not selection.has_base_class(task) and type(task).__base__ is not task.app.Task:
+    if not durability.has_base_class(task) and type(task).__base__ is not task.app.Task:
         yield f"its base class {type(task).__mro__[1].__name__} must inherit from DurableTask."
     yield from _locks(task)
-    reruns = selection.is_switched_on(task, "rerun_lost")
+    reruns = durability.is_switched_on(task, "rerun_lost")
     if reruns and not (task.acks_late and task.reject_on_worker_lost):
         yield "it runs again if its worker dies."
     if reruns and declaration.time_limits(task)[0]:

@@ -16,7 +16,7 @@ from celery.utils.imports import symbol_by_name
 from django.apps import apps
 
 from operations import housekeeping
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.observability import logs
 from sekali import discovery
 
@@ -46,7 +46,7 @@ def declare_at_start(*, is_imported: bool) -> None:
     # Start with the current application. A shared ``DurableTask`` has a copy in each application,
     # and callers use the current one's, so that copy must decide the task's queue.
     _declare_current_application(is_imported=is_imported)
-    for app in list(selection.applications):
+    for app in list(durability.applications):
         for module in (*app.conf.imports, *app.conf.include):
             try:
                 import_module(module)
@@ -60,8 +60,8 @@ def _declare_current_application(*, is_imported: bool) -> None:
     if not is_imported and _state.default_app is None and _state._tls.current_app is None:
         return  # asking for the current application would create one
     app = _state.get_current_app()
-    has_base_class = selection.has_base_class(symbol_by_name(app.task_cls))
-    if app not in selection.applications and (is_imported or has_base_class):
+    has_base_class = durability.has_base_class(symbol_by_name(app.task_cls))
+    if app not in durability.applications and (is_imported or has_base_class):
         for module in (*app.conf.imports, *app.conf.include):
             import_module(module)
         declaration.declare_all(_create_tasks(app))
@@ -159,7 +159,7 @@ def tasks_to_choose_from(app: Any) -> dict[str, Any]:
     Task modules are imported only if there is a pattern to match, because every management command
     runs the checks.
     """
-    chosen = selection.applications[app]
+    chosen = durability.applications[app]
     if chosen.only or chosen.exclude:
         _autodiscover(app)
     elif chosen.only is None:
@@ -169,7 +169,7 @@ def tasks_to_choose_from(app: Any) -> dict[str, Any]:
 
 def unmatched_patterns(app: Any, tasks: Iterable[str]) -> list[tuple[str, str, str]]:
     """Return the option, pattern and nearest task name for each pattern that matches no task."""
-    chosen = selection.applications[app]
+    chosen = durability.applications[app]
     patterns = [("only", each) for each in chosen.only or ()]
     patterns += [("exclude", each) for each in chosen.exclude]
     names = sorted(tasks)

@@ -12,13 +12,13 @@ from celery import _state
 from celery.local import PromiseProxy, Proxy
 
 from operations.celery.calls import addresses
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 
 
 def without_make_durable() -> list[Any]:
     """Return the project's applications that lack ``make_durable()``, if another one has it."""
-    found = list(_state._get_active_apps()) if selection.applications else []
-    return [app for app in found if app not in selection.applications and _is_of_project(app)]
+    found = list(_state._get_active_apps()) if durability.applications else []
+    return [app for app in found if app not in durability.applications and _is_of_project(app)]
 
 
 def _is_of_project(app: Any) -> bool:
@@ -31,7 +31,7 @@ def shares_broker(app: Any) -> bool:
     """Return whether this application's workers read a broker to which stored calls are sent."""
     address = addresses.address_of(app)
     return not address.startswith("memory:") and address in map(
-        addresses.address_of, list(selection.applications)
+        addresses.address_of, list(durability.applications)
     )
 
 
@@ -40,7 +40,7 @@ def bypassing(task: Any) -> Any:
 
     :returns: None if there is none, or if the task would not be stored in any case
     """
-    if not (selection.runs_on_celery_worker(task) and selection.is_durable(task)):
+    if not (durability.runs_on_celery_worker(task) and durability.is_durable(task)):
         return None
     app = _declaring(task)
     return app if app in without_make_durable() else None
@@ -56,7 +56,7 @@ def _declaring(task: Any) -> Any:
     if type(declared) is PromiseProxy or hasattr(type(declared), "apply_async"):
         # Raised if the task's application has autofinalize=False, and is not finalized yet.
         with suppress(RuntimeError):
-            return selection.app_of(declared)
+            return durability.app_of(declared)
     return None
 
 

@@ -17,7 +17,7 @@ from celery.exceptions import Retry, TaskPredicate
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from operations.celery.calls.running import Run, current, run_of
-from operations.celery.tasks.selection import has_steps
+from operations.celery.tasks.durability import has_steps
 from operations.errors import DependencyError, NotReady, Refused
 
 _RETRY_PARAMETERS = ("args", "kwargs", "exc", "throw", "eta", "countdown", "max_retries")

@@ -12,7 +12,7 @@ from kombu.common import Broadcast
 
 from operations.celery.calls import addresses, routes
 from operations.celery.calls.message import Message
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.observability import logs
 from operations.states import deployments
 from sekali.stored_call import StoredCall
@@ -64,7 +64,7 @@ def _has_routes_of(task: Any, deployment: str | None) -> bool:
 
     Another deployment may have a task of the same name, with queues of its own.
     """
-    own = addresses.deployment_of(selection.app_of(task))
+    own = addresses.deployment_of(durability.app_of(task))
     return not deployment or own in deployments.with_synonyms({deployment})
 
 

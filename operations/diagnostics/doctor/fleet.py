@@ -11,7 +11,7 @@ from functools import cache, partial
 from django.template.defaultfilters import pluralize
 
 from operations.celery.beat import entries as beat
-from operations.celery.tasks import discovery, selection
+from operations.celery.tasks import discovery, durability
 from operations.controls import worker_tasks, workers
 from operations.controls.workers import Role
 from operations.diagnostics.doctor.finding import Calls, Finding
@@ -198,7 +198,7 @@ def _check_task_names(entries: list[beat.Entry]) -> Iterator[Finding]:
 
     This is only advice, since the workers of another service may have the task.
     """
-    apps, of_workers = list(selection.applications), cache(worker_tasks.names)
+    apps, of_workers = list(durability.applications), cache(worker_tasks.names)
     for task, name in {entry.task: entry.name for entry in entries if entry.enabled}.items():
         if not any(discovery.find(app, task) for app in apps) and task not in of_workers():
             yield Finding(

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from operations.celery.tasks import declaration
-from operations.celery.tasks.selection import options_of
+from operations.celery.tasks.durability import options_of
 from operations.database import Row, fetch_all
 from operations.diagnostics.doctor.finding import Finding
 from operations.diagnostics.figures import kind_history

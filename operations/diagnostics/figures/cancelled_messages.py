@@ -4,7 +4,7 @@ import shlex
 from contextlib import suppress
 
 from operations.celery.calls import connections
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.controls import workers
 from operations.database import Row, fetch_all
 from operations.kinds import registry
@@ -57,6 +57,6 @@ def _purge_command(queue: str) -> str:
 
 def _length(queue: str, kind: str) -> int:
     """Return the queue's length in the broker, since a purge leaves no trace in the database."""
-    app = selection.app_of(declaration.tasks[kind])
+    app = durability.app_of(declaration.tasks[kind])
     with connections.new_producer(app, timeout=TIMEOUT) as producer:
         return connections.state_of(app, producer, queue).length

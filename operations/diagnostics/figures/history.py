@@ -15,7 +15,7 @@ from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
 from operations.choices import Outcome, State
 from operations.controls import kind_names
-from operations.controls.call_marks import as_field, marks_of
+from operations.controls.interrupted_calls import as_field, marks_of
 from operations.diagnostics.figures import waiting
 from operations.diagnostics.figures.event_text import as_texts, in_words, shown
 from operations.kinds.compensation import COMPENSATION_SUFFIX

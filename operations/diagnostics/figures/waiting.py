@@ -15,7 +15,7 @@ from operations.kinds import Kind, UnknownKind, registry
 from operations.kinds.hidden import Filter
 from operations.models import KindControl, Operation
 from operations.observability.durations import duration
-from operations.states import deployments, loops, rates, unknown_kinds
+from operations.states import deployments, map_calls, rates, unknown_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
 
 
@@ -46,7 +46,9 @@ def reasons(operation: Operation) -> list[Reason]:
     if operation.epoch is None and operation.expires_at and operation.expires_at < timezone.now():
         return [Reason("it has expired, and the dispatcher will cancel it")]
     queue = QUEUE_CONTROL + (queues.of(operation) if kind.runs_on_celery_worker else "")
-    inner = loops.inner_kind(kind.name, operation.payload) if kind.name in loops.KINDS else ""
+    inner = (
+        map_calls.inner_kind(kind.name, operation.payload) if kind.name in map_calls.KINDS else ""
+    )
     controls = KindControl.objects.in_bulk([kind.name, queue, inner], field_name="kind")
     control = controls.get(kind.name, KindControl())
     found = [

@@ -18,12 +18,12 @@ from operations.celery.tasks import declaration
 from operations.choices import RunAction
 from operations.controls.users import find_user
 from operations.dead_letters import finished, groups, payload_edit
-from operations.dead_letters.obstacles import CannotReplay
 from operations.dead_letters.representation import (
     GroupRepresentation,
     LetterDetails,
     LetterSummary,
 )
+from operations.dead_letters.skip_reasons import CannotReplay
 from operations.kinds import Payload, registry
 from operations.kinds.hidden import Filter
 from operations.kinds.pasted_values import PastedValues

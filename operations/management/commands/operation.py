@@ -10,13 +10,13 @@ from django.utils import timezone
 from rest_framework.exceptions import ParseError
 
 from locks.management.base import ReportCommand
-from operations.celery.canvas import prospects
+from operations.celery.canvas import status_text
 from operations.celery.operators import terminating
 from operations.celery.operators.describing import Call
 from operations.celery.operators.finding import in_canvas_with
 from operations.choices import State
 from operations.controls import request_search
-from operations.controls.call_marks import as_field, marks_of
+from operations.controls.interrupted_calls import as_field, marks_of
 from operations.diagnostics.figures.history import (
     Event,
     attempts_begun,
@@ -142,7 +142,7 @@ class Command(ReportCommand):
         if call := Call.of(operation):
             self.stdout.write(one_line(f"Task id: {call.task_id}"))
             self.stdout.write(one_line(f"Arguments: {call.line}"))
-            for line in prospects.tree(operation):
+            for line in status_text.tree(operation):
                 self.stdout.write(one_line(line))
         for name, address in links(operation).items():
             self.stdout.write(f"{name}: {address}")

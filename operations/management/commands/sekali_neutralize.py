@@ -17,7 +17,7 @@ from operations.models import Node, Operation, ReplayRun
 from operations.schedules.declared import CHORES
 from operations.selection import runs
 from operations.selection.unfinished_runs import OPEN
-from operations.states import copies
+from operations.states import neutralizing
 from sekali.conf import conf
 
 #: A database in which somebody else has stored a call within this time is no copy.
@@ -103,10 +103,10 @@ def _neutralize(author: audit.Author, reason: str) -> dict[str, int]:
     for run in unfinished:
         runs.cancel(run, author, reason)
     counts = {
-        "Calls and operations cancelled": copies.cancel_all(),
-        "Dead letters discarded": copies.discard_letters(by=author.user, reason=reason),
+        "Calls and operations cancelled": neutralizing.cancel_all(),
+        "Dead letters discarded": neutralizing.discard_letters(by=author.user, reason=reason),
         "Runs cancelled": len(unfinished),
-        "Schedules paused": copies.pause_schedules(spared=list(CHORES)),
+        "Schedules paused": neutralizing.pause_schedules(spared=list(CHORES)),
     }
     subject = f"deployment:{conf.SEKALI_DEPLOYMENT}"[:200]
     audit.record(author, "deployment.neutralize", subject, reason=reason, after=counts)

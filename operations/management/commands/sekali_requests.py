@@ -10,7 +10,7 @@ from django.core.management.base import CommandError
 
 from locks.management.base import ReportCommand
 from operations.controls import kind_names, request_search, unknown_outcomes
-from operations.controls.call_marks import as_field, marks_of
+from operations.controls.interrupted_calls import as_field, marks_of
 from operations.controls.unknown_outcomes import CHECK, FREE, NeedsForce, NotSettled
 from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
 from operations.management.author import add_author_arguments, author_of

@@ -9,7 +9,7 @@ from django.db import transaction
 
 from locks.management.base import ReportCommand
 from operations.celery.caller import left_out
-from operations.celery.tasks import differences, discovery, selection
+from operations.celery.tasks import differences, discovery, durability
 from operations.controls import audit, workers
 from operations.management import bulk_actions, finding, handing_back, running, selecting
 from operations.management.author import add_author_arguments, author_of
@@ -83,9 +83,9 @@ class Command(ReportCommand):
                 actions.act()
 
     def _list_tasks(self, *, as_json: bool) -> None:
-        apps = list(selection.applications) or [None]
+        apps = list(durability.applications) or [None]
         found = {name: task for app in apps for name, task in discovery.all_tasks(app).items()}
-        own = [task for _name, task in sorted(found.items()) if selection.is_of_project(task)]
+        own = [task for _name, task in sorted(found.items()) if durability.is_of_project(task)]
         tasks = [_describe(task) for task in own]
         if as_json:
             self.stdout.write(json.dumps(tasks))

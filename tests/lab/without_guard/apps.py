@@ -84,7 +84,7 @@ def _resource() -> None:
 def _resend() -> None:
     """Believe that every single message arrives."""
     from operations.states import outbox
-    from operations.states.fronts import Fronts
+    from operations.states.first_due import Fronts
 
     _replace(outbox, "unmark_overdue", lambda *_: 0)
     _replace(outbox, "due", dict)

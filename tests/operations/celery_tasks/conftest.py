@@ -12,7 +12,7 @@ from deploy.local import TREE
 from operations.celery import DurableTask, make_durable
 from operations.celery.calls import connections, own_connection, receipts
 from operations.celery.main import writes
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.states import deployments
 from sekali import discovery
 from tests.host.installation import Project
@@ -32,7 +32,7 @@ def _own_applications(own_kinds, monkeypatch):
     monkeypatch.setattr(writes, "waiting", deque())
     monkeypatch.setattr(deployments, "_synonyms", [])
     yield
-    selection.applications.clear()
+    durability.applications.clear()
     deployments.applications.clear()
     own_connection.close_idle()
     connections.close_kept()

@@ -26,8 +26,8 @@ from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration, differences
 from operations.controls.audit import Author
 from operations.dead_letters import payload_edit, review
-from operations.dead_letters.obstacles import CannotReplay
 from operations.dead_letters.representation import LetterDetails
+from operations.dead_letters.skip_reasons import CannotReplay
 from operations.diagnostics.figures import history
 from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.observability.redaction import redact_value

@@ -15,7 +15,7 @@ from django.db.models.functions import Now
 from django.utils import translation
 
 from operations import DatabaseUnavailable, NotAccepting, testing
-from operations.celery.canvas import overdue, prospects, recording
+from operations.celery.canvas import overdue, recording, status_text
 from operations.celery.canvas.body import Body
 from operations.controls import kind_controls
 from operations.models import Chord, ChordPart, DeadLetter, Operation
@@ -369,7 +369,7 @@ def test_a_failed_chord_loses_its_results_after_result_expires(tasks, shape):
     ChordPart.objects.update(result_until=F("result_until") - timedelta(hours=1))
     review()
     assert kept_results()[0] == 0
-    assert "after result_expires" in str(prospects.after_replay(DeadLetter.objects.all()))
+    assert "after result_expires" in str(status_text.after_replay(DeadLetter.objects.all()))
     call_command("dead_letters", "replay", DeadLetter.objects.get().pk, stderr=(said := StringIO()))
     assert "after result_expires" in said.getvalue()
     tasks.replay("b")

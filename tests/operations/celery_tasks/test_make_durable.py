@@ -30,7 +30,7 @@ from operations.celery.calls.message import Message
 from operations.celery.child import claiming
 from operations.celery.dispatcher import dispatching
 from operations.celery.main import consuming, upkeep, verdicts
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import Operation
@@ -179,7 +179,7 @@ def test_a_discarded_result_leaves_no_subscription(app, echo, broker):
 
 def test_a_spawned_childs_copy_is_durable_too(app):
     copy = pickle.loads(pickle.dumps(Celery.__reduce_keys__(app)))  # noqa: S301
-    assert Celery(**copy, set_as_current=False) in selection.applications
+    assert Celery(**copy, set_as_current=False) in durability.applications
 
 
 @pytest.mark.parametrize("arguments", [{"only": "billing.*"}, {"exclude": [1]}, {"exclude": None}])

@@ -27,7 +27,7 @@ from operations.models import Operation, Pause
 from operations.selection import call_filter, replay_runs, run_preview, run_progress
 from operations.selection.call_filter import Limits
 from operations.selection.letter_filter import LetterFilter
-from operations.states import loops
+from operations.states import map_calls
 from tests.operations.celery_tasks import declare
 from tests.operations.controls.test_pauses import kinds, time_passes
 from tests.operations.dead_letters.dead import advance
@@ -340,7 +340,7 @@ def test_the_table_does_what_the_list_does(app, seed):
 #: By the model's complaint: what is replaced.
 _CONTROLS = {
     "the pauses differ": (pause_set.PauseSet, "expire", lambda *_: None),
-    "the preview differs": (loops, "over", lambda _: Q(pk=None)),
+    "the preview differs": (map_calls, "over", lambda _: Q(pk=None)),
 }
 
 

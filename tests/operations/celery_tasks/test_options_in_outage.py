@@ -1,6 +1,6 @@
 """Whether a task may run without its row, when the database is down, depends on its options."""
 
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.celery.tasks.declaration import OPTIONS
 
 #: A task with one of these would run wrongly if its call were not stored.
@@ -12,5 +12,5 @@ NEEDING_ROW = {
 
 
 def test_each_option_is_classified():
-    assert OPTIONS - selection._HARMLESS == NEEDING_ROW, "Add it here, or to _HARMLESS."
-    assert selection._HARMLESS <= OPTIONS
+    assert OPTIONS - durability._HARMLESS == NEEDING_ROW, "Add it here, or to _HARMLESS."
+    assert durability._HARMLESS <= OPTIONS

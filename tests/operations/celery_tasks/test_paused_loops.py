@@ -9,7 +9,7 @@ from operations import testing
 from operations.celery.dispatcher import dispatching
 from operations.diagnostics.figures import kind_status, waiting
 from operations.models import Operation
-from operations.states import claims, deferral, loops
+from operations.states import claims, deferral, map_calls
 from tests.operations.celery_tasks import declare
 from tests.operations.controls.test_pauses import kinds
 
@@ -45,13 +45,13 @@ def test_python_sql_and_filters_name_the_same_task(tasks, sort):
         Operation.objects.update(payload=RawSQL("payload #- '{celery,sekali,loops_over}'", []))
 
     rows = Operation.objects.raw(
-        f"SELECT *, {loops.INNER_KIND} AS inner_kind FROM operations_operation AS o ORDER BY seq"
+        f"SELECT *, {map_calls.INNER_KIND} AS inner_kind FROM operations_operation AS o ORDER BY seq"
     )
     expected = [MAIL] * 4 + ["celery:shop.export"] * 4 + [""]
     assert [row.inner_kind or "" for row in rows] == expected
-    assert [loops.inner_kind(row.kind, row.payload) for row in rows] == expected
-    assert list(Operation.objects.filter(loops.over([MAIL])).order_by("seq")) == rows[:4]
-    assert not Operation.objects.filter(loops.over([])).exists()
+    assert [map_calls.inner_kind(row.kind, row.payload) for row in rows] == expected
+    assert list(Operation.objects.filter(map_calls.over([MAIL])).order_by("seq")) == rows[:4]
+    assert not Operation.objects.filter(map_calls.over([])).exists()
 
 
 def test_a_pause_holds_the_loops_of_its_task_and_no_others(tasks):

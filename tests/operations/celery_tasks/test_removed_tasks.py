@@ -9,7 +9,7 @@ from django.db.models.functions import Now
 
 from operations.celery.tasks import declaration
 from operations.choices import RunAction
-from operations.dead_letters.obstacles import find_obstacles
+from operations.dead_letters.skip_reasons import find_obstacles
 from operations.housekeeping.prune import prune
 from operations.kinds import registry
 from operations.models import DeadLetter, IdempotencyRecord, Operation, ReplayRun

@@ -10,7 +10,7 @@ from django.db.models.functions import Now
 
 from operations import testing
 from operations.admin import bulk_pages
-from operations.celery.calls import places
+from operations.celery.calls import canvas_position
 from operations.celery.tasks import declaration
 from operations.controls import argument_values
 from operations.models import DeadLetter, Operation, ReplayRun
@@ -311,7 +311,7 @@ def test_a_cancelled_task_that_fails_still_has_its_errback(task, ran, monkeypatc
         cancel_the_running_call()
         raise ConnectionError
 
-    def before_the_failure_is_stored(*arguments, check=places.follows_stopped):
+    def before_the_failure_is_stored(*arguments, check=canvas_position.follows_stopped):
         running = {"state": "running", "finished_at": None, "due_at": Now() + timedelta(hours=1)}
         Operation.objects.filter(state="dead").update(**running, claimed_by="slow", error=None)
         return check(*arguments)
@@ -322,7 +322,7 @@ def test_a_cancelled_task_that_fails_still_has_its_errback(task, ran, monkeypatc
 
     fail.apply_async(link_error=tidy.si())
     if not is_stored:  # the errback is quicker than the worker of its parent
-        monkeypatch.setattr(places, "follows_stopped", before_the_failure_is_stored)
+        monkeypatch.setattr(canvas_position, "follows_stopped", before_the_failure_is_stored)
     testing.drain()
     assert (ran, states()) == (["tidied"], ["dead" if is_stored else "running", "done"])
 

@@ -8,7 +8,7 @@ from celery.exceptions import Ignore, Retry
 from django.core.exceptions import ImproperlyConfigured
 
 from operations import BadResult, NotReady, current_claim, operation
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.models import DeadLetter, Operation, Step
 from operations.states import dead_letters, rescue, task_payloads
 from operations.testing import drain
@@ -217,7 +217,7 @@ def test_steps_must_be_declared(task):
 
 
 def test_a_call_with_steps_needs_its_row(task):
-    assert selection.options_needing_row(task(double)) == {"steps"}
+    assert durability.options_needing_row(task(double)) == {"steps"}
 
 
 @pytest.mark.parametrize("options", [{"steps": True, "atomic": True}, {"steps": "yes"}])

@@ -8,7 +8,7 @@ from functools import wraps
 import pytest
 
 from operations import operation
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, durability
 from operations.diagnostics.doctor.work import check_time_limits
 from operations.kinds import registry
 from operations.models import Operation
@@ -28,7 +28,7 @@ def task_of(app, **options):
 def test_a_kind_gives_true_answers_about_its_task(either_app, atomic):
     kind = declaration.kind_of(task_of(either_app, sekali={"atomic": atomic}))
     assert kind.task.signature() == inspect.signature(ship)
-    assert kind.runs_on_celery_worker == (either_app in selection.applications)
+    assert kind.runs_on_celery_worker == (either_app in durability.applications)
     assert (kind.atomic, kind.handler_in_transaction) == (atomic, False)
     assert kind.time_limit == kind.soft_time_limit == math.inf
 

@@ -27,7 +27,7 @@ from operations.housekeeping import personal_data, text_search
 from operations.housekeeping.personal_text import PersonalText
 from operations.housekeeping.text_erasure import TextErasure
 from operations.models import Chord, DeadLetter, Operation, UnreportedSuccess
-from operations.states import copies, deployments, unreported
+from operations.states import deployments, neutralizing, unreported
 from tests.lab.closed_port import CLOSED_PORT
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST
@@ -543,7 +543,7 @@ def test_a_neutralized_copy_sends_no_link(tasks):
     tasks.part.apply_async(["first"], link=group(tasks.parts("ab")))
     with down(tasks.app):
         testing.drain()
-    copies.cancel_all()
+    neutralizing.cancel_all()
     dispatch()
     assert Operation.objects.count() == 1
 

@@ -8,7 +8,7 @@ from rest_framework.exceptions import ValidationError
 
 from operations.choices import RunAction
 from operations.dead_letters import payload_edit, review
-from operations.dead_letters.obstacles import CannotReplay
+from operations.dead_letters.skip_reasons import CannotReplay
 from operations.housekeeping import personal_data
 from operations.models import AuditEntry, DeadLetter, IdempotencyRecord, Operation, ReplayRun
 from operations.selection import replay_runs

@@ -8,7 +8,7 @@ from django.db.models.functions import Now
 from operations.celery.tasks import declaration
 from operations.controls import pauses, worker_tasks
 from operations.controls.audit import Author
-from operations.dead_letters.obstacles import find_obstacles
+from operations.dead_letters.skip_reasons import find_obstacles
 from operations.diagnostics.doctor.fleet import check_schedules
 from operations.diagnostics.exporter import operation_metrics
 from operations.dispatch.presence import Presence

@@ -11,7 +11,7 @@ from django.test.utils import CaptureQueriesContext
 from operations.kinds import registry
 from operations.models import Operation
 from operations.states import candidates, cutoff, reading
-from operations.states.fronts import Fronts
+from operations.states.first_due import Fronts
 from tests.lab.accepting import accept, backlog
 from tests.lab.scripted.operations import local
 from tests.operations.attempts.running import elsewhere, sql

@@ -7,7 +7,7 @@ from datetime import datetime
 from operations.controls import worker_tasks, workers
 from operations.database import array, fetch_all
 from operations.kinds import registry
-from operations.states import deployments, loops, outbox, rates
+from operations.states import deployments, map_calls, outbox, rates
 from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD, QUEUE
 from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
@@ -21,7 +21,7 @@ _DUE = f"""(
     WHERE asleep AND finished_at IS NULL AND due_at <= statement_timestamp()
 ) AS o"""
 _WAITING = f"""
-SELECT DISTINCT kind, {QUEUE} AS queue, {loops.INNER_KIND} AS inner_kind FROM {_DUE}
+SELECT DISTINCT kind, {QUEUE} AS queue, {map_calls.INNER_KIND} AS inner_kind FROM {_DUE}
 WHERE kind = ANY(%(kinds)s::text[])
 """
 _IS_PAUSED = f"({QUEUE} = ANY(%(paused_queues)s::text[]) OR {rates.IS_PAUSED_LOOP}) IS TRUE"
@@ -43,7 +43,7 @@ def kinds_waiting_for(controls: Collection[str]) -> dict[str, set[str]]:
     For a queue, those are the tasks with due calls in that queue. For a task, they are Celery's
     ``map`` and ``starmap``, if one of their calls runs the task.
     """
-    kinds = list(loops.KINDS) if any(celery_kinds.is_task(name) for name in controls) else []
+    kinds = list(map_calls.KINDS) if any(celery_kinds.is_task(name) for name in controls) else []
     if any(name.startswith(QUEUE_CONTROL) for name in controls):
         kinds += [kind.name for kind in registry.kinds() if kind.runs_on_celery_worker]
         kinds += worker_tasks.kinds()

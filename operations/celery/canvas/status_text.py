@@ -13,7 +13,7 @@ from django.template.defaultfilters import pluralize
 
 from operations.celery.canvas.outline import Box, CallRow, Join, Outline
 from operations.choices import OPEN, LetterState, State
-from operations.controls.call_marks import marks_of
+from operations.controls.interrupted_calls import marks_of
 from operations.models import Chord, ChordPart, DeadLetter, Operation
 
 #: The preview of a replay describes ``PREVIEWED`` canvases, which it looks for among the first

@@ -11,7 +11,7 @@ from locks.leases import jobs
 from locks.transactions import is_in_test_case
 from operations.celery.caller import database
 from operations.celery.caller.call import OutgoingCall
-from operations.celery.tasks import selection
+from operations.celery.tasks import durability
 from operations.database import execute
 from sekali.error_causes import causes_of
 
@@ -30,12 +30,12 @@ class NeedsCallersTransaction(Exception):
 
 def applies_to(call: OutgoingCall) -> bool:
     """Return whether the call is to be stored outside a transaction that its caller has open."""
-    if selection.is_switched_on(call.task, "transactional") or not call.is_plain_delay:
+    if durability.is_switched_on(call.task, "transactional") or not call.is_plain_delay:
         return False
     db = connections[DEFAULT_DB_ALIAS]
     if not database.is_in_transaction(db) or is_in_test_case(db) or _is_suspended.get():
         return False
-    if "transactional" in selection.own_options_of(call.task):
+    if "transactional" in durability.own_options_of(call.task):
         return True
     # The application's default doesn't apply inside an atomic task, operation or step, because each
     # of its retries would repeat the call.
