@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Any
 
 #: Modules and packages that moved whole. The old path gives the same module, without a warning.
+#: A module that was renamed inside a moved package is listed under that package's new name.
 MOVED = {
     "operations.admin.situation": "operations.admin.call_summary",
     "operations.api.idempotency_key": "operations.http.idempotency_key",
@@ -21,6 +22,9 @@ MOVED = {
     "operations.attempts.borrower": "operations.worker.threads.borrower",
     "operations.attempts.connection_pool": "operations.worker.threads.connection_pool",
     "operations.attempts.pooled_session": "operations.worker.threads.pooled_session",
+    "operations.bulk_actions.replay_runs": "operations.bulk_actions.runs",
+    "operations.bulk_actions.run_progress": "operations.bulk_actions.progress",
+    "operations.bulk_actions.surprises": "operations.bulk_actions.unexpected_matches",
     "operations.celery.blocking": "operations.celery.caller.blocking",
     "operations.celery.by_hand": "operations.celery.operators.by_hand",
     "operations.celery.caller.borrowing": "operations.celery.caller.database",
@@ -77,18 +81,18 @@ MOVED = {
     "operations.controls.queues": "operations.diagnostics.figures.queues",
     "operations.controls.waiting": "operations.diagnostics.figures.waiting",
     "operations.crashpoints": "sekali.crashpoints",
-    "operations.dead_letters.call_filter": "operations.selection.call_filter",
-    "operations.dead_letters.followed_operations": "operations.selection.followed_operations",
-    "operations.dead_letters.holds": "operations.selection.holds",
-    "operations.dead_letters.interventions": "operations.selection.interventions",
-    "operations.dead_letters.letter_filter": "operations.selection.letter_filter",
+    "operations.dead_letters.call_filter": "operations.bulk_actions.call_filter",
+    "operations.dead_letters.followed_operations": "operations.bulk_actions.followed_operations",
+    "operations.dead_letters.holds": "operations.bulk_actions.holds",
+    "operations.dead_letters.interventions": "operations.bulk_actions.interventions",
+    "operations.dead_letters.letter_filter": "operations.bulk_actions.letter_filter",
     "operations.dead_letters.obstacles": "operations.dead_letters.skip_reasons",
-    "operations.dead_letters.replay_runs": "operations.selection.runs",
-    "operations.dead_letters.run_again": "operations.selection.run_again",
-    "operations.dead_letters.run_preview": "operations.selection.run_preview",
-    "operations.dead_letters.run_progress": "operations.selection.progress",
-    "operations.dead_letters.run_results": "operations.selection.run_results",
-    "operations.dead_letters.unfinished_runs": "operations.selection.unfinished_runs",
+    "operations.dead_letters.replay_runs": "operations.bulk_actions.runs",
+    "operations.dead_letters.run_again": "operations.bulk_actions.run_again",
+    "operations.dead_letters.run_preview": "operations.bulk_actions.run_preview",
+    "operations.dead_letters.run_progress": "operations.bulk_actions.progress",
+    "operations.dead_letters.run_results": "operations.bulk_actions.run_results",
+    "operations.dead_letters.unfinished_runs": "operations.bulk_actions.unfinished_runs",
     "operations.decorator": "operations.python_api.decorator",
     "operations.dispatch.unknown_kinds": "operations.states.unknown_kinds",
     "operations.doctor": "operations.diagnostics.doctor",
@@ -97,9 +101,7 @@ MOVED = {
     "operations.handles": "operations.python_api.handles",
     "operations.history": "operations.diagnostics.figures.history",
     "operations.refused_servers": "operations.diagnostics.checks.refused_servers",
-    "operations.selection.replay_runs": "operations.selection.runs",
-    "operations.selection.run_progress": "operations.selection.progress",
-    "operations.selection.surprises": "operations.selection.unexpected_matches",
+    "operations.selection": "operations.bulk_actions",
     "operations.states.copies": "operations.states.neutralizing",
     "operations.states.fronts": "operations.states.first_due",
     "operations.states.loops": "operations.states.map_calls",
@@ -111,10 +113,10 @@ MOVED = {
 }
 
 _BULK_RUNS = [
-    f"operations.selection.{name}"
+    f"operations.bulk_actions.{name}"
     for name in ("actions", "plan", "run_preview", "runs", "surprises")
 ]
-_BULK_STEPS = ["operations.selection.plan", "operations.selection.progress"]
+_BULK_STEPS = ["operations.bulk_actions.plan", "operations.bulk_actions.progress"]
 
 #: Modules that no longer exist, and the modules that have their contents now.
 MODULES = {
@@ -152,8 +154,8 @@ MODULES = {
     "operations.intake": ["operations", "operations.submission"],
     "operations.logs": ["operations.observability.logs"],
     "operations.registry": ["operations.kinds.registry", "operations.kinds"],
-    "operations.selection.bulk_runs": _BULK_RUNS,
-    "operations.selection.bulk_steps": _BULK_STEPS,
+    "operations.bulk_actions.bulk_runs": _BULK_RUNS,
+    "operations.bulk_actions.bulk_steps": _BULK_STEPS,
     "operations.stored_schedules": [],
     "operations.tokens": ["operations.http.tokens"],
     "purchases.reconciliation.event_operation": ["config.legacy.operations"],

@@ -7,10 +7,10 @@ from typing import Any
 from django.template.defaultfilters import pluralize
 
 from operations.admin.undone_runs import is_undone
+from operations.bulk_actions.shown import shown_filter
 from operations.controls import kind_names
 from operations.models import AuditEntry, ReplayRun
 from operations.observability.durations import local_text
-from operations.selection.shown import shown_filter
 from sekali import celery_kinds, hidden_text
 from sekali.celery_kinds import QUEUE_CONTROL
 

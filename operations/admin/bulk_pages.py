@@ -27,14 +27,7 @@ from operations.admin.filter_texts import call_conditions
 from operations.admin.pages import refuse, show
 from operations.admin.read_only import TOO_LONG, bounded_queries
 from operations.admin.search import start_of
-from operations.celery.operators.describing import HOW_TO_KEEP
-from operations.choices import BulkAction, RunAction, State
-from operations.controls import argument_values, bounded, kind_names
-from operations.controls.audit import Author
-from operations.dead_letters import access
-from operations.models import ReplayRun
-from operations.observability.redaction import HIDDEN
-from operations.selection import (
+from operations.bulk_actions import (
     actions,
     call_filter,
     progress,
@@ -42,10 +35,17 @@ from operations.selection import (
     runs,
     unexpected_matches,
 )
-from operations.selection.call_filter import CallFilter
-from operations.selection.filter_fields import InvalidFilter, single_values
-from operations.selection.letter_filter import LetterFilter
-from operations.selection.query import Selection
+from operations.bulk_actions.call_filter import CallFilter
+from operations.bulk_actions.filter_fields import InvalidFilter, single_values
+from operations.bulk_actions.letter_filter import LetterFilter
+from operations.bulk_actions.query import Selection
+from operations.celery.operators.describing import HOW_TO_KEEP
+from operations.choices import BulkAction, RunAction, State
+from operations.controls import argument_values, bounded, kind_names
+from operations.controls.audit import Author
+from operations.dead_letters import access
+from operations.models import ReplayRun
+from operations.observability.redaction import HIDDEN
 from sekali.conf import conf
 
 VIEW = "operations.view_operation"

@@ -6,6 +6,7 @@
 from typing import Any
 
 from operations.admin.pages import address, relative
+from operations.bulk_actions import interventions, run_again
 from operations.celery.operators import terminating
 from operations.choices import UNSETTLED, State
 from operations.diagnostics.figures import hanging, history
@@ -13,7 +14,6 @@ from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, Operation
 from operations.models.attempt import INTERRUPTION
 from operations.observability.durations import duration
-from operations.selection import interventions, run_again
 from sekali import hidden_text
 
 

@@ -14,6 +14,7 @@ from django.template.defaultfilters import pluralize
 from operations.admin.canvas_picture import picture
 from operations.admin.confirmation import ConfirmationForm
 from operations.admin.pages import address, show
+from operations.bulk_actions import interventions
 from operations.celery.caller import results
 from operations.celery.canvas import status_text, stopping
 from operations.celery.canvas.outline import Outline, canvas_of, task_id_of
@@ -21,7 +22,6 @@ from operations.choices import OPEN, State
 from operations.dead_letters import access
 from operations.models import Operation
 from operations.models.canvas_lookups import children_of
-from operations.selection import interventions
 from operations.states.task_results import OF_TASK
 
 CANCEL = "operations.cancel_any_operation"

@@ -20,12 +20,12 @@ from operations.admin.pause_page import pause_page
 from operations.admin.plain_number import PlainNumber
 from operations.admin.reason_field import ReasonField
 from operations.admin.task_health import examine_tasks
+from operations.bulk_actions.letter_filter import LetterFilter
 from operations.controls import kind_controls, kind_names
 from operations.dead_letters import access
 from operations.diagnostics.doctor.kinds import KindHealth
 from operations.diagnostics.figures import kind_status, pause_notes
 from operations.models import KindControl
-from operations.selection.letter_filter import LetterFilter
 from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
 

@@ -6,10 +6,10 @@ from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, JsonResponse
 
+from operations.bulk_actions import unfinished_runs
 from operations.dead_letters import groups
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.figures.kind_status import list_kinds
-from operations.selection import unfinished_runs
 
 
 def live_numbers(request: HttpRequest) -> JsonResponse:

@@ -37,6 +37,8 @@ from operations.admin.search import OperationSearchForm, by_argument, listed, or
 from operations.admin.signal_page import signal_page
 from operations.admin.terminate_page import terminate_page
 from operations.admin.timeline import timeline
+from operations.bulk_actions import call_filter, interventions, run_again, unexpected_matches
+from operations.bulk_actions.actions import ALLOWED_STATES
 from operations.celery.operators.describing import (
     HOW_TO_KEEP,
     Call,
@@ -67,8 +69,6 @@ from operations.kinds.hidden import Filter
 from operations.models import Attempt, DeadLetter, IdempotencyRecord, Operation
 from operations.models.attempt import INTERRUPTION
 from operations.models.operation import NOT_DONE
-from operations.selection import call_filter, interventions, run_again, unexpected_matches
-from operations.selection.actions import ALLOWED_STATES
 from sekali import celery_kinds
 
 RUN_NOW = "operations.run_operation"

@@ -16,6 +16,7 @@ from operations.admin.confirmation import author_of
 from operations.admin.pages import show
 from operations.admin.plain_number import PlainNumber
 from operations.admin.reason_field import ReasonField
+from operations.bulk_actions.filter_fields import Instant
 from operations.controls import kind_names, pauses
 from operations.controls.interval_field import IntervalField
 from operations.controls.pause_set import ALL, PauseSet
@@ -23,7 +24,6 @@ from operations.dead_letters import access
 from operations.diagnostics.figures import kind_status, pause_notes, queues
 from operations.models import Pause
 from operations.observability.durations import local
-from operations.selection.filter_fields import Instant
 from sekali.celery_kinds import QUEUE_CONTROL
 
 _UNTIL = "until "

@@ -18,9 +18,9 @@ from locks.admin import read_only
 from operations.admin import cell_search
 from operations.admin.filter_bar import FilterBar
 from operations.admin.pages import capped, finish, refuse
+from operations.bulk_actions.filter_fields import InvalidFilter, single_values
 from operations.controls import bounded
 from operations.dead_letters import access
-from operations.selection.filter_fields import InvalidFilter, single_values
 
 #: The maximum number of rows that a list counts and pages through.
 COUNTED = 10_000

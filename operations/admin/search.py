@@ -15,6 +15,9 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.html import format_html
 
 from operations.admin.read_only import SearchForm
+from operations.bulk_actions import call_filter
+from operations.bulk_actions.call_filter import CallFilter
+from operations.bulk_actions.filter_fields import CallFields, Instant, TypedKindName
 from operations.celery.operators import finding
 from operations.choices import OPEN
 from operations.controls import kind_names, worker_tasks
@@ -25,9 +28,6 @@ from operations.kinds import registry
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED
 from operations.models.stored_response import operations_of_key
-from operations.selection import call_filter
-from operations.selection.call_filter import CallFilter
-from operations.selection.filter_fields import CallFields, Instant, TypedKindName
 from operations.states import map_calls
 from sekali import celery_kinds
 

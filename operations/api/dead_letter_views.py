@@ -12,6 +12,9 @@ from rest_framework.response import Response
 
 from operations.api.operator_access import MaySeeLetters, StaffView
 from operations.api.request_validation import refuse_query
+from operations.bulk_actions import letter_filter
+from operations.bulk_actions.filter_fields import InvalidFilter, single_values
+from operations.bulk_actions.letter_filter import FilterForm, LetterFilter
 from operations.choices import LetterState
 from operations.dead_letters import access, groups
 from operations.dead_letters.representation import (
@@ -23,9 +26,6 @@ from operations.http import schema
 from operations.http.problem import ApiProblem
 from operations.kinds.fields import TextField
 from operations.models import DeadLetter
-from operations.selection import letter_filter
-from operations.selection.filter_fields import InvalidFilter, single_values
-from operations.selection.letter_filter import FilterForm, LetterFilter
 
 #: The number of rows on one page of a list.
 PAGE_SIZE = 100

@@ -18,6 +18,11 @@ from operations.api.dead_letter_views import (
 )
 from operations.api.operator_access import MaySeeLetters, MaySeeRuns, StaffView
 from operations.api.request_validation import body_of, refuse_query, validate
+from operations.bulk_actions import runs
+from operations.bulk_actions.letter_filter import LetterFilter
+from operations.bulk_actions.representation import RunDetails, RunRepresentation
+from operations.bulk_actions.run_preview import COUNTED, OF_LETTERS, preview
+from operations.bulk_actions.runs import KeyReused, Pace, WrongState
 from operations.choices import LetterState, RunAction
 from operations.dead_letters import access, payload_edit
 from operations.dead_letters.skip_reasons import CannotReplay
@@ -27,11 +32,6 @@ from operations.http.problem import ApiProblem
 from operations.kinds import Payload
 from operations.kinds.fields import BooleanField, IntegerField, NumberField, TextField
 from operations.models import ReplayRun
-from operations.selection import runs
-from operations.selection.letter_filter import LetterFilter
-from operations.selection.representation import RunDetails, RunRepresentation
-from operations.selection.run_preview import COUNTED, OF_LETTERS, preview
-from operations.selection.runs import KeyReused, Pace, WrongState
 
 _DEFAULT = Pace()
 

@@ -21,6 +21,7 @@ from psycopg.errors import LockNotAvailable
 from locks.cache import invalidation_records
 from operations.attempts import complete_rescue
 from operations.broker import Broker, BrokerUnavailable, after_commit
+from operations.bulk_actions.progress import advance_runs, has_active_runs
 from operations.controls import backlog
 from operations.controls.load_shedding import LoadShedding
 from operations.controls.needed_servers import needs_redis
@@ -46,7 +47,6 @@ from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import ROUNDS
 from operations.schedules import Scheduler
-from operations.selection.progress import advance_runs, has_active_runs
 from operations.states import deployments, expiry, next_up, outbox, rates, rescue, unknown_kinds
 from operations.states.steps import deliver_signals, wake_parents
 from sekali.conf import conf

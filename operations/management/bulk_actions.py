@@ -14,6 +14,18 @@ from django.utils import timezone
 from django.utils.text import Truncator
 
 from locks.management.table import aligned
+from operations.bulk_actions import (
+    actions,
+    call_filter,
+    interventions,
+    run_preview,
+    runs,
+    unexpected_matches,
+)
+from operations.bulk_actions.call_filter import Limits
+from operations.bulk_actions.letter_filter import LetterFilter
+from operations.bulk_actions.run_results import not_succeeded
+from operations.bulk_actions.runs import Pace
 from operations.celery.calls.message import operation_id_of, request_id_of
 from operations.celery.operators.backend_states import BackendStates
 from operations.celery.operators.describing import HOW_TO_KEEP, arguments_line
@@ -27,18 +39,6 @@ from operations.management.author import author_of
 from operations.management.names import whole_name
 from operations.models import Operation, ReplayRun
 from operations.observability.durations import local
-from operations.selection import (
-    actions,
-    call_filter,
-    interventions,
-    run_preview,
-    runs,
-    unexpected_matches,
-)
-from operations.selection.call_filter import Limits
-from operations.selection.letter_filter import LetterFilter
-from operations.selection.run_results import not_succeeded
-from operations.selection.runs import Pace
 from sekali import celery_kinds
 from sekali.one_line import one_line
 

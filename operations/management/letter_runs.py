@@ -5,6 +5,10 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
+from operations.bulk_actions import runs
+from operations.bulk_actions.letter_filter import LetterFilter
+from operations.bulk_actions.run_preview import OF_LETTERS, preview
+from operations.bulk_actions.runs import Pace
 from operations.celery.canvas import status_text
 from operations.choices import RunAction
 from operations.dead_letters import finished
@@ -12,10 +16,6 @@ from operations.kinds import Payload
 from operations.management.author import author_of
 from operations.management.run_output import report_equal_run, report_start
 from operations.management.selecting import notes, tenants, write_remarks
-from operations.selection import runs
-from operations.selection.letter_filter import LetterFilter
-from operations.selection.run_preview import OF_LETTERS, preview
-from operations.selection.runs import Pace
 from sekali.one_line import one_line
 
 

@@ -8,14 +8,14 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from tqdm import tqdm
 
+from operations.bulk_actions import stored
+from operations.bulk_actions.actions import ACTIONS
+from operations.bulk_actions.progress import advance_run, shortfall
+from operations.bulk_actions.representation import RunDetails, RunRepresentation
+from operations.bulk_actions.run_results import not_succeeded
+from operations.bulk_actions.runs import takes_later_letters
 from operations.choices import RunState
 from operations.models import ReplayRun
-from operations.selection import stored
-from operations.selection.actions import ACTIONS
-from operations.selection.progress import advance_run, shortfall
-from operations.selection.representation import RunDetails, RunRepresentation
-from operations.selection.run_results import not_succeeded
-from operations.selection.runs import takes_later_letters
 from sekali.one_line import one_line
 
 #: The exit code after ``--wait`` if the bulk action is not done, or some of its calls have failed.

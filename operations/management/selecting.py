@@ -7,9 +7,9 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
+from operations.bulk_actions.filter_fields import CallFields, InvalidFilter
+from operations.bulk_actions.run_preview import Preview
 from operations.observability.durations import local
-from operations.selection.filter_fields import CallFields, InvalidFilter
-from operations.selection.run_preview import Preview
 from sekali.one_line import one_line
 
 #: The maximum number of tenants that a preview names.

@@ -16,7 +16,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class ReplayRun(PinnedModel):
-    """A bulk action on dead letters or calls. ``operations.selection`` writes these rows."""
+    """A bulk action on dead letters or calls. ``operations.bulk_actions`` writes these rows."""
 
     action = models.CharField(max_length=10, choices=[*RunAction.choices, *BulkAction.choices])
     filter = models.JSONField(help_text="Which dead letters, as in the URL of their list.")

@@ -9,11 +9,11 @@ from django.db.models.functions import Now
 
 from locks import LeaseHeld, LeaseLost
 from operations import Dependency, DependencyError, NotReady, Refused, states, testing
+from operations.bulk_actions.run_again import run_again
 from operations.controls.audit import Author
 from operations.dependencies import BreakerPolicy, bulkhead, dependency
 from operations.errors import BadPayload, UnusableAnswer
 from operations.models import DeadLetter, Operation
-from operations.selection.run_again import run_again
 from operations.states import simulation
 from tests.contract import feature
 from tests.contract.jobs import fresh

@@ -21,7 +21,7 @@ MAPPED = [
     "operations/celery/main",
     "operations/celery/tasks",
     "operations/controls",
-    "operations/selection",
+    "operations/bulk_actions",
     "operations/states",
     "tests",
 ]

@@ -12,7 +12,7 @@ from django.test import Client
 
 from deploy.local import TREE
 from locks import Lease
-from operations.selection import replay_runs
+from operations.bulk_actions import replay_runs
 from tests.docs.runbook import PAGES, code_in
 from tests.lab import promql
 from tests.lab.accepting import operator

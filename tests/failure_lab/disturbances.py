@@ -16,12 +16,12 @@ from redis.exceptions import RedisError
 from inventory.caches import PRODUCT
 from inventory.models import Product
 from locks import LeaseUnavailable
+from operations.bulk_actions import replay_runs
+from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import RunAction
 from operations.controls import kind_controls
 from operations.database import persistently
 from operations.housekeeping.prune import prune
-from operations.selection import replay_runs
-from operations.selection.letter_filter import LetterFilter
 from tests.lab.accepting import backlog, operator
 from tests.lab.proxy import Proxy
 from tests.lab.rabbitmq import RabbitServer

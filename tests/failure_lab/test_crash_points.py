@@ -6,10 +6,10 @@ import pytest
 from django.db import transaction
 from django.utils import timezone
 
+from operations.bulk_actions import replay_runs
+from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import RunAction
 from operations.models import Operation
-from operations.selection import replay_runs
-from operations.selection.letter_filter import LetterFilter
 from purchases.reconciliation.repair_operation import submit_repair
 from sekali.crashpoints import POINTS
 from tests.lab.accepting import accept, backlog, operator, owner

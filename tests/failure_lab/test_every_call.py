@@ -16,12 +16,12 @@ from pytest_django import Settings
 from operations import database, states
 from operations.attempts import complete_rescue, execute
 from operations.broker import get_broker
+from operations.bulk_actions import replay_runs
+from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import RunAction
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import Operation, ReplayRun, Step
-from operations.selection import replay_runs
-from operations.selection.letter_filter import LetterFilter
 from operations.states import steps
 from operations.submission import submit
 from sekali import crashpoints

@@ -159,7 +159,7 @@ def test_release_0_6_leaves_a_bulk_run_alone(shop, tmp_path, tmp_path_factory, m
     id = shop.do(
         "from django.test import override_settings\n"
         "from operations.controls.audit import Author\n"
-        "from operations.selection import call_filter, runs\n"
+        "from operations.bulk_actions import call_filter, runs\n"
         "with override_settings(SEKALI_UNDO_TIME=3600):\n"
         "    print(runs.start('cancel', call_filter.CallFilter(), Author('ada'), 'r')[0].pk)"
     )

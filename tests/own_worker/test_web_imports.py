@@ -43,7 +43,7 @@ FOR_THE_ADMIN = """
     operations.controls.* operations.dead_letters* operations.dependencies*
     operations.diagnostics.doctor operations.diagnostics.doctor.finding
     operations.diagnostics.doctor.kinds operations.diagnostics.figures* operations.housekeeping.*
-    operations.schedules* operations.selection*
+    operations.schedules* operations.bulk_actions*
     locks.leases.keepers
     locks.leases.backends.postgres locks.leases.process_identity locks.leases.retry
 """

@@ -13,12 +13,12 @@ from django.test import Client
 from inventory.models import OwnedItem
 from inventory.supplier import Snapshot
 from inventory.user_inventory import apply_snapshot
+from operations.bulk_actions import replay_runs
+from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import RunAction
 from operations.controls.audit import Author
 from operations.dead_letters import groups, review
 from operations.models import AuditEntry, DeadLetter
-from operations.selection import replay_runs
-from operations.selection.letter_filter import LetterFilter
 from tests.lab.accepting import accept
 from tests.purchases.market import Market
 

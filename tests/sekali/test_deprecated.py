@@ -66,6 +66,15 @@ def test_the_modules_of_a_moved_package_are_not_loaded_twice():
         import_module("operations.doctor.nothing")
 
 
+def test_a_renamed_module_of_a_moved_package_keeps_its_path_and_its_logger():
+    from operations.selection import actions, bulk_runs, surprises
+
+    assert surprises is import_module("operations.selection.surprises")
+    assert surprises is import_module("operations.bulk_actions.unexpected_matches")
+    assert bulk_runs is import_module("operations.selection.bulk_runs")
+    assert actions.log.logger.name == "operations.selection.actions"
+
+
 def test_a_name_that_never_existed_is_not_found():
     with pytest.raises(ImportError):
         from locks.held import nothing  # noqa: F401

@@ -20,15 +20,15 @@ from operations.admin.filter_texts import call_conditions
 from operations.admin.pages import refuse, show
 from operations.admin.plain_number import Number, WholeNumber
 from operations.admin.reason_field import ReasonField
+from operations.bulk_actions import letter_filter, runs
+from operations.bulk_actions.filter_fields import InvalidFilter, single_values
+from operations.bulk_actions.letter_filter import LetterFilter
+from operations.bulk_actions.run_preview import preview
+from operations.bulk_actions.runs import Pace
 from operations.celery.canvas import status_text
 from operations.choices import RunAction
 from operations.dead_letters import access, effects
 from operations.models import ReplayRun
-from operations.selection import letter_filter, runs
-from operations.selection.filter_fields import InvalidFilter, single_values
-from operations.selection.letter_filter import LetterFilter
-from operations.selection.run_preview import preview
-from operations.selection.runs import Pace
 
 _DEFAULT = Pace()
 

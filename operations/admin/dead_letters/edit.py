@@ -15,6 +15,7 @@ from operations.admin.argument_fields import ArgumentFields
 from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.decide import one_letter, redirect_to_run
 from operations.admin.pages import show
+from operations.bulk_actions import runs
 from operations.celery.calls import arguments, codec
 from operations.celery.canvas import status_text
 from operations.celery.tasks import declaration
@@ -25,7 +26,6 @@ from operations.kinds import Payload, drf
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter
-from operations.selection import runs
 from sekali.stored_call import StoredCall
 
 #: The names of the form's own fields. The hyphen keeps them from clashing with an argument's name.

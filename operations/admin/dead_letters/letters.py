@@ -16,6 +16,9 @@ from operations.admin.dead_letters.edit import edit_page
 from operations.admin.pages import badge, link, payload_text, relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin, bounded_queries
 from operations.admin.timeline import timeline
+from operations.bulk_actions import letter_filter
+from operations.bulk_actions.filter_fields import InvalidFilter, TypedKindName, single_values
+from operations.bulk_actions.letter_filter import FilterForm, LetterFilter
 from operations.celery.canvas import status_text
 from operations.celery.operators.describing import Call, arguments_line
 from operations.choices import LetterState
@@ -26,9 +29,6 @@ from operations.diagnostics.figures.history import links, redacted
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.hidden import Filter
 from operations.models import AuditEntry, DeadLetter, Operation
-from operations.selection import letter_filter
-from operations.selection.filter_fields import InvalidFilter, TypedKindName, single_values
-from operations.selection.letter_filter import FilterForm, LetterFilter
 from sekali import lazy
 
 summary_rows = lazy.function("operations.dead_letters.representation:LetterSummary.rows")

@@ -21,19 +21,19 @@ from operations.admin.plain_number import Number
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.reason_field import ReasonField
 from operations.admin.undone_runs import is_undone
+from operations.bulk_actions import holds, runs
+from operations.bulk_actions.actions import ACTIONS
+from operations.bulk_actions.call_filter import CallFilter
+from operations.bulk_actions.progress import shortfall
+from operations.bulk_actions.runs import WrongState
+from operations.bulk_actions.shown import shown_filter
 from operations.choices import BulkAction, RunState
 from operations.dead_letters import access
 from operations.models import AuditEntry, ReplayRun
 from operations.observability.durations import duration
-from operations.selection import holds, runs
-from operations.selection.actions import ACTIONS
-from operations.selection.call_filter import CallFilter
-from operations.selection.progress import shortfall
-from operations.selection.runs import WrongState
-from operations.selection.shown import shown_filter
 from sekali import lazy
 
-RunDetails = lazy.function("operations.selection.representation:RunDetails")
+RunDetails = lazy.function("operations.bulk_actions.representation:RunDetails")
 
 #: Seconds without progress after which the page says that no dispatcher advances the bulk action.
 STALLED = 15

@@ -7,6 +7,7 @@ from typing import Any
 
 from django.db import transaction
 
+from operations.bulk_actions import interventions
 from operations.celery.calls import connections
 from operations.celery.operators.describing import Call
 from operations.celery.tasks import declaration, durability
@@ -16,7 +17,6 @@ from operations.controls.audit import Author
 from operations.kinds import registry
 from operations.models import Node, Operation
 from operations.observability.redaction import redact
-from operations.selection import interventions
 from sekali.conf import conf
 
 #: Seconds to wait for the worker's reply.

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
+from operations.bulk_actions import unfinished_runs
 from operations.choices import Category, Outcome
 from operations.controls.backlog import Group, Snapshot
 from operations.controls.backlog import count as count_backlog
@@ -12,7 +13,6 @@ from operations.housekeeping import ledger_totals
 from operations.kinds import registry
 from operations.observability import metrics
 from operations.observability.metrics import Metric
-from operations.selection import unfinished_runs
 from operations.states import dependency_names
 from sekali.database import sql_cursor
 

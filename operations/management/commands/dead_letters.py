@@ -12,6 +12,11 @@ from django.core.management.base import CommandError
 from rest_framework.exceptions import ValidationError
 
 from locks.management.base import ReportCommand
+from operations.bulk_actions import letter_filter
+from operations.bulk_actions.call_filter import Limits
+from operations.bulk_actions.filter_fields import CallFields
+from operations.bulk_actions.letter_filter import FilterForm, LetterFilter
+from operations.bulk_actions.runs import Pace
 from operations.celery.calls import arguments
 from operations.celery.operators.describing import Call
 from operations.celery.tasks import declaration
@@ -36,11 +41,6 @@ from operations.management.author import add_author_arguments
 from operations.management.names import check_name, whole_name
 from operations.models import DeadLetter
 from operations.observability.redaction import HIDDEN
-from operations.selection import letter_filter
-from operations.selection.call_filter import Limits
-from operations.selection.filter_fields import CallFields
-from operations.selection.letter_filter import FilterForm, LetterFilter
-from operations.selection.runs import Pace
 from sekali.one_line import one_line, quoted
 from sekali.stored_call import MEMBERS, StoredCall
 

@@ -10,6 +10,8 @@ from django.utils import timezone
 from rest_framework.exceptions import ParseError
 
 from locks.management.base import ReportCommand
+from operations.bulk_actions import interventions
+from operations.bulk_actions.run_again import run_again
 from operations.celery.canvas import status_text
 from operations.celery.operators import terminating
 from operations.celery.operators.describing import Call
@@ -34,8 +36,6 @@ from operations.management.author import add_author_arguments, author_of
 from operations.management.selecting import write_remarks
 from operations.models import Operation, Requests
 from operations.observability.durations import local
-from operations.selection import interventions
-from operations.selection.run_again import run_again
 from sekali.one_line import one_line, quoted
 
 _ACTIONS = {

@@ -6,6 +6,8 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from locks.management.base import ReportCommand
+from operations.bulk_actions import runs
+from operations.bulk_actions.runs import WrongState
 from operations.management.author import add_author_arguments, author_of
 from operations.management.run_output import (
     exit_unless_complete,
@@ -14,8 +16,6 @@ from operations.management.run_output import (
     write_runs,
 )
 from operations.models import ReplayRun
-from operations.selection import runs
-from operations.selection.runs import WrongState
 
 _HELP = {
     "pause": "Pause a run.",

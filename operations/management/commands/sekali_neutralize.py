@@ -10,13 +10,13 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from locks.management.base import ReportCommand
+from operations.bulk_actions import runs
+from operations.bulk_actions.unfinished_runs import OPEN
 from operations.controls import audit, workers
 from operations.controls.operation_conditions import first_id
 from operations.management.author import add_author_arguments, author_of
 from operations.models import Node, Operation, ReplayRun
 from operations.schedules.declared import CHORES
-from operations.selection import runs
-from operations.selection.unfinished_runs import OPEN
 from operations.states import neutralizing
 from sekali.conf import conf
 

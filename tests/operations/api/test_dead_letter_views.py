@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 from django.contrib.auth.models import Permission, User
 
+from operations.bulk_actions.progress import advance_runs
 from operations.models import AuditEntry, Operation, ReplayRun
-from operations.selection.progress import advance_runs
 from tests.operations.api.client import Client
 from tests.operations.api.expect import problem
 from tests.operations.dead_letters.dead import KIND, advance, dead_letter, failure

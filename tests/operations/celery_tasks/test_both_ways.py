@@ -21,6 +21,7 @@ from django.utils import translation
 from uuid_utils.compat import uuid7
 
 from operations import Enqueuer, operation, states, testing
+from operations.bulk_actions.run_again import run_again
 from operations.celery.child import tracing
 from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration, differences
@@ -31,7 +32,6 @@ from operations.dead_letters.skip_reasons import CannotReplay
 from operations.diagnostics.figures import history
 from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.observability.redaction import redact_value
-from operations.selection.run_again import run_again
 from operations.states import rescue, task_results
 from tests.lab.accepting import operator
 from tests.lab.waiting import PATIENCE

@@ -20,12 +20,7 @@ from django.db import IntegrityError, connection, transaction
 from operations import Refused, operation, submission, testing
 from operations.admin import bulk_pages
 from operations.admin import operations as pages
-from operations.celery.tasks import declaration
-from operations.controls import argument_values, kind_controls
-from operations.controls.audit import Author
-from operations.kinds import registry
-from operations.models import AuditEntry, Operation, ReplayRun
-from operations.selection import (
+from operations.bulk_actions import (
     call_filter,
     interventions,
     plan,
@@ -33,6 +28,11 @@ from operations.selection import (
     run_again,
     run_progress,
 )
+from operations.celery.tasks import declaration
+from operations.controls import argument_values, kind_controls
+from operations.controls.audit import Author
+from operations.kinds import registry
+from operations.models import AuditEntry, Operation, ReplayRun
 from operations.states import acceptance
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, confirmation, found

@@ -11,10 +11,10 @@ from django.contrib.auth.models import User
 from django.core.management import CommandError, call_command
 
 from operations.admin.audit_text import sentence
+from operations.bulk_actions import run_again
 from operations.controls import audit
 from operations.dead_letters import review
 from operations.models import AuditEntry, Operation, ReplayRun
-from operations.selection import run_again
 from tests.operations.celery_tasks.test_bulk_actions import (
     ADA,
     FAST,

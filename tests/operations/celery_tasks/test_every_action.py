@@ -13,11 +13,11 @@ from kombu.common import Broadcast
 
 from operations import Refused, testing
 from operations.admin import bulk_pages
+from operations.bulk_actions import call_filter, runs
+from operations.bulk_actions.call_filter import Limits
 from operations.celery.calls.message import Message
 from operations.controls import kind_controls
 from operations.models import Attempt, DeadLetter, Operation, ReplayRun
-from operations.selection import call_filter, runs
-from operations.selection.call_filter import Limits
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, confirmation, found
 from tests.operations.celery_tasks.test_bulk_actions import (

@@ -13,9 +13,9 @@ from kombu.exceptions import EncodeError
 
 from locks import LeaseLost, leased
 from operations import operation, testing
+from operations.bulk_actions import run_preview
 from operations.dead_letters import finished
 from operations.models import DeadLetter
-from operations.selection import run_preview
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks import declare

@@ -17,6 +17,9 @@ from celery import Celery
 from django.db.models import F, Q
 
 from operations import testing
+from operations.bulk_actions import call_filter, replay_runs, run_preview, run_progress
+from operations.bulk_actions.call_filter import Limits
+from operations.bulk_actions.letter_filter import LetterFilter
 from operations.celery import make_durable
 from operations.celery.tasks import declaration
 from operations.choices import BulkAction, RunAction
@@ -24,9 +27,6 @@ from operations.controls import pause_set, pauses
 from operations.controls.audit import Author
 from operations.kinds import registry
 from operations.models import Operation, Pause
-from operations.selection import call_filter, replay_runs, run_preview, run_progress
-from operations.selection.call_filter import Limits
-from operations.selection.letter_filter import LetterFilter
 from operations.states import map_calls
 from tests.operations.celery_tasks import declare
 from tests.operations.controls.test_pauses import kinds, time_passes

@@ -14,9 +14,9 @@ from django.utils.html import strip_tags
 from rest_framework import serializers
 
 from operations import operation
+from operations.bulk_actions.filter_fields import Instant
 from operations.kinds.value_fields import ValueField, read_for
 from operations.models import Operation, ReplayRun
-from operations.selection.filter_fields import Instant
 from operations.templatetags.sekali_admin import relative
 from tests.operations.celery_tasks.test_console import SECRET, dead, task
 from tests.operations.celery_tasks.test_typed_values import NONE, reader, stored

@@ -13,11 +13,11 @@ from django.db import transaction
 from django.utils import translation
 
 from operations import states
+from operations.bulk_actions.run_again import run_again
 from operations.celery.calls import publishing
 from operations.celery.dispatcher import stored_calls
 from operations.controls.audit import Author
 from operations.models import DeadLetter, Operation
-from operations.selection.run_again import run_again
 from sekali.task_ids import task_id_of
 from tests.lab.waiting import PATIENCE, wait_until
 

@@ -10,14 +10,14 @@ from django.db.models.functions import Now
 
 from operations import testing
 from operations.admin import bulk_pages
+from operations.bulk_actions import actions, call_filter, letter_filter, plan, stored
+from operations.bulk_actions.call_filter import Limits
+from operations.bulk_actions.filter_fields import InvalidFilter
+from operations.bulk_actions.representation import RunRepresentation
 from operations.celery.calls import canvas_position
 from operations.celery.tasks import declaration
 from operations.controls import argument_values
 from operations.models import DeadLetter, Operation, ReplayRun
-from operations.selection import actions, call_filter, letter_filter, plan, stored
-from operations.selection.call_filter import Limits
-from operations.selection.filter_fields import InvalidFilter
-from operations.selection.representation import RunRepresentation
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, found
 from tests.operations.celery_tasks.test_bulk_actions import (

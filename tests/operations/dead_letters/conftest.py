@@ -4,7 +4,7 @@ import pytest
 from django.contrib.auth.models import Permission, User
 from django.test import Client
 
-from operations.selection import run_progress
+from operations.bulk_actions import run_progress
 from tests.operations.broker.conftest import platform, rabbit_server
 from tests.operations.dead_letters.pages import Login
 

@@ -7,9 +7,9 @@ from unittest import mock
 from django.db import connection
 
 from operations import states
+from operations.bulk_actions import run_progress
 from operations.choices import Category
 from operations.models import DeadLetter, ReplayRun
-from operations.selection import run_progress
 from operations.states.ending_types import Dead, Done, Failure
 from tests.lab.accepting import accept
 from tests.operations.states.steps import RETENTION, claim

@@ -2,13 +2,13 @@
 
 from typing import Any
 
+from operations.bulk_actions import replay_runs
+from operations.bulk_actions.letter_filter import LetterFilter
+from operations.bulk_actions.runs import Pace
 from operations.choices import RunAction
 from operations.models import (
     ReplayRun,
 )
-from operations.selection import replay_runs
-from operations.selection.letter_filter import LetterFilter
-from operations.selection.runs import Pace
 from tests.lab.accepting import operator
 
 FAST = Pace(canary=0, rate=1_000, failure_limit=1)

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command, execute_from_command_line
 
+from operations.bulk_actions import run_progress
 from operations.management import run_output
 from operations.models import AuditEntry, DeadLetter, Operation, ReplayRun
-from operations.selection import run_progress
 from tests.lab.accepting import owner
 from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import KIND, advance, dead_letter, die, failure

@@ -2,9 +2,9 @@
 
 import pytest
 
+from operations.bulk_actions.letter_filter import InvalidFilter, LetterFilter, parse
 from operations.dead_letters import review
 from operations.models import DeadLetter
-from operations.selection.letter_filter import InvalidFilter, LetterFilter, parse
 from tests.lab.accepting import operator
 from tests.operations.dead_letters.dead import dead_letter, failure
 

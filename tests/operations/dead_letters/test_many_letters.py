@@ -7,8 +7,8 @@ from django.contrib.auth.models import User
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from operations.selection import run_progress
-from operations.selection.runs import Pace
+from operations.bulk_actions import run_progress
+from operations.bulk_actions.runs import Pace
 from tests.bench import admin_pages
 from tests.lab.accepting import owner
 from tests.operations.dead_letters.dead import advance, many_dead_letters

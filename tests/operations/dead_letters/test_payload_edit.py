@@ -6,13 +6,13 @@ from typing import Any
 import pytest
 from rest_framework.exceptions import ValidationError
 
+from operations.bulk_actions import replay_runs
+from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import RunAction
 from operations.dead_letters import payload_edit, review
 from operations.dead_letters.skip_reasons import CannotReplay
 from operations.housekeeping import personal_data
 from operations.models import AuditEntry, DeadLetter, IdempotencyRecord, Operation, ReplayRun
-from operations.selection import replay_runs
-from operations.selection.letter_filter import LetterFilter
 from operations.submission import submit
 from tests.lab.accepting import accept, operator, owner
 from tests.operations.dead_letters.dead import KIND, advance, dead_letter, die, failure

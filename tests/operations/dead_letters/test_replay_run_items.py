@@ -11,6 +11,9 @@ from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
 from operations import states
+from operations.bulk_actions import replay_runs, run_progress
+from operations.bulk_actions.letter_filter import parse
+from operations.bulk_actions.runs import Pace
 from operations.choices import RunAction
 from operations.controls import kind_controls
 from operations.dead_letters import review
@@ -21,9 +24,6 @@ from operations.models import (
     Operation,
     ReplayRun,
 )
-from operations.selection import replay_runs, run_progress
-from operations.selection.letter_filter import parse
-from operations.selection.runs import Pace
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import (

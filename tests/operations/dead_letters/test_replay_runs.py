@@ -8,6 +8,9 @@ import pytest
 from django.db.models.functions import Now
 
 from inventory.operations import SUPPLIER
+from operations.bulk_actions import replay_runs, run_progress
+from operations.bulk_actions.letter_filter import LetterFilter, parse
+from operations.bulk_actions.runs import KeyReused, Pace, WrongState
 from operations.choices import RunAction
 from operations.controls import kind_controls
 from operations.models import (
@@ -17,9 +20,6 @@ from operations.models import (
     ReplayItem,
     ReplayRun,
 )
-from operations.selection import replay_runs, run_progress
-from operations.selection.letter_filter import LetterFilter, parse
-from operations.selection.runs import KeyReused, Pace, WrongState
 from tests.lab.accepting import operator, owner
 from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import (

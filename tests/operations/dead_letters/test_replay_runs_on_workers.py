@@ -2,11 +2,11 @@
 
 import pytest
 
+from operations.bulk_actions import replay_runs
+from operations.bulk_actions.letter_filter import LetterFilter, parse
+from operations.bulk_actions.runs import Pace
 from operations.choices import RunAction
 from operations.models import Attempt, DeadLetter, Operation, ReplayRun
-from operations.selection import replay_runs
-from operations.selection.letter_filter import LetterFilter, parse
-from operations.selection.runs import Pace
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack

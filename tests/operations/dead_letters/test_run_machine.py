@@ -14,6 +14,9 @@ from hypothesis.stateful import (
 )
 from hypothesis.strategies import booleans, integers, sampled_from
 
+from operations.bulk_actions import replay_runs
+from operations.bulk_actions.progress import advance_runs
+from operations.bulk_actions.runs import Pace, WrongState
 from operations.choices import ItemState, RunAction, RunState
 from operations.dead_letters import review
 from operations.models import (
@@ -24,9 +27,6 @@ from operations.models import (
     ReplayItem,
     ReplayRun,
 )
-from operations.selection import replay_runs
-from operations.selection.progress import advance_runs
-from operations.selection.runs import Pace, WrongState
 from tests.lab.accepting import operator
 from tests.operations.dead_letters.dead import dead_letter, die, succeed
 from tests.operations.dead_letters.runs import start

@@ -9,9 +9,9 @@ from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.test import Client
 
+from operations.bulk_actions import run_preview
 from operations.controls import kind_controls
 from operations.http import tokens
-from operations.selection import run_preview
 from tests.lab.accepting import operator, owner
 from tests.operations.dead_letters.dead import KIND, many_dead_letters
 from tests.operations.dead_letters.pages import LETTERS, read

@@ -17,6 +17,7 @@ from redis import Redis
 from inventory.operations import SUPPLIER
 from locks import Lease
 from operations import DependencyError, states
+from operations.bulk_actions.runs import pause
 from operations.controls import needed_servers
 from operations.dependencies import calling
 from operations.diagnostics.doctor import examine, servers, work
@@ -26,7 +27,6 @@ from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, Operation
 from operations.observability.running_workers import Capacity, announce
 from operations.python_api.handles import Handle
-from operations.selection.runs import pause
 from tests.lab.accepting import accept, operator
 from tests.operations.attempts.running import attempt
 from tests.operations.dead_letters.dead import dead_letter

@@ -13,12 +13,12 @@ from locks import Lease, leased
 from locks.models import InvalidationRecord
 from operations import NotReady, Refused, current_claim, operation, testing
 from operations.broker.interface import DeadMessage
+from operations.bulk_actions import call_filter, interventions, letter_filter, runs
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.dead_letters import access, recorder
 from operations.models import DeadLetter, Operation, OwnerQuota, StoredSchedule, UnreportedSuccess
 from operations.schedules import declared
-from operations.selection import call_filter, interventions, letter_filter, runs
 from tests.operations.dead_letters.dead import advance
 from tests.operations.requests.rows import failed
 

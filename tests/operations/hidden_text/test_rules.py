@@ -11,12 +11,12 @@ from kombu.utils.json import dumps
 from rest_framework import serializers
 
 from operations import operation
+from operations.bulk_actions.shown import shown_note
 from operations.diagnostics.doctor import examine
 from operations.django_tasks import base
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.models import Operation
-from operations.selection.shown import shown_note
 from sekali import hidden_text
 from sekali.hidden_text import HIDDEN
 

@@ -10,9 +10,9 @@ from locks import Lease
 from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
 from operations import operation, testing
+from operations.bulk_actions import letter_filter, runs
 from operations.controls import audit
 from operations.models import DeadLetter, Operation, ReplayRun
-from operations.selection import letter_filter, runs
 from tests.operations.admin.test_operations import LIST, found
 from tests.operations.dead_letters.pages import CARE, GROUPS, LETTERS, read
 

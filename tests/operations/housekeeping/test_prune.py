@@ -18,6 +18,8 @@ from locks import Lease
 from locks.models import LeaseRow
 from operations import states
 from operations.attempts.claim import Claim
+from operations.bulk_actions import replay_runs
+from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import Category, RunAction
 from operations.dead_letters import groups
 from operations.housekeeping import prune
@@ -33,8 +35,6 @@ from operations.models import (
     ReplayItem,
     ReplayRun,
 )
-from operations.selection import replay_runs
-from operations.selection.letter_filter import LetterFilter
 from operations.states.ending_types import Dead, Done, Failure
 from operations.states.shared_sql import EXTRA_RETENTION
 from tests.lab.accepting import accept, operator, owner

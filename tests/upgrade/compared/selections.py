@@ -15,12 +15,12 @@ django.setup()
 
 from django.core.management import CommandError, call_command  # noqa: E402
 from django.db import connection, transaction  # noqa: E402
+from operations.selection import run_progress  # noqa: E402
 from store.operations import app, charge, export, send  # noqa: E402
 
 from operations import testing  # noqa: E402
 from operations.celery.tasks import declaration  # noqa: E402
 from operations.models import Operation, ReplayRun  # noqa: E402
-from operations.selection import run_progress  # noqa: E402
 
 SEED, SCENES = 53, 70
 CUSTOMERS, TENANTS = (1, 2, 100, 101), ("acme", "globex")

@@ -14,16 +14,16 @@ from django.db import IntegrityError, transaction
 from django.db.models import CharField, F, Q
 from django.db.models.functions import Cast, Now
 
+from operations.bulk_actions import call_filter, holds, plan, stored
+from operations.bulk_actions.actions import ACTIONS, Action, Cancel
+from operations.bulk_actions.call_filter import Limits
+from operations.bulk_actions.query import Filter, Item, Selection
+from operations.bulk_actions.run_preview import preview
 from operations.choices import LetterState, RunAction, RunState, State
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.controls.users import find_user
 from operations.models import ReplayRun, ReplayRunKey
-from operations.selection import call_filter, holds, plan, stored
-from operations.selection.actions import ACTIONS, Action, Cancel
-from operations.selection.call_filter import Limits
-from operations.selection.query import Filter, Item, Selection
-from operations.selection.run_preview import preview
 from sekali.conf import conf
 
 #: Bounds of the rate, in items a second.

@@ -5,10 +5,10 @@ from typing import Any
 from drf_spectacular.utils import extend_schema_field
 from rest_framework import serializers
 
+from operations.bulk_actions.run_results import not_succeeded
+from operations.bulk_actions.shown import shown_filter
 from operations.choices import RunAction, RunState
 from operations.models import ReplayRun
-from operations.selection.run_results import not_succeeded
-from operations.selection.shown import shown_filter
 
 
 @extend_schema_field(serializers.ChoiceField(RunState.choices), component_name="RunStateEnum")

@@ -17,6 +17,10 @@ from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Now
 from uuid_utils.compat import uuid7
 
+from operations.bulk_actions import call_filter, interventions, run_again, unexpected_matches
+from operations.bulk_actions.call_filter import CallFilter
+from operations.bulk_actions.filter_fields import InvalidFilter
+from operations.bulk_actions.query import Item, Selection
 from operations.choices import BulkAction, Category, ItemState, LetterState, RunAction, State
 from operations.controls import bounded
 from operations.controls.audit import Author
@@ -28,13 +32,9 @@ from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import DeadLetter, Operation
 from operations.models.operation import NOT_DONE
 from operations.observability import logs
-from operations.selection import call_filter, interventions, run_again, unexpected_matches
-from operations.selection.call_filter import CallFilter
-from operations.selection.filter_fields import InvalidFilter
-from operations.selection.query import Item, Selection
 from sekali.conf import conf
 
-log = logs.get_logger(__name__)
+log = logs.get_logger("operations.selection.actions")
 
 #: The time limit for the query of ``Cancel.has_due_calls()``, in milliseconds.
 _DUE_CHECK_TIME = 2_000

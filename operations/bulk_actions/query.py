@@ -4,11 +4,11 @@ from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
 
+from operations.bulk_actions.call_filter import CallFilter, Where
+from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import ItemState
 from operations.kinds import Payload
 from operations.models import DeadLetter
-from operations.selection.call_filter import CallFilter, Where
-from operations.selection.letter_filter import LetterFilter
 
 Filter = CallFilter | LetterFilter
 

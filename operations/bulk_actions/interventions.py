@@ -11,10 +11,10 @@ from typing import Any
 from django.db import transaction
 
 from operations.broker.after_commit import publish_on_commit
+from operations.bulk_actions.call_filter import with_ids
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.models import Operation
-from operations.selection.call_filter import with_ids
 from operations.states import outbox, steps
 from operations.states.cancellation import cancel_for_operator
 

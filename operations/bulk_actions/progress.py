@@ -16,6 +16,10 @@ from django.db import InterfaceError, OperationalError, transaction
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
 
+from operations.bulk_actions import holds, plan, stored
+from operations.bulk_actions.actions import ACTIONS, Action, unexpected
+from operations.bulk_actions.followed_operations import SCHEDULED, follow
+from operations.bulk_actions.query import Item
 from operations.choices import BulkAction, ItemState, RunAction, RunState
 from operations.controls.audit import Author
 from operations.controls.operation_conditions import UNFINISHED
@@ -24,14 +28,10 @@ from operations.kinds import registry
 from operations.kinds.rate import refilled
 from operations.models import Operation, ReplayRun
 from operations.observability import logs
-from operations.selection import holds, plan, stored
-from operations.selection.actions import ACTIONS, Action, unexpected
-from operations.selection.followed_operations import SCHEDULED, follow
-from operations.selection.query import Item
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
-log = logs.get_logger(__name__)
+log = logs.get_logger("operations.selection.progress")
 
 #: The seconds that one dispatcher round may spend on bulk actions. The rest wait for the next
 #: round.

@@ -7,16 +7,16 @@ from datetime import datetime
 from math import ceil
 from typing import Any
 
+from operations.bulk_actions import call_filter, holds, plan, run_again
+from operations.bulk_actions.actions import ACTIONS, Action, RunAgain
+from operations.bulk_actions.call_filter import CallFilter, Limits
+from operations.bulk_actions.query import Filter, Item, Selection
+from operations.bulk_actions.shown import shown_note
 from operations.choices import RunAction, State
 from operations.controls.filter_remarks import without_counts
 from operations.controls.operation_conditions import time_of
 from operations.dead_letters import effects, finished
 from operations.models import Operation
-from operations.selection import call_filter, holds, plan, run_again
-from operations.selection.actions import ACTIONS, Action, RunAgain
-from operations.selection.call_filter import CallFilter, Limits
-from operations.selection.query import Filter, Item, Selection
-from operations.selection.shown import shown_note
 from sekali import celery_kinds
 
 #: The most dead letters or calls that a preview counts by default.

@@ -2,10 +2,10 @@
 
 from typing import NamedTuple
 
+from operations.bulk_actions.actions import ACTIONS
+from operations.bulk_actions.shown import shown_note
+from operations.bulk_actions.stored import IS_LATER_LETTER
 from operations.models import ReplayRun
-from operations.selection.actions import ACTIONS
-from operations.selection.shown import shown_note
-from operations.selection.stored import IS_LATER_LETTER
 from sekali import hidden_text
 from sekali.database import sql_cursor
 

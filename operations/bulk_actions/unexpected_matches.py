@@ -5,11 +5,11 @@ from uuid import UUID
 
 from django.db.models import Case, Exists, OuterRef, Q, Value, When
 
+from operations.bulk_actions import run_again, stored
+from operations.bulk_actions.call_filter import CallFilter
+from operations.bulk_actions.query import Selection
 from operations.choices import BulkAction, RunState, State
 from operations.models import Attempt, DeadLetter, ReplayRun
-from operations.selection import run_again, stored
-from operations.selection.call_filter import CallFilter
-from operations.selection.query import Selection
 
 #: The note that a skipped call gets, for each sort of unexpected match.
 NOTES = {

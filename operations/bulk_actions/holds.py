@@ -11,12 +11,12 @@ from functools import cache
 from django.db.models import Q
 from django.db.models.functions import Now
 
+from operations.bulk_actions import stored
 from operations.choices import RunState
 from operations.controls import kind_controls
 from operations.dependencies import registered
 from operations.kinds import UnknownKind, registry
 from operations.models import ReplayRun
-from operations.selection import stored
 
 #: Selects the paused bulk actions that resume by themselves. Dispatchers keep checking those, which
 #: updates ``advanced_at``. Earlier releases did not, so the limit of one day keeps an upgrade from

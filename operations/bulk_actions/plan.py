@@ -12,14 +12,14 @@ from uuid import UUID
 from django.db.models import Max, Min, Q, TextField
 from django.db.models.functions import Cast, Collate
 
+from operations.bulk_actions import call_filter, stored, unexpected_matches
+from operations.bulk_actions.actions import Action
+from operations.bulk_actions.call_filter import Limits
+from operations.bulk_actions.query import Item
 from operations.choices import ItemState
 from operations.controls import bounded
 from operations.kinds import registry
 from operations.models import ReplayRun
-from operations.selection import call_filter, stored, unexpected_matches
-from operations.selection.actions import Action
-from operations.selection.call_filter import Limits
-from operations.selection.query import Item
 
 #: How many consecutive calls one statement scans for a bulk action's items.
 WINDOW = 10_000

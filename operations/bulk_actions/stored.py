@@ -23,13 +23,13 @@ from uuid import UUID
 
 from django.db.models import Exists, OuterRef, Q
 
+from operations.bulk_actions import letter_filter
+from operations.bulk_actions.call_filter import CallFilter
+from operations.bulk_actions.query import Item, Selection
 from operations.choices import ItemState, RunState
 from operations.database import array
 from operations.models import Operation, ReplayItem, ReplayRun
 from operations.models.run_state_field import stored_state
-from operations.selection import letter_filter
-from operations.selection.call_filter import CallFilter
-from operations.selection.query import Item, Selection
 from operations.states import map_calls
 from sekali.database import sql_cursor
 

@@ -15,6 +15,7 @@ from django.db.models import CharField, Exists, OuterRef, Q, Value
 from django.db.models.functions import Cast, Concat
 from django.utils import timezone
 
+from operations.bulk_actions.interventions import NotPossible
 from operations.choices import State
 from operations.controls import audit, kind_names
 from operations.controls.audit import Author
@@ -23,7 +24,6 @@ from operations.kinds import UnknownKind, drf, registry
 from operations.kinds.payload import Input
 from operations.models import AuditEntry, Operation
 from operations.schedules.stored import repetition_of
-from operations.selection.interventions import NotPossible
 from operations.states import plain_calls
 from operations.submission import Submission
 from sekali import celery_kinds, task_ids

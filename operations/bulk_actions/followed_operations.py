@@ -7,10 +7,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
+from operations.bulk_actions.actions import ACTIONS
+from operations.bulk_actions.stored import IS_LATER_LETTER
 from operations.kinds import registry
 from operations.models import ReplayRun
-from operations.selection.actions import ACTIONS
-from operations.selection.stored import IS_LATER_LETTER
 from operations.states.shared_sql import BLOCKED_BY_DEAD, IS_READY, START_ORDER
 from sekali.database import sql_cursor
 

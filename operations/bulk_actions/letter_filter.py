@@ -16,15 +16,15 @@ from django.db.models import Max, Q, QuerySet, TextField, Value
 from django.db.models.functions import Concat
 from django.db.models.lookups import IRegex
 
+from operations.bulk_actions import call_filter
+from operations.bulk_actions.call_filter import CallFilter, Found, Limits
+from operations.bulk_actions.filter_fields import CallFields, Instant, InvalidFilter, KindName
 from operations.choices import Category, LetterState, State
 from operations.controls import copied_text
 from operations.controls.users import find_user
 from operations.kinds import drf
 from operations.models import DeadLetter, Operation
 from operations.models.canvas_lookups import in_canvas
-from operations.selection import call_filter
-from operations.selection.call_filter import CallFilter, Found, Limits
-from operations.selection.filter_fields import CallFields, Instant, InvalidFilter, KindName
 from operations.states import map_calls
 from sekali import celery_kinds, hidden_text
 
