@@ -15,10 +15,11 @@ from operations.admin.pages import link
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
 from operations.bulk_actions.letter_filter import LARGEST_ID
 from operations.bulk_actions.run_again import REPEAT
-from operations.controls import argument_search, request_audit
+from operations.controls import request_audit
 from operations.controls.unknown_outcomes import CHECK
 from operations.diagnostics.figures import history
 from operations.models import AuditEntry, DeadLetter
+from operations.search import argument_search
 from sekali import hidden_text
 
 #: The entries that a bulk action has made, one for each call or dead letter.

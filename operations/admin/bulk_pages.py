@@ -41,11 +41,12 @@ from operations.bulk_actions.letter_filter import LetterFilter
 from operations.bulk_actions.query import Selection
 from operations.celery.operators.describing import HOW_TO_KEEP
 from operations.choices import BulkAction, RunAction, State
-from operations.controls import argument_values, bounded, kind_names
+from operations.controls import kind_names
 from operations.controls.audit import Author
 from operations.dead_letters import access
 from operations.models import ReplayRun
 from operations.observability.redaction import HIDDEN
+from operations.search import argument_values, bounded
 from sekali.conf import conf
 
 VIEW = "operations.view_operation"

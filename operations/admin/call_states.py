@@ -17,9 +17,9 @@ from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.search import argument_filter, listed
 from operations.bulk_actions import call_filter
 from operations.celery.canvas.outline import CallRow
-from operations.controls import bounded
 from operations.controls.interrupted_calls import marks_of
 from operations.models import Operation
+from operations.search import bounded
 
 #: Milliseconds for counting the calls in one state. After that, the state is shown without a count.
 COUNT_TIME = 200

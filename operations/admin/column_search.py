@@ -12,12 +12,13 @@ from django.db.models import Exists, OuterRef, Q, QuerySet
 
 from operations.bulk_actions.call_filter import CallFilter
 from operations.bulk_actions.letter_filter import with_error
-from operations.controls import bounded, copied_text, kind_names
+from operations.controls import kind_names
 from operations.controls.interrupted_calls import MARKS
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.diagnostics.figures.history import redacted
 from operations.models import Attempt
 from operations.models.operation import NOT_DONE
+from operations.search import bounded, copied_text
 from operations.templatetags.sekali_admin import state_label
 
 #: Milliseconds for each statement that searches a column.

@@ -47,8 +47,7 @@ from operations.celery.operators.describing import (
 )
 from operations.celery.operators.finding import in_canvas_with
 from operations.choices import BulkAction, LetterState, Outcome, RunAction, State
-from operations.controls import argument_search, audit, kind_names
-from operations.controls.filter_remarks import HOW_VALUES_MATCH
+from operations.controls import audit, kind_names
 from operations.controls.operation_conditions import STATES, UNFINISHED, time_of
 from operations.dead_letters import effects
 from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
@@ -69,6 +68,8 @@ from operations.kinds.hidden import Filter
 from operations.models import Attempt, DeadLetter, IdempotencyRecord, Operation
 from operations.models.attempt import INTERRUPTION
 from operations.models.operation import NOT_DONE
+from operations.search import argument_search
+from operations.search.filter_remarks import HOW_VALUES_MATCH
 from sekali import celery_kinds
 
 RUN_NOW = "operations.run_operation"

@@ -19,8 +19,8 @@ from operations.admin import cell_search
 from operations.admin.filter_bar import FilterBar
 from operations.admin.pages import capped, finish, refuse
 from operations.bulk_actions.filter_fields import InvalidFilter, single_values
-from operations.controls import bounded
 from operations.dead_letters import access
+from operations.search import bounded
 
 #: The maximum number of rows that a list counts and pages through.
 COUNTED = 10_000

@@ -22,7 +22,6 @@ from operations.bulk_actions.call_filter import CallFilter
 from operations.bulk_actions.filter_fields import InvalidFilter
 from operations.bulk_actions.query import Item, Selection
 from operations.choices import BulkAction, Category, ItemState, LetterState, RunAction, State
-from operations.controls import bounded
 from operations.controls.audit import Author
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.dead_letters import drift, review
@@ -32,6 +31,7 @@ from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import DeadLetter, Operation
 from operations.models.operation import NOT_DONE
 from operations.observability import logs
+from operations.search import bounded
 from sekali.conf import conf
 
 log = logs.get_logger("operations.selection.actions")

@@ -15,11 +15,12 @@ from django.db.models.expressions import RawSQL
 
 from operations.bulk_actions.filter_fields import Instant, InvalidFilter
 from operations.choices import BulkAction, ItemState, State
-from operations.controls import argument_values, filter_remarks, kind_names
+from operations.controls import kind_names
 from operations.controls.operation_conditions import STATES, selecting
 from operations.database import array
 from operations.kinds import Kind, registry
 from operations.models import Operation, ReplayItem, ReplayRun
+from operations.search import argument_values, filter_remarks
 from operations.states import map_calls
 from sekali import celery_kinds, hidden_text
 

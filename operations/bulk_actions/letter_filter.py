@@ -20,11 +20,11 @@ from operations.bulk_actions import call_filter
 from operations.bulk_actions.call_filter import CallFilter, Found, Limits
 from operations.bulk_actions.filter_fields import CallFields, Instant, InvalidFilter, KindName
 from operations.choices import Category, LetterState, State
-from operations.controls import copied_text
 from operations.controls.users import find_user
 from operations.kinds import drf
 from operations.models import DeadLetter, Operation
 from operations.models.canvas_lookups import in_canvas
+from operations.search import copied_text
 from operations.states import map_calls
 from sekali import celery_kinds, hidden_text
 

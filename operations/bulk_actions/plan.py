@@ -17,9 +17,9 @@ from operations.bulk_actions.actions import Action
 from operations.bulk_actions.call_filter import Limits
 from operations.bulk_actions.query import Item
 from operations.choices import ItemState
-from operations.controls import bounded
 from operations.kinds import registry
 from operations.models import ReplayRun
+from operations.search import bounded
 
 #: How many consecutive calls one statement scans for a bulk action's items.
 WINDOW = 10_000

@@ -13,10 +13,10 @@ from operations.bulk_actions.call_filter import CallFilter, Limits
 from operations.bulk_actions.query import Filter, Item, Selection
 from operations.bulk_actions.shown import shown_note
 from operations.choices import RunAction, State
-from operations.controls.filter_remarks import without_counts
 from operations.controls.operation_conditions import time_of
 from operations.dead_letters import effects, finished
 from operations.models import Operation
+from operations.search.filter_remarks import without_counts
 from sekali import celery_kinds
 
 #: The most dead letters or calls that a preview counts by default.

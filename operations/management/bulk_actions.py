@@ -30,7 +30,7 @@ from operations.celery.calls.message import operation_id_of, request_id_of
 from operations.celery.operators.backend_states import BackendStates
 from operations.celery.operators.describing import HOW_TO_KEEP, arguments_line
 from operations.choices import ENDED, BulkAction, RunAction, RunState, State
-from operations.controls import argument_values, kind_names
+from operations.controls import kind_names
 from operations.controls.interrupted_calls import as_field, marks_of
 from operations.controls.operation_conditions import STATES
 from operations.kinds import registry
@@ -39,6 +39,7 @@ from operations.management.author import author_of
 from operations.management.names import whole_name
 from operations.models import Operation, ReplayRun
 from operations.observability.durations import local
+from operations.search import argument_values
 from sekali import celery_kinds
 from sekali.one_line import one_line
 

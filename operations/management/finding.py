@@ -15,14 +15,14 @@ from operations.celery.operators.describing import (
     erases_arguments,
 )
 from operations.celery.operators.finding import find
-from operations.controls import argument_search, argument_values
-from operations.controls.filter_remarks import HOW_VALUES_MATCH
 from operations.controls.interrupted_calls import as_field, marks_of
 from operations.kinds import registry
 from operations.management.selecting import limit_of, write_remarks
 from operations.models import Operation
 from operations.observability.durations import local
 from operations.observability.stored_text import storable
+from operations.search import argument_search, argument_values
+from operations.search.filter_remarks import HOW_VALUES_MATCH
 from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.one_line import one_line

@@ -22,6 +22,7 @@ MAPPED = [
     "operations/celery/tasks",
     "operations/controls",
     "operations/bulk_actions",
+    "operations/search",
     "operations/states",
     "tests",
 ]

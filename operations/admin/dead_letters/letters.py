@@ -22,13 +22,14 @@ from operations.bulk_actions.letter_filter import FilterForm, LetterFilter
 from operations.celery.canvas import status_text
 from operations.celery.operators.describing import Call, arguments_line
 from operations.choices import LetterState
-from operations.controls import argument_search, kind_names
+from operations.controls import kind_names
 from operations.dead_letters import access, effects, finished
 from operations.dead_letters.blocked_operations import with_blocked
 from operations.diagnostics.figures.history import links, redacted
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.hidden import Filter
 from operations.models import AuditEntry, DeadLetter, Operation
+from operations.search import argument_search
 from sekali import lazy
 
 summary_rows = lazy.function("operations.dead_letters.representation:LetterSummary.rows")

@@ -7,13 +7,14 @@ from typing import Any
 from operations.celery.calls import arguments
 from operations.celery.tasks import declaration, durability
 from operations.choices import State
-from operations.controls import argument_values, kind_names
+from operations.controls import kind_names
 from operations.kinds.hidden import Filter
 from operations.kinds.shortening import SHOWN_LENGTH
 from operations.kinds.value_text import printed
 from operations.models import Operation
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
+from operations.search import argument_values
 from sekali import celery_kinds
 from sekali.stored_call import StoredCall
 

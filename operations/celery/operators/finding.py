@@ -15,12 +15,12 @@ from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
-from operations.controls import argument_search, bounded, value_search
 from operations.controls.operation_conditions import STATES, time_of
 from operations.kinds import registry
 from operations.models import Operation
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED, IS_READY, NOT_DONE
+from operations.search import argument_search, bounded, value_search
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: The seconds that one search may take. After four fifths of that time, the search begins no

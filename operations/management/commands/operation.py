@@ -17,7 +17,6 @@ from operations.celery.operators import terminating
 from operations.celery.operators.describing import Call
 from operations.celery.operators.finding import in_canvas_with
 from operations.choices import State
-from operations.controls import request_search
 from operations.controls.interrupted_calls import as_field, marks_of
 from operations.diagnostics.figures.history import (
     Event,
@@ -36,6 +35,7 @@ from operations.management.author import add_author_arguments, author_of
 from operations.management.selecting import write_remarks
 from operations.models import Operation, Requests
 from operations.observability.durations import local
+from operations.search import request_search
 from sekali.one_line import one_line, quoted
 
 _ACTIONS = {

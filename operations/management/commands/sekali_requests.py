@@ -9,7 +9,7 @@ from uuid import UUID
 from django.core.management.base import CommandError
 
 from locks.management.base import ReportCommand
-from operations.controls import kind_names, request_search, unknown_outcomes
+from operations.controls import kind_names, unknown_outcomes
 from operations.controls.interrupted_calls import as_field, marks_of
 from operations.controls.unknown_outcomes import CHECK, FREE, NeedsForce, NotSettled
 from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
@@ -20,6 +20,7 @@ from operations.models import Operation
 from operations.models.requests import Requests, RequestState
 from operations.observability.durations import local
 from operations.observability.stored_text import storable
+from operations.search import request_search
 from sekali.one_line import one_line
 
 LIMIT = 100

@@ -13,8 +13,8 @@ from operations import Refused, operation, testing
 from operations.bulk_actions import call_filter, run_preview, stored
 from operations.celery.calls import arguments
 from operations.choices import BulkAction
-from operations.controls.filter_remarks import remarks
 from operations.models import Operation, ReplayRun
+from operations.search.filter_remarks import remarks
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, found
 from tests.operations.celery_tasks import declare

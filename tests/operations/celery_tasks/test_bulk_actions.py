@@ -29,10 +29,11 @@ from operations.bulk_actions import (
     run_progress,
 )
 from operations.celery.tasks import declaration
-from operations.controls import argument_values, kind_controls
+from operations.controls import kind_controls
 from operations.controls.audit import Author
 from operations.kinds import registry
 from operations.models import AuditEntry, Operation, ReplayRun
+from operations.search import argument_values
 from operations.states import acceptance
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, confirmation, found

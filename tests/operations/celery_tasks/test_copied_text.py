@@ -15,8 +15,9 @@ from django.utils.html import strip_tags
 from operations import operation, testing
 from operations.admin import cell_search, column_search
 from operations.celery.operators.describing import arguments_line
-from operations.controls import argument_search, kind_controls
+from operations.controls import kind_controls
 from operations.models import Attempt, AuditEntry, DeadLetter, Operation, ReplayRun
+from operations.search import argument_search
 from tests.lab.accepting import operator, owner
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, found

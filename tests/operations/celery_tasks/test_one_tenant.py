@@ -3,8 +3,8 @@
 import pytest
 
 from operations import operation, testing
-from operations.controls.filter_remarks import HOW_VALUES_MATCH
 from operations.models import ReplayRun
+from operations.search.filter_remarks import HOW_VALUES_MATCH
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks import declare

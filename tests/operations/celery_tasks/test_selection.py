@@ -16,8 +16,8 @@ from operations.bulk_actions.filter_fields import InvalidFilter
 from operations.bulk_actions.representation import RunRepresentation
 from operations.celery.calls import canvas_position
 from operations.celery.tasks import declaration
-from operations.controls import argument_values
 from operations.models import DeadLetter, Operation, ReplayRun
+from operations.search import argument_values
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, found
 from tests.operations.celery_tasks.test_bulk_actions import (

@@ -24,11 +24,11 @@ from operations.admin.plain_number import Number, WholeNumber
 from operations.celery.calls import codec
 from operations.celery.operators import finding
 from operations.celery.operators.describing import Call
-from operations.controls import argument_values
 from operations.kinds.value_fields import ValueField, read_for
 from operations.kinds.value_reader import Reader
 from operations.kinds.value_text import printed
 from operations.models import AuditEntry, Operation, ReplayRun
+from operations.search import argument_values
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks.test_console import SECRET, command, dead, task

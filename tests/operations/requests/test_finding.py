@@ -15,8 +15,8 @@ from django.test.utils import CaptureQueriesContext
 from rest_framework.response import Response
 
 from operations.admin import OperationAdmin
-from operations.controls import request_search
 from operations.models import Operation, Requests
+from operations.search import request_search
 from tests.lab.accepting import accept
 from tests.lab.query_plans import explained
 from tests.operations.dead_letters.pages import read

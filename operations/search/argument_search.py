@@ -8,12 +8,13 @@ from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
-from operations.controls import argument_values, copied_text, kind_names, value_search
-from operations.controls.copied_text import CUT
+from operations.controls import kind_names
 from operations.kinds import registry
 from operations.kinds.value_text import loaded, printed
 from operations.models import Operation
 from operations.observability.redaction import HIDDEN
+from operations.search import argument_values, copied_text, value_search
+from operations.search.copied_text import CUT
 from sekali import hidden_text
 
 #: Matches a quoted text, which may have been truncated, or the ``name=`` that begins an argument.

@@ -7,10 +7,10 @@ a chat program may have made its quotes curly.
 import re
 from collections.abc import Callable
 
-from operations.controls import bounded
 from operations.kinds.value_text import STRAIGHT_QUOTES, spellings
 from operations.observability.redaction import HIDDEN
 from operations.observability.visible_text import visible_page
+from operations.search import bounded
 
 #: The character at the end of a text that a list has truncated.
 CUT = "…"

@@ -9,9 +9,10 @@ from django.db.models import Q, QuerySet
 from django.template.defaultfilters import pluralize
 from django.utils.text import Truncator
 
-from operations.controls import argument_values, kind_names, value_search
+from operations.controls import kind_names
 from operations.kinds import Kind, registry
 from operations.kinds.value_text import loaded, parsed, spellings
+from operations.search import argument_values, value_search
 from operations.states import map_calls
 from sekali import hidden_text
 

@@ -17,13 +17,13 @@ from uuid import UUID
 
 from django.db.models import F, Q, QuerySet, Subquery
 
-from operations.controls import bounded
 from operations.controls.users import users_named_in_any_case
 from operations.models import Operation
 from operations.models.requests import LONGEST_REQUEST, Requests
 from operations.models.stored_response import has_public_id, public_id_of
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
+from operations.search import bounded
 from sekali.conf import conf
 
 #: The time limit for one search, in seconds.

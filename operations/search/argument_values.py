@@ -20,7 +20,7 @@ from uuid import UUID
 from django import forms
 from django.db.models import Q, QuerySet
 
-from operations.controls import bounded, copied_text, kind_names, value_search
+from operations.controls import kind_names
 from operations.kinds import Kind, registry
 from operations.kinds.hidden import Filter
 from operations.kinds.task import Task
@@ -30,6 +30,7 @@ from operations.models import Operation
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
+from operations.search import bounded, copied_text, value_search
 from operations.states import map_calls
 
 #: How many payloads are in memory at once.
