@@ -121,7 +121,7 @@ MOVED = {
 
 _BULK_RUNS = [
     f"operations.bulk_actions.{name}"
-    for name in ("actions", "plan", "run_preview", "runs", "surprises")
+    for name in ("actions", "plan", "run_preview", "runs", "unexpected_matches")
 ]
 _BULK_STEPS = ["operations.bulk_actions.plan", "operations.bulk_actions.progress"]
 

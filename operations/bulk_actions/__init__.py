@@ -18,7 +18,7 @@ The other modules serve that path:
 ``filter_fields``        reads the texts of a filter
 ``call_filter``          tells which calls a person means
 ``letter_filter``        adds what only a dead letter has, such as its error
-``unexpected_matches``            finds the calls that nobody expects to run again
+``unexpected_matches``   finds the calls that nobody expects to run again
 ``interventions``        cancels calls, runs them now, or signals them
 ``run_again``            makes an ended call again
 ``holds``                tells what a bulk action has to wait for

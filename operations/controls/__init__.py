@@ -3,8 +3,8 @@
 1. Work is limited:
 
    - ``kind_controls`` lets operators switch off, pause or limit a task or operation. Start there.
-   - ``pauses`` pauses those or queues, ``pause_set`` adds up all pauses, and ``pause_backlog`` finds the
-     calls that have piled up during a pause.
+   - ``pauses`` pauses those or queues, ``pause_set`` adds up all pauses, and ``pause_backlog``
+     finds the calls that have piled up during a pause.
    - ``load_shedding`` rejects new calls while too many wait, and ``quotas`` limits an owner.
 
 2. Operators see what is there:

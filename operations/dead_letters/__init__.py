@@ -7,7 +7,7 @@
 ``groups``              counts the dead letters of each cause, and stores who looks after them
 ``blocked_operations``  finds what waits for a decision about a dead call
 ``access``              tells who may see and decide what
-``skip_reasons``           tells why a bulk action skips a dead letter
+``skip_reasons``        tells why a bulk action skips a dead letter
 ``payload_edit``        makes the new payload of a dead call
 ``review``              replays or discards one dead letter
 ``representation``      serializes dead letters as JSON

@@ -318,7 +318,7 @@ class Operation(PinnedModel):
                 condition=Q(finished_at__isnull=False, payload__celery__has_key="delivery_info"),
                 name="operations_searchable",
             ),
-            # These two find the calls of a canvas and of a group; see ``celery.calls.canvas_position``.
+            # These find the calls of a canvas or a group; see ``celery.calls.canvas_position``.
             models.Index(
                 KeyTextTransform("id", "canvas"),
                 F("seq"),

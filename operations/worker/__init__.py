@@ -4,6 +4,9 @@
 ``startup``         queues, checks, and what is set before the pool forks
 ``consumer``        keeps a bad message or an outage from stopping the worker
 ``kind_tasks``      the Celery task for each operation, in the main process and in a child
+``pulling``         runs an operation's due calls after each message
+``batch_alarm``     wakes a worker when an incomplete batch has waited long enough
+``task_events``     sends the events that Flower shows
 ``prefork``         the pool's children, and every override of Celery's pool
 ``child_watch``     rescues the call of a dead child, and limits how long a shutdown takes
 ``threads``         processes that make many attempts at a time, and their supervisor

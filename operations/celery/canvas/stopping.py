@@ -1,7 +1,7 @@
 """Cancels what remains of a canvas.
 
 A running task goes on, and then sends its links as always. So its call is marked as ``stopped``,
-and each link is cancelled when a worker takes it; see ``places.follows_stopped()``.
+and each link is cancelled when a worker takes it; see ``canvas_position.follows_stopped()``.
 """
 
 import uuid

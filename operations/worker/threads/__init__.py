@@ -7,4 +7,7 @@
 ``watchdog``    time limits, the memory limit and signs of life
 ``channel``     what a process tells its supervisor
 ==============  ====================================================================
+
+``connection_pool``, ``borrower`` and ``pooled_session`` let the threads share database connections.
+``programs`` tracks an attempt's subprocesses, so that a time limit ends them too.
 """

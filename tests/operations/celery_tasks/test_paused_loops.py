@@ -45,7 +45,8 @@ def test_python_sql_and_filters_name_the_same_task(tasks, sort):
         Operation.objects.update(payload=RawSQL("payload #- '{celery,sekali,loops_over}'", []))
 
     rows = Operation.objects.raw(
-        f"SELECT *, {map_calls.INNER_KIND} AS inner_kind FROM operations_operation AS o ORDER BY seq"
+        f"SELECT *, {map_calls.INNER_KIND} AS inner_kind "
+        "FROM operations_operation AS o ORDER BY seq"
     )
     expected = [MAIL] * 4 + ["celery:shop.export"] * 4 + [""]
     assert [row.inner_kind or "" for row in rows] == expected
