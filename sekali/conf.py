@@ -277,7 +277,8 @@ class Conf(Source):
     CACHE_LOAD_WAIT = Setting(
         seconds,
         2,
-        "How long a reader waits to load. Setting any of these three makes the limits strict.",
+        "How long a reader waits to load. If you set this, SEKALI_CACHE_LOADS or "
+        "SEKALI_CACHE_LOADS_TOGETHER, the reader then gets Overloaded.",
     )
     CACHE_AUDIT_INTERVAL = Setting(
         seconds, 60, "How often a sample of cached values is compared with the database."
