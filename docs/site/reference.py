@@ -153,7 +153,7 @@ def arguments(parser: argparse.ArgumentParser, explained: set[tuple[str, str]]) 
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             subcommands = [(each, action.choices[each.dest]) for each in action._choices_actions]
-        elif action.dest not in common:
+        elif action.dest not in common and action.help != argparse.SUPPRESS:
             name = ", ".join(action.option_strings)
             value = "" if action.nargs == 0 else action.metavar or action.dest.upper()
             required = " (required)" if action.required and name else ""

@@ -163,6 +163,7 @@ class BulkActions:
             self.err.write(self._no_such_kind(), str)
         waiting = self._rows(or_mixed=True)
         results = BackendStates(self.err) if self.options["results"] else None
+        arguments_of = finding.named_arguments if self.options["json"] else arguments_line
         calls: list[dict[str, Any]] = [
             {
                 "task": celery_kinds.task_name(row.kind),
@@ -172,7 +173,7 @@ class BulkActions:
                 "operation": str(row.pk),
                 "task_id": row.task_id,
                 **({"result": results.state_of(row)} if results else {}),
-                "arguments": arguments_line(row),
+                "arguments": arguments_of(row),
             }
             for row in waiting.order_by("not_before", "seq")[:limit].iterator(100)
         ]

@@ -90,13 +90,18 @@ def _id_of(call: Call) -> str:
     return call.task_id if celery_kinds.is_task(call.operation.kind) else str(call.operation.pk)
 
 
+def named_arguments(row: Operation) -> dict[str, Any] | None:
+    """Return a call's arguments by name for JSON output, with hidden values masked."""
+    call = Call.of(row)
+    return call.named if call else argument_values.named_of(row)
+
+
 def _report(call: Call) -> dict[str, Any]:
-    is_call = celery_kinds.is_task(call.operation.kind)
     return {
         "id": call.operation.pk,
         "task": call.name,
         "task_id": _id_of(call),
         "state": call.operation.state,
         "created_at": call.operation.created_at.isoformat(),
-        "arguments": call.named if is_call else argument_values.named_of(call.operation),
+        "arguments": named_arguments(call.operation),
     }

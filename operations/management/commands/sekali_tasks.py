@@ -55,6 +55,9 @@ class Command(ReportCommand):
         parser.add_argument("--json", action="store_true", help="Write JSON.")
         add_author_arguments(parser, reason_required=False)
         parser.set_defaults(reason=None)
+        # Scripts may use these abbreviations, which --results and --cancelled-by made ambiguous.
+        parser.add_argument("--re", dest="reason", help=argparse.SUPPRESS)
+        parser.add_argument("--ca", "--can", dest="canary", type=int, help=argparse.SUPPRESS)
 
     def handle(self, *_: Any, **options: Any) -> None:
         action = options["action"]

@@ -107,6 +107,24 @@ def test_waiting_shows_arguments_and_what_the_backend_knows(durable_app, broker,
     assert states() == ["pending"] * 2
 
 
+def test_the_json_of_waiting_has_arguments_by_name_and_whole_lists(task):
+    @task("remind")
+    def remind(orders, password): ...
+
+    remind.delay(orders := list(range(2_000)), "hunter-two")
+    (call,) = json.loads(command("waiting", "--json"))
+    assert call["arguments"] == {"orders": orders, "password": "[hidden]"}
+
+
+@pytest.mark.parametrize("canary", ["--ca", "--can"])
+def test_newer_flags_leave_the_abbreviations_of_older_ones_working(export, canary):
+    export.delay(1)
+    cancel_all()
+    command("run-again", "*", canary, "3", "--re", "Mended")
+    run = ReplayRun.objects.get(action="run_again")
+    assert (run.canary, run.reason) == (3, "Mended")
+
+
 def test_the_entry_of_a_cancel_names_its_task_and_no_argument(export):
     export.delay("ann-lee")
     cancel_all()
