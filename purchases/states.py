@@ -96,7 +96,6 @@ def release(purchase: Purchase, *, refunded: bool, epoch: int) -> None:
 
 
 @transaction.atomic
-@transaction.atomic  # so that the cache is invalidated after the change
 def refund_failed(charge: str) -> None:
     """Stop showing a purchase as refunded. Its operation has ended, so this needs no fence."""
     refunded = Purchase.objects.filter(charge=charge, state=PurchaseState.REFUNDED)
