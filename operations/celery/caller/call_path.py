@@ -170,8 +170,8 @@ def _take(call: OutgoingCall, group: groups.Group | None, producer: Any, hold: H
             # raises next is not taken for a failure.
             run.reported = None, None
         if call.cause is Cause.REPLACEMENT and run.claim.session.in_transaction:
-            # Store the replacement after the task's transaction. ``replace()`` raises ``Ignore``
-            # next, which would roll the call back.
+            # Store the replacement once the task's function has ended. ``replace()`` raises
+            # ``Ignore`` next, so an ``atomic()`` block in that function would roll the call back.
             together = group.postponed if group else []
             if not together:
                 run.postponed.append(partial(_store, together, None, has_returned=True))

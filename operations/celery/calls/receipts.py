@@ -28,8 +28,8 @@ PROBE_INTERVAL = 60.0
 
 @dataclass
 class _Memory:
-    #: The ticket (Sekali's header) of the latest message whose receipt is not stored yet, by
-    #: deployment and by queue and priority.
+    #: Sekali's header of the newest message that this worker has received, kept until :func:`write`
+    #: records it in the database. The key is the deployment, and the queue with its priority.
     taken: dict[tuple[str, str], Ticket] = field(default_factory=dict)
     write_at: float = 0
     probe_at: dict[str, float] = field(default_factory=dict)

@@ -19,7 +19,8 @@ from operations.models import Chord, ChordPart, DeadLetter, Operation
 #: The preview of a replay describes ``PREVIEWED`` canvases, which it looks for among the first
 #: ``SEARCHED`` dead letters.
 PREVIEWED, SEARCHED = 3, 1_000
-#: The most calls that a list names one by one, such as the dead calls of a box.
+#: The most calls to name in one list for operators, such as the dead and refused calls that share
+#: one box in the admin's picture of a canvas.
 LISTED = 20
 
 

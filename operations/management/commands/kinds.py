@@ -1,4 +1,8 @@
-"""``manage.py kinds list|pause|resume|limit|accept|refuse``."""
+"""``manage.py kinds list|pause|resume|limit|accept|refuse``.
+
+Lists Celery tasks and operations, and controls their calls. ``pause`` and ``limit`` make calls
+wait, while ``refuse`` rejects new calls.
+"""
 
 import argparse
 import json

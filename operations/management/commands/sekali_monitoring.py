@@ -1,4 +1,4 @@
-"""``manage.py sekali_monitoring DIRECTORY``."""
+"""``manage.py sekali_monitoring DIRECTORY``: write Prometheus alerts and Grafana dashboards."""
 
 from argparse import ArgumentParser
 from importlib.resources import files

@@ -1,4 +1,8 @@
-"""``manage.py sekali_tasks [waiting|cancel|run-again|run|find|adopt|hand-back] [PATTERN]``."""
+"""``manage.py sekali_tasks [waiting|cancel|run-again|run|find|adopt|hand-back] [PATTERN]``.
+
+Lists the project's Celery tasks, or acts on their calls. ``adopt`` takes over the calls of another
+deployment. ``hand-back`` sends stored, delayed calls to the broker as plain Celery messages.
+"""
 
 import argparse
 import json
