@@ -62,6 +62,8 @@ NEWER_VERSION = 30
 _skipped_at: dict[int, datetime] = {}
 #: The failure limit applies only once this many calls have ended, or all of a smaller canary.
 SMALLEST_SAMPLE = 10
+#: After this time, a bulk action explains that it is still waiting for its first calls.
+SLOW_START = timedelta(minutes=1)
 
 
 class _NeedsNewerVersion(Exception):
@@ -209,8 +211,16 @@ def shortfall(run: ReplayRun) -> str:
         asked = cancelled.filter(UNFINISHED, cancel_requested=True)
         count = asked.count() if run.finished_at else 0
         return f"{count:,} had started, and have yet to end in a worker." if count else ""
-    is_under_way = run.state == RunState.RUNNING and sum(_recent(run)) >= max(1, run.canary)
-    if is_under_way and run.waiting and run.tokens >= max(1, 0.9 * run.rate):
+    if run.state != RunState.RUNNING or not run.waiting:
+        return ""
+    is_under_way = sum(_recent(run)) >= max(1, run.canary)
+    is_slow = run.advanced_at - run.starts_at > SLOW_START
+    if not is_under_way and is_slow and run.in_progress and not _room(run, QUEUED):
+        return (
+            "The rest wait until the first calls have ended. Check whether those calls are "
+            "waiting for a worker, a rate or their start time."
+        )
+    if is_under_way and run.tokens >= max(1, 0.9 * run.rate):
         return (
             f"It cannot keep its rate of {run.rate:g} a second. A run goes no faster than the "
             "workers end its calls, and gives way to other work."

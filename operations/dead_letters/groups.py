@@ -201,10 +201,22 @@ def muted() -> dict[str, list[str]]:
     return {signature: kinds for signature, kinds in found if kinds}
 
 
+#: A group's ``kinds`` also lists those whose dead letters are all closed, so look for an open one.
+_KINDS_WITH_LETTERS = """
+SELECT DISTINCT name, muted_until > statement_timestamp() AND name = ANY(muted_kinds)
+FROM operations_lettergroup AS cause, unnest(kinds) AS name
+WHERE open > 0 AND (cardinality(kinds) = 1 OR (
+    SELECT true FROM operations_deadletter
+    WHERE signature = cause.signature AND kind = name AND state = 'open' LIMIT 1
+))
+"""
+
+
 def kinds_with_letters() -> tuple[set[str], set[str]]:
-    """Return the kinds of all groups with open dead letters, and those that are not muted there."""
-    rows = LetterGroup.objects.filter(open__gt=0).values_list("kinds", _MUTED_KINDS).distinct()
-    pairs = [(kind, kind in (silent or ())) for kinds, silent in rows for kind in kinds]
+    """Return the kinds that have open dead letters, and those with a cause that is not muted."""
+    with sql_cursor() as cursor:
+        cursor.execute(_KINDS_WITH_LETTERS)
+        pairs = cursor.fetchall()
     return {kind for kind, _ in pairs}, {kind for kind, is_muted in pairs if not is_muted}
 
 

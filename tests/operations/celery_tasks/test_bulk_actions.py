@@ -361,6 +361,21 @@ def test_a_quick_run_hurries_the_dispatcher_and_says_when_workers_hold_it_up(exp
     assert slow in command("show", run.pk, name="replay_runs")
 
 
+def test_a_run_says_when_its_first_calls_hold_up_the_rest(export, monkeypatch):
+    monkeypatch.setattr(run_progress, "SECONDS", 120)  # or a slow round would do nothing
+    for customer in range(3):
+        export.delay(customer)
+    command("cancel", "shop.*", "--reason=r")
+    command("run-again", "shop.*", "--canary=1", *FAST)
+    run, note = advance(ReplayRun.objects.latest("pk")), "until the first calls have ended"
+    run.starts_at = run.advanced_at
+    assert not run_progress.shortfall(run)
+    ReplayRun.objects.update(starts_at=run.starts_at - timedelta(minutes=2))
+    assert note in command("show", run.pk, name="replay_runs")
+    testing.drain()
+    assert note not in run_progress.shortfall(advance(run))
+
+
 def test_erased_calls_are_counted_and_explained(task, chief):
     forgetful = task("forget", {"keep_arguments": False})(lambda customer_id: customer_id)
     kept = task("keep")(lambda customer_id=0: customer_id)

@@ -47,6 +47,16 @@ def test_a_group_shows_its_newest_message_its_kinds_and_its_trend() -> None:
     assert trend[-1] or trend[-2]  # the hour may have just begun
 
 
+def test_a_repaired_kind_has_no_letters_although_its_group_still_has_some() -> None:
+    repaired = dead_letter(how=failure(FIRST))
+    other = dead_letter("scripted.fifo", failure(FIRST))
+    groups.count_changes()
+    assert groups.kinds_with_letters()[0] == {repaired.kind, other.kind}
+    assert review.replay(repaired, by=operator())
+    groups.count_changes()
+    assert groups.kinds_with_letters() == ({other.kind}, {other.kind})
+
+
 def test_a_group_tells_how_many_operations_it_blocks() -> None:
     """Each operation counts once, however many dead ones are before it."""
     for _ in range(2):
