@@ -26,7 +26,7 @@ def _seconds(delay: float | timedelta) -> float:
 
 
 class Refused(Exception):
-    """A final business decision, such as "out of stock". The call ends ``failed``.
+    """A final business decision, such as "out of stock". The call is refused (``failed``).
 
     :param code: short and stable, for programs, e.g. ``out_of_stock``
     :param detail: a sentence for people
@@ -60,7 +60,7 @@ class NotReady(Exception):
 
 
 class DependencyError(Exception):
-    """A dependency failed in a way that may pass. The attempt is retried with backoff.
+    """A dependency failed temporarily. An operation retries; a task needs ``autoretry_for``.
 
     :param dependency: its name, e.g. ``payments``
     :param detail: a sentence for operators
@@ -84,7 +84,7 @@ class BadPayload(Exception):
 
 
 class BadResult(BadPayload):
-    """The handler's result is too large or has no JSON form. The call is ``dead`` at once."""
+    """An operation's result is too large or has no JSON form. The call is ``dead`` at once."""
 
 
 class UnusableAnswer(Exception):
@@ -140,9 +140,9 @@ class KeyReused(Exception):
 
 
 class NotAccepting(Exception):
-    """The operation accepts no new calls now.
+    """The task or operation accepts no new calls now.
 
-    :param overloaded: whether too many calls wait; otherwise an operator has stopped the operation
+    :param overloaded: whether too many calls wait; otherwise an operator has stopped new calls
     :param wait: seconds after which to try again
     """
 
@@ -158,7 +158,7 @@ class NotAccepting(Exception):
 
 
 class QuotaUsedUp(Exception):
-    """The owner has too many calls of this operation.
+    """The owner has too many calls of this task or operation.
 
     :param wait: seconds after which to try again
     """

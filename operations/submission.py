@@ -497,7 +497,7 @@ def submit(
     In a transaction the message is published after the commit. The serializer's
     ``context["request"]`` is an empty POST by the owner.
 
-    :param owner: a user or its primary key; each owner has separate keys
+    :param owner: a user or its primary key; each owner has separate idempotency keys
     :param key: the idempotency key, 1 to 255 visible ASCII characters
     :param scope: a tenant or partner with separate keys
     :param precondition: stored for ``claim.precondition``

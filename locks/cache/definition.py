@@ -23,24 +23,23 @@ definitions: dict[str, "EntryDefinition[Any]"] = {}
 class EntryDefinition(Generic[T]):
     """What is cached, where it comes from, and how long it may be used.
 
-    :param name: small letters, digits, dashes and underscores; part of keys and metrics
+    :param name: lower-case letters, digits, dashes and underscores; part of cache keys and metrics
     :param key: everything that the value depends on, as ``{owner}:{id}``: exactly the
         parameters of ``load``, which must be annotated with ``int``, ``str`` or ``UUID``
     :param load: reads the value from its source, if possible in one statement. A value is
         anything that the serializer of the cache preserves (JSON); None means that the value
         does not exist
-    :param load_many: the same for several values, in the same order; without it they are
-        loaded one after the other
+    :param load_many: loads several values, in order; by default ``load`` is called for each
     :param ttl: seconds for which a value is fresh. They count from the start of its load, and
         are shortened at random by up to ``jitter`` (a fraction)
     :param stale: seconds after the TTL for which a value may still be served, while one
         process loads it again or while loading fails
-    :param negative: seconds for which it is cached that a value does not exist; 0: not at all
+    :param negative: seconds for which a value's absence is cached
     :param tolerates: the longest time in seconds for which a reader may get an old value after
         a change without an invalidation. ``ttl`` and ``stale`` must not exceed it. By default
         they have no limit
-    :param wait: seconds for which a reader waits for the load of another reader, before it
-        loads the value itself
+    :param wait: seconds that a reader waits for another reader's load, before loading the value
+        itself
     :param lease: longest time of a load in seconds; the value of a longer one is not stored.
         The default is 5, and grows after a longer load, so that the next one is stored
     :param versioned: whether all values can be invalidated together, in one step

@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class CacheEntry(EntryDefinition[T]):
-    """One kind of cached value.
+    """One type of cached value.
 
     Declare it once, in ``caches.py`` of an app::
 
@@ -66,7 +66,7 @@ class CacheEntry(EntryDefinition[T]):
         return self.keys.rendered(self.keys.converted(dimensions))
 
     def every_key(self) -> str:
-        """Return the key that invalidates all values, for :func:`locks.cache.invalidate`.
+        """Return the cache key that invalidates all values, for :func:`locks.cache.invalidate`.
 
         :raises TypeError: the entry is not versioned
         """

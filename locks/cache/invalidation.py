@@ -23,8 +23,8 @@ def invalidate(*keys: str) -> None:
     Nothing happens if the transaction, or the savepoint around this call, is rolled back. The
     keys are deleted before any ``on_commit`` callback runs, even one registered earlier.
 
-    This takes one statement for all keys, which records them. Inside a fenced transaction of
-    an operation it takes none: there the last statement of the transaction records them.
+    Recording the keys takes one statement, or no extra statement in an operation's fenced
+    transaction.
 
     Outside a transaction the keys are deleted at once. But if the process dies between the
     write and this call, the old values stay in the cache. So a write and its invalidation

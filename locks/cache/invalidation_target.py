@@ -8,9 +8,9 @@ from locks.cache.keys import Keys
 
 
 class Target:
-    """A template of a key, made by ``PRODUCT.on(sku="{sku}")``.
+    """A template of a cache key, made by ``PRODUCT.on(sku="{sku}")``.
 
-    Its fields are filled from the payload of the call, its ``owner`` and its ``id``.
+    The call's arguments, ``owner`` and ``id`` fill the fields.
     """
 
     def __init__(

@@ -57,16 +57,16 @@ def leased(
 
     If the function has a keyword-only argument ``lease``, it gets the lease there (for its
     ``fence`` and ``check()``), and callers do not pass that argument. With Celery, put this
-    decorator below the one of the task::
+    decorator below the task's::
 
         @app.task(autoretry_for=(LeaseHeld, LeaseUnavailable), retry_backoff=5)
         @leased("report:{report_id}", ttl=30)
         def build_report(report_id: int, *, lease: Lease) -> None: ...
 
-    On the function of an operation, a durable task or a step, the lease also covers the transaction
-    that Sekali opens for it, and an operation's model arguments are read again under it. The key
-    may be the call's ``resource``, whose lease the function then shares.
-    If a lost attempt at the same call still holds the lease, the call waits and uses no retry.
+    On the function of an operation, a durable task or a step, the lease also covers Sekali's
+    transaction. An operation's model arguments are reloaded under the lease. The key may be the
+    call's ``resource``, whose lease the function then shares. If a lost attempt at the same call
+    still holds the lease, the call waits and uses no retry.
 
     A call raises :class:`LeaseHeld`, :class:`LeaseUnavailable`, or :class:`LeaseLost` if the
     function succeeded but the lease was lost meanwhile.

@@ -62,8 +62,8 @@ class Lease:
     :param owner: the token that identifies the holder; None: a random one
     :param backend: ``valkey``, ``postgres`` or an object; None: ``SEKALI_LOCKS_BACKEND``
     :param wait: how many seconds ``acquire()`` waits for another holder
-    :param fenced: whether the lease gets a fence; None: yes, except for a caller that names the
-        owner, because it has a fence of its own
+    :param fenced: whether the lease gets a fence; by default only without ``owner``, since such a
+        caller has its own fence
     :param on_lost: called once for each loss, from the thread that notices it
     :param reentrant: a ``with`` block shares the lease of an enclosing block or of its call's
         ``resource``, instead of raising :class:`LeaseHeld`, and doesn't release it

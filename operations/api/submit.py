@@ -54,11 +54,11 @@ class SubmitView(ApiView):
     #: fields become keyword arguments, and a row becomes its primary key.
     serializer_class: type[Serializer[Any]] | None = None
     #: Whether clients may send the version that they rely on. If so, the view implements
-    #: :meth:`current_version`, and the job checks the version again before its first effect. An
+    #: :meth:`current_version`, and the call checks the version again before its first effect. An
     #: operation's ``precondition`` reads ``claim.precondition["versions"]``, and a Celery task
     #: gets the argument ``expected_versions``.
     has_version: ClassVar[bool] = False
-    #: The names of the kinds that this view used to start, such as ``"shop.refund"`` or
+    #: The tasks or operations that this view used to start, such as ``"shop.refund"`` or
     #: ``"celery:shop.tasks.refund"``. Their idempotency keys still get their first call.
     former_kinds: Sequence[str] = ()
 
@@ -123,7 +123,7 @@ class SubmitView(ApiView):
         return getattr(request.user, "pk", None)
 
     def get_idempotency_key(self, request: Request) -> str | int | None:
-        """Return the key, by default from the ``Idempotency-Key`` header. None gives a 400."""
+        """Return the idempotency key, by default from the header. None gives a 400."""
         header = request.META.get(idempotency_key.HEADER)
         if header is None:
             raise idempotency_key.missing(in_header=True)
@@ -147,7 +147,7 @@ class SubmitView(ApiView):
         """Check the validated input against stored data.
 
         :raises ValidationError: errors by field, for a 400 response
-        :raises ApiProblem: any other refusal
+        :raises ApiProblem: any other rejection
         """
 
     def current_version(self, request: Request, data: dict[str, Any]) -> int | None:

@@ -190,7 +190,7 @@ class Claim(FencedClaim):
     async def acall(self, name: str, function: Callable[[str], Any], /) -> Any:
         """:meth:`call` for async code. The function may return an awaitable.
 
-        Several calls can run at once, with ``asyncio.gather()``. Put a timeout inside the function:
+        Several steps can run at once, with ``asyncio.gather()``. Put a timeout inside the function:
         after asyncio has cancelled a step, any other step raises ``RuntimeError``.
         """
         on_thread = self._awaiting.on_thread

@@ -144,7 +144,7 @@ class FencedClaim:
         self._request_end(Done(*invocation.store_result(result)))
 
     def refuse(self, code: str, detail: str = "") -> None:
-        """End as ``failed`` when the surrounding step or fenced transaction commits.
+        """End as refused (``failed``) when the surrounding step or fenced transaction commits.
 
         This is for a refusal after the first effects: the same transaction must undo them all.
 

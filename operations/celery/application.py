@@ -48,20 +48,20 @@ def make_durable(
     before Django is set up, and before the application is configured. A task's own ``sekali=``
     overrides ``keep_arguments``, the two retentions, ``rerun_lost`` and ``transactional``.
 
-    :param only: patterns for task names, such as ``"billing.*"``. With an empty list no call is
-        stored, while workers still run those that are
+    :param only: patterns for task names, such as ``"billing.*"``. An empty list stores no new
+        calls, but stored calls still run
     :param exclude: patterns for the tasks that are left to Celery
-    :param keep_arguments: how long a task that has succeeded keeps its arguments. With True it
-        keeps them for as long as the call is kept
+    :param keep_arguments: how long a successful call keeps its arguments. True keeps them as long
+        as the call
     :param retention: how long ended calls are kept; by default ``SEKALI_OPERATION_RETENTION``.
         A call with a ``key`` stays at least as long as its key
     :param dead_letter_retention: the age at which an open dead letter is discarded; by default
         it stays
-    :param reuse_connections: a busy prefork child resets a task's database session and gives it to
-        the next task. With False it connects anew for every task, as plain Celery does
-    :param rerun_lost: a task whose worker has died runs again. With False it becomes a dead letter
+    :param reuse_connections: a busy prefork child resets its database connection for the next call.
+        With False each call reconnects, as plain Celery does
+    :param rerun_lost: a call whose worker has died runs again. With False it becomes a dead letter
     :param transactional: ``delay()`` commits or rolls back with its caller's transaction. With
-        False the call is stored and sent at once, except inside an atomic job or a step
+        False the call is stored and sent at once, except inside an atomic call or a step
     :raises TypeError, ValueError: an argument is wrong
     """
     if not isinstance(app, Celery):

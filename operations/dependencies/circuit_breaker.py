@@ -12,11 +12,11 @@ from sekali.conf import conf
 class BreakerPolicy:
     """When the breaker opens, and how it closes again. Durations are seconds.
 
-    It opens when at least ``minimum`` calls were made in a ``window`` and the share ``ratio`` of
-    them failed. It also opens after ``minimum`` failures in a row without a success for a
-    ``window``, for calls so slow that a window never contains enough of them.
+    The breaker opens when at least ``minimum`` requests were made in a ``window`` and the share
+    ``ratio`` of them failed. It also opens after ``minimum`` failures in a row without a success
+    for a ``window``, which catches requests too slow to fill a window.
 
-    It stays open for ``cooldown``. Then one call, the probe, is allowed. If that fails, the breaker
+    After ``cooldown``, one trial request is allowed. If that request fails, the breaker
     stays open for twice as long, up to ``longest_cooldown``. If it succeeds, the dependency is
     recovering: ``ramp_start`` attempts a second may call, twice as many after each
     ``ramp_doubling``, and any number after ``ramp``.

@@ -42,19 +42,20 @@ _registered: dict[str, "Dependency"] = {}
 
 
 class Dependency:
-    """Make every call to the service inside :meth:`call`::
+    """Make every request to the service inside :meth:`call`::
 
         with payments.call():
             response = ...
 
-    The call failed if it raises :class:`DependencyError` or one of ``failures``, or if a soft time
-    limit ends it. The service responded if the call returns, or raises :class:`Refused`,
-    :class:`NotReady` or one of ``answers``. Other exceptions say nothing about the service. After
-    ten of those in a row, a process logs the warning ``errors_not_counted``, once.
+    The request failed if it raises :class:`DependencyError` or one of ``failures``, or if a soft
+    time limit ends it. The service responded if the block ends normally, or raises
+    :class:`Refused`, :class:`NotReady` or one of ``answers``. Other exceptions say nothing about
+    the service. After ten of those in a row, a process logs the warning ``errors_not_counted``,
+    once.
 
     :param name: as in the option ``dependencies``; each name may be used once
-    :param connect_timeout: seconds; for the client that makes the calls
-    :param total_timeout: seconds that a call may take. A
+    :param connect_timeout: seconds that the client may take to connect
+    :param total_timeout: seconds that a request may take. A
         :class:`~operations.dependencies.http_client.BoundedClient` ends its requests in time
     :param failures: exceptions by which the client reports an outage, such as ``httpx.HTTPError``.
         They reach the caller unchanged, so also list them in ``autoretry_for``
@@ -62,7 +63,7 @@ class Dependency:
         that matches both lists counts as a response
     :param share: part of a worker's processes, or of each process's threads, that may call at once;
         above 0 and at most 1, rounded up. The default is 0.75 on ``sekali_worker``, and no limit on
-        your own Celery worker
+        ``celery worker``
     """
 
     def __init__(
@@ -105,9 +106,9 @@ class Dependency:
 
     @contextmanager
     def call(self) -> Iterator[None]:
-        """Make one call inside the block.
+        """Make one request inside the block.
 
-        :raises NotReady: the call may not be made now
+        :raises NotReady: the request may not be made now
         """
         attempt = current()
         # All threads of one attempt share a place in the bulkhead, so they can't lock each other

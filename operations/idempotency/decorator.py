@@ -33,26 +33,25 @@ def idempotent(**options: Unpack[_Given]) -> Callable[[View], View]: ...
 def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
     """Make a view of DRF, Django or Django Ninja safe to resend.
 
-    A request with an ``Idempotency-Key`` runs once, and its repeats get the first response. The
-    key, the view's rows, its durable calls and the response commit in one transaction. Outside DRF,
-    a form that a browser submits needs no key. Subclasses inherit the decorator, and decorating one
-    again overrides the options that it names.
+    A request with an ``Idempotency-Key`` runs once, and duplicate requests get the stored response.
+    The key, the view's rows, its durable calls and the response commit in one transaction. Outside
+    DRF, a form that a browser submits needs no key. Subclasses inherit the decorator, and can
+    override options by using it again.
 
     :param required: an unsafe request without a key gets 400
-    :param actions: the names of the actions, or of another view's methods. The default is all
-        unsafe ones, and ``[]`` exempts a subclass
-    :param scope: a function of the request that names its tenant. By default,
-        ``SEKALI_MIDDLEWARE`` names it
-    :param header: the name of a further header that may have the key
-    :param field: the name of a member of the JSON object, or of a form's field, that may have it
-    :param ignore: the names of a form's fields that may differ in a repeat, such as a captcha
+    :param actions: the ViewSet actions or HTTP methods to protect. The default is all unsafe ones,
+        and ``[]`` exempts a subclass
+    :param scope: a function that returns the request's tenant, instead of ``SEKALI_MIDDLEWARE``
+    :param header: another header that may hold the idempotency key
+    :param field: a JSON member or form field that may hold the idempotency key
+    :param ignore: form fields that may differ in a duplicate request, such as a captcha
     :param key: a function of the request that replaces the header, and returns a string, an
         integer or None. Such a key names an event, so the content is not compared. It needs DRF
     :param atomic: with False, no transaction is opened, and the view runs at most once unless it
-        responds with 4xx, or its form is a new action. That is the default for a view marked
-        ``non_atomic_requests``
-    :raises TypeError: it is a method, an async view or a ``SubmitView``, or the decorator is in the
-        wrong place
+        responds with 4xx, or a form counts as a new submission. False is the default for a view
+        marked ``non_atomic_requests``
+    :raises TypeError: the view is a method, async or a ``SubmitView``, or the decorator is
+        misplaced
     """
     if unknown := options.keys() - _Given.__optional_keys__:
         known = ", ".join(_Given.__annotations__)

@@ -9,7 +9,7 @@ from django.utils import timezone, translation
 
 
 class Locale:
-    """Runs each handler in the language and the time zone that were active in its caller."""
+    """Runs each call in its caller's language and time zone."""
 
     def capture(self) -> dict[str, Any]:
         """Return the language, and the name of the zone or else its offset in seconds."""

@@ -103,7 +103,7 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
     The function can still be called directly, and gains the methods of :class:`Enqueuer`.
 
     :param name: stored with every call; by default ``<module>.<function>``
-    :param aliases: earlier names, whose stored calls and keys keep working
+    :param aliases: earlier names, whose stored calls and idempotency keys keep working
     :param serializer: a DRF serializer as the schema. The handler then takes the claim and the
         ``validated_data`` of the accepted request
     :param atomic: by default the handler runs in one transaction, which also marks the call
@@ -118,7 +118,7 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
     :param on_dead: with ``fifo``: ``block`` keeps a call pending while an earlier one on its
         resource is dead; ``continue``, the default, runs it
     :param unique: a template. While a call with the same value, owner and scope has not
-        started, enqueueing returns that one. An idempotency key always gets its own call
+        started, new calls merge into it. An idempotency key always gets its own call
     :param debounce: with ``unique``: start only after this long without another call. The last
         call's arguments win
     :param max_delay: with ``debounce``: start this long after the first call at the latest
@@ -137,11 +137,11 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
     :param retry_backoff: delays in seconds, or a factor that doubles
     :param retry_jitter: lengthen each delay by a random share, so that retries spread out
     :param retry_failed_steps: don't remember a step's error that the handler has caught, so that
-        the next attempt retries that step. It suits a loop over independent items, but no fallback
+        the next attempt retries that step. Use this for independent items, never with a fallback
     :param soft_time_limit: seconds, or a timedelta, until ``SoftTimeLimitExceeded`` is raised in
         the handler
-    :param time_limit: seconds until its process is killed. If only one of the two limits is
-        given, the other one follows it
+    :param time_limit: seconds until ``sekali_worker`` kills the process. If you set one limit, the
+        other is derived
     :param queue: by default the operation's name. A member of an enumeration stands for its value,
         and a ``kombu.Queue`` for its name
     :param key_retention: how long an idempotency key is kept after its call has ended
@@ -159,9 +159,9 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
     :param compensate: undoes the effects of a discarded or cancelled call. It takes a claim
         and a dictionary with ``operation``, the id, and ``done_by_hand``: if that is not empty, a
         person has undone the outside effects, and only the database is left
-    :param on_failure: runs as a separate call, created once when the original call becomes
-        ``failed`` or ``dead``. It takes the same arguments, and ``error``: the problem object
-        with ``code``, and the cause as ``error_type`` and ``message``
+    :param on_failure: runs as a separate call, created once when the original call is refused or
+        dead. It takes the same arguments, and ``error``: the problem object with ``code``, and the
+        cause as ``error_type`` and ``message``
     :raises ImproperlyConfigured: an option cannot work
     """
     bare, name = (name, None) if callable(name) else (None, name)

@@ -57,10 +57,11 @@ class Enqueuer(Generic[P, R]):
             same call; with other arguments it raises :exc:`KeyReused`
         :param run_after: a delay, or an aware datetime
         :param owner: a user or its primary key. Only the owner sees the call over REST
-        :param scope: a tenant or partner, with keys of its own and a fair share of the workers
+        :param scope: a tenant or partner, with separate idempotency keys and a fair share of the
+            workers
         :param priority: from -32768 to 32767, by default 0; higher starts first
-        :param expires: the deadline for the first start: a time after it is due, or an aware
-            datetime. It replaces the operation's own
+        :param expires: the deadline for starting: a duration after the call is due, or an aware
+            datetime. Overrides the operation's option
         """
         text = key_text(key)
         check_key(text)

@@ -140,7 +140,7 @@ class Handle(Generic[R]):
         """Block until the call ends, and return its result.
 
         :param timeout: seconds or a timedelta; None waits without limit
-        :raises OperationFailed: the call ended ``failed``, ``dead`` or ``cancelled``
+        :raises OperationFailed: the call is refused, dead or cancelled
         :raises TimeoutError: the call is still open
         :raises RuntimeError: the caller's transaction could never see the end
         """

@@ -15,14 +15,14 @@ from operations.celery.tasks import declaration, durability
 
 
 class DurableTask(DjangoTask):
-    """A Celery task whose calls are stored as operations, and run by ``sekali_worker``::
+    """A Celery task whose calls are stored, and run by ``sekali_worker``::
 
         app = Celery("shop", task_cls="operations.celery.DurableTask")
 
     For one task, use ``@shared_task(base=DurableTask)``. The task option ``sekali`` takes options
     of :func:`operations.operation`, such as ``{"atomic": True}``; False leaves the task to Celery.
     ``apply_async()`` also takes the ``key``, ``scope`` and ``owner`` of :meth:`Enqueuer.using`.
-    After :func:`make_durable`, the project's own workers run it.
+    After :func:`make_durable`, ``celery worker`` runs the task instead.
 
     This class is deprecated in favour of :func:`make_durable`, and keeps working.
     """
