@@ -18,7 +18,7 @@ BASE_DIR = Path(__file__).resolve().parent.parent
 env.topic("Django")
 
 DEBUG = env.flag("DEBUG", False, "Show errors and data in browsers.")
-SECRET_KEY = env.secret("SECRET_KEY", "It signs sessions.")
+SECRET_KEY = env.secret("SECRET_KEY", "Django's secret key.")
 ALLOWED_HOSTS = env.words(
     "ALLOWED_HOSTS",
     ["localhost", "127.0.0.1", "[::1]"],
@@ -27,8 +27,7 @@ ALLOWED_HOSTS = env.words(
 PRIVATE_HOSTS = env.words(
     "PRIVATE_HOSTS",
     [],
-    "Servers on a network that nobody else can read, such as that between the containers of one "
-    "machine. manage.py check --deploy demands no TLS for them.",
+    "Servers on a private network, for which manage.py check --deploy demands no TLS.",
 )
 EXTRA_APPS = env.words(
     "EXTRA_APPS",
@@ -38,7 +37,7 @@ EXTRA_APPS = env.words(
 ADMIN_SECOND_FACTOR = env.flag(
     "ADMIN_SECOND_FACTOR",
     False,
-    "The admin asks for a code of an authenticator app, too (docs/example/deploy.md).",
+    "The admin's login also needs an authenticator app.",
 )
 LOG_LEVEL = env.text("LOG_LEVEL", "INFO", "DEBUG, INFO, WARNING or ERROR.")
 LOG_FORMAT = env.choice(
@@ -53,12 +52,12 @@ SENTRY_DSN = env.secret("SENTRY_DSN", "The project in Sentry that gets errors.")
 SENTRY_TRACES_SAMPLE_RATE = env.fraction(
     "SENTRY_TRACES_SAMPLE_RATE",
     0.01,
-    "The fraction of requests and attempts whose times Sentry gets. It gets every error.",
+    "The fraction of requests and attempts that Sentry traces. Errors are always sent.",
 )
 OTEL_EXPORTER_OTLP_ENDPOINT = env.url(
     "OTEL_EXPORTER_OTLP_ENDPOINT",
     "",
-    "The collector of OpenTelemetry that gets all traces. It needs the extra otel.",
+    "The OpenTelemetry collector for traces. Install the extra otel.",
     schemes=("http", "https"),
 )
 OTEL_SERVICE_NAME = env.text("OTEL_SERVICE_NAME", "sekali", "The name of the platform in traces.")
@@ -194,8 +193,8 @@ SEKALI_BODY_TIMEOUT = env.seconds(
 SEKALI_KEEP_ALIVE = env.seconds(
     "SEKALI_KEEP_ALIVE",
     75,
-    "An idle connection is closed after this time. It must be longer than the same limit of the "
-    "proxy (mostly 60 s), which otherwise sends requests into connections that are being closed.",
+    "How long an idle HTTP connection stays open. Exceed the proxy's limit (usually 60 "
+    "seconds), or the proxy sends requests into closing connections.",
 )
 CORS_ALLOWED_ORIGINS = env.words(
     "CORS_ORIGINS", [], "Origins whose pages may call the API, such as https://shop.example.org."
@@ -263,7 +262,7 @@ env.topic("Purchases and inventories")
 SEKALI_PURCHASE_KEY_RETENTION = env.seconds(
     "SEKALI_PURCHASE_KEY_RETENTION",
     45 * 86400,
-    "The idempotency keys of purchases are kept for this time after their end.",
+    "How long an ended purchase's idempotency key is kept.",
 )
 SEKALI_RECONCILE_INTERVAL = env.seconds(
     "SEKALI_RECONCILE_INTERVAL", 300, "Charges and purchases are compared this often."
@@ -271,7 +270,7 @@ SEKALI_RECONCILE_INTERVAL = env.seconds(
 #: Empty, for settings modules that extend this one.
 CELERY_BEAT_SCHEDULE: dict[str, dict[str, object]] = {}
 STOREFRONT = env.flag("STOREFRONT", False, "Serve the demo shop at /shop/. Needs the sandbox.")
-STRIPE_API_KEY = env.secret("STRIPE_API_KEY", "The key for Stripe.")
+STRIPE_API_KEY = env.secret("STRIPE_API_KEY", "Stripe's API key.")
 STRIPE_API_BASE = env.url(
     "STRIPE_API_BASE",
     "",
@@ -280,7 +279,7 @@ STRIPE_API_BASE = env.url(
 )
 STRIPE_WEBHOOK_SECRETS = env.secret(
     "STRIPE_WEBHOOK_SECRETS",
-    "The signing secret of the webhook at Stripe; two, separated by a comma, during a change.",
+    "The webhook's signing secrets, separated by commas.",
 )
 STRIPE_ISK_UGX_IN_HUNDREDTHS = env.flag(
     "STRIPE_ISK_UGX_IN_HUNDREDTHS", False, "Confirms that prices in ISK and UGX are in hundredths."
@@ -288,13 +287,13 @@ STRIPE_ISK_UGX_IN_HUNDREDTHS = env.flag(
 STRIPE_TIMEOUT = env.seconds(
     "STRIPE_TIMEOUT",
     15,
-    "One call. A look-up, a charge and a retrieval must fit into the soft time limit.",
+    "The timeout of a request to Stripe. Three requests must fit into the soft time limit.",
 )
 STRIPE_PURCHASE_RATE = env.text(
-    "STRIPE_PURCHASE_RATE", "20/s", "The most attempts at purchases; 8/s suits Stripe's sandboxes."
+    "STRIPE_PURCHASE_RATE", "20/s", "The rate limit for purchases; 8/s suits Stripe's sandboxes."
 )
 STRIPE_KEY_LIFETIME = env.seconds(
-    "STRIPE_KEY_LIFETIME", 86_400, "How long the gateway remembers an idempotency key at least."
+    "STRIPE_KEY_LIFETIME", 86_400, "How long Stripe guarantees to remember an idempotency key."
 )
 SUPPLIER_URL = env.url(
     "SUPPLIER_URL",
@@ -302,12 +301,12 @@ SUPPLIER_URL = env.url(
     "The supplier of the inventories.",
     schemes=("http", "https"),
 )
-SUPPLIER_TIMEOUT = env.seconds("SUPPLIER_TIMEOUT", 10, "One call to the supplier.")
+SUPPLIER_TIMEOUT = env.seconds("SUPPLIER_TIMEOUT", 10, "The timeout of requests to the supplier.")
 SHOP_TASKS = env.flag(
     "SHOP_TASKS",
     False,
-    "Syncs, restocks and Stripe's events are Celery tasks. Set it in the environment of all roles, "
-    "and run the role restocking.",
+    "Run syncs, restocks and Stripe's events as Celery tasks. Set this variable for all "
+    "roles, and run the role restocking.",
 )
 RESTOCKING = env.flag(
     "RESTOCKING",
@@ -325,9 +324,9 @@ env.topic("Flower")
 
 FLOWER_BASIC_AUTH = env.secret(
     "FLOWER_BASIC_AUTH",
-    "user:password, or several of them separated by commas. Without it a random one is printed.",
+    "Logins as user:password, separated by commas. By default, a random login is printed.",
 )
-FLOWER_AUTH = env.text("FLOWER_AUTH", "", "The email addresses of those who may log in by OAuth.")
+FLOWER_AUTH = env.text("FLOWER_AUTH", "", "The email addresses that may log in by OAuth.")
 FLOWER_ADDRESS = env.text("FLOWER_ADDRESS", "localhost", "The address on which Flower listens.")
 
 # --- Safety of what leaves the browser -----------------------------------------------

@@ -26,20 +26,24 @@ class Conf(Source):
     SEKALI_REDIS_URL = Setting(
         url,
         lambda conf: "" if conf.has_short_names else os.getenv("REDIS_URL") or _local(0),
-        "Redis or Valkey for messages, leases and the cache. Default: $REDIS_URL, else localhost. "
-        "Tests can use memory://.",
+        "Redis or Valkey for leases, the cache and `sekali_worker`. Default: $REDIS_URL, else "
+        "localhost. Tests can use memory://.",
         schemes=_REDIS,
     )
     SEKALI_RETRY_BACKOFF = Setting(
-        seconds_list, (5, 15, 45, 120), "The delay before each retry, plus jitter."
+        seconds_list, (5, 15, 45, 120), "The delays before an operation's retries, plus jitter."
     )
-    SEKALI_SOFT_TIME_LIMIT = Setting(seconds, 60, "A handler is interrupted after this time.")
-    SEKALI_TIME_LIMIT = Setting(seconds, 90, "A handler's process is killed after this time.")
+    SEKALI_SOFT_TIME_LIMIT = Setting(
+        seconds, 60, "`sekali_worker` interrupts an operation after this time."
+    )
+    SEKALI_TIME_LIMIT = Setting(
+        seconds, 90, "`sekali_worker` kills an operation's process after this time."
+    )
     SEKALI_KEY_RETENTION = Setting(
-        seconds, 3 * _DAY, "How long an idempotency key is kept after its request or operation."
+        seconds, 3 * _DAY, "How long an idempotency key is kept after its request or call."
     )
     SEKALI_SEAL_FINGERPRINTS = Setting(
-        flag, False, "The stored hash of a request with a key depends on SECRET_KEY."
+        flag, False, "Make the stored hashes of idempotent requests depend on SECRET_KEY."
     )
     SEKALI_MIDDLEWARE: Setting[list[str]] = Setting(
         env.words, [], "Classes that carry the caller's tenant or language to the worker."
@@ -50,32 +54,33 @@ class Conf(Source):
     SEKALI_HIDE_TEXT: Setting[bool | None] = Setting(
         flag,
         None,
-        "Whether texts need view_sensitive. Default: in the admin, but not in the staff routes.",
+        "Hide text from users without view_sensitive. Default: in the admin, but not over REST.",
     )
     SEKALI_DEPLOYMENT = Setting(
         text,
         "",
-        "The name of this deployment, which sends only its own Celery calls. "
-        "Default: it follows from the broker's address and the database's name.",
+        "The name of this deployment, which sends only its own Celery calls. Default: derived "
+        "from the broker's address and the database's name.",
     )
     SEKALI_NOTIFY: Setting[list[str]] = Setting(
         env.addresses,
         [],
-        "Mail addresses and Apprise URLs that hear when a problem begins or ends. In the "
-        "environment, separate them with spaces.",
+        "Email addresses and Apprise URLs to notify of problems. In the environment, separate "
+        "them with spaces.",
     )
     SEKALI_ADMIN_URL = Setting(
         text,
         "",
-        "For links in notifications, such as https://example.com/admin/. "
-        "Default: it follows from CSRF_TRUSTED_ORIGINS or ALLOWED_HOSTS.",
+        "For links in notifications, such as https://example.com/admin/. Default: derived from "
+        "CSRF_TRUSTED_ORIGINS or ALLOWED_HOSTS.",
     )
 
     topic("Separate servers")
     BROKER_URL = Setting(
         url,
         lambda conf: conf.SEKALI_REDIS_URL or _local(0),
-        "The broker: redis, rediss, sentinel, amqp or amqps. Default: SEKALI_REDIS_URL.",
+        "The broker of `sekali_worker`: redis, rediss, sentinel, amqp or amqps. Default: "
+        "SEKALI_REDIS_URL.",
     )
     LOCKS_URL = Setting(
         url,
@@ -103,9 +108,9 @@ class Conf(Source):
         "How many of your proxies append to X-Forwarded-For. Default: 1 behind TLS, else 0.",
     )
     SEKALI_BODY_LIMIT = Setting(
-        whole, 64 * 1024, "The largest body of a request to Sekali's views, in bytes.", least=1024
+        whole, 64 * 1024, "The largest request body for Sekali's views, in bytes.", least=1024
     )
-    SEKALI_MAX_WAIT = Setting(whole, 20, "The most seconds that `Prefer: wait` is granted.")
+    SEKALI_MAX_WAIT = Setting(whole, 20, "The longest `Prefer: wait`, in seconds.")
     SEKALI_MAX_WAITERS: Setting[int | None] = Setting(
         whole, None, "Requests per process that may wait. Default: 16 with ASGI, 1 with WSGI."
     )
@@ -116,52 +121,63 @@ class Conf(Source):
         least=1024,
     )
     SEKALI_RESULT_LIMIT = Setting(
-        whole, 256 * 1024, "The largest result of a handler, in bytes of JSON.", least=1024
+        whole, 256 * 1024, "The largest stored result, in bytes of JSON.", least=1024
     )
     SEKALI_OLD_TOKENS = Setting(
         flag, True, "Accept tokens without a checksum. Each invalid one costs a query."
     )
-    SEKALI_RATE_LIMIT = Setting(whole, 600, "Writes per owner, kind and window.", least=1)
-    SEKALI_READ_RATE_LIMIT = Setting(whole, 3000, "Reads per owner and window.", least=1)
+    SEKALI_RATE_LIMIT = Setting(
+        whole, 600, "Writes per user and window, for each task or operation.", least=1
+    )
+    SEKALI_READ_RATE_LIMIT = Setting(whole, 3000, "Reads per user and window.", least=1)
     SEKALI_RATE_WINDOW = Setting(seconds, 10, "The window of both rate limits.")
     SEKALI_PUBLISH_TIMEOUT = Setting(
         seconds,
         lambda conf: 5.0 if conf.SEKALI_ROLE in {"worker", "dispatcher", "beat"} else 1.0,
-        "The time-out of Sekali's own broker. Default: 5 in workers and dispatchers, else 1.",
+        "The timeout for SEKALI_BROKER_URL. Default: 5 in workers and dispatchers, else 1.",
     )
     SEKALI_PUBLISH_PAUSE = Setting(
         seconds, 5, "How long a process leaves publishing to the dispatcher after a failure."
     )
 
     topic("Quotas and load")
-    SEKALI_OWNER_WINDOW = Setting(
-        whole, 150, "Deprecated; workers pull their operations.", least=10
-    )
+    SEKALI_OWNER_WINDOW = Setting(whole, 150, "Deprecated; workers ignore it.", least=10)
     SEKALI_OWNER_BURST = Setting(
-        whole, 3, "While more messages wait in a queue, no further worker is woken.", least=1
+        whole,
+        3,
+        "A queue of `sekali_worker` with more messages than this gets no further wake-up.",
+        least=1,
     )
-    SEKALI_OWNER_OPEN = Setting(whole, 0, "Open operations per owner and kind. 0: no limit.")
-    SEKALI_OWNER_DAILY = Setting(whole, 0, "Operations per owner, kind and day. 0: no limit.")
+    SEKALI_OWNER_OPEN = Setting(
+        whole, 0, "Unfinished calls per owner, for each task or operation. 0: no limit."
+    )
+    SEKALI_OWNER_DAILY = Setting(
+        whole, 0, "Daily calls per owner, for each task or operation. 0: no limit."
+    )
     SEKALI_SHED_DEPTH = Setting(
-        whole, 100_000, "A non-critical kind is refused while more lack a worker.", least=1
+        whole, 100_000, "The backlog at which a non-critical operation rejects calls.", least=1
     )
-    SEKALI_SHED_AGE = Setting(seconds, 3600, "Or while one has lacked a worker for longer.")
+    SEKALI_SHED_AGE = Setting(
+        seconds, 3600, "The wait for a worker at which a non-critical operation rejects calls."
+    )
 
     topic("Operators and retention")
     SEKALI_LOGS_URL = Setting(
         text, "", "The admin's link to logs, with {operation_id} or {request_id} in it."
     )
-    SEKALI_STORE_LOGS = Setting(flag, True, "Store what handlers log, for the operation's page.")
-    SEKALI_ERRORS_URL = Setting(text, "", "The same for errors, for example in Sentry.")
+    SEKALI_STORE_LOGS = Setting(flag, True, "Store what each attempt logs.")
+    SEKALI_ERRORS_URL = Setting(
+        text, "", "The admin's link to errors, written like SEKALI_LOGS_URL."
+    )
     METRICS_TOKEN = Setting(
         secret, "", "The bearer token for metrics. Without it, only localhost can read them."
     )
     SEKALI_CREATE_GROUPS = Setting(
         flag, True, "The first migrate creates the groups viewer and operator."
     )
-    SEKALI_UNDO_TIME = Setting(seconds, 5, "How long a bulk action or a replay can be undone.")
+    SEKALI_UNDO_TIME = Setting(seconds, 5, "How long a bulk action can be undone.")
     SEKALI_OPERATION_RETENTION = Setting(
-        seconds, 90 * _DAY, "How long ended operations and settled dead letters are kept."
+        seconds, 90 * _DAY, "How long ended calls and closed dead letters are kept."
     )
     SEKALI_AUDIT_RETENTION = Setting(
         whole, 3660 * _DAY, "Seconds for which the audit log is kept.", least=366 * _DAY
@@ -170,17 +186,21 @@ class Conf(Source):
 
     topic("Attempts")
     SEKALI_CLAIM_TTL = Setting(
-        seconds, 30, "An operation is rescued after this time without a heartbeat."
+        seconds, 30, "An attempt is lost after this time without a heartbeat."
     )
-    SEKALI_LEASE_TTL = Setting(seconds, 30, "The TTL of a resource's lease; at least the claim's.")
+    SEKALI_LEASE_TTL = Setting(
+        seconds, 30, "The TTL of a resource's lease; at least SEKALI_CLAIM_TTL."
+    )
     SEKALI_PARK_DELAY = Setting(seconds, 3, "How soon a held lease is tried again.")
     SEKALI_DEFER_LIMIT = Setting(
-        seconds, 3600, "An operation that is deferred for longer becomes a dead letter."
+        seconds, 3600, "A call that is deferred for longer becomes a dead letter."
     )
     SEKALI_MAX_LOSSES = Setting(
-        whole, 3, "An operation that loses so many workers in a row becomes a dead letter.", least=1
+        whole, 3, "This many lost attempts in a row make a dead letter.", least=1
     )
-    SEKALI_MAX_BUG_RETRIES = Setting(whole, 2, "How often an unexpected exception is retried.")
+    SEKALI_MAX_BUG_RETRIES = Setting(
+        whole, 2, "An operation's retries after an unexpected exception."
+    )
 
     topic("Workers")
     SEKALI_ROLE = Setting(
@@ -190,13 +210,16 @@ class Conf(Source):
         text, "", "A file that a healthy worker or dispatcher keeps touching."
     )
     SEKALI_SHUTDOWN_GRACE = Setting(
-        seconds, 8, "How long a stopping worker waits before it hands its operations back."
+        seconds,
+        8,
+        "How long a stopping `sekali_worker` waits before interrupting attempts. `celery worker` "
+        "ignores this.",
     )
     SEKALI_CHILD_MEMORY = Setting(
         whole,
         400,
-        "MiB. A larger worker process is replaced after its attempt. Unless you set it, a worker "
-        "raises it to twice its size at the start.",
+        "The MiB above which `sekali_worker` replaces a process. The default grows to twice the "
+        "worker's initial size.",
         least=50,
     )
     SEKALI_VISIBILITY_TIMEOUT = Setting(
@@ -205,25 +228,34 @@ class Conf(Source):
         "With make_app(): Redis delivers a running Celery task again after this time. "
         "Default: twice SEKALI_TIME_LIMIT, at least 300.",
     )
-    SEKALI_CONSUMER_TIMEOUT = Setting(seconds, 1800, "The consumer_timeout of your RabbitMQ.")
+    SEKALI_CONSUMER_TIMEOUT = Setting(
+        seconds, 1800, "The consumer_timeout of `sekali_worker`'s RabbitMQ."
+    )
     SEKALI_MESSAGE_LIMIT = Setting(
-        whole, 256 * 1024, "Bytes. A larger message becomes a dead letter.", least=4096
+        whole,
+        256 * 1024,
+        "The bytes above which `sekali_worker` makes a message a dead letter.",
+        least=4096,
     )
     SEKALI_DELIVERY_LIMIT = Setting(
-        whole, 20, "RabbitMQ dead-letters a message that is returned more often.", least=1
+        whole, 20, "How often RabbitMQ redelivers a message to `sekali_worker`.", least=1
     )
-    WORKER_EVENTS = Setting(flag, False, "Send task events even before Flower asks for them.")
+    WORKER_EVENTS = Setting(
+        flag, False, "`sekali_worker` sends task events even before Flower asks."
+    )
     WORKER_REMOTE_CONTROL = Setting(
-        flag, False, "Allow celery control, for anyone who can write to the broker."
+        flag,
+        False,
+        "`sekali_worker` obeys `celery control`, from anyone who can write to the broker.",
     )
     WORKER_BUILTIN_TASKS = Setting(
         flag, False, "With make_app(): allow callbacks, chains, groups and chords."
     )
 
     topic("Dispatcher")
-    SEKALI_DISPATCH_INTERVAL = Setting(seconds, 0.5, "The pause after a round without work.")
+    SEKALI_DISPATCH_INTERVAL = Setting(seconds, 0.5, "How often an idle dispatcher looks for work.")
     SEKALI_DISPATCH_BATCH = Setting(
-        whole, 2000, "The most operations of a kind that one round handles.", least=1
+        whole, 2000, "The most calls that a dispatcher handles in one batch.", least=1
     )
     SEKALI_LOST_MESSAGE_INTERVAL = Setting(
         seconds, 5, "How often to look for lost messages.", formerly="SEKALI_EVIDENCE_INTERVAL"
@@ -232,34 +264,50 @@ class Conf(Source):
         seconds, 10, "A younger message never counts as lost.", formerly="SEKALI_EVIDENCE_AGE"
     )
     SEKALI_RESEND_INTERVAL = Setting(seconds, 60, "Deprecated; the dispatcher ignores it.")
-    SEKALI_RECORD_INTERVAL = Setting(seconds, 1, "How often the dead letter queue is read.")
+    SEKALI_RECORD_INTERVAL = Setting(
+        seconds, 1, "How often `sekali_worker`'s dead letter queue is read."
+    )
 
     topic("Database sessions of workers")
     DATABASE_ISOLATION = Setting(
-        text, "read committed", "The isolation level. Only the API may have a stricter one."
+        text,
+        "read committed",
+        "The isolation level in the example project and sekali.settings. Only the API may raise "
+        "it.",
     )
-    DATABASE_LOCK_TIMEOUT = Setting(seconds, 5, "How long a statement waits for a lock.")
+    DATABASE_LOCK_TIMEOUT = Setting(
+        seconds, 5, "How long `sekali_worker` waits for a database lock."
+    )
     DATABASE_IDLE_IN_TRANSACTION_TIMEOUT = Setting(
-        seconds, 15, "A frozen process loses its transaction and locks after this time."
+        seconds, 15, "A frozen `sekali_worker` loses its transaction and locks after this time."
     )
-    DATABASE_STATEMENT_TIMEOUT = Setting(seconds, 30, "A slower statement is cancelled.")
+    DATABASE_STATEMENT_TIMEOUT = Setting(
+        seconds,
+        30,
+        "The statement timeout of `sekali_worker`, unless a time_limit is longer. Also limits "
+        "the time to store a Celery call.",
+    )
     DATABASE_POOLED = Setting(flag, False, "A transaction pooler such as PgBouncer is in use.")
 
     topic("Calls to other services")
     SEKALI_BREAKER_WINDOW = Setting(
-        seconds, 10, "A circuit breaker opens when half the calls within this time have failed."
+        seconds, 10, "A circuit breaker opens when half the requests within this time fail."
     )
-    SEKALI_BREAKER_MINIMUM = Setting(whole, 10, "With fewer calls, it stays closed.", least=1)
-    SEKALI_BREAKER_COOLDOWN = Setting(seconds, 5, "How soon an open breaker allows a trial call.")
+    SEKALI_BREAKER_MINIMUM = Setting(
+        whole, 10, "The fewest requests that can open a breaker.", least=1
+    )
+    SEKALI_BREAKER_COOLDOWN = Setting(
+        seconds, 5, "How soon an open breaker allows a trial request."
+    )
     SEKALI_RETRY_BUDGET_FLOOR = Setting(
-        number, 1, "Retries per second and dependency, on top of 20 % of the first tries."
+        number, 1, "Retries per second and dependency, on top of 20% of first attempts."
     )
 
     topic("Leases and cache")
     LOCKS_BACKEND = Setting(text, "valkey", "Where leases are kept: valkey or postgres.")
     LOCKS_DATABASE = Setting(text, "default", "The database alias of the locks app.")
     LOCKS_TIMEOUT = Setting(
-        seconds, 0.5, "The time-out of the lease server; below a quarter of SEKALI_LEASE_TTL."
+        seconds, 0.5, "The lease server's timeout; below a quarter of SEKALI_LEASE_TTL."
     )
     LOCKS_OLD_AFTER = Setting(seconds, 300, "A lease that is held for longer is reported as old.")
     CACHE_ALIAS = Setting(
@@ -267,12 +315,12 @@ class Conf(Source):
         lambda conf: "default" if conf.has_short_names else "",
         "A django-redis cache in CACHES for cached values. Default: SEKALI_CACHE_URL is used.",
     )
-    CACHE_TIMEOUT = Setting(seconds, 0.25, "The time-out of the cache server.")
+    CACHE_TIMEOUT = Setting(seconds, 0.25, "The cache server's timeout.")
     CACHE_REST = Setting(seconds, 2, "How long a process avoids a cache server that has failed.")
     CACHE_REPAIR_DELAY = Setting(seconds, 3, "Each invalidation is repeated after this time.")
     CACHE_LOADS = Setting(whole, 4, "Simultaneous loads from the database per process.", least=1)
     CACHE_LOADS_TOGETHER = Setting(
-        whole, 16, "The same for all processes, for values that cannot be stored.", least=1
+        whole, 16, "Simultaneous loads in all processes, of values that cannot be stored.", least=1
     )
     CACHE_LOAD_WAIT = Setting(
         seconds,
