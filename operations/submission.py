@@ -51,7 +51,8 @@ TRIES = 5
 REFUSAL_TTL = 1.0
 MAX_KEY_LENGTH = 255
 
-#: Until when, by the monotonic clock, the insert is skipped for each owner and operation.
+#: For each owner and operation whose call was just rejected, the monotonic time until which further
+#: calls skip the INSERT.
 _refused_until: dict[tuple[Any, str], float] = {}
 _REFUSED_LIMIT = 10_000
 
@@ -129,7 +130,7 @@ class Submission:
     sent: Payload | None = None
     input: payload.Input | None = None
     is_partial: bool = False
-    #: Under ``unique``, only calls with the same variant are merged.
+    #: A text that must be equal, in addition to the ``unique`` value, for two calls to be merged.
     variant: str = ""
     #: For a Celery call: the deployment that sends its message, and that message's queue.
     deployment: str | None = None
@@ -138,7 +139,8 @@ class Submission:
     canvas: dict[str, Any] | None = None
     #: For a call from a task's REST endpoint: the hash of the client's request.
     fingerprint: str = ""
-    #: The kinds that the same endpoint used to start. Their keys count too.
+    #: The tasks or operations that the same endpoint used to call. Their idempotency keys are
+    #: searched too, to recognize a duplicate request.
     former_kinds: Sequence[str] = ()
     #: What :meth:`accept` has returned.
     accepted: Accepted | None = None
@@ -289,7 +291,8 @@ class Submission:
             return found.fingerprint == self._fingerprint() or self._means_the_same(found)
         if celery_kinds.is_task(kind_name):
             return self._agrees_with_task(found)
-        kind = registry.find(kind_name) or self.kind  # the former one may have been removed
+        # Fall back to the current definition if the former operation has been removed.
+        kind = registry.find(kind_name) or self.kind
         is_exact = found.fingerprint == digest(essential(kind, self.sent or {}))
         return is_exact or self._agrees_with_payload(found, kind)
 
@@ -304,7 +307,9 @@ class Submission:
         try:
             return seals.matches(found.fingerprint, *halves(own))
         except seals.SecretGone:
-            return True  # a refusal would advise a new key, and so a second call
+            # The secret key for the comparison is gone, so assume a duplicate. A rejection would
+            # tell the client to use a new idempotency key, and so cause a second call.
+            return True
 
     def _fingerprint(self) -> str:
         return self.fingerprint or digest(essential(self.kind, self.sent or {}))
@@ -321,7 +326,8 @@ class Submission:
         if self.is_partial:
             return False  # in a partial update, an omitted field doesn't mean its default
         stored = persistently(lambda: acceptance.first_payload(found.operation["id"]))
-        is_of_task = celery_kinds.is_task(found.operation["kind"])  # a former kind may not be
+        # The earlier call may be an operation's, if the endpoint used to call one.
+        is_of_task = celery_kinds.is_task(found.operation["kind"])
         if kind.task and is_of_task and stored and found.fingerprint_version == FINGERPRINT_VERSION:
             return is_same_call(kind.task, self.sent or {}, stored, found.fingerprint)
         stored = stored and payload.under_current_name(kind, stored)
@@ -346,7 +352,7 @@ class Submission:
                 except (QuotaUsedUp, RowLocked) as error:
                     if quota is None:
                         raise
-                    # Raise it later, since a duplicate request still gets its call.
+                    # Postpone the error: a duplicate request must still get its earlier call.
                     problem = error
             if row is not None:
                 return self._publish(row)

@@ -36,7 +36,7 @@ _DISCOVERY = (
     *_names("<app>:", "_fixups _pending _tasks"),
 )
 
-#: What ``make_durable()`` needs in the project's own ``celery worker``.
+#: The private names that ``make_durable()`` needs in the project's own ``celery worker``.
 CELERY_WORKER = (
     *_DISCOVERY,
     *_names("celery._state:", "push_current_task pop_current_task"),
@@ -82,7 +82,7 @@ KEPT_SESSIONS = (
     "psycopg.generators:execute",
 )
 
-#: What ``manage.py sekali_worker`` needs.
+#: The private names of Celery and kombu that ``manage.py sekali_worker`` needs.
 SEKALI_WORKER = (
     *_DISCOVERY,
     *_names("celery.app.amqp:AMQP.", "Queues"),

@@ -68,7 +68,8 @@ def finish_for_operators(*, is_command: bool = False) -> None:
     The admin, the API and commands are still useful if one of the project's modules is broken.
     """
     if is_command:
-        postponed.append(_import_urls)  # finish() starts from the end, so this runs first
+        # Import the URLconf first. It is appended because finish() works from the end of the list.
+        postponed.append(_import_urls)
     while postponed:
         token = is_for_request.set(not is_command)
         try:

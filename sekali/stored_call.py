@@ -17,7 +17,7 @@ MEMBERS = ("args", "kwargs", REQUEST)
 #: The members of a request that identify a call. They are kept when a debounce replaces the
 #: payload.
 IDENTITY = ("id", "correlation_id", "root_id", "parent_id")
-#: The members of a request that hold further calls.
+#: The keys of Celery's request that hold the signatures of the calls that follow this one.
 CANVAS = ("callbacks", "errbacks", "chain", "chord")
 #: The paths at which a ``map()`` or ``starmap()`` call names the task that it loops over. The
 #: second path serves when the arguments are pickled, stored as text or erased. Calls from release
@@ -58,7 +58,7 @@ class StoredCall:
 
     @staticmethod
     def payload_of(args: Any, kwargs: Any, request: Payload, notes: Notes | None = None) -> Payload:
-        """Return the payload with these parts."""
+        """Build a call's payload from its arguments, Celery's request and Sekali's notes."""
         request = request | {"sekali": notes} if notes else request
         return {"args": args, "kwargs": kwargs, REQUEST: request}
 
@@ -226,7 +226,7 @@ class StoredCall:
         return type(self)(self.payload | {REQUEST: request})
 
     def changes_for(self, time_limits: list[float | None], queue: str | None) -> dict[str, Any]:
-        """Return the members of the request that change with these limits and this queue."""
+        """Return the updates to Celery's request that set these time limits and this queue."""
         changed: dict[str, Any] = {}
         if time_limits != self.time_limits:
             changed["timelimit"] = time_limits

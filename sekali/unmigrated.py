@@ -35,7 +35,8 @@ _waiting: set[str] = set()
 
 def connect(app: Any) -> None:
     pre_migrate.connect(_add_stand_ins, sender=app)
-    # Replace the stand-ins at the first app's signal, since its receivers may already make calls.
+    # Replace the placeholder tables at the first ``post_migrate`` signal of any app, because that
+    # app's receivers may already call tasks.
     post_migrate.connect(_replace_stand_ins)
 
 

@@ -78,7 +78,7 @@ class Comparison:
         self.delete_wrong_values()
 
     def delete_wrong_values(self) -> None:
-        """Delete each suspect that the cache still has, and that still differs from the source."""
+        """Compare the values that differed once more, and delete those that are still wrong."""
         suspects, self.suspects = self.suspects, []
         if suspects:
             time.sleep(GRACE)

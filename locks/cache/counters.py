@@ -1,7 +1,8 @@
-"""Counters of what the cache does, for each entry.
+"""Counters of what the cache does, such as hits and misses, for each entry.
 
-A process adds them up and sends them together with another call, about once a second. So
-counting costs no round trip, and a killed process loses only its last second.
+A process adds up its counts in memory, and sends them along with another command to the cache
+server, about once a second. So counting costs no round trip, and a killed process loses only its
+last second.
 """
 
 import time
@@ -25,7 +26,7 @@ Name = Literal[
     "load_error",  # loads that raised an error
     "overloaded",  # loads that did not start because too many others were running
     "filled",  # loaded values that were stored
-    "rejected",  # loaded values not stored: the token was gone, or the cache did not respond
+    "rejected",  # loaded values not stored: invalidated meanwhile, too late, or no response
     "invalidated",  # keys deleted after a commit
     "invalidation_failed",  # keys whose deletion after the commit failed and is retried later
     "reapplied",  # keys deleted again by invalidation_records.apply_due()

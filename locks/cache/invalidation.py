@@ -51,7 +51,7 @@ def pending_keys() -> set[str]:
 
 
 class Collected:
-    """Keys that are invalidated in a transaction, for its last statement to record."""
+    """Collects the cache keys that a transaction invalidates, to record them all at its end."""
 
     def __init__(self) -> None:
         self._calls: list[tuple[tuple[str, ...], Callable[[], None]]] = []

@@ -31,7 +31,10 @@ from sekali.conf import conf
 
 
 class _ProcessSlots:
-    """The slots of this process. A thread that has one needs no second for a nested load."""
+    """Limits how many threads of this process load values from the source at once.
+
+    Each loading thread takes one slot, which also serves for any nested load.
+    """
 
     def __init__(self) -> None:
         self._reset()

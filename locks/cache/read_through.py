@@ -47,7 +47,8 @@ _FIRST_PAUSE, _LONGEST_PAUSE = 0.005, 0.05
 #: The limit on polls per second for all waiting readers of a process together. More polling would
 #: starve the thread that loads.
 _MOST_LOOKS = 1000
-#: The tokens of this process's readers that are waiting for another reader's load.
+#: The readers in this process that are waiting for another reader to load a value, each by its
+#: random token. The more of them there are, the less often each polls the cache server.
 _waiting: set[str] = set()
 os.register_at_fork(after_in_child=_waiting.clear)
 
@@ -256,7 +257,8 @@ def _store(entry: Entry, server: CacheServer, fills: list[Fill], token: str, age
 
 
 def _abandon(server: CacheServer, keys: Iterable[str], token: str) -> None:
-    with suppress(CacheUnavailable):  # without the server, the tokens expire by themselves
+    # Ignore an outage: the tokens that mark these loads as running expire by themselves.
+    with suppress(CacheUnavailable):
         server.abandon_loads(list(keys), token)
 
 

@@ -115,7 +115,7 @@ class CacheServer:
         self.stores_nothing = is_in_memory(conf.CACHE_URL)
         if self.stores_nothing:
             url = conf.CACHE_URL
-            self._client = _own_client(url)  # for its serializer
+            self._client = _own_client(url)  # nothing is stored, but its serializer is still used
         elif alias := conf.CACHE_ALIAS:
             location = cast("Any", settings.CACHES)[alias]["LOCATION"]
             url = location if isinstance(location, str) else location[0]

@@ -51,7 +51,7 @@ class Job(Protocol):
         """
 
     def leased_function_began(self, wrapper: object, lease: Any) -> None:
-        """Note that a wrapper of ``@leased`` on :attr:`function` has got its ``Lease``."""
+        """Record that a ``@leased`` decorator on :attr:`function` now holds its lease."""
 
     def leased_function_returned(self) -> None:
         """Note that :attr:`function` has done its work, although its lease may turn out lost."""

@@ -31,6 +31,9 @@ current: ContextVar[Keeper | None] = ContextVar("keeper", default=None)
 
 
 def open_keeper() -> Keeper | None:
-    """Return the keeper of this request, unless its transaction has ended."""
+    """Return the object that keeps this request's leases until its transaction ends.
+
+    Return None if there is no such object, or if that transaction has already ended.
+    """
     keeper = current.get()
     return keeper if keeper is not None and keeper.is_open else None

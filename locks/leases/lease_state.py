@@ -97,7 +97,7 @@ class LeaseState:
         return self._loss or self._phase.value
 
     def copy(self) -> "LeaseState":
-        """Return another state of the same lease, without ``on_lost``."""
+        """Return a copy of this object for the same lease, without the ``on_lost`` callback."""
         other = LeaseState(self.claim, self.backend, None)
         other.fence, other._ends_at, other._phase = self.fence, self._ends_at, self._phase
         return other

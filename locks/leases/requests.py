@@ -33,7 +33,8 @@ class RequestLeases:
         self._db = connections[DEFAULT_DB_ALIAS]
         #: The view's acquisitions, by backend, key and owner.
         self._taken: dict[tuple[int, str, str], LeaseState] = {}
-        #: The leases that the view has released, by backend and key.
+        #: The leases that the view has released, but that stay held in their store until the
+        #: transaction ends, by backend and key.
         self._kept: dict[tuple[int, str], LeaseState] = {}
         #: The leases that must not be lost before the commit: the kept ones, and those with which
         #: the view has acquired a kept key again.
@@ -88,7 +89,7 @@ class RequestLeases:
         run_last_hook_after_invalidations(self._db)
 
     def release(self) -> None:
-        """Release the kept leases in their stores."""
+        """Really release the leases whose release was postponed until the transaction's end."""
         self._close()
         while self._kept:
             _, kept = self._kept.popitem()

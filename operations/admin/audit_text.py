@@ -189,7 +189,7 @@ def _text(value: Any) -> str:
     match value:
         case dict():
             return "; ".join(f"{_field(name)}: {_text(each)}" for name, each in value.items())
-        case list() if all(isinstance(pair, list) for pair in value):  # arguments and their values
+        case list() if all(isinstance(pair, list) for pair in value):  # [name, value] pairs
             return ", ".join("=".join(map(str, pair)) for pair in value)
         case list():
             more = f" and {len(value) - 5:,} more" * (len(value) > 5)

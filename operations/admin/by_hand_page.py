@@ -28,7 +28,8 @@ def by_hand_page(request: HttpRequest) -> HttpResponse:
     """Show the form for a task or operation. One POST previews the call, and the next makes it."""
     kinds = {kind.name: kind for kind in by_hand.runnable_kinds()}
     chosen = request.GET.get("kind", "")
-    with suppress(kind_names.Ambiguous):  # the page then offers all names
+    # If the short name fits several tasks, choose none. The page then offers all names.
+    with suppress(kind_names.Ambiguous):
         chosen = kind_names.completed(chosen)
     kind, author = kinds.get(kind_names.resolved(chosen)), None
     if request.method == "POST":

@@ -39,5 +39,5 @@ def printing(model_admin: Any, request: HttpRequest, rows: QuerySet[Any], text: 
 def _cell(model_admin: Any, row: Any, column: Any) -> str:
     try:
         return conditional_escape(lookup_field(column, row, model_admin)[2] or "")
-    except ObjectDoesNotExist:  # the admin shows a dash
+    except ObjectDoesNotExist:  # a related row is missing, so the cell shows only a dash
         return ""

@@ -34,7 +34,7 @@ class ColumnSearch:
 
     def __init__(self, rows: QuerySet[Any], text: str) -> None:
         self.rows, self.text = rows.order_by(), text
-        #: Sentences that say where the text was found, and what was left out.
+        #: Notes for the operator: which column had the text, and what the search has left out.
         self.remarks: list[str] = []
 
     def matches(self) -> QuerySet[Any]:

@@ -12,7 +12,7 @@ from operations.dead_letters import groups
 #: A form with more visible fields than this shows only the main ones, and folds the others away.
 MOST_UNFOLDED = 4
 _MAIN = ("q", "kind", "state")
-#: These parameters say where in a list the page is, so a change of the filters drops them.
+#: The query parameters of pagination. They are dropped when a filter changes.
 _POSITION = ("p", "before")
 _LABELS = {"kind": "Task", "group": "Cause"}
 _HINTS = {

@@ -203,7 +203,9 @@ class OperationAdmin(ReadOnlyAdmin):
         if wanted.where:
             some = call_filter.find(found, wanted, bulk_pages.LIMITS, COUNTED + 1)
             request.META[_STOPPED_AT] = some.reached if len(some.ids) <= COUNTED else None
-            if some.is_complete:  # otherwise the remarks would take too long as well
+            # Add notes about calls that the filter leaves out only if the search has finished
+            # within its limits. Otherwise counting those calls would take too long as well.
+            if some.is_complete:
                 remarks += wanted.remarks(found)
             request.META[_HAS_MIXED] = bool(some.mixed)
             found = rows.filter(pk__in=some.ids + some.mixed)
@@ -281,7 +283,8 @@ class OperationAdmin(ReadOnlyAdmin):
 
     @admin.display(description="Idempotency key")
     def key(self, row: Operation) -> str:
-        record = row.record  # raises without a record, and the admin then shows a dash
+        # For a call without an idempotency key this raises, and the admin then shows a dash.
+        record = row.record
         return two_lines(record.key, f"sent {record.replays + 1} times" if record.replays else "")
 
     def accepted(self, row: Operation) -> str:

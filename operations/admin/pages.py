@@ -54,7 +54,7 @@ def with_context(response: HttpResponse, extra_context: Any) -> HttpResponse:
 
 
 def _escape(response: HttpResponse) -> None:
-    # A text area is sent back and stored, so its content must stay as it is.
+    # Leave each <textarea> unescaped, because the browser submits its content to be stored.
     parts = re.split(r"(<textarea.*?</textarea>)", response.text, flags=re.DOTALL)
     parts[::2] = map(visible_page, parts[::2])
     response.content = "".join(parts)

@@ -45,7 +45,7 @@ class TimeAxis:
             self._places.append(place + (widest if is_shortened else length))
         whole = self._places[-1] or 1
         self._places = [place / whole for place in self._places]
-        #: The place and the width of each period that is not to scale.
+        #: The start and the width of each shortened idle period, as fractions of the axis.
         self.shortened = [(place / whole, width / whole) for place, width in shortened]
 
     def place(self, moment: datetime) -> float:

@@ -44,7 +44,8 @@ _OUTCOMES: dict[str, str] = {
     Outcome.REFUSED: "failed",
     Outcome.REVOKED: "cancelled",
 }
-#: Tags of ``kinds.encoding`` whose content is shown. In others, a secret could go unrecognised.
+#: The types of stored values whose content the page shows, by their tags in ``kinds.encoding``.
+#: Other types are not shown, because a secret inside them could go unrecognized.
 _READABLE = {
     *("$decimal", "$float", "$uuid", "$datetime", "$date", "$time", "$duration", "$path", "$enum"),
     *("$model", "$queryset", "$list", "$tuple", "$set", "$frozenset", "$dict", "$counter"),

@@ -26,7 +26,7 @@ _PARAMETERS = (
 
 
 class _SubmitsOneKind(Protocol):
-    """What the schema reads from its view."""
+    """The attributes of a ``SubmitView`` that are needed to generate its OpenAPI schema."""
 
     has_version: bool
 

@@ -25,9 +25,10 @@ class CaughtErrors:
     def __init__(self) -> None:
         #: Errors that are not stored yet, each with the name of its step.
         self.unstored: dict[str, tuple[str, Exception]] = {}
-        #: Stored errors that this run has raised.
+        #: The errors from earlier runs that the handler has now got again, by their rows' names.
         self.stored: dict[str, Exception] = {}
-        #: A caught error was deleted or left unstored, so the next run tries its step again.
+        #: True if a step's caught error was deleted or left unstored, so that the step is tried
+        #: again when the handler next runs.
         self.is_retried = False
         #: Errors that have left the handler, or a Celery task inside it.
         self.raised: list[BaseException] = []
@@ -46,7 +47,7 @@ class CaughtErrors:
         self._failures[step] += 1
 
     def raise_stored(self, step: str, checkpoints: Mapping[str, Checkpoint]) -> None:
-        """Raise what this try of the step raised in an earlier run, if anything."""
+        """Raise the error that the step raised at this point in an earlier run, if any."""
         if (checkpoint := checkpoints.get(self._next_row(step))) is None:
             return
         self._failures[step] += 1

@@ -341,7 +341,7 @@ class Claim(FencedClaim):
 
     @cached_property
     def _began(self) -> dict[str, float]:
-        """When this run began each step or call, by the monotonic clock."""
+        """When each ``step()`` or ``call()`` of this run began, on the monotonic clock."""
         return {}
 
     @cached_property

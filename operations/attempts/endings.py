@@ -97,14 +97,14 @@ class Decided(Exception):
 
 
 def handed_over(why: Failure, payload: str | None) -> Done | Refusal:
-    """Return the ending of a Celery call whose retry runs as another call."""
+    """Return the outcome to store for a Celery call whose retry runs as a separate call."""
     if why.error_type == PLANNED_RETRY:  # ``retry()`` without an error, as when a task polls
         return Done(None, payload=payload)
     return Refusal("retried", "It has failed, and its retry runs as another call.", payload, why)
 
 
 class DeliveryOutcome(enum.Enum):
-    """What one delivered message led to."""
+    """The result of handling one message: how its attempt ended, or why none was made."""
 
     DONE = "done"
     REFUSED = "refused"

@@ -267,7 +267,7 @@ class Executor:
         return Heartbeat(claim)
 
     def run(self, claim: Claim) -> AnyEnding:
-        """Run the handler, and turn whatever it raises into an ending."""
+        """Run the handler and return its outcome, such as ``Retry`` after an exception."""
         try:
             return self.session.run(lambda: self._call_handler(claim))
         except ClaimLost:
@@ -340,7 +340,7 @@ class Executor:
         return endings.stops_process(error)
 
     def settle(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
-        """Store the ending, unless the handler's last transaction has done so."""
+        """Store the attempt's outcome, unless the handler's last transaction has done so."""
         if os.getpid() != claim.pid:
             raise ClaimLost(claim.id)  # a process that the handler has forked must store nothing
         if claim.ended is not None:

@@ -52,7 +52,7 @@ LONGEST_WAIT = 3_600
 
 
 class Along(enum.Enum):
-    """What shares a round trip with the statement that ends an attempt."""
+    """Which further statements are sent in the round trip that stores an attempt's outcome."""
 
     NOTHING = enum.auto()
     COMMIT = enum.auto()
@@ -155,9 +155,11 @@ class FencedClaim:
         self._request_end(Refusal(code, storable(redact(str(detail or code), TEXT_LIMIT))))
 
     def check_precondition(self) -> None:
-        """Check what the client's request relied on, if nothing has been done yet.
+        """Check the client's precondition, such as the version of a row that it has read.
 
-        :raises Refused: it is no longer true
+        The check is skipped once the call may have had effects.
+
+        :raises Refused: the precondition is no longer true
         """
         if self.precondition is None or self.effects_began or self.kind.precondition is None:
             return

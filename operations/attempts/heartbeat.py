@@ -86,7 +86,10 @@ class Heartbeat:
         return self not in _beating or (self.claim.lost.is_set() and not self.claim.lease_lost)
 
     def tend(self) -> None:
-        """Do what is due for this attempt, except for renewing its claim."""
+        """Do the attempt's periodic upkeep, such as keeping its transaction from timing out.
+
+        The claim is renewed separately.
+        """
         now = self.tended = time.monotonic()
         # Give up only ``SEKALI_CLAIM_TTL`` after the time limit. The worker should act first, since
         # it can report the time limit as the cause.

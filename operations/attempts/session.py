@@ -82,9 +82,10 @@ class SessionLost(DatabaseUnavailable):
 
 @dataclass
 class _Statements:
-    #: Restores the state that the session had before any handler ran.
+    #: SQL that restores the state which the connection had before any handler ran.
     reset: list[str]
-    #: Restores the settings in ``_FOR_SETTLING``, until the transaction ends.
+    #: SQL that restores the settings needed to store an attempt's outcome (``_FOR_SETTLING``),
+    #: until the transaction ends.
     for_settling: str = ""
     #: ``limit`` sets the worker's query timeouts, and ``lift`` restores the project's.
     limit: str = ""

@@ -131,7 +131,7 @@ def _harmless_words(raw: psycopg.Connection[Any]) -> set[str]:
 
 @dataclass
 class Changes:
-    """What has happened to one session since its last reset."""
+    """Tracks whether a database connection was used or changed since its last reset."""
 
     #: The connection uses django-tenants. Its search path doesn't count as state, because the
     #: library sets the path again on any other session.

@@ -54,7 +54,7 @@ _Place = tuple[FrameType | None, int]
 
 
 class Timer:
-    """The clock of one attempt, and whether its thread may be interrupted now."""
+    """Tracks how long one attempt has run, and whether its thread may be interrupted now."""
 
     def __init__(self) -> None:
         self._thread = threading.get_ident()
@@ -71,7 +71,7 @@ class Timer:
         self.is_pending = False
         self.has_fired = self.is_signalled = self.repeats_signal = False
         self._expired_at, self._cancelled_at = math.inf, -math.inf
-        #: Where another thread has injected the exception.
+        #: Where the handler's code was when another thread injected ``SoftTimeLimitExceeded``.
         self._injected_at: _Place | None = None
         self.cancel: Callable[[], object] | None = None
         #: The connection on which the attempt's thread is waiting for a query, if any.

@@ -57,7 +57,7 @@ _current: ContextVar["StoredLog | None"] = ContextVar("sekali_stored_log", defau
 
 
 class StoredLog:
-    """The first and the last records of one attempt."""
+    """Collects one attempt's log records. Of a long log, only the start and the end are kept."""
 
     def __init__(self) -> None:
         self._first: list[str] = []

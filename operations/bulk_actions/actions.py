@@ -60,7 +60,7 @@ def unexpected(error: Exception) -> str:
 
 
 class Action(ABC):
-    """What is done with the items of one selection."""
+    """The base class of bulk actions, which defines what is done to each selected item."""
 
     name: ClassVar[str]
     #: The words in messages for an item ("call"), a failed item ("dead again") and an item that was
@@ -210,7 +210,8 @@ class RunAgain(_OnCalls):
                 When(run_again.IS_REPEATED, then=Value(run_again.REPEATED)),
                 default=Value(""),
             ),
-            # Undoing a cancel also brings back the calls that were repeats of earlier ones.
+            # When a cancel is being undone, flag no call as an unexpected match. So calls that were
+            # themselves made by "Run again" come back too.
             "surprise": Value("")
             if self.selection.calls.cancelled_by
             else unexpected_matches.SURPRISE,

@@ -63,7 +63,7 @@ class Preview:
     examined: int = 0
     skipped: dict[str, int] = field(default_factory=dict)
     held: dict[str, int] = field(default_factory=dict)
-    #: Sentences about the calls that a filter by an argument has not matched.
+    #: Notes for the operator about calls that the filter by argument leaves out.
     remarks: list[str] = field(default_factory=list)
 
     #: For an action on calls, the ``seq`` of each counted call, in ascending order.

@@ -33,7 +33,8 @@ _IS_REVOKED = Q(
     ~Exists(DeadLetter.objects.filter(operation=OuterRef("pk"))),
     Q(epoch=None) | Exists(Attempt.objects.filter(operation=OuterRef("pk"))),
 )
-#: An expression for a call's key in ``NOTES``, or ``""`` for an ordinary call.
+#: A query expression for why a call is an unexpected match: a key of ``NOTES``, such as
+#: ``"revoked"``, or ``""`` for an ordinary call.
 SURPRISE = Case(
     When(_IS_REVOKED, then=Value("revoked")),
     When(run_again.has_entry(run_again.REPEAT), then=Value("repeats")),
@@ -58,7 +59,9 @@ def repeats_of_stopped_runs(calls: CallFilter, before: int | None = None) -> set
     if calls.state != State.DONE:
         return set()
     runs = ReplayRun.objects.filter(Q(pk__lt=before) if before else Q(), selection__state="done")
-    if calls.since:  # a bulk action from before the period has none of its calls left in it
+    # Ignore bulk actions from before ``since``: none of the calls that they selected falls into the
+    # filter's period.
+    if calls.since:
         runs = runs.filter(created_at__gt=calls.since)
     wanted = _digest(calls)
     stopped: dict[int, str] = {}

@@ -114,7 +114,8 @@ def changing(names: Collection[str], author: Author, reason: str) -> Iterator[Pa
     for name, row in pauses.rows.items():
         old, new = control_of(before[name]), control_of(row)
         if name in waiting or (new != old and (old.held or new.held)):
-            while outbox.requeue(name, BATCH) == BATCH:  # so that the new limits apply
+            # Requeue the waiting calls in batches, so that the new limits apply to them.
+            while outbox.requeue(name, BATCH) == BATCH:
                 pass
 
 

@@ -272,7 +272,7 @@ class PauseSet:
             pause.slows = [each for each in pause.slows if each != name]
 
     def sum_up(self, row: KindControl) -> None:
-        """Set the fields of a control from the pauses."""
+        """Set the pause and rate fields of this row to the combined effect of all pauses."""
         usual = row.usual_rate if row.resumed_at else row.rate
         row.rate, row.usual_rate, row.resumed_at = usual, None, None
         row.paused, row.paused_until, row.resume_rate, row.pause_name = self._sum(row.kind)

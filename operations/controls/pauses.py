@@ -301,7 +301,7 @@ def resume_command(name: str) -> str:
 
 
 class Pausable(Protocol):
-    """A pause, a control or the status of a kind."""
+    """Any object with the fields of a pause, such as a ``Pause`` or a ``KindControl``."""
 
     @property
     def paused(self) -> bool: ...

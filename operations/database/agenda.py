@@ -19,7 +19,7 @@ from django.db import connection
 
 from operations.database.prepared import Row
 
-#: A search is forgotten when nobody has made it for this many rounds.
+#: A query is forgotten once the dispatcher hasn't made it for this many rounds.
 KEPT_FOR = 100
 
 
@@ -42,7 +42,7 @@ class _Search:
 
 
 class Agenda:
-    """The searches of one dispatcher."""
+    """Remembers one dispatcher's queries for work, and which of them find nothing this round."""
 
     def __init__(self) -> None:
         self._searches: dict[tuple[str, str], _Search] = {}

@@ -86,7 +86,7 @@ _Command = tuple[_Plan, Sequence[Any]]
 
 @dataclass(slots=True)
 class _Repeated:
-    """A statement's latest values, and a plan that has them written in."""
+    """A statement's latest parameters, and a plan that is made for exactly those values."""
 
     parameters: Row
     plan: _Plan | None = None

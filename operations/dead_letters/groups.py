@@ -32,7 +32,8 @@ SAMPLE = 100
 #: Digits of a signature that commands show. ``--group`` accepts as many, or more.
 SHORT_SIGNATURE = 12
 
-#: The kinds for which a group is muted now, or NULL.
+#: A query expression for the tasks and operations for which a group of dead letters is muted. It is
+#: NULL if the group isn't muted now.
 _MUTED_KINDS = Case(When(muted_until__gt=Now(), then="muted_kinds"))
 
 _COUNT_CHANGES = """

@@ -90,7 +90,9 @@ def _checked(kind: Kind, letter: DeadLetter, data: dict[str, Any]) -> Payload:
     payload = input_of(kind, letter, data).sent
     assert letter.operation is not None
     copies = StoredCall(letter.operation.payload).copies if kind.task else {}
-    if unknown := data.keys() - payload.keys() - copies.keys():  # copies for old options may stay
+    # Reject unknown fields. But allow the copies of arguments in the stored payload, which may have
+    # been made for an option that the task no longer has.
+    if unknown := data.keys() - payload.keys() - copies.keys():
         raise drf.ValidationError({name: ["There is no such field."] for name in sorted(unknown)})
     return payload
 

@@ -32,9 +32,11 @@ from typing import NamedTuple
 
 from locks.leases.side_thread import has_event_loop
 
-#: Bytes in the file for each dependency; a worker cannot have more places.
+#: The bytes that each dependency gets in the lock file. A running call locks one byte, so a worker
+#: can't allow more simultaneous calls than this.
 _STRIDE = 10_000
-#: Seconds that a call waits for a place. A call that takes longer is slow.
+#: How many seconds a call waits if the limit of simultaneous calls is reached. A call to the
+#: dependency that has run for longer than this counts as slow.
 MAX_WAIT = 0.2
 #: The default ``share`` of a dependency on ``sekali_worker``.
 USUAL_SHARE = 0.75
@@ -76,16 +78,16 @@ def _this_process() -> str:
 
 
 class Bulkhead:
-    """The places of one dependency in this worker.
+    """Limits how many of this worker's processes or threads call one dependency at once.
 
-    :param number: number of the dependency, the same in all processes of the worker
-    :param share: part of the processes or threads that may call at once, above 0 and at most 1
+    :param number: the dependency's number, the same in all processes of the worker
+    :param share: the fraction of them that may call at once, above 0 and at most 1
     """
 
     def __init__(self, number: int, share: float | None) -> None:
         self._start = number * _STRIDE
         self._given_share = share
-        #: Held while this process has a place.
+        #: Held while this process counts as one of the dependency's simultaneous callers.
         self._mine = threading.Lock()
         self._threads = _ThreadPlaces()
 
@@ -120,7 +122,8 @@ class Bulkhead:
                 yield has_place
             return
         file, places = _pool.file, self.places
-        # The kernel gives a lock to the process, so all its threads share one place.
+        # A file lock belongs to the whole process. So if another thread is already calling the
+        # dependency, let this call through without counting it again.
         if not self._mine.acquire(blocking=False):
             yield True
             return
@@ -152,7 +155,7 @@ class Bulkhead:
 
 
 class _ThreadPlaces:
-    """The places of one dependency in a process of threads."""
+    """Limits the simultaneous calls to one dependency in a worker process with threads."""
 
     def __init__(self) -> None:
         self._freed = threading.Condition()

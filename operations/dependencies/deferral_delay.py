@@ -11,7 +11,8 @@ PACED_DELAY = 2.0
 #: The seconds to which the delay grows, before jitter, if the dispatcher doesn't hold the work
 #: back.
 UNPACED_DELAY = 30.0
-#: Delay after a full bulkhead, in seconds.
+#: The average delay in seconds if too many of the worker's attempts are already calling the
+#: dependency.
 FULL_BULKHEAD_DELAY = 1.0
 
 

@@ -49,7 +49,8 @@ log = logs.get_logger(__name__)
 #: others renew seldom, because each renewal leaves a dead row version that every node must read
 #: while a long transaction is open.
 FRONT = 3
-#: Seconds between two renewals: for the first ``FRONT`` nodes, and for the others.
+#: How often a process renews its row, in seconds. ``OFTEN`` applies to the first ``FRONT``
+#: processes in the order for dispatching, and ``SELDOM`` to the others.
 OFTEN, SELDOM = 1.25, 5.0
 #: After ``SILENCE`` seconds without a renewal, the next node takes over dispatching. ``GAP``
 #: seconds without a renewal count as an outage.
@@ -153,7 +154,8 @@ class Presence:
         self._offer, self._renew_claims = offer, renew_claims
         self._tasks = tasks
         self.dispatches = self.is_listed = False
-        #: Until when ``is_steady`` is valid without another renewal, by the database's clock.
+        #: Until when ``is_steady`` (the database has had no recent outage) can be trusted without
+        #: renewing the row again, by the database's clock.
         self.steady_until: datetime | None = None
         self._abilities: Callable[[], Sequence[str]] = tuple
         self._is_steady = self._steps_back = False
@@ -188,7 +190,7 @@ class Presence:
             self._abilities, self._renew_at = tuple, -math.inf
 
     def note_dispatcher(self) -> None:
-        """Note that the thread that would dispatch is not held up."""
+        """Record a sign of life from the dispatcher's thread, to show that it doesn't hang."""
         self._dispatcher_seen_at = time.monotonic()
 
     def renew_if_due(self) -> None:

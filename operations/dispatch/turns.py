@@ -25,7 +25,7 @@ from operations.observability import traces
 from operations.states import deployments
 from sekali.conf import conf
 
-#: Seconds between two checks whether a turn has begun or ended.
+#: How often a process checks whether it must start or stop dispatching, in seconds.
 _TICK = 0.25
 #: The options of a task or operation that affect dispatching. If two releases of a project differ
 #: in one of these, each needs its own dispatcher.
@@ -37,9 +37,9 @@ _DEFINITION = attrgetter(
 def take_turns(
     presence: Presence, broker: Broker | None, stopping: Callable[[float], bool]
 ) -> None:
-    """Keep this process's row, and dispatch whenever no other node does it.
+    """Keep this process registered as running, and dispatch whenever no other process does.
 
-    :param stopping: waits for so many seconds, and returns whether to stop
+    :param stopping: waits for the given number of seconds, and returns whether to stop
     """
 
     def turn_changes(seconds: float) -> bool:

@@ -86,7 +86,8 @@ class Waker:
         sent = 0
         for names, allowed in self._pacing.allowances(kinds):
             left = conf.SEKALI_DISPATCH_BATCH if allowed is None else allowed
-            # The order is random, because the allowance may not last for all.
+            # Shuffle the operations for fairness, since the wake-ups that may be sent now may not
+            # suffice for all of them.
             for name in with_progress(random.sample(names, len(names))):
                 backlog = self._backlogs[name]
                 if name in held or allowed is not None:

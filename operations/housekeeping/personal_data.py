@@ -56,7 +56,8 @@ _NO_MESSAGE = f"""message = '', dependency = CASE
     WHEN dependency ~ '{hidden_text.CODE}' OR dependency = ANY(%(declared)s::text[])
     THEN dependency ELSE '' END"""
 
-#: Each takes a subquery that selects the calls.
+#: The statements that erase the personal data of calls. In each, ``{}`` stands for a subquery that
+#: selects the calls' ids.
 _EMPTY_CALLS = (
     *(
         f"DELETE FROM operations_{table} WHERE operation_id IN {{}}"

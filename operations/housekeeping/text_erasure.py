@@ -53,7 +53,8 @@ WITH chosen AS ({}), parts AS (
 )
 DELETE FROM operations_chord WHERE id IN (TABLE chosen)
 """
-#: Moves counts of attempts to the label without a dependency, so that no counter falls.
+#: Erases a dependency's name from the labels of the attempt metrics. Its counts are added to the
+#: series with an empty dependency label, so that no counter falls.
 _MERGE_TOTALS = """
 WITH gone AS (DELETE FROM operations_ledgertotal WHERE id = ANY(%(pks)s) RETURNING *)
 INSERT INTO operations_ledgertotal AS total (name, labels, value)
@@ -261,7 +262,7 @@ def _is_part_of_call(hit: Hit) -> bool:
 
 
 def _other_rows(hits: list[Hit]) -> dict[Table, list[Hit]]:
-    """Return the hits that are no part of a call, by their table."""
+    """Group the matching rows by table, leaving out those that belong to a call."""
     by_table = defaultdict(list)
     for hit in hits:
         if not _is_part_of_call(hit):

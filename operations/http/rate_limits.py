@@ -83,7 +83,8 @@ class ProcessCounters:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        #: By key: the requests in the window, and its end by the monotonic clock.
+        #: For each key, the number of requests in its current time window, and when that window
+        #: ends on the monotonic clock.
         self._windows: dict[str, tuple[int, float]] = {}
 
     def count(self, key: str, window: float, number: int = 1) -> tuple[int, float]:
@@ -161,7 +162,8 @@ def _count(key: str, limit: int) -> float | None:
     if counted is None:
         return None
     count, seconds = counted
-    uncounted = _shares.get(key, Share(0, 0, 0)).uncounted  # what other threads added meanwhile
+    # Keep the requests that other threads have added during the round trip to the server.
+    uncounted = _shares.get(key, Share(0, 0, 0)).uncounted
     _shares[key] = Share(uncounted, max(1, min(limit // 100, limit - count)), now + seconds)
     return seconds if count > limit else None
 

@@ -37,9 +37,10 @@ class Function(NamedTuple):
 
 
 def dispatch(view: Any, /, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-    """Call a view class's own ``dispatch()``, under the request's key if it may have one.
+    """Call a view class's own ``dispatch()``, protected by the request's idempotency key.
 
-    With ``IS_RUNNING``, another view has passed its request on, and holds the key.
+    If ``request.META`` has ``IS_RUNNING``, an outer view already holds the key and has passed its
+    request on, so ``dispatch()`` is simply called.
     """
     call = partial(type(view).dispatch, view, request, *args, **kwargs)
     method = (request.method or "").lower()

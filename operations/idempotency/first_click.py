@@ -35,7 +35,8 @@ class Form(NamedTuple):
     is_navigation: bool
     #: Decides whether a response is stored, and logs a form that cannot be protected.
     decide: Callable[[Any], Ending | Unprotected]
-    #: Tells whether a response may show the form again, and so is repeated only briefly.
+    #: Returns whether a response may show the form again. Duplicate requests get such a response
+    #: only for a short time.
     is_page: Callable[[Any], bool]
 
 
@@ -47,7 +48,8 @@ class FirstClick:
     def store(self, response: Any) -> None:
         form, before, taken = self._form, self._form.before, self._taken
         result, is_page = FormResult.of(before, response, form.sent.token), form.is_page(response)
-        # A ``TestCase`` never commits and has no second thread, so its rows end at once.
+        # In a ``TestCase``, mark the request as ended at once: no commit will follow, and no second
+        # thread can send a duplicate.
         is_in_test = is_in_test_case(connection)
         may_be_busy = request_end.is_expected(before.request) and not is_in_test
         is_busy = may_be_busy and (result.body is None or before.session.will_be_saved)
@@ -55,7 +57,8 @@ class FirstClick:
         needs_end = is_page or not form.sent.key or result.changes_browser
         has_ended = not is_busy and (self._has_run_hooks or not needs_end)
         if may_be_busy and not form.is_navigation and commit_hooks(connection):
-            # Stay busy during the callbacks, so that other content from JavaScript still gets 422.
+            # Let the request count as running during its ``on_commit`` callbacks, so that
+            # JavaScript still gets 422 if it sends other content with the same key.
             is_busy = True
         encrypted = self._encrypted(response, result)
         for_script = response.get("Content-Type", ""), None
@@ -87,7 +90,8 @@ class FirstClick:
         try:
             if form.decide(response) is Ending.STORED:
                 result = FormResult.of(form.before, response, form.sent.token)
-                # Keep only the view's context names, since middleware runs for a duplicate too.
+                # Store only the names that the view put into the template's context. Middleware
+                # adds its own again for a duplicate request.
                 result.context = unrendered.context
                 encrypted = self._encrypted(response, result)
                 self._taken.store_page(encrypted, is_page=form.is_page(response))

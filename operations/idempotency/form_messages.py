@@ -21,7 +21,7 @@ def queued(request: HttpRequest) -> list[Message]:
 
 
 def added_since(request: HttpRequest, earlier: list[Message]) -> list[dict[str, Any]]:
-    """Return the messages that :func:`queued` has gained, as JSON data."""
+    """Return the messages that the request has added since ``earlier``, as JSON data."""
     added = (each for each in queued(request) if not any(each is old for old in earlier))
     return [_as_data(each) for each in added]
 
@@ -55,7 +55,10 @@ def go_into_session(request: HttpRequest) -> bool:
 
 
 def add_again(request: HttpRequest, messages: list[dict[str, Any]]) -> None:
-    """Let the next page show each message once, whether or not the first response has arrived."""
+    """Add the first click's messages to a duplicate request, except those it already has.
+
+    The next page then shows each message once, whether or not the first response has arrived.
+    """
     storage = _storage_of(request)
     if storage is None or not messages:
         return

@@ -21,7 +21,7 @@ REPORT = "sekali.form_not_protected"
 
 
 class Ending(Enum):
-    """The ways for a request to end that need no report."""
+    """The outcomes of a request for which the view isn't logged as unprotected."""
 
     STORED = "Its repeat gets its response."
     ONLY_STATUS = "Its repeat doesn't run, but the response is too large to store."

@@ -80,7 +80,7 @@ class FormResult:
     @classmethod
     def of(cls, before: Before, response: Any, token: str) -> Self:
         request, secret = before.request, before.csrf_secret
-        nonce = getattr(request, "_csp_nonce", None)  # Django and django-csp both keep it there
+        nonce = getattr(request, "_csp_nonce", None)  # where Django and django-csp store the nonce
         is_template = isinstance(response, SimpleTemplateResponse)
         result = cls(
             body=response.content if getattr(response, "is_rendered", True) else None,

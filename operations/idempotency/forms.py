@@ -41,7 +41,8 @@ from operations.observability import logs
 # The logger keeps its earlier name, because a project's ``LOGGING`` may refer to that name.
 log = logs.get_logger("operations.api.keyed.forms")
 
-#: After its response, the same form from the same page is a repeat for this long.
+#: For this long after a form's response, submitting the same form from the same page counts as a
+#: duplicate request.
 REPLAY_FOR = timedelta(seconds=10)
 #: If the project has this template, it renders the notice for a click that has not run the view.
 TEMPLATE = "operations/form_not_run.html"
@@ -81,7 +82,7 @@ class FormRequest(PlainRequest):
             self._mark_unanswered(self._click.cookie, response)
         return response
 
-    # Row 1: a new form runs, in each decorated view that its request calls.
+    # Row 1: a new submission runs each ``@idempotent`` view that its request calls.
 
     @property
     def _earlier_views(self) -> int:
@@ -174,7 +175,7 @@ class FormRequest(PlainRequest):
         click = self._click
         return self._request.COOKIES.get(click.cookie) if click and self._is_navigation else None
 
-    # Row 3: a repeat that comes in time gets the first click's result.
+    # Row 3: a duplicate request that arrives soon enough gets the first click's stored result.
 
     def _decrypt(self, first: StoredResponse, _key: str) -> None:
         result = FormResult.stored_in(first, self._sent.cipher)
@@ -233,7 +234,7 @@ class FormRequest(PlainRequest):
         upload = int(self._request.META.get("CONTENT_LENGTH") or 0) / _SLOW_UPLOAD
         return bool(arrived > answered + _REPLAY_UPLOAD_FOR + timedelta(seconds=upload))
 
-    # Row 4: later, a form without a key runs again.
+    # Row 4: a form without an idempotency key runs the view again if it is resubmitted later.
 
     def _is_over(self, first: StoredResponse) -> bool:
         """Whether the same form is now a new action, so that the view runs again."""
@@ -267,7 +268,8 @@ class FormRequest(PlainRequest):
         result = FormResult.stored_in(first, self._sent.cipher)
         return result is not None and result.token != self._sent.token
 
-    # Row 7: an edited form runs. ``script_forms`` has the exceptions.
+    # Row 7: a form that is resubmitted with other content runs the view again. ``script_forms`` has
+    # the exceptions.
 
     def _take_edit(self, incoming: Incoming, click: Click) -> TakenKey | StoredResponse:
         """Take a row whose id includes the content, since the key's first row has other content."""
@@ -279,7 +281,7 @@ class FormRequest(PlainRequest):
     def _is_to_repeat(self, response: Any) -> bool:
         return self._decide(response) in (Ending.STORED, Ending.ONLY_STATUS)
 
-    # Row 9: a form that has lost its response after the commit doesn't run again.
+    # Row 9: if the first click has committed but its response is lost, the view doesn't run again.
 
     def _restore_without_response(self, own_page: HttpResponse) -> None:
         """Make the first click's changes, if they are stored, for a click without its response."""
@@ -297,7 +299,7 @@ class FormRequest(PlainRequest):
         user = self._user()
         return not getattr(user, "is_authenticated", user is not None)
 
-    # Rows 11 and 12: a form that cannot be protected runs, and is reported.
+    # Rows 11 and 12: if a form can't be protected from duplicates, its view runs and is logged.
 
     def _decide(self, response: Any) -> Ending | Unprotected:
         ending = form_protection.decide(

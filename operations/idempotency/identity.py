@@ -28,7 +28,8 @@ class Caller(NamedTuple):
     """Tells apart the authenticated callers that have no ``pk``, and so share their keys."""
 
     name: str = ""
-    #: The names that ``SECRET_KEY_FALLBACKS`` give to the same credentials.
+    #: The hashes of the caller's credentials under each of ``SECRET_KEY_FALLBACKS``, so that the
+    #: caller is still recognized after ``SECRET_KEY`` has changed.
     former_names: tuple[str, ...] = ()
 
     def check(self, stored: str | None) -> None:
@@ -124,7 +125,8 @@ def _caller_without_pk(request: Any, user: Any, options: Options) -> Caller:
 
 def _name_of(user: Any) -> str:
     for read in (methodcaller("get_username"), attrgetter("username"), attrgetter("id")):
-        with suppress(AttributeError, KeyError):  # a token's claims may raise either
+        # A user object that reads from a token's claims may raise either error for a missing name.
+        with suppress(AttributeError, KeyError):
             if (name := read(user)) and isinstance(name, str | int | UUID):
                 return storable(str(name))
     return ""

@@ -206,7 +206,10 @@ class KeyedRequest(ABC):
         return outcome
 
     def _take_key(self) -> None:
-        """Set ``_taken`` for a new key, ``_first`` for a repeat, and neither without a key."""
+        """Insert the row for the request's idempotency key, or find an earlier request's row.
+
+        Set ``_taken`` for a new key, ``_first`` for a duplicate request, and neither without a key.
+        """
         request = self._request
         with self._content.left_unread():
             identity = self._identify()

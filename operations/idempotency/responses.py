@@ -124,7 +124,8 @@ class Incoming:
     #: Tells from the key's existing row whether the view may run again. Only forms have this
     #: function, including those from JavaScript.
     is_over: Callable[[StoredResponse], bool] | None = None
-    #: Whether a row that is busy counts as still running.
+    #: Whether an earlier request counts as still running after its commit, until Django has
+    #: finished it.
     waits: bool = False
 
     def stored_form_of(self, fingerprint: str) -> str:
@@ -315,7 +316,7 @@ class TakenKey:
             cursor.execute(sql, (*values, *self._own_row), prepare=False).close()
 
     def store_status(self, status: int, fingerprint: str | None = None) -> None:
-        """Store how a request has ended whose response cannot be repeated."""
+        """Store the status code without headers or body, for a response that can't be reused."""
         _execute(_STORE, status, None, None, array(self.calls), fingerprint, *self._own_row)
 
     def store_end(self, *, has_ended: bool = True) -> None:

@@ -95,7 +95,7 @@ class _Watch:
     def __init__(self, view: Any, action: str) -> None:
         self._view = view, action
         self._name = f"{view.__module__}.{view.__name__}.{action}".removesuffix(".")
-        #: The first finding of each kind, by its template.
+        #: The first warning of each sort, by the format string of its message.
         self._findings: dict[str, str] = {}
         self.transactions: list[ViewTransaction] = []
         self.is_in_hook = False

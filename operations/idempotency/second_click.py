@@ -12,9 +12,9 @@ from django.db import transaction
 from operations.idempotency.identity import Identity
 from sekali.database import sql_cursor
 
-#: The longest time for which a click waits, in seconds from its arrival.
+#: How long a duplicate submission waits for the first at most, in seconds from its own arrival.
 LONGEST_WAIT = 20.0
-#: How many clicks wait at once on one database.
+#: The most duplicate submissions that may wait at once, across all processes of one database.
 PLACES = 4
 _INTERVAL = 0.05
 _LOCK_CLASS = int.from_bytes(b"form")

@@ -115,7 +115,7 @@ class ViewTransaction:
         return len(own_blocks(self.db)) > bool(self._outer) + bool(self._handlers)
 
     def roll_back_handler(self) -> None:
-        """Undo the key and the handler's writes, if their own block is still open."""
+        """Roll back the key's row and the handler's writes, if their atomic block is open."""
         if self._handlers:
             was_marked, self.is_pending = self.db.needs_rollback, False
             self.db.set_rollback(True)

@@ -21,7 +21,7 @@ LONGEST_WAIT = 3_600
 
 
 class ItemAnnotation(Annotation):
-    """Stands for ``T`` where a function has ``list[T]``."""
+    """The type of one item of a batch: ``T``, where the handler's annotation is ``list[T]``."""
 
     @cached_property
     def hint(self) -> Any:

@@ -28,7 +28,9 @@ from sekali.stored_call import StoredCall
 FINGERPRINT_VERSION = 2
 
 _HALF = 32
-#: Options rarely name more parameters of one task.
+#: A fingerprint also covers copies of the arguments that options such as ``resource`` name. To
+#: match an erased call, sets of up to this many arguments are tried, since options rarely name
+#: more.
 _MOST_COPIES = 3
 #: The types whose JSON form tells all their values apart. That of a secret is only a mask.
 _SIMPLE = (str, int, float, Decimal, UUID, date)

@@ -181,7 +181,7 @@ class Filter:
 
     @cached_property
     def _words(self) -> set[str] | None:
-        """The words of all that is hidden in the arguments; None if those cannot be read."""
+        """The words in the hidden argument values, or None if the arguments can't be read."""
         if not (self._kind and self._payload and isinstance(self._payload, dict)):
             return None
         call = StoredCall(self._payload)
@@ -268,7 +268,7 @@ def _is_large(value: Any) -> bool:
 
 
 def _pruned(data: Any, unread: Collection[int] = (), depth: int = 0) -> Any:
-    """Hide what is too deep, and the parts whose ``id()`` is in ``unread``."""
+    """Copy JSON data, hiding parts that are nested too deeply or whose id is in ``unread``."""
     if depth > DEEPEST or id(data) in unread:
         return HIDDEN
     if isinstance(data, dict):

@@ -103,7 +103,8 @@ def given_fields(value: Any) -> list[str]:
 
 
 def _is_default(field: "dataclasses.Field[Any]", value: Any) -> bool:
-    if field.default_factory in (list, dict, set):  # never call a factory, which may have effects
+    # Recognize only these three factories. Calling any other might have side effects.
+    if field.default_factory in (list, dict, set):
         return type(value) is field.default_factory and not value
     return type(value) is type(field.default) and bool(value == field.default)
 

@@ -10,7 +10,8 @@ from django.conf import settings
 
 from operations.kinds.cron import standard
 
-#: The key in a scheduled call's column ``captured`` that holds the time of its tick.
+#: The key under which a scheduled call's JSON column ``captured`` holds the time for which the call
+#: was scheduled.
 TICK = "(tick)"
 MAX_CRON_LENGTH = 1000
 

@@ -116,7 +116,9 @@ class Reader:
     def or_like(self, old: Any) -> "Reader":
         """Return the reader for editing ``old``, whose type applies if the parameter has none."""
         if self == Reader.like("") and type(old) in (int, float, bool):
-            return Reader()  # as when customer="all" was passed 4711: don't read digits as text
+            # The default is a text, as in customer="all", but the call has a value such as 4711. So
+            # don't read typed digits as text.
+            return Reader()
         if self == Reader.like(0) and isinstance(old, Decimal):
             return self.like(old)  # keep a Decimal, even with a default such as amount=0
         if self.types or old == HIDDEN:
@@ -162,7 +164,8 @@ class Reader:
             if list(self.types) not in ([str], [str, NoneType]) and _BROKEN.match(text):
                 raise forms.ValidationError("Correct this value, or put a text in quotes.")
             return text
-        is_scalar = type(value) in (int, float, bool) and "(" not in text  # not as in int("7")
+        # True for a bare number or boolean, but not for one with an explicit type, like int("7").
+        is_scalar = type(value) in (int, float, bool) and "(" not in text
         if self.is_strict:
             digits = text.strip() if is_scalar else parsed(text, as_digits=True)
             return self._fitted(value, digits, text)

@@ -10,7 +10,7 @@ from operations.controls.users import find_user
 
 
 def add_author_arguments(parser: argparse.ArgumentParser, *, reason_required: bool) -> None:
-    """Add ``--reason`` and ``--by``."""
+    """Add the options ``--reason`` and ``--by``, which tell the audit log why and who."""
     parser.add_argument(
         "--reason", required=reason_required, default="", help="The reason, for the audit log."
     )

@@ -143,7 +143,7 @@ class BulkActions:
             selecting.write_remarks(self.command, calls.remarks(calls.rows()))
 
     def _mention_spared_operations(self) -> None:
-        """Say if the filter matches operations too, since ``'*'`` seems to include them."""
+        """Warn if the filter also matches operations, which the pattern ``'*'`` leaves out."""
         if not self.spared_kinds or self.ids or self.options["json"]:
             return
         spared = replace(self.calls, kinds=tuple(self.spared_kinds))
@@ -227,7 +227,7 @@ class BulkActions:
             self.out.write(text)
 
     def act(self) -> None:
-        """Cancel or run again. Without a reason, only show what that would do."""
+        """Cancel the selected calls or run them again. Without ``--reason``, only preview."""
         options, is_replay = self.options, self.is_again and self.calls.state == State.DEAD
         if not is_replay:
             actions.check(self.action, self.calls)

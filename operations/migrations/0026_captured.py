@@ -1,4 +1,4 @@
-"""Columns for middleware and for ``on_failure``."""
+"""Adds columns to calls, for the context that middleware captures and for ``on_failure``."""
 
 from django.db import migrations, models
 

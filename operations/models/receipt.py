@@ -1,4 +1,4 @@
-"""What the project's Celery workers have taken from their queues."""
+"""The model that records how far Celery workers have read each queue, to detect lost messages."""
 
 from typing import ClassVar
 

@@ -40,7 +40,7 @@ class StoredResponse(PinnedModel):
     created_at = models.DateTimeField()
     expires_at = models.DateTimeField()
 
-    # Rows of 0.10.0 have none of the following values.
+    # The following columns are not set in rows that release 0.10.0 has written.
     method = models.TextField(null=True)  # noqa: DJ001
     path = models.TextField(  # noqa: DJ001
         null=True, help_text="Without its query and its secret parts."
@@ -57,7 +57,7 @@ class StoredResponse(PinnedModel):
     non_atomic = models.BooleanField(db_default=False, help_text="The key has committed first.")
     checked_at = models.DateTimeField(null=True, help_text="An operator has checked the outcome.")
 
-    # Only forms have the following values, and not in rows of 0.11.0.
+    # The following columns are set only for forms, and not in rows that release 0.11.0 has written.
     encrypted = models.BinaryField(null=True, help_text="The result of a form.")
     is_page = models.BooleanField(db_default=False, help_text="That result may list errors.")
     content_expires_at = models.DateTimeField(null=True, help_text="When a page may be deleted.")

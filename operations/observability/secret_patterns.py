@@ -165,7 +165,10 @@ def cards_in(text: str) -> list[Place]:
 
 
 def _matches(pattern: re.Pattern[str], text: str) -> Iterator[Place]:
-    """Yield the secrets that one pattern finds, such as both in ``token: password: sesame``."""
+    """Yield the start and the end of each secret that the pattern finds.
+
+    Matches may overlap, as the two in ``token: password: sesame`` do.
+    """
     position = 0
     while match := pattern.search(text, position):
         start = match.end(1) if pattern.groups else match.start()

@@ -59,7 +59,7 @@ class Outcome(NamedTuple):
     #: When a dispatcher should next look at the schedule.
     due_at: datetime | None
     operation: uuid.UUID | None = None
-    #: Why the tick created no call.
+    #: Why no call was created although the schedule was due.
     problem: str = ""
 
 

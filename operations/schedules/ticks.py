@@ -32,7 +32,7 @@ log = logs.get_logger(__name__)
 BATCH = 50
 #: Seconds that the dispatcher spends on stored schedules before it returns to its other work.
 TURN = 0.1
-#: The delay before a tick that cannot fire yet is tried again.
+#: The delay before a due schedule is tried again, if its call can't be created yet.
 POSTPONEMENT = timedelta(seconds=2)
 
 

@@ -146,7 +146,10 @@ def _walk(
 
 
 def _after_window(top: Place) -> Place | None:
-    """Return the first request after the window that begins at ``top``, by the index alone."""
+    """Return the request about ``WINDOW`` rows older than ``top``, where the next scan begins.
+
+    The rows in between are skipped by the index alone.
+    """
     older = Requests.objects.filter(expires_at__lt=top.expires_at).order_by("-expires_at")
     end = older.values("expires_at")[WINDOW - 1 : WINDOW]
     return _newest(Requests.objects.filter(expires_at=Subquery(end)))

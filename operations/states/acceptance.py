@@ -55,7 +55,8 @@ operations_kindcontrol WHERE kind = %(kind)s AND (NOT accepting OR (
 """
 _IS_ADMITTED = f"(NOT %(can_be_refused)s OR NOT EXISTS (SELECT FROM {_REFUSING}))"
 
-#: The times of this call, by the clock of the database. Only ``start`` is never NULL.
+#: A subquery that computes a new call's start time and deadline by the database's clock. Every
+#: column but ``start`` may be NULL.
 _TIMES = """(
     SELECT *, COALESCE(
         %(deadline)s::timestamptz, start + %(lifetime)s::float8 * interval '1 second'
@@ -111,7 +112,7 @@ _RECORD = f"""
     RETURNING kind
 """
 _OF_KIND = {"payload_revision": "%(payload_revision)s", "on_failure": "%(on_failure)s::boolean"}
-#: The values that come from ``_TIMES``.
+#: The SQL values of a new call's time columns, which are read from the subquery ``_TIMES``.
 _DELAYED = {
     "run_after": "delayed_to",
     "not_before": "start",
@@ -225,7 +226,8 @@ ORDER BY merged.created_at
 """
 
 
-#: The columns that :func:`_merging` adds to those of a call.
+#: The helper columns that the statement of :func:`_merging` selects besides the call's own. They
+#: are removed before the row is returned.
 _SEARCH_COLUMNS = {"seen", "fitting", "is_taken", "is_admitted", "sees_commits", "has_lock"}
 _SEARCH_COLUMNS |= {"began", "lock_timeout", "left_resource"}
 #: Matches the calls that the new call may merge with. With ``ANY(ARRAY(...))`` instead of ``IN``,

@@ -75,7 +75,8 @@ def reserve(id: uuid.UUID) -> Row | None:
     return fetch_one(_RESERVE, {"id": id, "length": conf.SEKALI_CLAIM_TTL})
 
 
-#: Ends a reservation, unless ``sent_at`` has changed, as it does when the call is replayed.
+#: Ends a process's reservation to tell Celery that a call has ended. The statement does nothing if
+#: ``sent_at`` has changed meanwhile, as it does when the call is replayed.
 _END_RESERVATION = """
 UPDATE operations_operation SET announced = %(announced)s, sent_at = %(last_sent)s
 WHERE id = %(id)s AND sent_at = %(sent_at)s

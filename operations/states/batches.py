@@ -60,8 +60,8 @@ SELECT id FROM operations_operation AS o
 WHERE id = ANY(%(ids)s::uuid[]) AND {_WAITS_UNTIL} <= statement_timestamp()
 """
 
-#: The first item of each batch that is forming, and the seconds that it must still ``wait``.
-#: ``heads`` jumps through the index to each tenant of each priority.
+#: Selects the first call of each batch that is still filling up, and the seconds that the batch
+#: must still ``wait``. ``heads`` jumps through the index to each tenant of each priority.
 _FORMING = f"""
 WITH RECURSIVE heads(rank, tenant) AS (
     SELECT -32768, ''::text
@@ -87,7 +87,7 @@ _ITEMS_PER_PAGE = 50
 
 
 class Ready(NamedTuple):
-    #: Items whose batches may start, in the order of ``next_up``.
+    #: The calls whose batches may start now, in the order in which they should start.
     search: SearchResult
     #: The first item of the next batch to stop waiting, and in how many seconds it does.
     next_item: uuid.UUID | None = None
@@ -122,7 +122,10 @@ FOR NO KEY UPDATE SKIP LOCKED
 
 
 def free(ids: list[uuid.UUID]) -> set[uuid.UUID]:
-    """Return the ids that nobody has taken or locked. This is cheaper than a claim for each."""
+    """Return the ids of the calls that no worker has claimed or locked.
+
+    This one query is cheaper than trying to claim each call.
+    """
     return {row["id"] for row in fetch_all(_FREE, {"ids": ids}, indexed=True)} if ids else set()
 
 

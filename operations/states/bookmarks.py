@@ -17,7 +17,8 @@ Two SQL expressions read the bookmark for the resource of the call ``o``:
 
 from operations.database import execute, finds
 
-#: The number of slots per bookmark, which must match the trigger's. It exceeds any ``concurrency``.
+#: Each running call on a resource has its own number, a *slot*. This is how many such numbers one
+#: bookmark covers. The value must match the trigger's, and exceeds any ``concurrency``.
 SLOTS = 1024
 
 FIRST_SLOT = """

@@ -28,7 +28,7 @@ FRESH = 0.05
 #: A costly search is reused for ``PER_PAGE`` seconds per index page read, up to ``LONGEST``
 #: seconds.
 PER_PAGE, LONGEST = 0.002, 1.0
-#: The fewest and the most candidates that one claiming statement is given.
+#: The fewest and the most waiting calls from which one statement tries to claim a call.
 FEW, MANY = 8, 512
 
 
@@ -76,7 +76,7 @@ class Demand:
     """
 
     def __init__(self) -> None:
-        #: The most candidates that a recent claim has found taken.
+        #: The most calls that a recent claim had to skip because other workers had taken them.
         self.taken_by_others = 0.0
         self._used_since_search = 0
 

@@ -34,7 +34,8 @@ STOP_BATCH = 500
 #: Matches the calls of a canvas, spelled so that the index ``operations_of_canvas`` is used.
 IN_CANVAS = "canvas IS NOT NULL AND canvas ->> 'id' = %(canvas)s"
 
-#: These conditions are about the chord ``c``.
+#: SQL conditions on a chord's row ``c``: all of its header's calls have succeeded, all have ended,
+#: and its body has been sent or can't be called.
 _IS_COMPLETE = "(c.succeeded = c.size + c.added) IS TRUE"
 _HAS_ENDED = "(c.ended >= c.size + c.added) IS TRUE"
 _IS_CLOSED = "c.state IN ('sent', 'refused')"
@@ -318,7 +319,8 @@ _HAS_LIVE_CALL = _HAS_CALL.format(
 _IS_NEEDED = f"""({_HAS_LIVE_CALL} OR c.canvas IN (
     SELECT canvas FROM operations_unreportedsuccess WHERE canvas IS NOT NULL
 ))"""
-#: The chord ``c`` must not be deleted.
+#: An SQL condition: the chord ``c`` is unfinished or its calls still need it, so it must not be
+#: deleted.
 IS_IN_USE = f"({_IS_UNFINISHED} OR {_IS_NEEDED})"
 #: The body of the chord ``c`` may still be sent, with the results of its parts.
 IS_OPEN = f"(NOT {_IS_CLOSED} AND {IS_IN_USE})"

@@ -118,7 +118,7 @@ class ClaimRequest:
         return tried, claimed
 
     def parameters(self) -> Row:
-        """Return the parameters of ``claim_parts``, for a try without locks."""
+        """Return the SQL parameters for a claim without locks; see the module ``claim_parts``."""
         known = registry.find(self.kind)
         return rates.rate_parameters(known if self.limited else None) | {
             "kind": self.kind,

@@ -252,7 +252,8 @@ def hold(ids: Sequence[uuid.UUID]) -> None:
     execute(_HOLD, {"ids": array(ids), "age": conf.SEKALI_LOST_MESSAGE_AGE})
 
 
-#: The first columns of the index ``operations_in_queue``.
+#: SQL for a call's deployment, queue and priority, with which the index ``operations_in_queue``
+#: begins.
 _ROUTE = f"{DEPLOYMENT}, COALESCE(queue, ''), priority"
 #: Finds the overdue calls of each queue and priority. The query jumps through the index from queue
 #: to queue, so that one queue's backlog neither hides nor slows the others.

@@ -28,7 +28,8 @@ LEFT JOIN LATERAL (
     ORDER BY rank, tenant, seq LIMIT 1
 ) AS first ON before IS NOT NULL
 """
-#: Finds a row if ``_FRONTS`` has anything to tell: due work, or that a cutoff is needed.
+#: Returns a row if any operation has a due call, or if searching has visited so many stale index
+#: entries that later searches should skip them.
 _ANY_NEWS = f"SELECT FROM ({_FRONTS}) AS front WHERE seq IS NOT NULL OR futile_visits >= {COSTLY}"
 #: Lists the open transactions that have written to the table of calls. Any role may read
 #: ``pg_locks``.

@@ -14,7 +14,7 @@ from operations.database import Row, array, execute, fetch_all
 from operations.states import new_rows
 from sekali.conf import conf
 
-#: The columns of a call that are named as in its ``Submission``.
+#: The columns whose values are copied from the ``Submission`` attribute of the same name.
 COPIED = [*new_rows.COPIED, "deployment", "queue", "canvas"]
 
 #: The types in which the values of a call are passed.

@@ -350,7 +350,11 @@ UPDATE operations_throttledkey SET due_at = statement_timestamp() WHERE id = ANY
 
 
 def tidy() -> None:
-    """Delete starts that no longer count, and free the keys whose rate has changed or gone."""
+    """Delete the recorded starts of attempts that are too old to count towards a rate.
+
+    Also let throttled ``rate_key`` values go on sooner, if their rate now has a shorter period or
+    has been removed.
+    """
     while not agenda.rules_out(_LAPSED, {}) and execute(_PRUNE, {}, indexed=True) == BATCH:
         pass
     if not finds("SELECT FROM operations_throttledkey LIMIT 1", {}):

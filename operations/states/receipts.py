@@ -1,4 +1,8 @@
-"""Receipts: the latest message of each queue and priority that Celery workers have received."""
+"""Stores and reads *receipts*, which show how far Celery workers have read each queue.
+
+A receipt records the latest message of one queue and priority that a worker has received. From
+that, the dispatcher can tell a lost message from one that is still waiting.
+"""
 
 import uuid
 from collections.abc import Sequence
@@ -9,7 +13,7 @@ from operations.states import deployments
 
 
 class Received(NamedTuple):
-    """What a message says about its call."""
+    """A message that a worker has received: its call's id, and where and when it was sent."""
 
     id: uuid.UUID
     deployment: str

@@ -217,10 +217,11 @@ def return_claims_of(
 def end_stopped_claims_of(
     process: str, *, revoked: bool = False
 ) -> tuple[list[Rescued], list[Envelope]]:
-    """:func:`return_claims_of` for a process that was stopped in the middle of its work.
+    """Make the calls of a process pending again, after it was stopped in the middle of them.
 
-    The history records each attempt, since it may have left half of its effects behind. A call with
-    ``rerun_lost=False`` must not run again, and becomes a dead letter instead.
+    Unlike :func:`return_claims_of`, this records each attempt in the history, since the attempt may
+    have left half of its effects behind. A call with ``rerun_lost=False`` must not run again, and
+    becomes a dead letter instead.
     """
     dead, woken = _rescue(_prefix(process), 10_000, _STOPPED) if _final_kinds() else ([], [])
     attempt = _TERMINATED if revoked else _INTERRUPTED

@@ -41,7 +41,8 @@ def claim_parameters(claim: ClaimedRow) -> dict[str, Any]:
 BATCH_IS_HELD = """
 id = ANY(%(ids)s::uuid[]) AND state IS NOT DISTINCT FROM 'running' AND claimed_by = %(claimed_by)s
 """
-#: The ``batch_limit`` of ``o`` after its batch has failed.
+#: SQL for half the size of a failed batch, rounded up. This becomes the ``batch_limit`` of the call
+#: ``o``, so that the call is retried in a smaller batch.
 HALF_A_BATCH = "(o.batch_size + 1) / 2"
 
 
@@ -101,7 +102,8 @@ START_ORDER = "priority * -1, seq"
 IS_DUE = """finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NULL
     AND due_at <= statement_timestamp() AND not_before <= statement_timestamp()"""
 
-#: A Celery call that is published, spelled as in the index ``operations_in_queue``.
+#: An SQL condition for a waiting Celery call whose message has been sent. The text must match the
+#: condition of the index ``operations_in_queue``.
 IS_IN_QUEUE = f"{IS_READY} AND sent_at IS NOT NULL AND kind LIKE 'celery:%%'"
 #: The call is scheduled or suspended, or is an unpublished Celery call. This is the condition of
 #: the index ``operations_without_message``, which begins with ``DEPLOYMENT`` and ``SET_ASIDE_AS``.
@@ -159,7 +161,8 @@ BLOCKED_BY_DEAD = """
 ) < o.seq, false))
 """
 
-#: Records the keys of the cache as invalidated, if there are any and ``freed`` has a row.
+#: Records that the given cache keys must be deleted, if there are any and the statement has changed
+#: a call (``freed`` has a row).
 INVALIDATE = insert_statement(
     "%(invalidated)s",
     "%(repair_delay)s",

@@ -29,7 +29,8 @@ _SECOND_LOCK_FROM = 0.8
 #: connection. An import stores its further values under derived keys.
 MOST_LOCKS = 32
 
-#: Spelled as in the unique index.
+#: An SQL condition for a call that has a ``unique_key`` and hasn't ended. The text must match the
+#: condition of the unique index.
 IS_UNIQUE = "unique_key IS NOT NULL AND state NOT IN ('done', 'failed', 'dead', 'cancelled')"
 
 
@@ -60,7 +61,8 @@ def try_lock(value: str, number: str = "1") -> str:
     return f"pg_try_advisory_xact_lock(hashtextextended({value}, {number}))"
 
 
-#: The columns that :meth:`Turns.note` reads, apart from ``has_lock``.
+#: SQL that selects the current transaction's start time and its ``lock_timeout`` in seconds, for
+#: :meth:`Turns.note`.
 TRANSACTION_COLUMNS = """transaction_timestamp() AS began,
     extract(epoch FROM current_setting('lock_timeout')::interval)::float8 AS lock_timeout"""
 
@@ -69,7 +71,8 @@ TRANSACTION_COLUMNS = """transaction_timestamp() AS began,
 class _Transaction:
     """What a connection's latest transaction has used up."""
 
-    #: Identifies the transaction, also behind a pooler or if Django doesn't know of it.
+    #: The transaction's start time. It identifies the transaction even behind a pooler, or if
+    #: Django doesn't know that one is open.
     began: datetime | None = None
     waited: float = 0
     locks: set[tuple[str, int]] = field(default_factory=set)

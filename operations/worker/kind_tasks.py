@@ -42,7 +42,7 @@ DEFER_UNKNOWN_KIND, UNKNOWN_TASK = "operations.defer_unknown_kind", "sekali_unkn
 #: Keys of a request that only the main process sets, never a sender. ``REVOKED`` says that remote
 #: control has revoked the task, and ``REPORTED`` that task events are switched on.
 REVOKED, REPORTED = "sekali_revoked", "sekali_reported"
-#: The key of a request that holds the function for :meth:`KindTask.run` to call.
+#: The key in Celery's ``task.request`` that holds the function for :meth:`KindTask.run` to call.
 _WORK = "sekali_work"
 
 _AFTER_TASK: tuple[Any, ...] = (task_success, task_failure, task_retry, task_postrun)

@@ -30,7 +30,7 @@ from operations.states.candidates import Candidates
 from operations.states.messages import Envelope
 from operations.worker.batch_alarm import Alarm
 
-#: Seconds after which a slot claims nothing more for its message.
+#: For how many seconds one message lets a process or thread go on claiming further calls.
 TURN = 0.25
 #: The longest turn of a thread. Threads also wait for database connections, so their turn is
 #: ``TURN`` times the number of threads that share one.
@@ -71,7 +71,7 @@ class Turn:
         self._candidates = _known.get(kind.name) or _known.setdefault(
             kind.name, _new_candidates(kind)
         )
-        #: When the turn ends, on the monotonic clock.
+        #: When to stop claiming further calls for this message, on the monotonic clock.
         self._until = 0.0
         #: The executor of the next attempt, once the current attempt has begun to store its
         #: outcome.

@@ -81,7 +81,7 @@ class Backend(Protocol):
         """Block until another ``acquire()`` is worth trying, for about ``seconds`` at most."""
 
     def stop_waiting(self, claim: Claim) -> None:
-        """Remove the claim from the list of waiters."""
+        """Remove the owner in ``claim`` from the list of those who wait for the lease."""
 
     def held(self) -> Iterator[HeldLease]:
         """Yield all leases that are held now, in any order."""

@@ -102,7 +102,7 @@ def start(scheduler: Any) -> None:
 
 
 class Diary:
-    """Notes a scheduler's entries and calls, until another thread writes them."""
+    """Collects beat's entries and their calls in memory, until another thread stores them."""
 
     def __init__(self, scheduler: Any) -> None:
         self._app = scheduler.app
@@ -119,7 +119,7 @@ class Diary:
         self._expected: set[str] = set()
         self._next_pruning: float | None = None
         self._last_compared = ""
-        #: The entry that has just become due, and the key of its tick.
+        #: The schedule entry that has just become due, and the idempotency key for its call.
         self._due: tuple[Any, str | None] = None, None
         #: The latest four idempotency keys that this beat has computed, by entry name. Each entry
         #: has its own list, so that frequent entries do not displace a daily entry's keys.
@@ -131,7 +131,7 @@ class Diary:
         scheduler.apply_async = partial(self._apply, scheduler.apply_async)
 
     def write(self) -> None:
-        """Store the notes, and from time to time delete the rows of entries that are gone."""
+        """Write the collected rows, and periodically delete the rows of removed entries."""
         try:
             for name in list(self._unwritten):
                 row = self._unwritten.pop(name)
@@ -180,7 +180,7 @@ class Diary:
         self._last_compared = names[-1] if len(names) == BATCH else ""
 
     def _reserve(self, reserve: Callable[[Any], Any], entry: Any) -> Any:
-        """Let the scheduler note a new last run, and compute the key of the call that follows."""
+        """Wrap the scheduler's ``reserve()``, to compute the due call's idempotency key."""
         following = reserve(entry)
         try:
             key = ticks.key_of(self._app, entry, following.last_run_at, self._owner["deployment"])

@@ -26,13 +26,14 @@ VALID_FOR = 0.25
 
 @dataclass(frozen=True)
 class Admission:
-    """What the database says about a call that is not stored yet."""
+    """The result of checking in advance whether a ``delay_on_commit()`` call is accepted."""
 
     kind: str
     owner: Any
     #: Whether an operator or load shedding rejects new calls of the task.
     is_refusing: bool
-    #: The reserved place in the order of acceptance, if the task has a resource.
+    #: The sequence number reserved for the call, if the task has a resource. It puts the call ahead
+    #: of later calls for that resource.
     seq: int | None
 
     def quota(self) -> quotas.Quota | None:

@@ -45,7 +45,8 @@ from sekali import task_ids
 
 log = logs.get_logger(__name__)
 
-#: The option by which ``delay_on_commit()`` passes :attr:`KeptMessages.on_commit`.
+#: The name of an internal option of ``delay_on_commit()``. Its value is a function that registers a
+#: callback for after the commit, and becomes :attr:`KeptMessages.on_commit`.
 ON_COMMIT = "sekali_on_commit"
 #: The option by which ``delay_on_commit()`` says that the call was already accepted, and must not
 #: be rejected now. The value is the name of the :class:`Kind` that was checked.
@@ -196,7 +197,7 @@ def _take_in_group(call: OutgoingCall, group: groups.Group, producer: Any) -> No
 
 
 def store_in_transaction(calls: Sequence[OutgoingCall]) -> None:
-    """Insert calls of ``delay_on_commit()`` that :func:`_take` has left to a :data:`Hold`."""
+    """Insert the ``delay_on_commit()`` calls that were held back to be stored together."""
     _store_on_connection(calls, None)
 
 

@@ -144,7 +144,10 @@ def _can_check_on_the_way(db: Any) -> bool:
 
 
 class _CheckOnTheWay:
-    """An execute wrapper that puts the check of the transaction before the first statement."""
+    """A Django execute wrapper that first checks whether the transaction can store a call.
+
+    If possible, the check shares a round trip with the first statement.
+    """
 
     has_checked = False
 

@@ -39,7 +39,7 @@ class Group:
         self.transaction: object = database.transaction_key()
         self._is_lazy, self._added_at = is_lazy, time.monotonic()
         self._held: list[OutgoingCall] = []
-        #: The members that are stored when the running task has left its transaction.
+        #: The group's calls that are stored only after the running task has left its transaction.
         self.postponed: list[OutgoingCall] = []
         self._bytes = 0
         self._timer: threading.Timer | None = None

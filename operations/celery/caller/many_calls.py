@@ -7,7 +7,8 @@ project's tests may count queries.
 from dataclasses import dataclass, field
 from typing import Any
 
-#: After so many calls, a transaction counts as a loop.
+#: After this many calls in one transaction, Sekali saves round trips by combining or skipping
+#: statements.
 FEW = 10
 
 #: Maps a task's name to the task id of its first call and the number of its calls.
@@ -20,7 +21,7 @@ _ATTRIBUTE = "sekali_calls"
 class Memory:
     #: Whether the transaction has stored a ``delay()``, even if a savepoint has rolled that back.
     has_calls: bool = False
-    #: For how many calls in a row the transaction was able to insert a row.
+    #: How many consecutive calls this transaction has inserted successfully.
     inserts: int = 0
     #: How many calls of ``delay_on_commit()`` have checked whether they are accepted.
     questions: int = 0
@@ -39,7 +40,7 @@ class Memory:
 
 
 def memory_of(db: Any) -> Memory:
-    """Return the memory of the connection's open transaction."""
+    """Return Sekali's state for the connection's open transaction, and create it if needed."""
     memory: Memory | None = vars(db).get(_ATTRIBUTE)
     if memory is None:
         memory = vars(db)[_ATTRIBUTE] = Memory()

@@ -45,7 +45,7 @@ def applies_to(call: OutgoingCall) -> bool:
 
 @contextmanager
 def suspended() -> Iterator[None]:
-    """Keep the calls of this block in their caller's transaction, whatever their tasks say."""
+    """Ignore ``transactional=False`` in this block: calls stay in their caller's transaction."""
     token = _is_suspended.set(True)
     try:
         yield

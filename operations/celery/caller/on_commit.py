@@ -229,7 +229,8 @@ class _CallOnCommit(PublishingHook):
         self._task_id: str | None = None
         self._hooks: list[Hook] = []
         self._error: Exception | None = None
-        #: Whether the project's code may still run, and change the arguments, before this hook.
+        #: Whether the project's code may still change the call's arguments before this
+        #: ``on_commit`` callback runs.
         self.may_change = True
         self._admission: admitting.Admission | None = None
         #: If the call was stored early, an empty hook that a rollback of the row removes from
@@ -252,7 +253,10 @@ class _CallOnCommit(PublishingHook):
         return str(task_id) if task_id else None
 
     def store_early(self, db: Any) -> None:
-        """Make the call before the commit, possibly in a savepoint that began after the call."""
+        """Store the call now instead of at the commit, and watch for a rollback of its row.
+
+        The current savepoint may have begun after ``delay_on_commit()``.
+        """
         if self._made_with is None:
             self.store()
             self._savepoint_mark = rollbacks.WatchedHook()
@@ -348,7 +352,7 @@ class _CallOnCommit(PublishingHook):
         return [hook for hook in self._hooks if isinstance(hook, Uncommitted)]
 
     def stored(self) -> Iterator[OutgoingCall]:
-        """Yield the call if it has a row, and is not packed."""
+        """Yield the call if it is stored, unless it has been compressed to save memory."""
         for hook in self.publishers():
             yield from () if isinstance(hook.calls, packing.Page) else hook.calls
 

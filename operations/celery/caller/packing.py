@@ -29,7 +29,7 @@ PAGE = 200
 
 @dataclass
 class PackedCall:
-    """The part of an :class:`OutgoingCall` that ``after_commit`` uses."""
+    """A stored call, reduced to the fields that are needed to publish it after the commit."""
 
     task: Any
     kind: Kind

@@ -67,7 +67,8 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
 
 def _keep_hidden(call: OutgoingCall, retry: StoredCall, first: StoredCall) -> None:
     """Let a retry hide the arguments that the first call hides."""
-    for mask in first.request.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them
+    # Copy the caller's ``argsrepr`` and ``kwargsrepr``, which Celery leaves out of a retry.
+    for mask in first.request.keys() & {"argsrepr", "kwargsrepr"}:
         retry.request.setdefault(mask, first.request[mask])
     if personal := first.personal_copies(call.named):  # a deploy may have removed the option
         retry.payload.update(personal | call.named)

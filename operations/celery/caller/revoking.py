@@ -39,7 +39,7 @@ _ROLLED_BACK = (
 
 @dataclass(eq=False)
 class _Revocation(rollbacks.WatchedHook):
-    """Logs that a rollback has undone the cancellation of a call, but not the broadcast."""
+    """Warns when a rollback undoes ``revoke()`` in the database, although workers were told."""
 
     task_id: str
 

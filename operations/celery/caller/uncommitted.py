@@ -17,7 +17,7 @@ from operations.celery.caller.call import OutgoingCall
 
 
 class PublishingHook:
-    """A hook that usually has nothing to do but to publish stored calls."""
+    """An ``on_commit`` callback that publishes stored calls, and usually does nothing else."""
 
     __slots__ = ("following", "is_done")
 

@@ -54,7 +54,7 @@ class Origin:
     keys: str
     #: The id of the chord whose body is being sent.
     chord: str | None = None
-    #: The ids of a body's tasks, while Celery reports the failure of their chord.
+    #: The task ids in a chord's unsent body. Set only while Celery reports that chord's failure.
     unsent: frozenset[str] = frozenset()
     #: Whether calls raise ``DatabaseUnavailable`` in an outage, since the sender will make them
     #: again.

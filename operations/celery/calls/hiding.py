@@ -47,7 +47,8 @@ def shown(
     # their originals.
     for name in payload.keys() - MEMBERS:
         named = arguments.by_name(task, seen)
-        # The parameter of a copy may have been renamed, and its argument may be hidden.
+        # If the task no longer has a parameter of this name, the copy's original is unknown. Then
+        # hide the copy whenever any argument is hidden.
         is_renamed = name not in arguments.parameters(task).parameters
         is_hidden = named is None or name in personal or (is_renamed and HIDDEN in repr(named))
         seen[name] = HIDDEN if is_hidden else (named or {}).get(name, payload[name])
@@ -95,7 +96,8 @@ def _without_hidden(
     else:
         seen = _parameters(task).without_hidden(personal, args, kwargs)
     of_args, of_kwargs = (_mask(stored, header) for header in _MASKS)
-    # After a personal parameter was renamed, only its copy tells which argument it was.
+    # If a personal parameter has been renamed, recognize its argument by value: the payload has a
+    # copy under the old name.
     renamed = [
         unpacked(stored.payload[name])
         for name in personal

@@ -91,7 +91,7 @@ class Message:
 
     @classmethod
     def received(cls, app: Any, received: Any, queue: str) -> "Message":
-        """Build a message from the one that a worker has received, without its ticket."""
+        """Build a message from one that a worker has received, without Sekali's own header."""
         headers = {name: each for name, each in received.headers.items() if name != OWN}
         known = (received.properties or {}) | (received.delivery_info or {})
         options = {name: known[name] for name in _REPEATED if known.get(name) is not None}

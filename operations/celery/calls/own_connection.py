@@ -94,7 +94,7 @@ class _Server:
 
     @property
     def slowness(self) -> int:
-        """The factor by which waits are longer than at first."""
+        """The factor by which timeouts are lengthened while the database is slow; normally 1."""
         return self._slowness if time.monotonic() < self._slow_until else 1
 
     def note_silence(self, seconds: float) -> None:
@@ -322,7 +322,10 @@ def unshared() -> Iterator[None]:
 
 
 def check_for_room() -> None:
-    """Learn from time to time whether connections are scarce. Call it in :func:`borrowed`."""
+    """Check periodically if PostgreSQL is short of connections, and if so close the idle ones.
+
+    Call this inside :func:`borrowed`.
+    """
     if time.monotonic() >= server.ask_again_at:
         server.is_nearly_full = bool(persistently(lambda: execute(IS_SCARCE, {})))
         server.ask_again_at = time.monotonic() + MEMORY

@@ -31,7 +31,8 @@ _AT_ONCE = {"interval_start": 0, "interval_step": 0, "interval_max": 0}
 #: for the delay at the start of that message's routing key.
 _DELAYED, _DELAY = "celery_delayed_27", re.compile(r"^(?:[01]\.){28}")
 _LONGEST_DELAY = 2**28 - 1
-#: The name of a ticket's route in its header. Workers of earlier releases need this spelling.
+#: The key under which Sekali's message header stores ``Ticket.route``, the queue and priority.
+#: Workers of earlier releases need this spelling.
 _ROUTE_KEY = "line"
 #: The Redis key with which :func:`check_writing` tries a write. The key is never stored.
 _PROBE = "sekali-probe"
@@ -44,7 +45,8 @@ class Ticket:
     """The message header that names a call's row, and says when and where the call was sent."""
 
     id: uuid.UUID
-    #: The row's ``sent_at`` as a timestamp, and the row's ``epoch`` at that time.
+    #: The ``sent_at`` of the call's row as a timestamp, and the row's ``epoch`` (the number of its
+    #: latest claim) at that time.
     sent: float
     epoch: int
     #: The message's queue and priority, from :func:`route_of`.

@@ -22,7 +22,8 @@ from operations.celery.calls.publishing import Ticket
 from operations.states import deployments, receipts
 from sekali.conf import conf
 
-#: Seconds between two checks of a caller whether it must send a probe.
+#: How often a calling process checks whether it must send a probe, in seconds. A probe is a message
+#: that runs nothing, and only shows which workers read the queue.
 PROBE_INTERVAL = 60.0
 
 

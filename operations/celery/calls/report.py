@@ -64,7 +64,7 @@ class Report:
     chord: str | None = None
     #: ``AsyncResult.as_tuple()`` of each call that the task has made.
     children: list[Any] = field(default_factory=list)
-    #: With this word in the row, the search of ``erase_user --text`` decodes the values.
+    #: Marks the stored values as Base64, so that ``erase_user --text`` decodes and searches them.
     encoding: str = "base64"
 
     @classmethod
@@ -120,7 +120,7 @@ def lifetime_of_results(task: Any) -> float | None:
 
 
 def reason_of(error: BaseException) -> str:
-    """Describe for operators why a report waits."""
+    """Return the error as one redacted line, to tell operators why a success isn't sent yet."""
     text = " ".join(f"{type(error).__name__}: {text_of(error)}".split())
     return storable(redact(_QUOTED_COMMAND.sub("", text), MESSAGE_LIMIT))
 

@@ -54,7 +54,7 @@ class Start:
     has_failed: bool = False
     #: A claim was sent, and may have committed.
     is_in_doubt: bool = False
-    #: The claimed row, if the claim was made in a separate pass without time limits.
+    #: The call's row, if the call was claimed in advance, outside the task's time limits.
     row: ClaimedRow | None = None
     #: The number of replays, and the previous attempt's note. Both are read with the claim, because
     #: the task may need them during a database outage.
@@ -75,7 +75,7 @@ class DeliveredMessage:
     start: Start
     #: What the tracer has returned or raised; None if it was not called.
     outcome: Any = None
-    #: How the task itself has ended. Nothing that fails afterwards changes that.
+    #: The outcome of the task itself. An error after the task has ended doesn't change it.
     ending: "Done | Decided | None" = None
 
 
@@ -93,7 +93,7 @@ class SeparateRetry:
 
 @dataclass
 class Reporting:
-    """How far the tracer has come with a task's success; see ``child.reporting``."""
+    """Tracks the sending of a successful task's links and result; see ``child.reporting``."""
 
     #: Whether the tracer is now sending a link, or writing to the result backend.
     is_under_way: bool = False
@@ -149,7 +149,8 @@ class Run:
     #: yet.
     awaits_function: bool = False
     is_lost: bool = False
-    #: The first error that the tracer has taken for the task's failure.
+    #: The first error that Celery has handled as the task's failure. It is kept because an outage
+    #: of the result backend may raise another error in its place.
     first_error: BaseException | None = None
     reporting: Reporting = field(default_factory=Reporting)
 
@@ -158,12 +159,12 @@ class Run:
         return self.next_call is not None or self.wait is not None
 
     def retry_with(self, call: dict[str, Any], eta: datetime | None) -> None:
-        """Make this payload the next attempt."""
+        """Set the payload of the next attempt, and the delay until that attempt."""
         self.next_call = call
         self.delay = max((eta - datetime.now(UTC)).total_seconds(), 0) if eta else 0
 
     def report(self, state: str | None, meta: Any) -> None:
-        """Show ``update_state()`` as progress."""
+        """Record the task's ``update_state()`` as the call's progress."""
         self.reported = state, meta
         known = meta if isinstance(meta, dict) else {}
         done, total = (

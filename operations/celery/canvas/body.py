@@ -40,7 +40,7 @@ class Body:
         self.signature.delay, self.signature.sekali_body = self.send, self
 
     def send(self, results: list[Any], **options: Any) -> None:
-        """Call the body, unless another process does."""
+        """Send the chord's body with the header's results, unless another process does so."""
         if not self._reserve(chords.begin_sending):
             return
         sender = Origin(self._canvas, keys=self._id, chord=self._id, needs_row=self._is_complete)

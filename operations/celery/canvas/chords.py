@@ -31,7 +31,8 @@ from operations.dispatch import duties
 from operations.states import chords
 from sekali import lazy
 
-#: The chords whose headers this thread is sending, innermost last: each one's mark and results.
+#: The chords whose headers this thread is sending, innermost last. Each pair has the option that
+#: identifies the chord, and the header's results.
 _unsized: ContextVar[tuple[tuple[dict[str, Any], Any], ...]] = ContextVar("unsized", default=())
 #: Limits the length of ``_unsized``. A chord whose header has raised an error stays in that list,
 #: until so many later chords have pushed it out.
@@ -147,7 +148,7 @@ def _count(
 
 
 class Count(NamedTuple):
-    #: Celery has yet to count the part, as far as PostgreSQL knows.
+    #: Whether Celery still has to count this header call as ended, as far as PostgreSQL knows.
     is_new: bool = True
     #: All parts have succeeded, and their results are stored.
     is_complete: bool = False

@@ -22,7 +22,8 @@ from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.stored_call import StoredCall
 
-#: More calls than this after the same predecessor share one box.
+#: The most parallel calls that are drawn separately. If more follow the same predecessor, they are
+#: drawn together as one box.
 SIDE_BY_SIDE = 5
 #: The most calls that an outline reads, and the most boxes that it shows. A task that calls itself
 #: has an endless canvas.
@@ -58,7 +59,7 @@ FROM operations_operation WHERE id = %(id)s
 
 @dataclass(eq=False)
 class CallRow:
-    """What an outline reads of one stored call."""
+    """The fields of a stored call that are needed to draw its canvas."""
 
     id: uuid.UUID
     seq: int
@@ -74,7 +75,10 @@ class CallRow:
 
 @dataclass(eq=False)
 class Box:
-    """One or more calls that are shown together, and the boxes that they follow."""
+    """One node in the diagram of a canvas: a call, or several calls that are shown together.
+
+    ``after`` has the node's predecessors.
+    """
 
     name: str
     after: list["Box"]
@@ -82,7 +86,7 @@ class Box:
     unsent: int = 0
 
     def counts(self, label: Callable[[CallRow], str] = lambda call: call.state) -> dict[str, int]:
-        """Count the calls in each state, which ``label`` names, in the order of ``STATES``."""
+        """Count this box's calls by ``label(call)``, ordered by their states as in ``STATES``."""
         calls = sorted(self.calls, key=lambda call: STATES.index(call.state))
         return Counter(map(label, calls)) + Counter({NOT_SENT: self.unsent})
 
@@ -116,7 +120,7 @@ class Join:
 
 
 class Outline:
-    """The boxes of the canvas with this id."""
+    """The diagram of one canvas, built from its stored calls and their unsent links."""
 
     def __init__(self, canvas: str) -> None:
         self.id = canvas

@@ -33,13 +33,13 @@ class Prospect:
 
 
 def of_chords(outline: Outline) -> list[Prospect]:
-    """Return a prospect for each chord whose body has no call."""
+    """Return a sentence about what will become of each chord whose body isn't sent yet."""
     joins = () if outline.is_cut else outline.joins.values()
     return list(dict.fromkeys(_of_chord(outline, join) for join in joins))
 
 
 def of_part(operation: Operation) -> list[Prospect]:
-    """Return the prospects of the chords that wait for this call, directly or through a chain."""
+    """Return a status sentence for each chord that awaits this call, directly or via a chain."""
     if not operation.canvas:
         return []
     outline = Outline(operation.canvas["id"])

@@ -50,7 +50,7 @@ class _Database:
     """What this process knows about one set of connection parameters. Times are monotonic."""
 
     connected_at: float = -math.inf
-    #: How many connections have quickly followed one another, up to the latest.
+    #: How many connections were opened in a row, each within ``BUSY`` seconds of the one before.
     in_a_row: int = 0
     known_until: float = -math.inf
     #: Returns whether a session can be kept after this statement. If None, no session is kept.

@@ -74,9 +74,11 @@ def _apply_signature(send: Callable[[], Any], signature: Any, args: Any, options
 
 
 def _send_link(run: Run, send: Callable[[], Any], link: list[Any], value: Any) -> Any:
-    """Send a link, or add it to the report if nothing of it has gone out.
+    """Send one of the task's links, or in an outage leave it for the dispatcher to send.
 
-    :param link: its signature and its options
+    A link is left to the dispatcher only if none of its calls has been sent.
+
+    :param link: the link's signature and options
     """
     state, claim = run.reporting, run.claim
     state.has_links, state.calls_made = True, 0

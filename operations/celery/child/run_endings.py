@@ -122,7 +122,7 @@ def _warn_of_changed_arguments(run: Run, retry: dict[str, Any]) -> None:
 
 
 def _failed(run: Run) -> Decided:
-    """Return the ending of a task that has failed, and does not run again."""
+    """Return the outcome to store for a task that has failed and will not be retried."""
     if run.state == states.IGNORED:
         reported = _reported_error(run)
         return Decided(reported, origin=reported.__cause__)

@@ -25,7 +25,8 @@ from sekali.conf import conf
 
 #: How many messages are in memory at once.
 BATCH = 200
-#: Seconds after which a backlog of messages to send waits for the next round.
+#: After this many seconds, a round of the dispatcher stops publishing calls. The remaining calls
+#: wait for the next round.
 ROUND = 2.0
 
 

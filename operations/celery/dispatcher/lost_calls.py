@@ -182,7 +182,10 @@ def _mark(calls: list[_Overdue], consequence: str) -> list[_Overdue]:
 
 
 def _send_probes(calls: list[_Overdue]) -> None:
-    """Send a probe for each queue, and for each call whose queue only the broker knows."""
+    """Send one probe, a message that runs nothing, to each queue of these calls.
+
+    A call whose queue only the broker knows gets a probe of its own.
+    """
     ids = {(call.app, call.queue or call.row["id"]): call.row["id"] for call in calls}
     stored_calls.send_probes([*ids.values()])
 

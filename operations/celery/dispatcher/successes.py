@@ -33,7 +33,8 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: Seconds after which a backlog waits for the next round.
+#: After this many seconds, a round of the dispatcher stops sending links and results. The rest
+#: waits for the next round.
 ROUND = 2.0
 
 #: The calls that this process is reporting, which the next round skips. The reservation in the
@@ -59,7 +60,7 @@ def report_due() -> None:
 
 
 def _report_each(ids: list[uuid.UUID], until: float) -> None:
-    """Stop when the time is up, or when one of them finds its server still unreachable."""
+    """Send each call's links and result, until time is up or a server is still unreachable."""
     for id in with_progress(ids):
         row = persistently(partial(unreported.reserve, id))
         _in_progress.add(id)

@@ -93,7 +93,8 @@ def _verdict(task: Any, message: Any, consumer: Any) -> Verdict:
             write, verdict = verdict, Verdict.LATER
     if verdict is Verdict.LATER and requeueing.put_back_if_held_long(consumer, message):
         if write:
-            write.is_done = True  # cancel the write, since the requeued copy gets its own
+            # Cancel the pending database write. The requeued message will cause a new one.
+            write.is_done = True
         return Verdict.DROP
     message.sekali_write = write
     return verdict

@@ -225,14 +225,18 @@ class StoredRequest:
             self._already_cancelled = True
 
     def _end_stopped_claim(self, claimed_by: str) -> tuple[Any, Any]:
-        """Record an interruption, unless the child was only to claim the call and not to run it."""
+        """End the claim of a stopped child, and record its attempt as interrupted.
+
+        If the child was only asked to claim the call, just give the claim back.
+        """
         end = rescue.return_claims_of if self._only_claims else rescue.end_stopped_claims_of
         return end(claimed_by)
 
     def maybe_expire(self) -> Any:
         """Ask the row before a message expires, since a merged call may have a later deadline."""
         if self.ticket and self.expires and self.expires < datetime.now(self.expires.tzinfo):
-            # In an outage, the claim decides for a ``unique`` task.
+            # In a database outage, don't let a ``unique`` task's message expire here. The deadline
+            # is then checked when the call is claimed.
             unknown = {"expires": None} if options_of(self.task).get("unique") else None
             ask = partial(delivery.final_expires, self.ticket.id)
             if row := writes.if_possible(self.task.name, ask, otherwise=unknown):

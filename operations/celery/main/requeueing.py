@@ -156,9 +156,11 @@ def _report(received: Any, error: Exception) -> None:
 
 
 def restore(received: Any, ticket: Ticket | None) -> bool:
-    """Give a copy the route and priority of its original, which the task and its retries see.
+    """Restore the original route and priority of a message that was put back into its queue.
 
-    :returns: whether the message is a copy
+    The task and its retries see those values.
+
+    :returns: whether the message is such a requeued copy
     """
     if ticket and ticket.requeued and ticket.priority != (received.properties.get("priority") or 0):
         received.properties["priority"] = ticket.priority

@@ -29,7 +29,7 @@ _LONGEST_WAIT = 60.0
 
 @dataclass(eq=False)
 class Write:
-    """Statements that must run, and that are safe to repeat."""
+    """A database write that is retried after an outage, and so must be safe to repeat."""
 
     task: str
     store: Callable[[], Any]

@@ -46,7 +46,7 @@ class Call:
 
     @cached_property
     def named(self) -> dict[str, Any] | None:
-        """Its arguments by name; None if they are erased, or can only be hidden as a whole."""
+        """The call's arguments by name; None if they are erased or can only be hidden whole."""
         return self._named(brief=False)
 
     @cached_property
@@ -66,7 +66,7 @@ class Call:
 
     @property
     def line(self) -> str:
-        """Its arguments as in a call of a function."""
+        """The call's arguments on one line, written as in a function call."""
         return self.in_line(self.named)
 
     def in_line(self, named: dict[str, Any] | None) -> str:

@@ -26,7 +26,7 @@ from sekali.celery_kinds import CELERY_PREFIX
 #: The seconds that one search may take. After four fifths of that time, the search begins no
 #: further window.
 TIME_LIMIT = 10.0
-#: The number of calls in the first window, and in the largest.
+#: How many calls one step of the search scans: at first, and at most. The number grows by doubling.
 WINDOWS = 500, 50_000
 #: Up to this many pending and running calls are searched in one query, since no index has just
 #: those in order.
@@ -82,7 +82,8 @@ def find(
     found: set[UUID] = set()
     of_open: list[UUID] = []
     parts = [Q()]
-    # If the search of open calls times out, the windows below take in every row.
+    # Search the pending and running calls first, if they are few. If that times out, the loop below
+    # searches them along with the ended calls.
     with bounded.suppress_timeout(), bounded.within(int(TIME_LIMIT * 500) + 1):
         if rows.filter(_OPEN).values("pk")[: FEW_OPEN + 1].count() <= FEW_OPEN:
             open_calls = calls.filter(_OPEN, Q(pk__lt=before) if before else Q())

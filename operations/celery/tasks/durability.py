@@ -137,7 +137,7 @@ def options_of(task: Any) -> Mapping[str, Any]:
 
 
 def is_switched_on(task: Any, switch: str) -> bool:
-    """Return the task's value of one of the :data:`SWITCHES`."""
+    """Return whether an on/off option from :data:`SWITCHES` is on for the task, as by default."""
     return bool(options_of(task).get(switch, True))
 
 

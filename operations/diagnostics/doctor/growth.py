@@ -48,7 +48,8 @@ def check_growth() -> Iterator[Finding]:
         return
     (sizes,) = fetch_all(_SIZES, {})
     taken = f"The tables take {_size(sizes['bytes'] + sizes['letter_bytes'])}."
-    if (sizes["age"] or 0) < _DAY:  # less than a day may overstate a burst, or miss a daily one
+    # Give no estimate from less than a day, which may overstate a burst or miss a daily one.
+    if (sizes["age"] or 0) < _DAY:
         yield _advice(f"{taken} Their growth can be estimated after the first day of work.")
         return
     period = min(seconds, sizes["age"])

@@ -10,7 +10,8 @@ from operations.database import Row, fetch_all
 from operations.kinds import registry
 from operations.states import deployments
 
-#: So many of the newest cancelled calls are read. Their messages are the last to leave.
+#: The most cancelled calls that are read. The newest are chosen, because their messages are the
+#: last to leave the broker.
 COUNTED = 10_000
 #: Seconds for which a page waits for the broker.
 TIMEOUT = 1.0

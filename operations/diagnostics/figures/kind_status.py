@@ -58,7 +58,7 @@ class KindStatus:
 
     @property
     def is_listed(self) -> bool:
-        """A built-in task is listed only while it has calls, or an operator has restricted it."""
+        """False for a built-in task that has no calls and that no operator has restricted."""
         untouched = KindStatus(self.kind, self.queue, self.critical)
         return not kind_names.is_built_in(self.kind) or self != untouched
 

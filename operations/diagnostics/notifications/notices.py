@@ -114,13 +114,13 @@ def take(receiver: Receiver, patience: Mapping[str, float]) -> list[Row]:
 
 
 def any_undecided(receivers: Sequence[Receiver], patience: Mapping[str, float]) -> bool:
-    """Whether a problem has begun or ended too recently for :func:`take`."""
+    """Whether any problem has begun or ended too recently for a notification to be due yet."""
     whose = {"names": deployments.spellings(), "receivers": [r.digest for r in receivers]}
     return bool(fetch_all(_UNDECIDED, whose | {"patience": json.dumps(patience)}))
 
 
 def mark_sent(rows: Sequence[Row]) -> None:
-    """Record that a message was sent. Its rows are all beginnings or all ends of problems."""
+    """Mark notices as sent. Either all of them say that a problem began, or that it ended."""
     execute(_SENT, {"ids": [row["id"] for row in rows], "is_end": rows[0]["told"]})
 
 

@@ -1,4 +1,9 @@
-"""``manage.py dead_letters causes|list|show|replay|discard|edit|settle``."""
+"""``manage.py dead_letters``: inspect dead letters, and replay or discard them.
+
+A dead letter usually records a call that Sekali has given up on. ``causes``, ``list`` and ``show``
+only read. ``replay`` runs the calls again, ``edit`` runs one with another payload, and ``discard``
+cancels them. ``settle`` finishes a compensation after the effects were undone by hand.
+"""
 
 import argparse
 import json

@@ -1,4 +1,8 @@
-"""``manage.py dependencies [--json]``."""
+"""``manage.py dependencies``: show the health of the external services that handlers call.
+
+For each declared ``Dependency``, the command prints the circuit breaker's state, the retry budget
+and the running calls.
+"""
 
 import argparse
 import json

@@ -1,4 +1,7 @@
-"""``manage.py dispatch``: run a dispatcher until SIGTERM or SIGINT."""
+"""``manage.py dispatch``: run a dispatcher until SIGTERM or SIGINT.
+
+A dispatcher sends due calls to the broker, and recovers the calls of workers that have died.
+"""
 
 import signal
 import threading

@@ -1,4 +1,8 @@
-"""``manage.py doctor [--json] [--notify]``."""
+"""``manage.py doctor``: check servers, workers and calls for problems, and suggest fixes.
+
+The command exits with 1 if it finds a problem. With ``--notify``, it also tells the receivers in
+``SEKALI_NOTIFY``.
+"""
 
 import json
 import sys

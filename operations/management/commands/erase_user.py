@@ -24,7 +24,7 @@ class Command(BaseCommand):
     help = "Remove a user's payloads, results, keys and tokens. The account is left to the project."
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> Any:
-        """A project's subclass may have options of the same names, which then replace ours."""
+        """Create a parser in which a subclass's options replace Sekali's of the same name."""
         kwargs.setdefault("conflict_handler", "resolve")
         return super().create_parser(prog_name, subcommand, **kwargs)
 

@@ -1,4 +1,4 @@
-"""``manage.py exporter``: answer Prometheus until SIGTERM or SIGINT."""
+"""``manage.py exporter``: serve ``/metrics`` for Prometheus until SIGTERM or SIGINT."""
 
 import ipaddress
 import signal

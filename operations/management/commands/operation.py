@@ -1,4 +1,8 @@
-"""``manage.py operation ID|KEY [--json] [--signal NAME|--run-again|--run-now|--cancel|…]``."""
+"""``manage.py operation``: show the history of a call, or act on that call.
+
+The call is found by its id, task id, idempotency key or request id. Options such as ``--cancel``,
+``--run-now``, ``--run-again`` and ``--signal`` act on it.
+"""
 
 import json
 from argparse import ArgumentParser

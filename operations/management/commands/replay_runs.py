@@ -1,4 +1,8 @@
-"""``manage.py replay_runs list|show|pause|resume|rate|cancel``."""
+"""``manage.py replay_runs``: list and show bulk actions, or pause, resume, pace or cancel one.
+
+A bulk action is one decision about many calls, such as replaying dead letters. The commands
+``dead_letters`` and ``sekali_tasks`` start them.
+"""
 
 import argparse
 from typing import Any

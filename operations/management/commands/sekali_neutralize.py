@@ -1,4 +1,8 @@
-"""``manage.py sekali_neutralize DEPLOYMENT [--reason REASON]``."""
+"""``manage.py sekali_neutralize``: end all unfinished work in a copy of a database.
+
+Workers on the copy would otherwise run the original's calls a second time. Without ``--reason``,
+the command only counts that work.
+"""
 
 import argparse
 from datetime import timedelta
@@ -20,7 +24,8 @@ from operations.schedules.declared import CHORES
 from operations.states import neutralizing
 from sekali.conf import conf
 
-#: A database in which somebody else has stored a call within this time is no copy.
+#: If another deployment has stored a call this recently, the database is taken to be in live use,
+#: and not a copy.
 _RECENT = timedelta(minutes=2)
 #: Extra time when searching calls by id. An id contains its caller's time, which may be behind.
 _CLOCK_ALLOWANCE = timedelta(minutes=10)

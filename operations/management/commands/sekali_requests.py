@@ -1,4 +1,9 @@
-"""``manage.py sekali_requests find|unknown|free|checked``."""
+"""``manage.py sekali_requests``: find requests to ``@idempotent`` views, and resolve them.
+
+``find`` searches by idempotency key, user or path. ``unknown`` lists the requests whose outcome is
+unknown. For such a request, ``free`` lets its key be used again, and ``checked`` records that an
+operator has checked the outcome.
+"""
 
 import json
 from argparse import ArgumentParser

@@ -1,4 +1,4 @@
-"""``manage.py tokens issue|list|revoke``."""
+"""``manage.py tokens``: issue, list and revoke the bearer tokens of the REST API."""
 
 import argparse
 from datetime import timedelta

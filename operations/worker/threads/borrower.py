@@ -49,7 +49,7 @@ class Borrower(DatabaseWrapper):
     lender: Pool
     thread: int
     checkout: Checkout | None = None
-    #: The statements come from a handler, not from Sekali.
+    #: Whether the thread's current queries come from a handler, and not from Sekali.
     for_handler = False
     #: Whether the thread is inside :meth:`briefly`.
     is_brief = False

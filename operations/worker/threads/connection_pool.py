@@ -48,9 +48,11 @@ LINGER = 10.0
 #: Seconds after which an unused connection is closed: ``SURPLUS_IDLE`` beyond the pool's size, and
 #: otherwise ``MAX_IDLE``. The last connection stays open.
 SURPLUS_IDLE, MAX_IDLE = 1.0, 60.0
-#: After this many ticks without an admission, only one thread keeps waiting for each operation.
+#: If no thread has got a connection for a new atomic call for this many ``TICK`` intervals, only
+#: one such thread keeps waiting for each operation.
 CROWD_PATIENCE = 10
-#: Ticks for which a queue must stall before it gets the first additional connection.
+#: For how many ``TICK`` intervals waiting threads must be stuck before the pool lends the first
+#: connection beyond its size.
 STALL_PATIENCE = 2
 #: The factor by which a stalled queue waits longer for an additional connection, if the cause seems
 #: to be a slow server.
@@ -60,7 +62,7 @@ SLOW_SERVER_FACTOR = 10
 class Use(enum.Enum):
     """What a thread needs a connection for. Each use has a queue, and the queues take turns."""
 
-    #: One of Sekali's statements.
+    #: The connection is needed for one of Sekali's own statements.
     OWN = enum.auto()
     #: A handler's query outside a transaction. Such a query ends without waiting for another
     #: thread.
@@ -83,7 +85,8 @@ class _Waiter:
     attempt_began: float
     #: Identifies the operation that the thread wants to run, if any of its calls will do.
     kind: object = None
-    #: The thread reads True when it has a place, and False if it will get none.
+    #: The waiting thread blocks on this queue. It reads True when it may take a connection, and
+    #: False if it will get none.
     answer: SimpleQueue[bool] = field(default_factory=SimpleQueue)
 
 
@@ -121,7 +124,7 @@ class _Queue:
 
 @dataclass(eq=False)
 class Checkout:
-    """A connection, while one thread has it."""
+    """The state of a pooled connection while it is lent to one thread."""
 
     raw: Connection
     queue: _Queue
@@ -208,7 +211,8 @@ class Pool:
             raw.close()
         finally:
             with self._lock:
-                if checkout in self._checkouts:  # otherwise write_off() has freed its place
+                # Skip a connection that write_off() has already stopped counting as lent.
+                if checkout in self._checkouts:
                     self._checkouts.remove(checkout)
                     if not raw.closed:
                         self._idle.append((raw, time.monotonic()))

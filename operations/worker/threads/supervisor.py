@@ -73,7 +73,7 @@ class Child:
     is_retiring: bool = False
     #: Whether the process has exited. It stays listed until its calls are recovered.
     has_exited: bool = False
-    #: Seconds since the process last sent news; None before its first news.
+    #: Seconds since the process last sent the supervisor a message; None before its first one.
     silence: float | None = None
     soft_deadline: float = math.inf
     deadline: float = math.inf
