@@ -53,6 +53,7 @@ def old_servers(postgresql):
     return {"SERVERS": "system", "PATH": f"{prefix / 'bin'}{os.pathsep}{os.environ['PATH']}"}
 
 
+@pytest.mark.timeout(1800)  # this one test runs hundreds of others
 @pytest.mark.parametrize("name", VERSIONS)
 def test_the_main_guarantees_hold(name, tmp_path):
     versions = VERSIONS[name]
