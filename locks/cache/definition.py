@@ -89,7 +89,7 @@ class EntryDefinition(Generic[T]):
         self.tolerates = self._oldest_served if tolerates is None else _seconds(tolerates)
         self.wait = _seconds(wait)
         self.lease = DEFAULT_LEASE if lease is None else _seconds(lease)
-        #: Whether a load that exceeds ``lease`` gives later loads more time.
+        # Unless ``lease`` is given, a load that takes too long gives the next load more time.
         self.learns_lease = lease is None
         self.source = getattr(load, "__name__", "") if source is None else source
         self.fallback = fallback
