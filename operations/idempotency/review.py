@@ -52,7 +52,10 @@ _watch: ContextVar["_Watch | None"] = ContextVar("watch", default=None)
 
 @contextmanager
 def reviewing() -> Iterator[None]:
-    """Review the requests that :func:`watching` surrounds in this block."""
+    """Enable warnings about ``@idempotent`` views that do something unsafe in a transaction.
+
+    Until this block ends, each request that runs inside :func:`watching` is checked.
+    """
     if _blocks:
         yield
         return

@@ -146,9 +146,10 @@ def _misreading(text: str, readers: list[Reader], kinds: list[Kind]) -> str:
 
 
 def _is_stored(text: str, kinds: Collection[str]) -> bool:
-    """Return whether a quick search finds a call with this value, whatever its annotation.
+    """Return whether a stored call has this text in its arguments, or False after a timeout.
 
-    Celery doesn't check types, so a value that looks like a typing error may be real.
+    Celery doesn't check arguments against a task's annotations. So a text that looks like the
+    operator's typo, such as ``#42`` for an ``int``, may be what a caller really passed.
     """
     rows = Operation.objects.filter(Q(kind__in=[*kinds, *map_calls.KINDS]) if kinds else Q())
     with bounded.suppress_timeout(), bounded.within(copied_text.LOOKUP_TIME):

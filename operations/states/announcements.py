@@ -41,7 +41,12 @@ ORDER BY finished_at LIMIT 200
 
 
 def find_unannounced(kinds: Sequence[str], *, may_unpickle: bool) -> list[Row]:
-    """Return ``id`` and ``kind`` of the ended calls that this process may announce now."""
+    """Return ``id`` and ``kind`` of dead or cancelled calls that Celery hasn't been told about.
+
+    Calls of other deployments, and calls that a process is already announcing, are left out.
+
+    :param may_unpickle: include calls whose arguments aren't JSON
+    """
     parameters = {"kinds": kinds, "may_unpickle": may_unpickle, **deployments.parameters()}
     return search(_UNANNOUNCED, parameters)
 

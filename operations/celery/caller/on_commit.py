@@ -178,8 +178,8 @@ def _allow_time(db: Any) -> None:
         if isinstance(hook, _CallOnCommit):
             (behind if is_behind else first).extend(each.calls for each in hook.publishers())
         elif isinstance(hook, Uncommitted):
-            # A plain ``delay()`` gets no extra time for the project's hooks, because Celery would
-            # not have waited for them.
+            # The message of a plain ``delay()`` counts as lost after the usual time, even behind
+            # the project's ``on_commit`` callbacks. Plain Celery would have sent it before them.
             first.append(hook.calls)
     after_commit.allow_time(first)
     after_commit.allow_time(behind, is_behind_hook=True)

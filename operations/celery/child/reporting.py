@@ -146,9 +146,10 @@ def _keep_link(run: Run, link: str, value: Any) -> None:
 
 
 def _mark_as_done(mark: Callable[[], Any], backend: Any, args: Any, _options: Any) -> Any:
-    """Wrap ``Backend.mark_as_done()``, and put the result into the report in an outage.
+    """Wrap ``Backend.mark_as_done()``, so that a broker or result backend outage loses no result.
 
-    The tracer calls that method even if it stores no result.
+    In such an outage, the result goes into the :class:`Report`, which the dispatcher delivers
+    later. Celery calls ``mark_as_done()`` even for a task whose result it doesn't store.
     """
     if len(args) < 2 or (run := running.run_of(args[0])) is None:
         return mark()
