@@ -42,6 +42,7 @@ from operations.states import (
     cancellation,
     claims,
     deferral,
+    dropped_messages,
     rates,
     reading,
     rescue,
@@ -206,6 +207,9 @@ class Executor:
             woken = patiently(lambda: deferral.set_aside(id, kind.name))
         except RowLocked:
             woken = []  # the call stays marked as sent, so the dispatcher recovers it later
+            if kind.unique:
+                with suppress(RowLocked):
+                    patiently(lambda: dropped_messages.note(id))
         if woken is not None:
             publish_woken(woken)
             outcome = DeliveryOutcome.BUSY

@@ -47,7 +47,16 @@ from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import ROUNDS
 from operations.schedules import Scheduler
-from operations.states import deployments, expiry, next_up, outbox, rates, rescue, unknown_kinds
+from operations.states import (
+    deployments,
+    dropped_messages,
+    expiry,
+    next_up,
+    outbox,
+    rates,
+    rescue,
+    unknown_kinds,
+)
 from operations.states.steps import deliver_signals, wake_parents
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
@@ -197,7 +206,7 @@ class Dispatcher:
         3. Decide which operations reject new calls because too many are waiting.
         4. Make calls available to workers: delayed calls that are due, calls that still wait for a
            resource that is free, throttled calls whose rate limit has room, and calls whose own
-           message has not arrived.
+           message has not arrived or was dropped.
         5. Run the ``duties`` of higher layers, such as publishing the due calls of Celery tasks.
         6. Wake workers for due calls that no worker is about to take.
 
@@ -217,6 +226,8 @@ class Dispatcher:
         self._sweep()
         self._unthrottle()
         self._every(conf.SEKALI_LOST_MESSAGE_INTERVAL, self._unmark_overdue)
+        if any(kind.unique for kind in registry.kinds()):
+            self._every(0, dropped_messages.mark_unsent)
         for seconds, duty in duties.load():
             self._every(seconds, duty)
         sent = 0

@@ -23,7 +23,7 @@ from django.utils.module_loading import import_string
 from locks.leases.backends import postgres as leases
 from operations.housekeeping import further, ledger_totals
 from operations.kinds import registry
-from operations.states import removal, unreported
+from operations.states import dropped_messages, removal, unreported
 from sekali.celery_kinds import CELERY_PREFIX, FOLLOW_UP_KEY
 from sekali.conf import conf
 from sekali.database import sql_cursor
@@ -174,7 +174,10 @@ WHERE open = 0 AND last_seen < statement_timestamp() - %(retention)s * interval 
 _GROUP_HOURS = """
 DELETE FROM operations_lettergrouphour WHERE hour < statement_timestamp() - interval '25 hours'
 """
-_HEARTBEATS = "DELETE FROM operations_heartbeat WHERE expires_at < statement_timestamp()"
+_HEARTBEATS = f"""
+DELETE FROM operations_heartbeat
+WHERE expires_at < statement_timestamp() AND operation NOT IN ({dropped_messages.DROPPED})
+"""
 
 
 # The statements for the other tables that grow. A trigger rejects the deletion of audit entries

@@ -33,6 +33,7 @@ The modules follow the life of a call.
    - ``first_due`` finds the first due call of each operation.
    - ``messages`` says which messages the caller of a statement must publish.
    - ``delivery`` follows the next message of a Celery call.
+   - ``dropped_messages`` replaces a message that has found its call locked.
    - ``receipts`` records what Celery workers have received.
    - ``unknown_kinds`` lets a call wait for a deploy, if no process knows its task or operation.
    - ``undeliverable`` makes a dead letter of a call that cannot be delivered to a worker.

@@ -208,11 +208,12 @@ def drop_unique_key(claim: ClaimedRow) -> bool:
     return False
 
 
+LOCK_NOTED_FOR = "interval '1 minute'"
 #: Marks locked unique calls by a heartbeat row without a claim, since a locked call's own row
 #: cannot be written.
-NOTE_LOCKED = """
+NOTE_LOCKED = f"""
 INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
-SELECT id, '', statement_timestamp() + interval '1 minute'
+SELECT id, '', statement_timestamp() + {LOCK_NOTED_FOR}
 FROM unnest((SELECT %(ids)s::uuid[])) AS passed, LATERAL (
     SELECT id FROM operations_operation
     WHERE id = passed AND (state = 'pending' AND unique_key IS NOT NULL) IS TRUE LIMIT 1
