@@ -27,7 +27,7 @@ MEANINGS = {
     "queued": "Due, but not started yet",
     "running": "On a worker now",
     "retrying": "Waiting for another attempt",
-    "scheduled": "Due at a later time",
+    "scheduled": "Due at a later time, or held by the rate of its rate_key",
     "waiting": "Between two steps, until a time, a signal or the end of its children",
     "dead": "Failed, with no retry left. It can be replayed",
     "done": "Succeeded",

@@ -13,7 +13,7 @@ from operations.diagnostics.doctor.finding import Calls, Finding
 from operations.diagnostics.figures import kind_history, kind_status, queues
 from operations.kinds import registry
 from operations.observability.durations import duration
-from operations.states import unknown_kinds
+from operations.states import rates, unknown_kinds
 from sekali import celery_kinds
 from sekali.celery_kinds import IS_PLANNED_RETRY, QUEUE_CONTROL
 
@@ -61,6 +61,7 @@ class KindHealth:
     :param reported: the symptoms that other checks have found
     :param rescued: how many of the recent errors are attempts lost when one worker was killed
     :param is_muted: all causes of the task's dead letters are muted
+    :param is_throttled: due calls wait for their ``rate_key``, and ``status`` doesn't count them
     """
 
     status: kind_status.KindStatus
@@ -72,6 +73,7 @@ class KindHealth:
     reported: tuple[str, ...] = ()
     rescued: int = 0
     is_muted: bool = False
+    is_throttled: bool = False
 
     @property
     def error_rate(self) -> str:
@@ -97,6 +99,7 @@ class KindHealth:
             "recovering": "recovering" in self.breakers.values(),
             "retrying": self.recent.errors and "retry" in status.held,
             "dead letters": self.has_letters and not self.is_muted,
+            "rate limited": self.is_throttled,
             "unknown": "unknown" in self.breakers.values(),
         }
         return [name for name, applies in found.items() if applies]
@@ -181,6 +184,7 @@ def examine_kinds() -> list[KindHealth]:
     recent = kind_history.recent()
     kills = fetch_all(_RESCUED, {}, indexed=True) if any(map(_is_failing, recent.values())) else []
     rescued = {row["kind"]: row["losses"] for row in kills}
+    throttled = rates.throttled_outside_backlog()
     found = [
         KindHealth(
             status,
@@ -191,6 +195,7 @@ def examine_kinds() -> list[KindHealth]:
             tuple(each for each in slow if status.kind in each.kinds),
             rescued=rescued.get(status.kind, 0),
             is_muted=status.kind not in not_muted,
+            is_throttled=status.kind in throttled,
         )
         for status in statuses
     ]

@@ -25,6 +25,7 @@ from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name, whole_name
 from operations.models import KindControl
 from operations.observability.durations import duration
+from operations.states import rates
 from sekali.celery_kinds import QUEUE_CONTROL
 from sekali.one_line import one_line
 
@@ -176,6 +177,7 @@ class Command(ReportCommand):
             raise CommandError(str(error)) from error
 
     def _show(self, found: list[kind_status.KindStatus], names: list[str]) -> None:
+        throttled = rates.throttled_outside_backlog()
         for kind in found if names else (kind for kind in found if kind.is_listed):
             words = ["accepting" if kind.accepting else "refused"]
             words += [pauses.describe(kind)] if kind.paused or kind.resume_rate else []
@@ -186,6 +188,8 @@ class Command(ReportCommand):
             words += [f"at most {kind.max_running} at once"] if kind.max_running else []
             words += ["critical"] if kind.critical else []
             held = f" ({kind.why_held})" if kind.held else ""
+            if kind.kind in throttled:
+                held += " (not counting due calls that wait for their rate_key)"
             self.stdout.write(
                 f"{kind.kind}\t{kind.pending} pending{held}, {kind.running} running, "
                 f"oldest {duration(kind.oldest)}\t{', '.join(words)}"

@@ -6,9 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
 from django.db import connection, transaction
 from django.db.models import F
 from django.db.models.functions import Now
+from django.template.loader import render_to_string
 from django.test.utils import CaptureQueriesContext
 
 from locks import Lease
@@ -16,6 +18,7 @@ from operations import operation, states
 from operations.broker import get_broker
 from operations.controls import kind_controls
 from operations.dead_letters import review
+from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.diagnostics.figures import waiting
 from operations.dispatch import dispatcher as dispatching
 from operations.dispatch import wake_ups
@@ -455,3 +458,21 @@ def test_drain_ignores_rates():
     many(declare(rate="1/h", rate_key="{account}"), "aaa")
     drain()
     assert Operation.objects.filter(state="done").count() == 3
+
+
+def test_the_admin_and_the_command_say_that_calls_wait_for_their_key(capsys):
+    def reports():
+        call_command("kinds", "list")
+        (health,) = (each for each in examine_kinds() if each.status.kind == KIND)
+        page = render_to_string("operations/kind_state.html", {"kind": health})
+        return page, capsys.readouterr().out
+
+    many(declare(rate="1/h", rate_key="{account}"), "aa")
+    work()
+    page, lines = reports()
+    assert "rate limited" in page
+    assert "healthy" not in page
+    assert f"{KIND}\t0 pending (not counting due calls that wait for their rate_key)" in lines
+    an_hour_passes()
+    work()
+    assert "rate_key" not in "".join(reports())
