@@ -24,6 +24,7 @@ log = logs.get_logger(__name__)
 #: The options that ``send_task()`` also takes by position.
 _POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
 _prepare_child = lazy.function("operations.celery.child.claiming:prepare_child")
+_misplaced_options = lazy.function("operations.celery.main.misplaced_options:misplaced_options")
 _check_versions = lazy.function("sekali.library_versions:check_versions")
 
 
@@ -156,7 +157,7 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
 
         The worker now has its logging and its consumer, and has not taken a message yet.
         """
-        for each in (*warnings, *(checks.misplaced_options(app) if is_durable else ())):
+        for each in (*warnings, *(_misplaced_options(app) if is_durable else ())):
             if not each.is_silenced():
                 about = {"check": each.id, "reason": each.msg, "hint": each.hint}
                 log.warning("system_check", extra=about)

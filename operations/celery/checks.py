@@ -1,15 +1,11 @@
 """System checks of the applications that ``make_durable()`` was called for."""
 
-import inspect
-import sys
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
-from celery import Task
 from django.core import checks
 
-from locks.leases import marks
 from operations.celery.caller import left_out
 from operations.celery.tasks import declaration, discovery, durability, other_applications
 from operations.kinds import registry
@@ -65,48 +61,6 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
             hint = "To erase the arguments after some time, pass a timedelta."
             messages.append(checks.Warning(message, hint=hint, id="operations.W042"))
     return messages
-
-
-def misplaced_options(app: Any) -> Iterator[checks.CheckMessage]:
-    """Warn of options and leases that are written where they have no effect.
-
-    Only a worker runs this check, because system checks don't import the modules of tasks.
-    """
-    for name, task in sorted(app.tasks.items()):
-        if name != task.name:
-            continue  # an old name of a renamed task
-        for option in _options_outside(task):
-            yield checks.Warning(
-                f"{name} has {option}= outside sekali=, where Sekali ignores it.",
-                hint=f"Write sekali={{{option!r}: ...}}, unless your own code reads this keyword.",
-                id="operations.W060",
-            )
-        if _is_below_lease(task):
-            yield checks.Warning(
-                f"@leased is above the task decorator of {name}, so a worker takes no lease.",
-                hint="Put @leased below @shared_task or @app.task.",
-                id="operations.W061",
-            )
-
-
-def _options_outside(task: Any) -> list[str]:
-    """Return the decorator's keywords that are Sekali's options, and that no base class has.
-
-    For example, ``expires`` is also Celery's, and a project's base class may have its ``unique``.
-    """
-    own, *bases = task.__class__.__mro__
-    if not vars(own).get("_decorated"):  # a class of the project's has attributes of its own
-        return []
-    names = (vars(own).keys() & declaration.OPTIONS) - durability.own_options_of(task).keys()
-    return sorted(name for name in names if not any(hasattr(base, name) for base in bases))
-
-
-def _is_below_lease(task: Any) -> bool:
-    """Whether the task's module has, under the task's name, a ``@leased`` around the task."""
-    outermost = getattr(sys.modules.get(task.__module__), task.__name__, None)
-    wrappers: Any = marks.of(outermost) if inspect.isfunction(outermost) else ()
-    inner = (inspect.unwrap(each, stop=lambda one: isinstance(one, Task)) for each in wrappers)
-    return any(isinstance(each, Task) and each.name == task.name for each in inner)
 
 
 def check_applications(**_: Any) -> list[checks.CheckMessage]:

@@ -39,11 +39,11 @@ FOR_THE_ADMIN = """
     operations.admin* operations.templatetags* operations.http operations.http.tokens
     operations.broker operations.broker.after_commit operations.broker.errors
     operations.broker.selection
-    operations.celery.beat.entries operations.celery.operators*
+    operations.celery.beat.entries operations.celery.beat.missed_ticks operations.celery.operators*
     operations.controls.* operations.dead_letters* operations.dependencies*
     operations.diagnostics.doctor operations.diagnostics.doctor.finding
     operations.diagnostics.doctor.kinds operations.diagnostics.figures* operations.housekeeping.*
-    operations.schedules* operations.bulk_actions*
+    operations.schedules* operations.bulk_actions* operations.search*
     locks.leases.keepers
     locks.leases.backends.postgres locks.leases.process_identity locks.leases.retry
 """

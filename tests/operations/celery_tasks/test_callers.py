@@ -1,6 +1,7 @@
 """A caller is no worse off than with plain Celery, whatever state its connection is in."""
 
 import multiprocessing
+import re
 import sys
 import uuid
 from contextlib import contextmanager, nullcontext
@@ -204,7 +205,9 @@ def test_options_that_need_a_stored_call_are_not_ignored_silently(app, capsys):
         call_command("sekali_tasks")
         listed, warned = capsys.readouterr()
         for text in (listed, warned):
-            assert text.count("have no effect") == text.count("have no effect: atomic.") == count
+            found = re.findall(r"have no effect: ([\w, ]+)", text)
+            # Every application also has the shop's shared tasks, which declare dependencies.
+            assert [each for each in found if "dependencies" not in each] == ["atomic"] * count
 
 
 def test_task_ids_are_random(either):

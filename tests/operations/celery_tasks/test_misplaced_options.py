@@ -3,7 +3,7 @@
 from celery import Task
 
 from locks import leased
-from operations.celery.checks import misplaced_options
+from operations.celery.main.misplaced_options import misplaced_options
 
 
 def warnings_of(app):
