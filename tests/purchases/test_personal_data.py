@@ -49,7 +49,9 @@ def look_after_customer(customer: int) -> None:
     browser.force_login(chief)
     form = {"username": "customer", "date_joined_0": "2026-01-01", "date_joined_1": "00:00:00"}
     page = f"/admin/auth/user/{customer}/change/"
-    assert browser.post(page, {**form, "last_name": "Doe", "is_active": "on"}).status_code == 302
+    assert (
+        browser.post(page, {**form, "last_name": "van Doe", "is_active": "on"}).status_code == 302
+    )
     token = {"user": customer, "name": "shop", "days": 30}
     assert browser.post("/admin/operations/apitoken/add/", token).status_code == 302
     letters = LetterFilter(owner="customer")
@@ -60,7 +62,7 @@ def look_after_customer(customer: int) -> None:
 def test_a_person_is_exported_and_then_erased(market: Market) -> None:
     """What was sold stays, without a name."""
     look_after_customer(market.customer)
-    User.objects.filter(pk=market.customer).update(email="jane@example.org", last_name="Doe")
+    User.objects.filter(pk=market.customer).update(email="jane@example.org", last_name="van Doe")
     apply_snapshot(market.customer, Snapshot(1, {"secret-hobby": 1}), epoch=1)
     bought = market.buy(payment_method="pm_card_mastercard").pk
     failing: dict[str, Any] = {"script": ["tell"], "extra": "jane.doe"}
@@ -69,7 +71,7 @@ def test_a_person_is_exported_and_then_erased(market: Market) -> None:
     groups.count_changes()
     review.discard(DeadLetter.objects.get(), by=Author("chief"), reason="a test")
     groups.count_changes()
-    personal = ("customer", "jane@example.org", "Doe", "secret-hobby", "pm_card_mastercard")
+    personal = ("customer", "jane@example.org", "van Doe", "secret-hobby", "pm_card_mastercard")
     assert "jane.doe" in everything_stored()
 
     exported = export("customer")
