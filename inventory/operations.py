@@ -1,4 +1,4 @@
-"""The operation that verifies a review. The other jobs are in ``inventory.tasks``."""
+"""The operation that verifies a review. The Celery tasks are in ``inventory.tasks``."""
 
 from uuid import UUID
 

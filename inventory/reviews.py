@@ -65,7 +65,7 @@ class ReviewViewSet(mixins.RetrieveModelMixin, viewsets.GenericViewSet[Any], Api
         responses={201: ReviewSerializer, **schema.problems(400, 401, 413, 415, 503), **_PROBLEMS},
     )
     def create(self, request: Request) -> Response:
-        """Save a review, and start the job that checks whether its author owns the product."""
+        """Save a review, and start a call that checks whether its author owns the product."""
         owner = owner_of(request)
         if wait := rate_limits.count_write(owner, verify_review.kind.name):
             raise Throttled(wait)
@@ -73,7 +73,7 @@ class ReviewViewSet(mixins.RetrieveModelMixin, viewsets.GenericViewSet[Any], Api
         serializer = ReviewSerializer(data=body_of(request))
         validate(serializer)
         try:
-            with transaction.atomic():  # a refused job leaves no review, with or without a key
+            with transaction.atomic():  # a rejected call leaves no review, even without a key
                 review = serializer.save(owner_id=owner)
                 verify_review.using(owner=owner).enqueue(review.pk)
         except NotAccepting as error:

@@ -1,6 +1,6 @@
 """What a user owns: read it, replace it by the supplier's snapshot, add what was bought.
 
-Call the functions that change it inside a job's transaction. Both raise the
+Call the functions that change it inside a call's transaction. Both raise the
 version of the inventory, and so lock its row first.
 """
 

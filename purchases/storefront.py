@@ -73,7 +73,7 @@ def write_review(request: HttpRequest) -> HttpResponse:
     if form.is_valid():
         sku, text = form.cleaned_data["product"].sku, form.cleaned_data["text"]
         try:
-            with transaction.atomic():  # a refused job leaves no review
+            with transaction.atomic():  # a rejected call leaves no review
                 review = Review.objects.create(owner=visitor, sku=sku, text=text)
                 verify_review.using(owner=visitor.pk).enqueue(review.pk)
         except (NotAccepting, QuotaUsedUp):

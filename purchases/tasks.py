@@ -24,7 +24,7 @@ from purchases.reconciliation.run import reconciliation
     sekali={
         "resource": "charge:{charge}",  # the events of one charge take turns
         "dependencies": ["payments"],
-        "critical": True,  # it still runs when an operator pauses all jobs
+        "critical": True,  # it still runs when an operator pauses all tasks
     },
 )
 @leased("charge:{charge}", ttl=15)

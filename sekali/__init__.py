@@ -1,4 +1,4 @@
-"""What can be imported before Django has loaded its apps: settings and deprecated names."""
+"""The parts of Sekali that can be imported before Django has loaded its apps, such as settings."""
 
 from sekali import deprecated  # noqa: F401  (makes moved modules importable)
 

@@ -3,8 +3,8 @@
 The column ``kind`` names a task or an operation. The task ``shop.ship`` is ``celery:shop.ship``.
 """
 
-#: The prefix of a Celery task's ``kind``. With it, that name never replaces the task itself in a
-#: worker's registry.
+#: The prefix of a Celery task's ``kind``, as in ``celery:shop.ship``. The prefix keeps that name
+#: from clashing with the task's own name in a worker's registry.
 CELERY_PREFIX = "celery:"
 #: The prefix under which an operator's controls for a whole queue are stored, as in "queue mail".
 #: No ``kind`` has a space, so the names can't clash.

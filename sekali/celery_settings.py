@@ -43,7 +43,8 @@ def defaults(conf: Conf, prefix: str = "") -> dict[str, Any]:
         "broker_channel_error_retry": True,
         "control_exchange": f"{prefix}celery",
         "event_exchange": f"{prefix}celeryev",
-        # RabbitMQ 4.3 rejects transient queues that are not exclusive.
+        # Make the control and event queues exclusive, since RabbitMQ 4.3 rejects other transient
+        # queues.
         "control_queue_exclusive": True,
         "event_queue_exclusive": True,
         "accept_content": ["json"],

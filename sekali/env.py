@@ -39,7 +39,7 @@ _SERVICE_LINK = re.compile(
 
 
 class Variable(NamedTuple):
-    """A variable that was read."""
+    """An environment variable or setting, with its value and its documentation."""
 
     topic: str
     name: str
@@ -62,7 +62,7 @@ _topics = [""]
 
 
 def topic(title: str) -> None:
-    """Begin a new group of variables."""
+    """Set the heading under which the variables that are read from now on are listed."""
     _topics.append(title)
 
 
@@ -80,7 +80,7 @@ class _Reader(Generic[T]):
     #: The type, as the documentation names it.
     form: str
     accepts: Callable[[T], object] = lambda _: True
-    #: The type in an error message, if that needs more words.
+    #: How an error message describes a valid value, if ``form`` is not precise enough.
     expected: str = ""
 
     def __call__(self, name: str, default: T, help: str = "", change: str = "") -> T:

@@ -17,5 +17,5 @@ def is_needed() -> bool:
 
 
 def is_used() -> bool:
-    """Return whether Redis is used for more than counters, and so must be fit to keep leases."""
+    """Return whether the project has configured Redis or needs it, other than for counters."""
     return _deciders["used"]()

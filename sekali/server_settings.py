@@ -35,7 +35,7 @@ DATABASE_CONNECTION: dict[str, Any] = {
     "OPTIONS": {
         "application_name": f"sekali-{environment.SEKALI_ROLE}",
         **({} if environment.DATABASE_POOLED else {"options": _startup_options}),
-        # A request must fail soon, while a worker must also reach a server that is slow.
+        # Give workers and dispatchers time to reach a slow server, but let a web request fail soon.
         "connect_timeout": 10 if environment.SEKALI_ROLE in ("worker", "dispatcher") else 3,
         "keepalives_idle": 10,
         "keepalives_interval": 5,

@@ -26,7 +26,7 @@ LOOP_PATHS = ("kwargs", "task", "task"), (REQUEST, "sekali", "loops_over")
 
 
 class Notes(TypedDict, total=False):
-    """What Sekali notes about a call. The properties of :class:`StoredCall` explain each one."""
+    """Sekali's own metadata in a call's payload. See the properties of :class:`StoredCall`."""
 
     queue: str
     app: str
@@ -180,7 +180,10 @@ class StoredCall:
 
     @property
     def is_next(self) -> bool:
-        """Whether the call is its parent's link, although it lacks a link's idempotency key."""
+        """Whether the call follows its parent as a Celery link, but without a link's usual key.
+
+        Other links are recognized by the idempotency key that Sekali gives them.
+        """
         return self._notes.get("is_next", False)
 
     @property
@@ -190,14 +193,14 @@ class StoredCall:
 
     @property
     def copies(self) -> Payload:
-        """The arguments that the task's options named when the call was stored."""
+        """The arguments copied to the payload's top level for options such as ``resource``."""
         return _without(self.payload, MEMBERS)
 
     def personal_copies(self, still_named: Iterable[str]) -> Payload:
         """Return the copies of the arguments that were stored as ``personal``.
 
-        Releases before 0.13 did not note which those are. In their calls, each copy counts whose
-        option is gone, because that option may have been ``personal``.
+        Releases before 0.13 did not record which those are. For their calls, return every copy that
+        no current option names, because the removed option may have been ``personal``.
 
         :param still_named: the parameters that the task's options name today
         """

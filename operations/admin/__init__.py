@@ -1,4 +1,4 @@
-"""The platform in Django admin. Django loads this package; each module registers its pages."""
+"""Sekali's pages in the Django admin. Each module of this package registers its own pages."""
 
 from operations.admin.navigation import name_models
 from sekali.admin_site import registering

@@ -25,7 +25,7 @@ class ArgumentFields:
         self.operation, self.task = operation, declaration.tasks.get(operation.kind)
         self.old, self.shown = self._named(operation.payload), self._shown(operation.payload)
         self.fields: dict[str, ValueField] = {}
-        #: The arguments for which an emptied field means the empty text.
+        #: The names of the arguments that become ``""`` when the operator empties their field.
         self._texts: set[str] = set()
         self._of_serializer: dict[str, Any] = {}
         if self.task:

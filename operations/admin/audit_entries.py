@@ -26,7 +26,8 @@ from sekali import hidden_text
 _IS_PART = Q(after__isnull=False, after__has_any_keys=["run", "part_of"]) & (
     Q(action__startswith="operation.") | Q(action__startswith="letter.")
 )
-#: An entry's subject for searches. It is empty if ``without_text()`` may hide a part of it.
+#: A query expression for the subject that a search compares. It is empty for a subject that
+#: ``without_text()`` may partly hide, so that a search can't reveal the hidden part.
 _PLAIN_SUBJECT = Case(When(subject__regex="^(lease|letters):", then=Value("")), default="subject")
 
 

@@ -52,7 +52,7 @@ from sekali.conf import conf
 VIEW = "operations.view_operation"
 #: Limits on reading the arguments of calls while one page is rendered.
 LIMITS = call_filter.FOR_A_PAGE
-#: Values that are shown of each argument.
+#: How many of each argument's most frequent values the page shows.
 SHOWN_VALUES = 5
 #: Seconds that the HTTP request itself spends cancelling due calls. A dispatcher cancels the rest.
 CANCEL_TIME = 3
@@ -60,7 +60,7 @@ CANCEL_TIME = 3
 _FILTERS = ("kind", "state", "since", "until", "queue", "scope", "where", "confirm_names")
 _INCLUDE = "include_surprises"
 
-#: For dead calls, maps the requested action to the action on their dead letters.
+#: For dead calls, "run again" replays their dead letters, and "cancel" discards those.
 _OF_DEAD = {
     BulkAction.RUN_AGAIN.value: RunAction.REPLAY,
     RunAction.DISCARD.value: RunAction.DISCARD,
@@ -215,8 +215,8 @@ def _start(
     """Start the bulk action that a valid form confirms. Return it, and whether it is new."""
     pace = form.pace() if action == BulkAction.RUN_AGAIN else None
     reason = form.cleaned_data["reason"]
-    # Only the preview page sends skip_surprises. For a program that posts directly, repeats and
-    # revoked calls stay in the selection.
+    # Skip unexpected matches, such as revoked calls, unless the operator has included them. A
+    # program that posts without the preview's field skip_surprises skips nothing.
     skips = "skip_surprises" in request.POST and not form.cleaned_data.get(_INCLUDE)
     shown, counted = _as_shown(request, calls)
     if action == BulkAction.CANCEL:

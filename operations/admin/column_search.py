@@ -38,7 +38,7 @@ class ColumnSearch:
         self.remarks: list[str] = []
 
     def matches(self) -> QuerySet[Any]:
-        """Return the rows that have the text, in the first column in which any row has it."""
+        """Search the columns in turn, and return the matches in the first column that has any."""
         columns = list(self._columns())
         too_slow = [column for column, _ in columns]
         while columns:  # the queries share a transaction; after a timeout, begin a new one

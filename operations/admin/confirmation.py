@@ -23,7 +23,7 @@ from operations.models import Operation
 
 #: The most rows that the form posts by id. Django accepts 1,000 fields by default.
 LISTED = 500
-#: Rows of each table that the page shows.
+#: How many selected rows of each model the confirmation page shows as examples.
 SHOWN = 10
 
 
@@ -66,8 +66,8 @@ def confirm(
         examples = [as_listed(row) for rows in tables for row in rows.order_by()[:SHOWN]]
     names = ("action", "select_across", "_selected_action")
     selection = [(name, value) for name in names for value in request.POST.getlist(name)]
-    # Post the calls' ids if they all fit, so that the action leaves out calls that begin to match
-    # later. Schedules keep their selection, which is not by primary key.
+    # Replace "select all" by the calls' ids if they all fit into the form, so that the action
+    # leaves out calls that begin to match later. Other models' selections stay as posted.
     if ids and len(ids) == total and tables[0].model is Operation:
         selection = [("action", request.POST["action"]), *(("_selected_action", id) for id in ids)]
     context: dict[str, Any] = {

@@ -40,9 +40,9 @@ class FilterBar:
 
     @property
     def chips(self) -> list[dict[str, Any]]:
-        """Return each active filter, with the query string that removes it.
+        """Return each active filter except the state, with the query string that removes it.
 
-        The state is left out, since every list has one. A form without folded fields has no chips.
+        Return an empty list if no field of the form is folded away.
         """
         return [
             {"label": _label(field), "text": self._text(field), "without": self._without(field)}

@@ -136,7 +136,10 @@ class OperationAdmin(ReadOnlyAdmin):
         ]
 
     def get_list_display(self, request: HttpRequest) -> Any:
-        """Choose columns by the listed state. Celery tasks alone get their queue and worker."""
+        """Choose the columns by the listed state.
+
+        A list that can only contain Celery calls also shows their queue and worker.
+        """
         state, kind = request.GET.get("state", ""), request.GET.get("kind", "")
         sorts = {_sort_of(kind_names.resolved(kind))} if kind else _sorts()
         if sorts == {"task"}:
@@ -169,7 +172,8 @@ class OperationAdmin(ReadOnlyAdmin):
                 changelist.remarks.append(STILL_RUNNING)
         changelist.has_successes = values["state"] in ("", State.DONE)
         changelist.bulk_query = request.META[_BULK_QUERY] = bulk_pages.query_of(values)
-        # A list of all states offers to cancel its unfinished calls only if it has another filter.
+        # If no state is chosen, offer to cancel the unfinished calls only when another filter is
+        # set.
         state = values["state"] or (State.PENDING if changelist.bulk_query else "")
         changelist.bulk_actions = [
             action for action, states in ALLOWED_STATES.items() if state in states
@@ -332,7 +336,8 @@ class OperationAdmin(ReadOnlyAdmin):
         if page := _for_all(request, BulkAction.RUN_AGAIN):
             return page
         dead = rows.filter(STATES["dead"])
-        # Successes run again only from their own list, so that nobody repeats them by accident.
+        # Run successful calls again only if the list is filtered by the state "done", so that
+        # nobody repeats them by accident.
         if successes := request.GET.get("state") == State.DONE:
             rows, which = rows.exclude(run_again.IS_REPEATED), "one has succeeded, and"
         else:

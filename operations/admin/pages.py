@@ -24,7 +24,7 @@ from operations.templatetags.sekali_admin import relative as relative  # noqa: P
 from operations.templatetags.sekali_admin import state_label
 from sekali import hidden_text
 
-#: Entries of the audit log that a page shows.
+#: The most audit entries that a page shows about its subject.
 DECISIONS = 10
 
 

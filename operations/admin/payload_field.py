@@ -22,13 +22,13 @@ class PayloadField(forms.JSONField):
             _load(json.dumps({"value": read}).encode())
         except drf.ParseError as error:
             raise forms.ValidationError(str(error.detail)) from error
-        except (ValueError, RecursionError) as error:  # thousands of digits, or of brackets
+        except (ValueError, RecursionError) as error:  # a huge number, or too deep nesting
             raise forms.ValidationError(self.error_messages["invalid"]) from error
         return read
 
     def bound_data(self, data: Any, _initial: Any) -> Any:
-        """Redisplay the typed text.
+        """Redisplay the text as it was typed.
 
-        Its parsed value may have a lone surrogate, which UTF-8 lacks.
+        The parsed value may contain a lone surrogate, which can't be encoded as UTF-8.
         """
         return InvalidJSONInput(data or "")

@@ -119,7 +119,7 @@ class ListAdmin(read_only.GuardedAdmin):
         return [rows]
 
     def annotate_page(self, rows: list[Any]) -> None:
-        """Add to the rows of one page what is too expensive to compute for all."""
+        """Let a subclass add values to the displayed rows that are too costly for all rows."""
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         """Allow deleting a row only in a cascade from another app's page.

@@ -20,9 +20,9 @@ from operations.models import AuditEntry, Operation
 from operations.models.requests import Requests, RequestState
 from operations.search import request_search
 
-#: Seconds that a search for calls spends on the requests of a user or a path.
+#: The time limit, in seconds, for also looking up a list's search text among the stored requests.
 SEARCH_TIME = 1.0
-#: By state: the class that gives its badge a colour, and the badge's text.
+#: Maps a request's state to the style and the text of its badge.
 _BADGES = {
     RequestState.SUCCEEDED: ("done", ""),
     RequestState.REDIRECT: ("cancelled", "redirect"),

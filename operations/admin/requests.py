@@ -28,9 +28,9 @@ from operations.models.stored_response import has_public_id
 from operations.observability.durations import duration, local
 from operations.search import request_search
 
-#: Requests that one search lists.
+#: The most requests that one search lists.
 MATCHES = 1_000
-#: Calls of one request that the list shows, and that its page shows.
+#: The most calls shown for one request: in the list of requests, and on the request's own page.
 LISTED_CALLS, SHOWN_CALLS = 3, 500
 RESTRICTED = "Your list of calls is restricted, and that restriction can't be applied to requests."
 _FOUND = "sekali.found_requests"

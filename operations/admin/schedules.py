@@ -24,7 +24,7 @@ from operations.celery.calls.message import request_id_of
 from operations.models import Operation, Schedule, StoredSchedule
 from sekali import task_ids
 
-#: Entries of beat that the page shows.
+#: The most entries of Celery beat's schedule that the page shows.
 BEAT_ENTRIES = 100
 #: The prefix of a stored schedule's checkbox value. The name alone is ambiguous, because a later
 #: deploy may declare a schedule of the same name in code.

@@ -31,13 +31,14 @@ from operations.models.stored_response import operations_of_key
 from operations.states import map_calls
 from sekali import celery_kinds
 
-#: Calls that one search by argument lists.
+#: The most calls that one search by argument lists.
 MATCHES = 1_000
 PERIODS = {"hour": 3_600, "day": 86_400, "week": 7 * 86_400, "month": 30 * 86_400}
 #: The fields of the form that :func:`argument_filter` reads.
 _BY_ARGUMENT = "where", "confirm_names"
 
-#: Celery's own tasks, except those that run the project's code, as ``map`` does.
+#: Celery's built-in tasks whose successful calls the list hides by default. Those that run the
+#: project's code, such as ``map``, are not among them.
 _CHORES = [
     celery_kinds.of_task(f"celery.{name}")
     for name in ("accumulate", "backend_cleanup", "chord_unlock")
@@ -191,7 +192,8 @@ def start_of(period: str, since: datetime | None) -> datetime | None:
 
 
 def _identified_by(text: str) -> Q:
-    # Keys and users are read first: PostgreSQL cannot combine a subquery with other indexes.
+    # Look up idempotency keys and users in separate queries, because PostgreSQL cannot combine a
+    # subquery with the indexes of the other conditions.
     ids = operations_of_key(text)
     with suppress(ValueError):
         ids.append(uuid.UUID(text))

@@ -33,7 +33,8 @@ from sekali import celery_kinds
 ENDS = 50
 #: A step's result with more characters is not read, since cutting it could expose part of a secret.
 LONGEST_RESULT = 4_000
-#: A wait for a resource, rate limit or breaker is mentioned only from this many seconds on.
+#: The timeline mentions a wait for a resource, a rate limit or a circuit breaker only if that wait
+#: lasted at least this many seconds.
 LEAST_HELD = 0.1
 
 _WORK = ("step", "call", ERROR)

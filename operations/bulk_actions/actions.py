@@ -276,7 +276,10 @@ class _OnLetters(Action):
         return reasons
 
     def started_kinds(self, items: Sequence[Item]) -> list[str]:
-        """Return the names of the calls to start, except for dead letters closed by others."""
+        """Return the task or operation that each item calls.
+
+        Dead letters that somebody else has closed meanwhile are left out.
+        """
         begun = [item.id for item in items if item.state == ItemState.IN_PROGRESS]
         letters = DeadLetter.objects.select_related("operation").filter(
             Q(state=LetterState.OPEN) | Q(pk__in=begun), pk__in=[item.id for item in items]

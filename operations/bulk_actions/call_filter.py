@@ -71,7 +71,8 @@ class CallFilter:
         kinds, found = self.kinds, Q(scope=self.scope) if self.scope else Q()
         if self.cancelled_by:
             items = ReplayItem.objects.filter(run=self.cancelled_by, state=ItemState.SUCCEEDED)
-            # A call that was running may have reached its own end in spite of the cancel.
+            # Also require the state "cancelled", since a call that was running during the bulk
+            # cancel may have finished anyway.
             found &= Q(pk__in=items.values("operation"), state=State.CANCELLED)
         if self._may_be_in_loops():
             found &= Q(kind__in=kinds) | map_calls.over(kinds)
@@ -286,10 +287,10 @@ def find(
 
 
 def _newest_first(rows: QuerySet[Operation]) -> Iterator[tuple[QuerySet[Operation], UUID | None]]:
-    """Divide many rows by ranges of the primary key, so that no statement takes long.
+    """Yield the rows in parts, newest first, so that no statement takes long.
 
-    Each part comes with the id at which its range begins, and the last one with None. The first
-    part is not empty, so that a search which goes on from an earlier one always gets further.
+    Each part is a range of primary keys, and comes with its lowest id, or None for the last part.
+    Leading empty parts are skipped, so that a continued search always makes progress.
     """
     older, has_begun = Q(), False
     if rows.values("pk")[: SEARCHED_AT_ONCE + 1].count() > SEARCHED_AT_ONCE:

@@ -62,7 +62,8 @@ def apply_to(
 ) -> Collection[uuid.UUID]:
     """Apply an action, and return the ids of the calls that it has changed."""
     changed = _CHANGES[action](ids)
-    # An entry outlives its call, so it names the task. It can't be erased, so it has no argument.
+    # Record each call's task, because the audit entry outlives the call. Leave out the arguments,
+    # because the audit log can't be erased.
     entries = [
         {"action": f"operation.{action}", "subject": f"operation:{id}", "before": {"kind": kind}}
         for id, kind in with_ids(list(changed)).values_list("pk", "kind")

@@ -60,7 +60,8 @@ NEWER_VERSION = 30
 #: For each bulk action, the time of the last step in which this process skipped items that need
 #: newer code. Unless another dispatcher has made a step since, this process doesn't wait again.
 _skipped_at: dict[int, datetime] = {}
-#: The failure limit applies only once this many calls have ended, or all of a smaller canary.
+#: A bulk action pauses for too many failures only once this many of its calls have ended. If its
+#: trial batch (``canary``) is smaller, that size applies instead.
 SMALLEST_SAMPLE = 10
 #: After this time, a bulk action explains that it is still waiting for its first calls.
 SLOW_START = timedelta(minutes=1)
@@ -199,7 +200,11 @@ def _recent(run: ReplayRun) -> tuple[int, int]:
 
 
 def shortfall(run: ReplayRun) -> str:
-    """Return a note if a bulk action does less than its rate or its counts suggest, or ``""``."""
+    """Return a note on a bulk action's progress for the operator, or ``""``.
+
+    The note says why the bulk action is waiting or slow, or how many of the calls that it counts as
+    succeeded have yet to end.
+    """
     if holds.goes_on_by_itself(run):
         end = "that pause ends" if stored.awaited_kind(run) else "the breaker allows calls again"
         return f"The run goes on by itself when {end}."
@@ -301,7 +306,7 @@ def _apply_at_pace(run: ReplayRun, action: Action, queue: int, *, is_fresh: bool
 
 
 def _apply(run: ReplayRun, action: Action, items: list[Item]) -> int:
-    """Apply the action to waiting items, and store their states. Return on how many it acted."""
+    """Apply the action to the items and save their states. Return how many it has acted on."""
     reasons = action.why_not(items)
     for item in items:
         item.skip(reasons.get(item.id, ""))

@@ -86,7 +86,8 @@ def _obstacle(operation: Operation, successor: str | None, successes: bool) -> s
         return "It is dead. Replay its dead letter instead."
     if operation.state not in STATES and not (successes and has_succeeded):
         return f"It is {operation.state}. Only a failed, cancelled or expired one can run again."
-    # A call runs again only once, so that two operators or a double click don't duplicate the work.
+    # Reject a call that has already been run again, so that two operators or a double click don't
+    # duplicate the work.
     if successor:
         return f"It has been run again already, as {successor}."
     if (operation.validated is None and not operation.payload) or _is_erased_call(operation):
@@ -217,8 +218,8 @@ def _submission(old: Operation) -> Submission:
     if old.run_after and old.run_after > now and old.started_at is None:
         submission.run_after = old.run_after
     task = submission.kind.task
-    # Keep only an expiry that the caller gave. One from the declared option ``expires`` starts
-    # anew.
+    # Copy the expiry time only if the caller gave it. If it came from the declared option
+    # ``expires``, the new call gets that whole period again.
     is_callers = StoredCall(old.payload).expires if task else not submission.kind.expires
     if old.expires_at and old.expires_at > now and is_callers:
         submission.expires = old.expires_at

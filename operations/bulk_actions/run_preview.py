@@ -58,8 +58,8 @@ class Preview:
     #: The counts by task or operation, and by tenant if there are several.
     kinds: dict[str, int] = field(default_factory=dict)
     scopes: dict[str, int] = field(default_factory=dict)
-    #: How many matches were examined. Then, by reason, how many of those would be skipped, and how
-    #: many would make the bulk action pause.
+    #: ``examined`` counts the matches that were checked individually. Of those, ``skipped`` counts
+    #: by reason the ones to skip, and ``held`` the ones that would pause the bulk action.
     examined: int = 0
     skipped: dict[str, int] = field(default_factory=dict)
     held: dict[str, int] = field(default_factory=dict)
@@ -78,7 +78,8 @@ class Preview:
     in_chords: int = 0
     #: How many counted calls are parts of a chord that cancelling them would fail.
     open_in_chords: int = 0
-    #: How many further calls can't run again because their arguments were erased, or they are dead.
+    #: Calls that can't run again, and are counted separately: ``erased`` for those whose arguments
+    #: were erased, and ``dead`` for dead calls.
     erased: int = 0
     dead: int = 0
 
@@ -88,8 +89,8 @@ class Preview:
     #: How many examined dead letters have had effects, and how many non-atomic ones may have.
     with_effects: int = 0
     unknown_effects: int = 0
-    #: Among all matching dead letters: how many had finished their function, so that a replay
-    #: repeats the work, and the warnings for the operator.
+    #: How many matching dead letters come from a call whose function had finished, so that a replay
+    #: repeats the work. ``warnings`` has the sentences to show the operator.
     function_finished: int = 0
     warnings: list[str] = field(default_factory=list)
 
@@ -127,11 +128,12 @@ def preview(
     force: bool = False,
     skip_surprises: bool = False,
 ) -> Preview:
-    """Count what matches now. Nothing is changed. The options are those of :class:`Selection`.
+    """Count what a bulk action would act on now, without changing anything.
 
-    With ``skip_surprises`` those calls stay in ``counted``, so that the operator can include them.
+    The options are those of :class:`Selection`. Calls that ``skip_surprises`` leaves out are still
+    listed in ``counted``, so that the operator can include them after all.
 
-    :raises InvalidFilter: the action does not apply to the filter, or that needs too much reading
+    :raises InvalidFilter: the action doesn't fit the filter, or too many calls must be read
     """
     selection = Selection.of(chosen, limit=limit, force=force)
     planned = ACTIONS[action](selection)

@@ -156,7 +156,10 @@ def note_collected(run: ReplayRun, up_to: Any) -> None:
 
 
 def count_uncollected(run: ReplayRun) -> int:
-    """Count the dead letters that have no item yet. Calls are too slow to count, and give 0."""
+    """Count the matching dead letters that the bulk action has not yet stored as items.
+
+    Return 0 for a bulk action on calls, because counting calls would be too slow.
+    """
     letters = None if run.collected or run.finished_at else selection_of(run).letters
     if letters is None:
         return 0

@@ -16,13 +16,10 @@
 
 3. Operators search:
 
-   - ``operation_conditions`` has the conditions of lists and bulk actions, and ``bounded`` limits
-     the cost of a query.
-   - ``argument_search`` finds calls by the named arguments of ``argument_values``, or by any value
-     through ``value_search``. ``filter_remarks`` says which calls such a filter leaves out.
-   - ``request_search`` finds the requests to ``@idempotent`` views, and ``request_audit``
-     their entries in the audit log.
-   - ``kind_names``, ``users``, ``copied_text`` and ``interval_field`` read what they type or paste.
+   - ``operation_conditions`` has the query conditions of lists and bulk actions.
+   - ``request_audit`` finds the audit entries about requests to ``@idempotent`` views.
+   - ``kind_names``, ``users`` and ``interval_field`` read what operators type.
+   - The searches themselves are in the package ``operations.search``.
 
 4. Operators decide:
 

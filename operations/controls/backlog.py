@@ -53,7 +53,7 @@ INTERVAL = 2.0
 #: has room for a moment before each start, which must not make the whole backlog startable.
 LIMIT_LASTS = 15
 
-# --- The rule -------------------------------------------------------------------------
+# --- SQL that tells startable calls from held ones ------------------------------------
 
 _BATCH_WAIT = "(%(batch_waits)s::jsonb ->> kind)::float8 * interval '1 second'"
 
@@ -186,9 +186,10 @@ def parameters() -> dict[str, Any]:
 
 
 def _known_nowhere(reported: Iterable[str]) -> set[str]:
-    """Of the kinds that a dispatcher has reported as unknown, return those that no process has.
+    """Return the reported task and operation names that neither this process nor a worker knows.
 
-    The report alone proves nothing, because each worker may import different tasks.
+    One dispatcher's report of an unknown name proves nothing, because each worker may import
+    different tasks.
     """
     missing = {name for name in reported if registry.find(name) is None}
     return missing and missing - worker_tasks.kinds().keys()
@@ -229,7 +230,7 @@ def record_held_kinds() -> None:
         execute(_RECORD_HELD, parameters | {"also": array(also)}, indexed=True)
 
 
-# --- Applying it ----------------------------------------------------------------------
+# --- Counting the backlog -------------------------------------------------------------
 
 
 class Group(NamedTuple):

@@ -126,9 +126,10 @@ def _locked(names: Collection[str]) -> list[KindControl]:
 
 
 def _release_waiting_calls(pauses: PauseSet) -> set[str]:
-    """Also release the tasks whose calls were waiting for a queue or task that has resumed.
+    """Apply an ended pause's resume rate to the tasks that the pause held indirectly.
 
-    Those tasks get the pause's resume rate. Return their names.
+    An example is a task with calls in a paused queue. Add those tasks to ``pauses.released``, and
+    return their names.
     """
     waiting = pause_backlog.kinds_waiting_for(pauses.released)
     for pause in pauses.pauses.values():

@@ -32,8 +32,8 @@ INTERVAL = 1.0
 LONGEST_WAIT = 600
 #: How many calls are assumed to end per second when ``Retry-After`` is calculated.
 OPERATIONS_PER_SECOND = 100
-#: The budget for counting the backlog again: this many rows for each second since the last count,
-#: and this many for each row written since then.
+#: These limit how often a long backlog is counted. A new count may read ``ROWS_PER_SECOND`` rows
+#: for each second since the last count, plus ``ROWS_PER_WRITE`` for each row written since.
 ROWS_PER_SECOND, ROWS_PER_WRITE = 1_000, 10
 
 _WRITES = """
@@ -134,7 +134,8 @@ class LoadShedding:
         parameters = {
             "kinds": [kind.name for kind in kinds],
             **_limits(),
-            # Compensations count as critical too, because no client submits them.
+            # Calls of these are never rejected. They include compensations, which no client
+            # submits.
             "critical": [kind.name for kind in kinds if _is_never_shed(kind)],
             "shortest": SHORTEST_WAIT,
             "longest": LONGEST_WAIT,

@@ -56,10 +56,11 @@ def kinds_waiting_for(controls: Collection[str]) -> dict[str, set[str]]:
 
 
 def left(since: Mapping[str, datetime], *, paused: bool) -> set[str]:
-    """Return each name in ``since`` that still has a waiting call that was due by its time.
+    """Return the tasks and operations that still have waiting calls from a pause.
 
     Stuck calls don't count, such as those blocked by a dead call or of a stopped deployment.
 
+    :param since: for each name, the time by which a call must have been due to count
     :param paused: look only at calls whose queue or mapped task is paused, or else only at others
     """
     if not since:

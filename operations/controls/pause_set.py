@@ -86,7 +86,11 @@ def kinds_like(pattern: str) -> list[str]:
 
 
 def controls_of(queue: str) -> list[str]:
-    """Return the names of a queue's control and of what ``sekali_worker`` runs in that queue."""
+    """Return the names of the controls that a pause of this queue holds.
+
+    Those are the queue's own control, and one for each task or operation that ``sekali_worker``
+    runs in the queue.
+    """
     pulled = [
         kind.name
         for kind in registry.kinds()
@@ -221,10 +225,9 @@ class PauseSet:
     def resume_all(self, pattern: str) -> None:
         """End the ``--all`` pause.
 
-        If there is none, free all that it would cover from any pause.
-
-        Release 0.7 stored no patterns, so a pause without patterns is treated as an ``--all`` pause
-        too.
+        If there is no such pause, resume every task and operation that ``--all`` covers, whichever
+        pause holds it. Release 0.7 stored no patterns, so a pause without patterns is treated as an
+        ``--all`` pause too.
         """
         names, own = all_kinds_for(pattern), self.pause_of_all(pattern)
         if own:

@@ -187,7 +187,7 @@ def _key(kinds: Iterable[str], queue: str) -> str:
 
 
 def held_by(kinds: Iterable[str]) -> list[str]:
-    """Return what the pause made with these names holds, including tasks removed by a deploy."""
+    """Return the names that the pause with these patterns holds, even of removed tasks."""
     made = in_force(kinds)
     return made.holds if made else []
 

@@ -9,9 +9,9 @@ from operations.kinds import registry
 from operations.states import deployments
 from sekali import celery_kinds
 
-#: Selects the tasks that nodes (workers and dispatchers) have recorded. A stopped node counts until
-#: another has outlived it by a minute, so a task stays known while the next dispatcher takes over,
-#: and while nothing runs at all.
+#: Selects the task names that workers and dispatchers have recorded. A stopped process's names
+#: count until another process has outlived it by a minute. So a task stays known while the next
+#: dispatcher takes over, and while nothing runs at all.
 _TASKS = """
 WITH recorded AS (
     SELECT tasks, started_at, seen_at, max(seen_at) OVER () AS latest FROM operations_node

@@ -132,7 +132,7 @@ def _read() -> list[Worker]:
     batched = [kind.name for kind in registry.kinds() if kind.batch]
     for claim in fetch_all(_CLAIMS, {"batched": batched}, indexed=True):
         name = whole.get(claim["worker"]) or str(claim["worker"])
-        parent = re.sub(r"-\d+@", "@", name)  # a guess, in case the lease server can't tell
+        parent = re.sub(r"-\d+@", "@", name)  # guess a process's worker: "w-2@host" is "w@host"
         is_part = name not in found and parent in found and found[parent].role == Role.SEKALI_WORKER
         claims[parent if is_part else name].append(claim)
     last_rows = {row["name"]: row for row in rows}
@@ -180,10 +180,10 @@ def celery_command(arguments: str) -> str:
 
 
 def _path_of(app: Any) -> str:
-    """Return the import path for ``celery -A``. The application's own name may be any text.
+    """Return the import path of a Celery application, for ``celery -A``.
 
-    ``sys.modules`` is in the order in which imports have ended, so the module that has made the
-    application comes before those that import it.
+    The application's name may be any text, so search ``sys.modules`` for the object. The module
+    that creates the application comes first there, since its import ends first.
     """
     unusable = "celery", "__main__", "__mp_main__"
     modules = {

@@ -36,7 +36,7 @@ def described(operation: Operation) -> str:
 
 
 def on_discard(kind_name: str) -> str:
-    """Return a sentence on what a discard does to a call's effects, which it calls "them"."""
+    """Return a sentence on whether discarding a dead call undoes the call's committed changes."""
     try:
         kind = registry.get(kind_name)
     except UnknownKind:

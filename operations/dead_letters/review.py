@@ -88,7 +88,10 @@ def discard(
 
 
 def _renew(operation: Operation, edited: dict[str, Any] | None) -> None:
-    """Give a replayed Celery call its task's current limits and route, unless they were edited."""
+    """Update a replayed Celery call to its task's current time limits and route.
+
+    Change nothing if the operator has edited any of the values to update.
+    """
     kind = registry.find(operation.kind)
     if not (kind and kind.task and kind.task.renewal):
         return

@@ -99,7 +99,7 @@ def _replay_obstacle(letter: DeadLetter) -> str:
         return _NO_OPERATION
     try:
         kind = registry.get(operation.kind)
-        if not conf.SEKALI_MIDDLEWARE:  # with middleware, only an attempt sees a tenant's rows
+        if not conf.SEKALI_MIDDLEWARE:  # middleware may be needed to load a tenant's rows
             load(kind, operation)
     except UnknownKind:
         return f"This version does not know the kind {operation.kind}."

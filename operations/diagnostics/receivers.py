@@ -23,7 +23,7 @@ _MARKUP = str.maketrans("<>[]`*~|\\", "\u2039\u203a()'\u2217\u223c\u00a6\u2216")
 _JOINTS = re.compile(r"(?<=[@&#])|(?<=:)(?=//)")
 _EMPHASIS = re.compile(r"(?<![^\W_])_|_(?![^\W_])")
 
-#: The parameters by which Apprise's plug-ins for services with alerts name an alert.
+#: The URL parameters that identify an alert in Apprise's plug-ins for alerting services.
 _KEY_PARAMETERS = ("alias", "dedup", "entity_id")
 
 
@@ -129,7 +129,7 @@ class Receiver:
             return self.address
         wanted = {parameter: key}
         if "map" in plugin.template_args.get("action", {}).get("values", ()):
-            wanted["action"] = "map"  # by default, some services open an alert for a success too
+            wanted["action"] = "map"  # or some services would open an alert when a problem ends
         _, has_query, query = self.address.partition("?")
         added = {name: value for name, value in wanted.items() if name not in parse_qs(query)}
         return self.address + ("&" if has_query else "?") + urlencode(added)

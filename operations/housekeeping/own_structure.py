@@ -40,7 +40,8 @@ _OPTIONS: dict[str, Shape] = {
     },
 }
 _SIGNATURE: dict[str, Shape] = {**_ours("task", "subtask_type"), "options": _OPTIONS}
-#: The ``kwargs`` of a group, a chain or a chord have Celery's keys, such as ``header``.
+#: The shape of a group, chain or chord. The keys of its ``kwargs``, such as ``header``, are
+#: Celery's and not users' data.
 _CANVAS = _SIGNATURE | {"kwargs": {}}
 _PAYLOAD: dict[str, Shape] = {REQUEST: _OPTIONS}
 _SELECTION = _ours("kind", "kinds", "queue", "state", "category", "dependency")
@@ -95,7 +96,8 @@ def data_in_column(table: str, column: str, value: Any) -> Any:
     """Return the users' data in a column's value. ``table`` is the model's name in lower case."""
     if isinstance(value, bytes) and value == RECEIVED_PAGE:
         return None
-    # Releases before 0.13.0 could store a message as a dependency's name or as a refusal's code.
+    # Treat a dependency's name or a refusal's code as users' data unless it looks like a name.
+    # Releases before 0.13.0 could store a message there.
     match table, column, value:
         case (_, "dependency", str() as name) | ("ledgertotal", "labels", [_, _, _, name]):
             return None if dependency_names.name_in(name) else name

@@ -214,7 +214,7 @@ _OTHERS = {
             ORDER BY id LIMIT %(batch)s
         )
     """,
-    # Django's own notes about changes in the admin.
+    # Deletes old entries of the Django admin's change history (``LogEntry``).
     "admin_log": """
         DELETE FROM django_admin_log WHERE id IN (
             SELECT id FROM django_admin_log

@@ -45,7 +45,7 @@ from sekali.one_line import one_line
 
 #: Limits the time that a preview or ``--group-by`` spends reading the arguments of calls.
 LIMITS = Limits(seconds=60)
-#: The options that narrow the calls of a pattern.
+#: The command-line options that filter the calls of the selected tasks.
 FILTERS = ("where", "state", "since", "until", "queue", "scope", "confirm_names", "cancelled_by")
 _NOT_WAITING = "No such call is waiting."
 _HOW_TO_GO_AHEAD = "Nothing was changed. To go ahead, add a --reason for the audit log."
@@ -93,7 +93,8 @@ class BulkActions:
         self.ids = [str(ids)] if isinstance(ids, str | UUID) else list(ids or ())
         if ids is not None and not (self.ids and all(self.ids)):
             raise CommandError("--id: Enter a value, or leave it out.")
-        #: Whether ``--cancelled-by`` has no pattern, and so selects both tasks and operations.
+        #: Whether ``--cancelled-by`` was given without a task pattern or ``--operations``. The
+        #: command then selects the calls of both tasks and operations.
         self.is_whole_cancel = bool(
             options["cancelled_by"] and options["pattern"] is None and not options["operations"]
         )
@@ -354,8 +355,9 @@ class BulkActions:
         )
         if found.is_complete and not found.count:
             raise CommandError(" ".join(["No such call can run again.", *self._notes(found)]))
-        # If the preview has skipped repeats, store the counted calls. A dispatcher of release 0.7
-        # that applied the filter itself would run those repeats again too.
+        # If the preview skipped calls that an earlier "run again" had created, give the bulk action
+        # the exact list of calls. Given only the filter, a dispatcher of release 0.7 would run the
+        # skipped calls again too.
         is_listed = found.is_complete and unexpected_matches.OWN_REPEAT in found.skipped
         run, is_new = self._start(pace, found.counted if is_listed else None)
         for note in self._notes(found) if is_new else ():

@@ -9,11 +9,11 @@ from operations.controls import kind_names
 
 
 def whole_name(name: str, *, is_bulk_action: bool = False) -> str:
-    """Add the module's path to the name of a task or operation, if it is left out.
+    """Complete a short name such as ``ship`` to ``shop.tasks.ship``.
 
-    :param is_bulk_action: only suggest the whole name. A script that names a removed task must not
-        drop or repeat the calls of a task whose name ends the same
-    :raises CommandError: the name fits several, or has to be whole
+    :param is_bulk_action: reject a short name, and suggest the full one. A shell script that names
+        a removed task must not cancel or repeat the calls of another task with a similar name
+    :raises CommandError: the name is ambiguous, or is short although ``is_bulk_action`` is set
     """
     try:
         whole = kind_names.completed(name)

@@ -1,4 +1,4 @@
-"""What commands say about the values of ``--set``. It goes to stderr, since scripts read stdout."""
+"""Prints how commands have read the values of ``--set``, on stderr since programs read stdout."""
 
 from collections.abc import Mapping
 

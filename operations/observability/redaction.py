@@ -64,7 +64,7 @@ _LONGEST_PLAIN_NAME = 20
 #: How many leading characters identify a long value in a key that has been truncated.
 _START = 32
 
-#: A frame of a traceback, a name with dots, or another word that may be the name of a task.
+#: Matches text that may name code: a traceback's frame, a dotted name or a single word.
 _NAME_OF_CODE = re.compile(
     r'(?P<frame>File "[^"\n]{1,1000}", line \d{1,9}, in [\w<>]+)|[\w-]+(?:\.[\w-]+)*'
 )
@@ -167,7 +167,10 @@ def _without_secrets(text: str, places: Iterable[Place]) -> str:
 
 
 def _start_of(text: str, values: list[Place], limit: int) -> str:
-    """Redact and cut a long text. The hidden values at these places don't count for the limit."""
+    """Redact a long text, and truncate it to about ``limit`` characters.
+
+    :param values: the offsets of the values to hide. Each counts only as long as its replacement
+    """
     cut, done = limit, 0
     for start, end in values:
         if start < cut and end > done:

@@ -66,7 +66,10 @@ class Worker(NamedTuple):
 def announced(
     worker: str, queues: Callable[[], list[str]], capacity: Capacity | None = None
 ) -> Iterator[None]:
-    """List a worker during the block. A thread does it, since the server may be slow."""
+    """Keep announcing this worker on the lease server during the block, and then withdraw it.
+
+    A thread sends the announcements, since the server may be slow.
+    """
     if is_in_memory(conf.LOCKS_URL):
         yield
         return

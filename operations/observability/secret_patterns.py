@@ -76,7 +76,7 @@ _PATTERNS = (
         _WORDS_OF_NAMES,
         re.compile(rf"(?i)(--[\w-]{{0,30}}(?:{_NAMES})\s{{1,3}})[^\s-]\S*"),
     ),
-    # Celery quotes all arguments of a task that has no retries left.
+    # The arguments in Celery's "Can't retry" message, for a call that has no retries left.
     (
         ("t retry ",),
         re.compile(r"(Can\\?'t retry [^\n]{1,400}?\] args:)[^\n]*"),

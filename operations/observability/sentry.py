@@ -25,7 +25,7 @@ from sekali import celery_kinds
 _IS_VERSION_2 = sentry_sdk.VERSION.startswith("2.")
 #: The members of a frame that name its code, and are never filtered.
 _NAMES = {"filename", "abs_path", "module", "function"}
-#: The scope that was current before :func:`leave_out`.
+#: The Sentry scope that was current before :func:`leave_out` turned tracing off.
 _outside: ContextVar[sentry_sdk.Scope | None] = ContextVar("sekali_sentry_scope", default=None)
 
 

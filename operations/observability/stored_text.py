@@ -1,6 +1,6 @@
 """Makes arbitrary text safe to store in PostgreSQL, and has the limits on its length."""
 
-#: Characters that are kept of an error message, and of a traceback.
+#: The most characters that are stored of an error message, and of a traceback.
 MESSAGE_LIMIT = 2_000
 TRACEBACK_LIMIT = 20_000
 #: Characters that are kept of each text in a log line or an error report, and of

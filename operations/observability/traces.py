@@ -57,7 +57,7 @@ class Span:
 
 
 _SENTRY, _OPEN_TELEMETRY = "sentry_sdk", "opentelemetry.trace"
-#: The module that records spans, by the SDK that it needs.
+#: Maps each tracing SDK to the module in this package that records spans with that SDK.
 _RECORDERS = {_SENTRY: "sentry", _OPEN_TELEMETRY: "open_telemetry"}
 
 

@@ -85,7 +85,10 @@ def _may_hold(value: str) -> Q | None:
 
 
 def _shows(row: Any, pairs: list[tuple[str, str]]) -> bool:
-    """Return whether the call has these arguments. Hidden text matches only as a whole."""
+    """Return whether the call has these arguments.
+
+    A value that is hidden from the user matches only if the search has the whole value.
+    """
     if _is_listed_with(row, pairs):
         return True
     if not hidden_text.is_on() or any(text.endswith(CUT) for _, text in pairs):

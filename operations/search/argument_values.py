@@ -48,7 +48,7 @@ def has_parameter(kind: Kind, name: str) -> bool:
     """Return whether a call of this task or operation can have an argument of this name."""
     if kind.task is None:
         return name in kind.field_names
-    if kind_names.is_built_in(kind.name):  # Celery's own tasks take anything and show nothing
+    if kind_names.is_built_in(kind.name):  # Celery's own tasks have no searchable arguments
         return False
     declared = kind.task.signature().parameters
     return name in declared or any(each.kind == each.VAR_KEYWORD for each in declared.values())
@@ -83,7 +83,7 @@ def in_line(named: Mapping[str, Any]) -> str:
 
 
 def _as_text(data: Any) -> str:
-    """Return a value's label. Typed into ``NAME=VALUE``, the label selects that value's calls."""
+    """Return a value as the text that selects its calls in a ``NAME=VALUE`` filter."""
     text = plain(value := loaded(data))
     if HIDDEN in text:
         return HIDDEN
@@ -121,7 +121,7 @@ def parse(text: str, kinds: Collection[str] = (), *, keep_quotes: bool = False) 
 
 
 def _misreading(text: str, readers: list[Reader], kinds: list[Kind]) -> str:
-    """Return advice if a text seems to be something else than one value, such as ``7, 8``."""
+    """Return advice if the text looks like several values, such as ``7, 8``, or else ``""``."""
     value = parsed(text)
     several = "A condition takes one value, so repeat the action for each."
     if isinstance(value, list):

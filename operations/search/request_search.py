@@ -36,12 +36,12 @@ CALL_TIME = 500
 #: A tolerance for finding a call's request, since a call's stored time may be a little earlier than
 #: its request's.
 _MARGIN = timedelta(minutes=1)
-#: A path as the list prints it or as a client's log has it, perhaps with a method, host or query.
+#: Matches a URL path with an optional method, host and query, as in ``POST /orders?page=2``.
 _PATH = re.compile(r"(?:(?P<method>[A-Z]+) +)?(?P<host>https?://[^/?]+)?(?P<path>/[^?]*)(?:\?.*)?")
 
 
 class Place(NamedTuple):
-    """A request's place in the order of the search."""
+    """A request's sort key, which marks where a search stops or continues."""
 
     expires_at: datetime
     created_at: datetime

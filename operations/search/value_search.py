@@ -203,7 +203,8 @@ def _in_payload(text: str, *, of_tasks: bool) -> RawSQL:
     if not fragments:
         return exact
     parts = (" ->> 'args'", " ->> 'kwargs'") if of_tasks else ("::text",)
-    # The collation "C" changes only ASCII letters, which is quick and the same in each language.
+    # Use the collation "C", so that lower() changes only ASCII letters. That is quick, and
+    # independent of the database's locale.
     texts = [f'lower((operations_operation.payload{part}) COLLATE "C")' for part in parts]
     quick = " OR ".join(f"strpos({each}, %s) > 0" for each in texts for _ in fragments)
     # CASE makes the quick search run first. With AND, the planner would start with the JSON path.

@@ -128,7 +128,7 @@ def _check_below(
 
 
 def check_broker(**_: Any) -> list[CheckMessage]:
-    """The address of the broker must be valid."""
+    """Report an error if the broker's URL is invalid."""
     try:
         lazy.function("operations.broker.selection:class_path")(conf.BROKER_URL)
     except ImproperlyConfigured as error:
@@ -149,7 +149,7 @@ def check_middleware(**_: Any) -> list[CheckMessage]:
 
 
 def check_isolation(**_: Any) -> list[CheckMessage]:
-    """Only the API may use a stricter isolation level than READ COMMITTED."""
+    """Report an unknown isolation level, or one above READ COMMITTED outside an API process."""
     levels = ("read committed", "repeatable read", "serializable")
     if conf.DATABASE_ISOLATION not in levels:
         message = f"SEKALI_DATABASE_ISOLATION is not one of {', '.join(levels)}."

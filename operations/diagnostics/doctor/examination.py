@@ -65,7 +65,7 @@ CHECKS: dict[str, tuple[str, Check]] = {
 ALSO_ASKS = {"clocks": ("the lease server", "the broker"), "connections": ("the lease server",)}
 #: If a check raises after more than this many seconds, later checks of its server are skipped.
 SLOW = 1.0
-#: The result of a check that needs what an unapplied migration creates.
+#: The finding for a check that was skipped because migrations have not been applied.
 UNMIGRATED = Finding(
     "Skipped: the database has unapplied migrations.",
     "Run manage.py migrate.",

@@ -45,7 +45,8 @@ def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
         return
     if queues.unlisted_workers() or workers.only_earlier_release_runs():
         return
-    # While beat dispatches, an autoscaler may stop all workers until the next call.
+    # If beat or a separate dispatcher is running, an autoscaler may have stopped all workers on
+    # purpose, until the next call.
     is_scaled_down = any(each.dispatches and not each.is_worker for each in running)
     waiting = {each.name for each in queues.delays(running) if each.role == Role.CELERY_WORKER}
     usual = {kind.queue for kind in registry.kinds() if kind.runs_on_celery_worker}

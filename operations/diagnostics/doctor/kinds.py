@@ -36,9 +36,9 @@ FROM (
 WHERE kind = %(kind)s AND outcome IN ('retry', 'dead', 'lost') AND NOT {IS_PLANNED_RETRY}
 ORDER BY finished_at DESC LIMIT 100
 """  # noqa: S608
-#: Selects the tasks and operations whose recently lost attempts all come from one killed worker and
-#: left no call dead. Attempts count as one kill if they all ran at the same moment. The period is
-#: that of ``kind_history.recent()``.
+#: Selects the tasks and operations whose recently lost attempts can be explained by one killed
+#: worker: the attempts all ran at the same moment, and none left its call dead. "Recently" is the
+#: period of ``kind_history.recent()``.
 _RESCUED = """
 SELECT kind, count(*) AS losses FROM (
     SELECT * FROM operations_attempt

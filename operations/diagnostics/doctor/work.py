@@ -31,7 +31,8 @@ from sekali.conf import conf
 from sekali.database import sql_cursor
 from sekali.in_memory import is_in_memory
 
-#: Seconds after which something that should have happened is late.
+#: How many seconds routine work, such as a dispatcher's round or the rescue of a lost call, may be
+#: overdue before a check reports it.
 GRACE = 30
 #: Seconds by which the deletion of expired rows may be late.
 PRUNING_TIME = 86_400
@@ -199,7 +200,8 @@ def check_leases() -> Iterator[Finding]:
         )
 
 
-#: A page lists the leases only if their Redis database has at most this many keys.
+#: The admin's overview checks the leases only if their Redis database has at most this many keys,
+#: because that check scans every key.
 SCANNED_KEYS = 250_000
 
 

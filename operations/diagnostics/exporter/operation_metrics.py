@@ -16,7 +16,7 @@ from operations.observability.metrics import Metric
 from operations.states import dependency_names
 from sekali.database import sql_cursor
 
-#: Batches of attempts that one scrape adds to the totals, at most. Each takes about 0.2 s.
+#: The most batches of attempts that one scrape adds to the totals. Each takes about 0.2 s.
 BATCHES = 10
 
 # Counts the oldest 100,000 open dead letters, so that the greatest age is right. As in
@@ -39,7 +39,10 @@ SELECT extract(epoch FROM statement_timestamp() - COALESCE(
 
 
 def backlog() -> Samples:
-    """Yield each task's backlog, running calls and controls, and the dispatcher's silence."""
+    """Yield each task's backlog, running calls and controls.
+
+    Also yield the seconds since a dispatcher last reached the broker.
+    """
     with Snapshot().shared():
         known, groups = kind_status.list_kinds(), count_backlog()
     yield from _unknown_kinds(groups, {kind.kind for kind in known})
@@ -47,7 +50,8 @@ def backlog() -> Samples:
         labels = (kind.kind,)
         yield Sample(metrics.PENDING, kind.pending, labels)
         declared = registry.find(kind.kind)  # None if only the workers import the task
-        # Items that wait for their batch to fill must neither alert nor scale up the workers.
+        # Report no ready calls while a batch is still filling, so that those calls neither trigger
+        # an alert nor scale up the workers.
         batch_wait = declared.batch_wait if declared else 0
         yield Sample(metrics.READY, 0 if 0 < kind.oldest < batch_wait else kind.ready, labels)
         yield Sample(metrics.STARTABLE, kind.startable, labels)
@@ -93,7 +97,8 @@ def attempts() -> Samples:
         totals[name].setdefault(labels, 0)
     ended: defaultdict[tuple[str, ...], float] = defaultdict(float)
     for (*others, dependency), value in totals["attempts"].items():
-        # Releases before 0.13.0 have counted some messages as the names of dependencies.
+        # Export a dependency label only if it is a name. Releases before 0.13.0 could store an
+        # error's message there.
         ended[*others, dependency_names.name_in(dependency)] += value
     for labels, value in ended.items():
         yield Sample(metrics.ATTEMPTS, value, labels)

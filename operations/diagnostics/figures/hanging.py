@@ -17,7 +17,8 @@ SHORTEST, SHORTEST_IF_NEW = 60, 3600
 KNOWN = 3
 _WEEK = 7 * 86_400
 
-#: An attempt whose worker is lost does not hang: it is about to be rescued.
+#: Selects the attempts that have run for a long time. Those whose worker has died are left out,
+#: since a dispatcher is about to make their calls pending again.
 _RUNNING_LONG = f"""
 SELECT id, kind, split_part(claimed_by, '/', 1) AS worker,
     extract(epoch FROM statement_timestamp() - started_at)::float8 AS seconds

@@ -97,7 +97,8 @@ def find(text: str) -> list[Operation]:
 
 def stored_logs(operation: Operation) -> list[AttemptLog]:
     """Return the logs of the call's last twenty attempts that logged anything, oldest first."""
-    # Take each attempt's newest row. It has two if it ended while a heartbeat was storing its log.
+    # Take each attempt's newest log. An attempt has two if it ended while a heartbeat was storing
+    # its log.
     latest = operation.logs.order_by("-started_at", "-pk").distinct("started_at")
     logs, hidden = list(latest[:20])[::-1], Filter.of(operation)
     for log in logs:

@@ -16,7 +16,7 @@ from sekali.celery_kinds import QUEUE_CONTROL
 
 
 def concerned(names: Collection[str], kinds: Iterable[KindStatus]) -> list[KindStatus]:
-    """Return the tasks and operations that are in ``names``, or whose queue's control is."""
+    """Return the statuses of the tasks and operations that ``names`` covers, also by queue."""
     return [
         kind
         for kind in kinds

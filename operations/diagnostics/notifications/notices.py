@@ -17,7 +17,7 @@ from sekali.one_line import one_line
 
 #: Seconds for which a sender reserves notices, and after which a failed message is sent again.
 TAKEN_FOR, RETRY_AFTER = 300, 60
-#: The seconds for which a problem must have been gone before it has ended.
+#: A problem counts as ended only after the checks have not found it for this many seconds.
 CALM = 20
 
 _AGO = "statement_timestamp() - interval '1 second' *"

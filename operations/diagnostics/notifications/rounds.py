@@ -60,7 +60,8 @@ def notify_now(report: Mapping[str, Sequence[Finding]]) -> list[str]:
     failures = dict.fromkeys(receivers(), "")
     for pauses_left in range(math.ceil(max(PATIENCE.values()) / PAUSE), -1, -1):
         _record((source, report[source]) for source in PATIENCE if source in report)
-        # Ask before take(), or a notice could become due between the two and stay unsent.
+        # Decide whether to wait before sending. In the other order, a notice that became due
+        # between the two steps would be neither sent nor waited for.
         must_wait = pauses_left > 0 and notices.any_undecided(receivers(), PATIENCE)
         for receiver in receivers():
             if not failures[receiver]:
@@ -81,7 +82,10 @@ def _examine_and_send() -> None:
 
 
 def _should_check_leases() -> bool:
-    """Return True once per ``SEKALI_LOCKS_OLD_AFTER``, unless the lease server is large or down."""
+    """Return whether to check the leases now, which is once per ``SEKALI_LOCKS_OLD_AFTER``.
+
+    Return False if the lease server is down, or has too many keys to scan quickly.
+    """
     global _next_lease_check  # noqa: PLW0603
     if monotonic() < _next_lease_check:
         return False

@@ -298,7 +298,7 @@ def _members(texts: list[str]) -> dict[str, str]:
 
 
 def _task_for(letter: DeadLetter, names: set[str]) -> Any:
-    """Return the dead letter's Celery task, by whose parameters ``names`` are read.
+    """Return the dead letter's Celery task, so that ``names`` can be read as its parameters.
 
     Return None if there is no task, or if a name means a part of the payload, such as ``args``.
     """
@@ -329,8 +329,9 @@ def _changed(
             try:
                 if of_call := declaration.tasks.get(letter.kind):
                     reader = arguments.reader(task, name) if task else Reader()
-                    # Without an annotation, use the old value's type only if it is in FROM_TEXT.
-                    # Otherwise --set to=7 would stop being a number, as it has always been.
+                    # Parse the text like the old value, if the parameter is annotated or the old
+                    # type is in FROM_TEXT. In other cases, shell scripts rely on --set to=7 giving
+                    # a number.
                     if type(value := loaded(old.get(name))) in FROM_TEXT or reader.types:
                         reader = reader.or_like(value)
                     pasted = PastedValues(reader.read, warn=partial(warn, name))

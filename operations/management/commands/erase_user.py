@@ -47,7 +47,7 @@ class Command(BaseCommand):
         if not reason.strip():
             raise CommandError("Give a --reason for the audit log.")
         is_dry = options.get("dry_run", False)
-        # The search is slow, so it comes before any lock.
+        # Search before the transaction begins, so that the slow search holds no lock.
         hits = text_search.search(text) if text else []
         most = None if options.get("verbosity", 1) > 1 else _NAMED
         with transaction.atomic():
@@ -93,8 +93,8 @@ def _user_named(username: str | None) -> Any:
 
 def _require_settled(user: Any, *, takes_lock: bool) -> None:
     if takes_lock:
-        # Lock the user's row. New calls wait for it through their foreign key, so none loses its
-        # payload.
+        # Lock the user's row. A new call's foreign key then waits for the end of the erasure, so
+        # the new call's payload is not erased.
         QuerySet(type(user)).select_for_update().get(pk=user.pk)
     if unsettled := personal_data.unsettled(user.pk):
         raise CommandError(

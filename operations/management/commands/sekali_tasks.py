@@ -59,7 +59,8 @@ class Command(ReportCommand):
         parser.add_argument("--json", action="store_true", help="Write JSON.")
         add_author_arguments(parser, reason_required=False)
         parser.set_defaults(reason=None)
-        # Scripts may use these abbreviations, which --results and --cancelled-by made ambiguous.
+        # Keep these abbreviations working for shell scripts. argparse would reject them as
+        # ambiguous, because of --results and --cancelled-by.
         parser.add_argument("--re", dest="reason", help=argparse.SUPPRESS)
         parser.add_argument("--ca", "--can", dest="canary", type=int, help=argparse.SUPPRESS)
 

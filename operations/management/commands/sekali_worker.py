@@ -152,7 +152,7 @@ def _run_threads(node: str, options: dict[str, Any], common: dict[str, Any]) -> 
 
     threads = options["threads"]
     pooled = options["connections"] or min(threads + 1, CONNECTIONS)
-    # Each process has one connection for heartbeats, besides its pool.
+    # Add one to the pool's size, for the connection on which each process sends heartbeats.
     app.conf[THREADS_CAPACITY] = Capacity(threads, pooled + 1, node)
     supervisor = Supervisor(
         node,
