@@ -164,7 +164,10 @@ def _check_permissions(route: _Route) -> Iterator[checks.CheckMessage]:
 
 
 def _check_scope(route: _Route) -> Iterator[checks.CheckMessage]:
-    """Warn of a view whose calls the status routes may not find."""
+    """Warn of a custom ``get_scope()`` under ``SEKALI_STATUS_BY_SCOPE``.
+
+    The status URL of the view's calls may then respond with 404.
+    """
     get_scope = route.attributes.get("get_scope", route.cls.get_scope)
     if conf.SEKALI_STATUS_BY_SCOPE and get_scope is not api.SubmitView.get_scope:
         yield checks.Warning(
@@ -177,7 +180,10 @@ def _check_scope(route: _Route) -> Iterator[checks.CheckMessage]:
 
 
 def _check_former_kinds(route: _Route) -> Iterator[checks.CheckMessage]:
-    """Report a value that would match no stored key, so that duplicate requests ran again."""
+    """Report a ``former_kinds`` that is not a list of names.
+
+    Such a value would match no stored idempotency key, so duplicate requests would run again.
+    """
     names = route.attributes.get("former_kinds", route.cls.former_kinds)
     if isinstance(names, _COMPUTED):
         return

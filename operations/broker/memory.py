@@ -20,7 +20,7 @@ class MemoryBroker(Broker):
         return set(queues)
 
     def _send(self, messages: list[Outgoing]) -> None:
-        """There is no worker to wake."""
+        """Discard the messages, since no worker reads a ``memory://`` broker."""
 
     def count_ready(self, queue: str) -> int:  # noqa: ARG002
         return 0
@@ -32,4 +32,4 @@ class MemoryBroker(Broker):
         return nullcontext([])
 
     def ping(self) -> None:
-        """There is no server that could be down."""
+        """Do nothing, since a ``memory://`` broker has no server that could be down."""

@@ -81,7 +81,8 @@ class RabbitBroker(Broker):
 
     def arguments(self, queue: str) -> dict[str, Any]:
         if queue == DEAD_LETTER:
-            # RabbitMQ 4 drops a message after 20 deliveries unless the limit is set.
+            # Set a huge delivery limit, so that the dead letter queue keeps its messages. By
+            # default, RabbitMQ 4 drops a message after 20 deliveries.
             return {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
         return {
             "x-queue-type": "quorum",

@@ -218,8 +218,8 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
         return "this project does not define the task"
     if not groups.once(_is_selected, task):
         return "the task is left to Celery"
-    # With ``task_type``, the call comes from ``apply_async()``, which has already checked the
-    # setting.
+    # Check ``task_always_eager`` only for a direct ``send_task()``. A call with ``task_type`` comes
+    # from ``apply_async()``, which has already checked that setting.
     if not options.get("task_type") and app.conf.task_always_eager:
         return "task_always_eager is set"
     given = options.get("connection") or getattr(options.get("producer"), "connection", None)

@@ -69,7 +69,7 @@ def checked(key: object) -> str | None:
 
 
 def checked_scope(named: Any) -> str:
-    """Return the scope that a view has named, or else that of ``SEKALI_MIDDLEWARE``."""
+    """Return the scope ``named``, or else the middleware's. An invalid scope gives a 400."""
     scope: str = named or chain.default_scope()
     try:
         check_scope(scope)

@@ -109,7 +109,10 @@ def count_read(owner: int) -> float | None:
 
 
 class ReadLimit(BaseThrottle):
-    """Limits each user's reads across all views. Views count writes themselves, by operation."""
+    """A DRF throttle for each user's GET, HEAD and OPTIONS requests, counted across all views.
+
+    Other methods pass, because the views limit those with :func:`count_write`.
+    """
 
     _wait: float | None = None
 

@@ -35,7 +35,8 @@ class ProblemRepresentation(serializers.Serializer[Any]):
     request_id = serializers.CharField(required=False)
 
     def get_fields(self) -> dict[str, serializers.Field[Any, Any, Any, Any]]:
-        # ``errors`` cannot be declared above: a serializer has an attribute of that name.
+        # Add the field ``errors`` here, since a class attribute would clash with DRF's
+        # ``Serializer.errors``.
         help_text = "By field, when the input is not valid."
         return {
             **super().get_fields(),

@@ -31,7 +31,8 @@ def pieces(document: bytes) -> Iterator[str]:
     :raises ValueError: the document is not JSON in UTF-8
     :raises RecursionError: it is nested too deeply. Either error may follow some pieces
     """
-    # The loop is not recursive, because Python's parser can nest more deeply than its functions.
+    # Walk the document with an explicit stack. The JSON parser accepts nesting so deep that a
+    # recursive function would exceed Python's recursion limit.
     written: list[str] = []
     write = written.append
     enclosing: list[tuple[Iterator[Any], bool, int]] = []

@@ -66,7 +66,8 @@ class _Parsable(NamedTuple):
         return _of_bytes(io.BytesIO(self.body), self.disposition)
 
 
-#: Stands for a request's content in :func:`fingerprint`. The empty string stands for none.
+#: The type in which :func:`fingerprint` takes a request's body: a string, or a body that is still
+#: to be parsed. An empty string means that there is no content.
 Digest = str | _Parsable
 
 
@@ -123,7 +124,8 @@ class Content:
         self._request, self._ignored = request, {CSRF_FIELD, *ignore}
         #: Whether :meth:`digest` has met a form with a file.
         self.has_file = False
-        #: Computes the fingerprint to keep, if :meth:`digest` has left a large body unparsed.
+        #: Set if :meth:`digest` has hashed only the raw bytes of a large body. This function parses
+        #: the body, and returns the hash to store once the view has succeeded.
         self.final_fingerprint: Callable[[], str] | None = None
         stream = getattr(request, "_stream", None)
         # Record a stream that can be read only once. Under ASGI, and after ``request.body``, Django
@@ -200,7 +202,8 @@ class Content:
     @contextmanager
     def _from_start(self, drf_request: object) -> Iterator[tuple[IO[bytes] | None, int]]:
         """Yield the body and its size, or None if middleware has used it up."""
-        # An ``ApiView`` also reads a chunked body, which Django takes for an empty one.
+        # For Sekali's ``ApiView``, use the body that the view has already read. Django itself would
+        # see a chunked body as empty.
         file = (
             io.BytesIO(drf_request.body)
             if isinstance(drf_request, LimitedRequest)

@@ -87,7 +87,10 @@ def run(
 
 
 def is_pending(view: Callable[..., Any], request: HttpRequest) -> bool:
-    """Whether :func:`run` has begun for this function, as it has under Ninja."""
+    """Whether :func:`run` is already handling this request, and has yet to call ``view``.
+
+    That happens under Django Ninja, where :func:`run` surrounds the whole endpoint.
+    """
     return _PENDING in vars(request) and vars(request)[_PENDING][0] is view
 
 

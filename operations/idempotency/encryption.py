@@ -17,7 +17,7 @@ _LONG = 1500
 
 
 class Cipher:
-    """AES-GCM with a key that needs ``SECRET_KEY``, and also what only the browser can send again.
+    """Encrypts with AES-GCM, under a key derived from ``SECRET_KEY`` and the submitted form.
 
     :param submission: the form's token or key, and the hash of its content
     """

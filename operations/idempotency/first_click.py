@@ -101,10 +101,10 @@ class FirstClick:
             responses.log_not_stored(str(error))
 
     def _end(self, response: Any, is_dropped: bool) -> None:
-        """Mark the row as no longer busy, and start the ten seconds if there is a response.
+        """Record that the request has ended, which starts the ten-second window for duplicates.
 
-        There is none after a failed ``on_commit`` callback, or if Django has dropped the request
-        before rendering. The row then gets no ``ended_at``, so a reload never runs the view.
+        If an ``on_commit`` callback has failed or Django has dropped the request before rendering,
+        the user has no response. ``ended_at`` then stays empty, so a reload never runs the view.
         """
         is_lost = is_dropped and not getattr(response, "is_rendered", True)
         # Ignore a database error: the row stays as after a crash, and the form doesn't run again.

@@ -89,8 +89,8 @@ def decide(
         return Unprotected.DRF if isinstance(view, APIView) else Unprotected.NO_TOKEN
     if not is_postgres():
         return Unprotected.DATABASE
-    # A key from JavaScript holds whatever the view does. An ordinary submission must run again
-    # after a login or a download. The browser drops the first click's response, so the user would
+    # After a login or a download, only a form from JavaScript stays protected. An ordinary
+    # submission must run again: the browser drops the first click's response, so the user would
     # otherwise lack the new session or the file.
     is_script = sender is Sender.SCRIPT
     if has_new_session_key and not is_script:

@@ -127,7 +127,8 @@ class SessionWatch:
         if session.session_key != key:  # the user has logged out meanwhile
             return
         if self._was_modified:  # keep what middleware or an outer view has changed
-            # An earlier view has already reloaded the session, and its deletions must hold.
+            # After another decorated view, ignore the loaded values, which that view may have
+            # deleted.
             values = ({} if self._follows_view else values) | self._values
         old, new = _serializer_of(session).loads(base64.b64decode(changes)) if changes else ({}, {})
         for name in old | new:

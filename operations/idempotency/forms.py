@@ -110,7 +110,8 @@ class FormRequest(PlainRequest):
         # Make the cipher now, so that a missing library raises before the view does any work.
         cipher = cipher_for(key or token, content)
         visitor = Visitor.guest(self._before.csrf_secret, key, token) if is_guest else Visitor()
-        # For JavaScript all views share one row, because a second row would look like an edit.
+        # An ordinary submission gets a row for each decorated view that it calls. A form from
+        # JavaScript gets one row in all, because a second row would look like an edited form.
         earlier = self._earlier_views if self._is_navigation else 0
         self._sent = SentForm(key, token, content, cipher, visitor, earlier, self._identity_of)
         if self._starts_with_key_alone:
@@ -254,10 +255,10 @@ class FormRequest(PlainRequest):
         if self._is_navigation or not is_late:
             form_messages.add_again(self._request, result.messages)
 
-    # Row 6: a key doesn't last if the response may show the form again, as with "Try again".
+    # Row 6: a response that may show the form again ("Try again") is reused only briefly.
 
     def _is_page(self, response: Any) -> bool:
-        """Whether the response may show the form again, so that it is repeated only briefly."""
+        """Whether the response may show the form again. Duplicates then get it only briefly."""
         if response.status_code >= 300:
             return False
         field, key = self._options.field, self._sent.key
@@ -272,7 +273,7 @@ class FormRequest(PlainRequest):
     # the exceptions.
 
     def _take_edit(self, incoming: Incoming, click: Click) -> TakenKey | StoredResponse:
-        """Take a row whose id includes the content, since the key's first row has other content."""
+        """Give an edited form its own row, since its idempotency key was used for other content."""
         self._transaction.roll_back_handler()
         return self._take_after_first(replace(incoming, identity=self._sent.identity()), click)
 
@@ -284,7 +285,7 @@ class FormRequest(PlainRequest):
     # Row 9: if the first click has committed but its response is lost, the view doesn't run again.
 
     def _restore_without_response(self, own_page: HttpResponse) -> None:
-        """Make the first click's changes, if they are stored, for a click without its response."""
+        """Apply the first request's session changes, cookies and messages to ``own_page``."""
         first, result = self._found or (None, None)
         if first and result:
             # Note the time of this reload, so that a much later one leaves the session alone.

@@ -17,15 +17,20 @@ from operations.idempotency.options import Options
 from operations.kinds import seals
 from operations.observability.stored_text import storable
 
-#: Callers without a user share their keys, so a key must be too long to guess or to hit by chance.
+#: The minimum length of an idempotency key from a client without a user. All such clients share one
+#: set of keys, so a key must be too long to guess or to hit by chance.
 SHORTEST_ANONYMOUS_KEY = 32
-#: The length of a nanoid, which is enough among the callers of one scope.
+#: The minimum length of an anonymous client's idempotency key if the view has ``scope=``. Fewer
+#: clients share the keys then, so the length of a nanoid is enough.
 SHORTEST_SCOPED_KEY = 21
 _CREDENTIALS = "credentials "
 
 
 class Caller(NamedTuple):
-    """Tells apart the authenticated callers that have no ``pk``, and so share their keys."""
+    """Identifies an authenticated client whose ``request.user`` has no ``pk``.
+
+    Such clients share one set of idempotency keys, and must not get each other's responses.
+    """
 
     name: str = ""
     #: The hashes of the caller's credentials under each of ``SECRET_KEY_FALLBACKS``, so that the

@@ -38,7 +38,8 @@ def check_class(view: Any, cls: Any) -> None:
     if is_submit_view(cls):
         raise TypeError("A SubmitView takes an Idempotency-Key by itself. Remove @idempotent.")
     is_shared = cls is APIView or cls.__module__.startswith("django.")
-    # ``@api_view`` makes a class for its function alone. Any other class may serve further URLs.
+    # Accept the result of ``@api_view``, whose class serves only that function. Reject the result
+    # of ``as_view()``, since changing its class could affect other URLs.
     is_of_function = issubclass(cls, APIView) and {"http_method_names", "schema"} <= {*vars(cls)}
     if is_shared or not (view is cls or is_of_function):
         raise TypeError(

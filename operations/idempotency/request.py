@@ -63,7 +63,8 @@ class KeyedRequest(ABC):
     :param view: an instance of a view class, or a function
     """
 
-    #: Whether the view may open a transaction before its handler, and end it before its response.
+    #: Whether code around the handler, such as a custom ``dispatch()``, may open its own
+    #: transaction. Sekali then opens an outer one first, which lasts until the response is stored.
     _may_nest = True
     #: False if middleware may still change a ``TemplateResponse``, which is then stored later.
     _renders_in_transaction = True
@@ -87,7 +88,8 @@ class KeyedRequest(ABC):
         self._problem: ApiProblem | None = None
         self._was_broken = False
         self.has_reached_handler = False
-        #: A browser has sent a key or a CSRF token, but the database is not PostgreSQL.
+        #: Whether a form's idempotency key or CSRF token was ignored, because the database is not
+        #: PostgreSQL.
         self.has_ignored_key = False
 
     @property
@@ -116,7 +118,10 @@ class KeyedRequest(ABC):
 
     @abstractmethod
     def _handle_late(self, error: Exception) -> Any:
-        """Return the project's response to an error that has rolled back the finished view."""
+        """Pass an error to the project's error handling, and return the resulting response.
+
+        The error has occurred after the view returned, and has rolled back the view's writes.
+        """
 
     def respond(self, dispatch: Callable[[], Any]) -> Any:
         """Call the view, and commit its work together with its response."""
@@ -293,7 +298,7 @@ class KeyedRequest(ABC):
             transaction.roll_back_handler()
 
     def _is_to_repeat(self, response: Any) -> bool:
-        """Whether a repeat gets this response. Otherwise the key stays unused."""
+        """Whether to store this response for duplicate requests, rather than free the key."""
         return responses.uses_key(response)
 
     def _record(self, taken: TakenKey, response: Any) -> None:

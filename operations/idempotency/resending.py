@@ -49,7 +49,8 @@ from operations.models import StoredResponse
 _dispatch, _run = dispatching.dispatch, dispatching.run
 _take, _token_of, _secret_of = responses.take, form_identity.token_of, form_tokens.secret_of
 
-#: In ``request.META``, this stands in for a page's CSRF token, so the test's form is unchanged.
+#: The key in ``request.META`` for a substitute CSRF token. The token is passed there so that the
+#: test's POST data stays unchanged.
 _TOKEN = "sekali.form_token"  # noqa: S105
 #: Receives the id of each key that the current request tries to take.
 _ids: ContextVar[list[uuid.UUID] | None] = ContextVar("ids", default=None)

@@ -35,10 +35,10 @@ from sekali.database import sql_cursor
 # The logger keeps its earlier name, because a project's ``LOGGING`` may refer to that name.
 log = logs.get_logger("operations.api.keyed.responses")
 
-#: The bytes of the largest body that is stored.
+#: The maximum size of a response body that is stored, in bytes.
 BODY_LIMIT = 2**20
-#: A request with ``atomic=False`` stores the ids of this many calls as it makes them, and the rest
-#: at its end.
+#: With ``atomic=False``, the ids of a request's task calls are written to its row as each is made,
+#: up to this many. Further ids are written when the request ends.
 CALLS_STORED_AT_ONCE = 1000
 REPLAYED = "Idempotent-Replayed"
 
@@ -62,8 +62,8 @@ SELECT %(id)s, %(key)s, %(owner)s, %(scope)s, %(caller)s, %(fingerprint)s, %(met
     statement_timestamp(), statement_timestamp() + make_interval(secs => %(retention)s)
 WHERE pg_try_advisory_xact_lock(%(lock)s) ON CONFLICT DO NOTHING RETURNING created_at::text
 """
-# Makes a key usable again, but keeps its old row for the admin. The row's public id becomes its
-# primary key, which leaves that public id unchanged.
+# Makes an idempotency key usable again, by moving its old row to another primary key. The new
+# primary key is the row's ``PUBLIC_ID``, so the admin still finds the row under the same id.
 _SET_ASIDE = f"""
 UPDATE operations_storedresponse SET id = {PUBLIC_ID}
 WHERE id = %s AND created_at = %s AND pg_try_advisory_xact_lock(%s)
@@ -169,7 +169,10 @@ class Encrypted(NamedTuple):
 
 
 def uses_key(response: Any) -> bool:
-    """Whether a response with this status is repeated. Otherwise its key stays unused."""
+    """Whether the response uses up its idempotency key: any status below 400 but 307 and 308.
+
+    Duplicate requests get such a response. After any other, the same key runs the view again.
+    """
     return bool(response.status_code < 400 and response.status_code not in _RESENT)
 
 
@@ -226,7 +229,8 @@ def _insert(incoming: Incoming) -> "TakenKey | None":
     try:
         row = fetch_first(_TAKE, values)
     except OperationalError as error:
-        # Above READ COMMITTED, the first request has committed after this one's snapshot.
+        # Treat a serialization failure as "still running". Under REPEATABLE READ or SERIALIZABLE,
+        # it means that the first request has committed a row which this transaction cannot see.
         if isinstance(error.__cause__, SerializationFailure):
             raise StillRunning from error
         raise
@@ -330,7 +334,7 @@ class TakenKey:
         _execute(_SET_CALLS, array(list(self.calls)), *self._own_row)
 
     def free(self) -> None:
-        """Leave the key unused, so that the client can correct its request."""
+        """Delete the idempotency key's row, so that a corrected request can use the same key."""
         _execute(_FREE, *self._own_row)
 
 
@@ -405,5 +409,5 @@ def repeated(
 
 
 def fill(response: Any, first: StoredResponse) -> Any:
-    """Give an empty response what a row has stored without encryption."""
+    """Copy the status, headers and body from the row's unencrypted columns to ``response``."""
     return repeated(response, first.status, first.headers or (), bytes(first.body or b""))

@@ -98,7 +98,7 @@ class _Watch:
     def __init__(self, view: Any, action: str) -> None:
         self._view = view, action
         self._name = f"{view.__module__}.{view.__name__}.{action}".removesuffix(".")
-        #: The first warning of each sort, by the format string of its message.
+        #: The warnings for this request, by their format string. Only the first for each is kept.
         self._findings: dict[str, str] = {}
         self.transactions: list[ViewTransaction] = []
         self.is_in_hook = False
@@ -197,9 +197,10 @@ def _unwatched(_: _Watch, method: Callable[..., Any], /, *args: Any, **kwargs: A
 def _call_task(
     name: str, watch: _Watch, method: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Make a task's call, and note a finding if a callback makes it or it precedes the commit.
+    """Wrap a method such as ``apply_async()``, and note a warning if the view's call is unsafe.
 
-    Whatever happens inside the call, such as an eager task, is not attributed to the view.
+    A call is unsafe if an ``on_commit`` callback makes it, or if it is sent before the view's
+    transaction commits. What happens inside the call, as in an eager task, is not checked.
     """
     call = observing.call_of(name, args, kwargs)
     if call is None:

@@ -29,7 +29,7 @@ class ScriptsFormRequest(FormRequest):
     _response_to = PlainRequest._response_to
 
     def _take_edit(self, incoming: Incoming, click: Click) -> TakenKey | StoredResponse:
-        """Reject other content with 422 while a request with the key runs, and after JSON.
+        """Accept an edited form, but raise 422 if the first request is running or returned JSON.
 
         Nobody has seen the running request's response. So the other content is probably a double
         click, for which the page has fetched a fresh value such as a card token.

@@ -20,10 +20,11 @@ class Sender(Enum):
 
 def sender_of(request: HttpRequest) -> Sender:
     meta = request.META
-    # On plain HTTP a browser sends no Sec-Fetch headers, and only a navigation asks for HTTPS.
+    # Over plain HTTP a browser sends no Sec-Fetch-Mode. Fall back to Upgrade-Insecure-Requests,
+    # which a browser sends when it loads a page, but not from JavaScript.
     without_fetch_mode = "navigate" if "HTTP_UPGRADE_INSECURE_REQUESTS" in meta else ""
     is_navigation = meta.get("HTTP_SEC_FETCH_MODE", without_fetch_mode) == "navigate"
-    # The browser in an Android app names that app in X-Requested-With, also when it navigates.
+    # Compare the value of X-Requested-With: an Android app's browser sends the app's name there.
     is_ajax = "HTTP_HX_REQUEST" in meta or meta.get("HTTP_X_REQUESTED_WITH") == "XMLHttpRequest"
     if is_navigation and not is_ajax:
         return Sender.NAVIGATION

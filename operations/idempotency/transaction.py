@@ -62,7 +62,10 @@ class ViewTransaction:
         self._handlers, self.is_pending = block, True
 
     def leave_handler(self) -> None:
-        """Release the savepoint if the view's own transaction, which surrounds it, ends next."""
+        """Release the handler's savepoint if the view has opened its own ``atomic()`` around it.
+
+        The view's block ends next, and an inner block must be closed first.
+        """
         if self._is_nested:
             self._close_handlers()
 
@@ -120,7 +123,8 @@ class ViewTransaction:
             was_marked, self.is_pending = self.db.needs_rollback, False
             self.db.set_rollback(True)
             self._close_handlers()
-            # Pass the request for a rollback on to the project's block, for which it was meant.
+            # If ``set_rollback(True)`` was already in effect, mark the project's enclosing
+            # ``atomic()`` block too. Without Sekali's savepoint, that block would have rolled back.
             if was_marked and self._is_in_projects_block():
                 self.db.set_rollback(True)
 

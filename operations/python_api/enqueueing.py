@@ -126,7 +126,8 @@ class Enqueuer(Generic[P, R]):
                 _read_item(submission, item)
                 keys.append("" if self.kind.fifo else submission.unique_key() or "")
             submissions.append(submission)
-        # Two callers with the same unique values in opposite orders would store some twice.
+        # Store the calls sorted by their ``unique`` value. Two concurrent callers with the same
+        # values in opposite orders would otherwise store some of them twice.
         ids = [b""] * len(keys)
         with _owner_checked(), transaction.atomic():
             for index in sorted(range(len(keys)), key=keys.__getitem__):

@@ -71,8 +71,8 @@ WHERE old.definition <> excluded.definition
   AND old.declared_at <= statement_timestamp() - %(patience)s * interval '1 second'
 """
 _IS_OURS = "(name, definition) IN (SELECT * FROM unnest(%(names)s::text[], %(texts)s::text[]))"
-#: Renews this process's declarations, and deletes rows that nobody has declared for seven days. A
-#: newer row stays even if unknown here, since another version may declare it.
+#: Updates ``declared_at`` of this process's schedules, and deletes those that no process has
+#: declared for seven days. Until then, another version of the project may be using them.
 _KEEP = f"""
 WITH kept AS (
     UPDATE operations_schedule SET declared_at = statement_timestamp()

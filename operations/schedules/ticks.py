@@ -155,7 +155,10 @@ def _accept(submissions: list[Submission]) -> list[uuid.UUID]:
 
 
 def _try_to_fire(rows: Sequence[Locked], deadline: float) -> list[Outcome]:
-    """Fire the schedules together, or one by one after an error, so that only one is affected."""
+    """Create the calls of these due schedules in one savepoint, and return the outcomes.
+
+    After an error, try each schedule separately, so that a broken one doesn't stop the others.
+    """
     try:
         with transaction.atomic():
             return fire(rows, deadline)

@@ -87,7 +87,8 @@ class ChildWatch(bootsteps.StartStopStep):
             + (", or reached --max-tasks-per-child." if parent.max_tasks_per_child else "."),
             "limit_mib": (parent.max_memory_per_child or 0) >> 10,
         }
-        #: When the children that still run are killed.
+        #: The monotonic time at which a shutdown kills the remaining child processes. It is
+        #: infinite until a shutdown begins.
         self._deadline = math.inf
         self._thread = threading.Thread(target=self._watch, name="child-watch", daemon=True)
         signals.worker_shutting_down.connect(self._begin_shutdown, weak=False)

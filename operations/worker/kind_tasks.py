@@ -188,10 +188,10 @@ class KindTask(Task):
         return turn.pull(id, sent_at, pulling.length_of_turn(kind, self.threads_per_connection))
 
     def _needs_message_per_attempt(self) -> bool:
-        """Return whether each attempt needs a message of its own.
+        """Return whether a message may run only one call, instead of several due calls in a row.
 
-        That is so if the main process, which sees only messages, watches, counts or may revoke
-        attempts.
+        Remote control, ``task_received``, ``rate_limit`` and ``worker_max_tasks_per_child`` need
+        that. They work in the main process, which sees only messages.
         """
         return bool(
             conf.WORKER_REMOTE_CONTROL
@@ -227,8 +227,8 @@ class KindTask(Task):
                 "request_id": claim.row.request_id,
             }
             if is_followed := self._is_followed_by_receivers():
-                # Don't claim the next call with this commit. The receivers may take any time, or
-                # cancel that call.
+                # Don't claim the next call together with this attempt's commit. The project's
+                # signal receivers run in between, and may be slow or cancel that call.
                 claim.next_claim = None
             self._tracer(id, [id], {}, {**message, **own, _WORK: lambda: self._signalled(work())})
             if is_followed:

@@ -44,8 +44,8 @@ _known: dict[str, Candidates] = {}
 def length_of_turn(kind: Kind, threads_per_connection: float) -> float:
     if threads_per_connection:
         return min(TURN * max(threads_per_connection, 1), LONGEST_TURN)
-    # Celery's time limits count from the start of the turn. Keep the turn so short that no attempt
-    # loses more than 1% of its limit.
+    # Take further calls for at most 1/200 of the time limit. Celery counts the limit once for all
+    # the attempts of one message, and no attempt should lose more than 1% of its time.
     return min(TURN, kind.soft_time_limit / 200, kind.time_limit / 200)
 
 
@@ -138,8 +138,8 @@ class Turn:
             self._wake(wake_ups.most())
         claim.next_claim = self._claim_early
         outcome = self._attempt(executor, claim)
-        # A limit has kept the next call waiting for this call's place, so count that call as held
-        # back until this one started.
+        # Under an operator's rate or ``max_running``, measure the next call's wait for a worker
+        # from the start of this call. Until then, the limit was what kept the next call waiting.
         if claim.row.is_limited:
             candidates.held_at = claim.row.created_at.astimezone(UTC) + claim.row.age
         return outcome

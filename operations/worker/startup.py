@@ -152,7 +152,7 @@ def _allow_for_size_at_start(worker: Any) -> None:
         return
     limit = conf.SEKALI_CHILD_MEMORY
     conf.SEKALI_CHILD_MEMORY = max(limit, 2 * psutil.Process().memory_info().rss >> 20)
-    # Keep a different limit from ``--max-memory-per-child``.
+    # Raise the worker's limit too, unless ``--max-memory-per-child`` has set a different one.
     if worker.max_memory_per_child == limit << 10:
         worker.max_memory_per_child = conf.SEKALI_CHILD_MEMORY << 10
 

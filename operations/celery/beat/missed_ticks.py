@@ -44,7 +44,10 @@ def _entries_of(task: Any) -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def _comparable(task: Any, args: Any, kwargs: Any) -> str | None:
-    """Return the same text for ``bill(7)`` and ``bill(shop=7)``, or None if they don't fit."""
+    """Return the arguments as JSON by name, so that ``bill(7)`` and ``bill(shop=7)`` are equal.
+
+    Return None if the arguments don't fit the task's signature.
+    """
     try:
         bound = arguments.parameters(task).bind(*args or (), **kwargs or {})
         bound.apply_defaults()
@@ -64,6 +67,7 @@ def _record(entry: entries.Entry, schedule: Any, app: Any, task_id: str) -> None
             name=entry.name,
             defaults={"task": entry.task, "schedule": entry.schedule, **call},
         )
-    # A row without a due time belongs to django-celery-beat, where the last call decides that time.
+    # Move the record's ``due_at`` to the entry's next run, unless it is NULL. Such a record is for
+    # an entry of django-celery-beat, whose next run is computed from its last call.
     due_at = entries.next_run(schedules.maybe_schedule(schedule, app=app), now)
     rows.exclude(due_at=None).update(due_at=due_at)

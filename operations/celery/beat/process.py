@@ -115,7 +115,8 @@ class Diary:
         #: The rows of django-celery-beat, if it is the scheduler.
         self._periodic_tasks: Any = getattr(getattr(scheduler, "Model", None), "objects", None)
         self._unwritten: dict[str, Row] = {}
-        #: The entries whose due time this beat records.
+        #: The names of the schedule entries for which this beat stores the next run time, in
+        #: ``BeatEntry.due_at``.
         self._expected: set[str] = set()
         self._next_pruning: float | None = None
         self._last_compared = ""

@@ -41,7 +41,8 @@ class Tick(Origin):
     def key_of(self, call: Any) -> str | None:
         self.made.append(call)
         if call.kind.unique:
-            # A ``unique`` call gets no key, which would keep it from merging with a waiting call.
+            # Give the call of a ``unique`` task no idempotency key. A call with a key is never
+            # merged into a waiting call, so ``unique`` would have no effect.
             return None
         message = call.message
         route = [message.options.get(name) for name in ("exchange", "routing_key", "priority")]

@@ -19,8 +19,8 @@ from operations.states import acceptance
 from operations.submission import owner_id
 from sekali.names import name_of
 
-#: The seconds for which a loop of calls reuses an admission. For so long, the loop may miss that an
-#: operator has stopped accepting calls.
+#: For this many seconds, a loop of ``delay_on_commit()`` reuses the last check of whether the task
+#: accepts calls. The loop may therefore notice an operator's stop that much later.
 VALID_FOR = 0.25
 
 

@@ -28,10 +28,11 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: The extra seconds, for each message of a long transaction, before the messages count as lost.
+#: When a long transaction's deadline for publishing is extended, each message adds this many
+#: seconds: 1,000 messages add 10. After the deadline, the dispatcher may take them for lost.
 _EACH = 0.01
-#: The factor for ``SEKALI_LOST_MESSAGE_AGE`` if a call is published only after one of the project's
-#: own ``on_commit`` callbacks, which may be slow.
+#: A caller gets this many times ``SEKALI_LOST_MESSAGE_AGE`` to publish a call, if one of the
+#: project's own ``on_commit`` callbacks runs first. That callback may be slow.
 _BEHIND_HOOK = 18
 #: The most messages in one round trip to Redis. If its response is lost, all are sent again.
 BATCH = 100

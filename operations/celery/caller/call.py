@@ -107,8 +107,9 @@ class OutgoingCall:
         if canvas := submission.canvas:
             stored.note(canvas=canvas["id"])
             if self.cause.is_follow_up and not automatic_key and self._is_awaited():
-                # Mark the call as a follow-up, since no key of Sekali's shows that.
-                # places.follows_stopped() reads the mark.
+                # Mark the call as one that Celery sends after another task, such as a link.
+                # ``canvas_position.follows_stopped()`` usually tells that from the idempotency key
+                # that Sekali generates, but this call has no such key.
                 stored.note(is_next=True)
         if adjust := before_storing.get():
             adjust(self)
@@ -131,7 +132,8 @@ class OutgoingCall:
     def is_plain_delay(self) -> bool:
         """Whether the project's code has made the call, and plain Celery would send it at once.
 
-        A link of a task that is not durable shows only in its ``parent_id``.
+        This is False for ``delay_on_commit()``, a retry or a link. ``parent_id`` is checked because
+        nothing else identifies a link that a non-durable task sends.
         """
         is_link = bool(self.options.get("parent_id"))
         return self.cause is Cause.CODE and not (is_link or self.kept.on_commit)
@@ -228,8 +230,9 @@ class OutgoingCall:
         canvas, is_in_group = self.message.canvas(), bool(self.message.headers.get("group"))
         if canvas.get("chain") is not None or canvas.get("chord"):
             return True
-        # A link counts as awaited only if its id was chosen in advance. Its group proves nothing,
-        # because Celery itself puts links in a group.
+        # Assume that somebody waits for a link's result only if its task id was chosen in advance,
+        # and it is in no group. Celery itself puts a task's links in a group, for which nobody
+        # waits.
         if self.cause is Cause.LINK:
             return not is_in_group and self.task_id != task_id_of(self.id)
         return is_in_group or self.cause.is_follow_up

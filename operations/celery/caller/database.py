@@ -225,7 +225,8 @@ def _connect_to_write() -> bool:
     db.ensure_connection()
     session = db.connection.pgconn
     if (server := (session.host, session.port)) not in _without_pooler:
-        # A pooler lets us in while the server is down, so only a statement shows that it is up.
+        # Run a query to check that PostgreSQL is up. A pooler such as PgBouncer accepts connections
+        # even while the server behind it is down.
         with db.wrap_database_errors:
             pid = poolers.server_pid(db.connection)
         if poolers.is_direct(db.connection, pid):

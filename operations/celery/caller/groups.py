@@ -67,11 +67,12 @@ class Group:
         self._held.append(call)
         self._bytes += len(call.message.body)
         if call.cause.is_follow_up:
-            # Store the calls that follow a task all together. If the worker were lost after storing
-            # some, the rest would get another group id.
+            # Hold a group that Celery sends after a task, such as the next step of a chain, until
+            # the group is complete. If the worker were lost after storing some members, the rest
+            # would get another group id.
             return False
-        # Treat the first member of a possible chord as slow. Celery has read the start of the
-        # chord's generator before this group began, so the time that it took is unknown.
+        # If the members come from a generator and may form a chord, store the first one at once.
+        # Celery has read the start of that generator earlier, so it may be a slow one.
         may_begin_chord = not self._has_begun and any(map(call.options.get, ("chord", "chain")))
         is_slow = self._is_lazy and (may_begin_chord or time.monotonic() - self._added_at > SLOW)
         self._has_begun, self._added_at = True, time.monotonic()

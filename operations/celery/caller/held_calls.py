@@ -57,7 +57,10 @@ class HeldCalls:
                 raise self._error
 
     def hold(self, call: OutgoingCall) -> bool:
-        """Hold the call and return True, unless storing the call may reject or merge it."""
+        """Keep the call to be inserted later together with others, and return True.
+
+        Return False if the call must be stored now, because it may be rejected or merged.
+        """
         if call.submission.can_be_refused or not call.submission.is_plain:
             return False
         if not self._calls:

@@ -40,8 +40,8 @@ def insert(calls: Sequence[OutgoingCall], *, can_send: bool, block: Block = null
         if "operations_operation_pkey" not in str(error):
             raise
         with block():
-            # An earlier try, whose response was lost, has committed only now. This try finds its
-            # rows.
+            # The primary key is taken, so an earlier INSERT whose response was lost has just
+            # committed. Try once more, which finds those rows instead of inserting them.
             _insert_missing(calls, can_send)
 
 
@@ -122,8 +122,9 @@ def _submit(call: OutgoingCall) -> None:
     except KeyReused as error:
         if call.has_own_key:
             raise
-        # Sekali's own key is known with other arguments: an earlier attempt of the calling task has
-        # sent this call, with that attempt's result. Use the existing row.
+        # Use the existing call if the conflict is on an idempotency key that Sekali has generated.
+        # An earlier attempt of the preceding task has already sent this call, with a different
+        # result as the argument.
         row = error.operation
     except IntegrityError as error:
         if "(owner_id)=" not in str(error):

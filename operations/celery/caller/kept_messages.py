@@ -70,7 +70,7 @@ class KeptMessages:
             self.events.append((event, options))
         elif self.is_left or not publishing.breaker_of(self.app).is_open:
             with self.app.producer_or_acquire(producer) as acquired:
-                # An error may propagate from here, because Celery then keeps the event.
+                # Don't catch an error of the broker. Celery handles it by keeping the event.
                 acquired.publish(event, **options)
 
     def as_before(self, producer: Any, headers: dict[str, Any] | None = None) -> None:

@@ -37,7 +37,8 @@ def why_without_store(app: Any) -> str:
         return "its broker is memory://"
     if why := why_no_database():
         return why
-    # Django's test cases and pytest-django replace these methods to forbid queries.
+    # Detect a test that may not use the database. Django's test cases and pytest-django forbid
+    # queries by replacing these methods of the connection.
     database = connections[DEFAULT_DB_ALIAS]
     methods = database.ensure_connection, database.cursor
     places = {getattr(method, "__module__", "").partition(".")[0] for method in methods}
@@ -106,7 +107,10 @@ def report(name: str, why: str) -> None:
 
 @contextmanager
 def accounted_for() -> Iterator[None]:
-    """Tell ``durable_task.not_stored`` that this block's message is stored or already reported."""
+    """Suppress the warning about a ``DurableTask`` message that bypasses Sekali, in this block.
+
+    The block's call is stored, or has already been reported; see ``durable_task.not_stored``.
+    """
     token = is_accounted_for.set(True)
     try:
         yield

@@ -23,10 +23,10 @@ class Memory:
     has_calls: bool = False
     #: How many consecutive calls this transaction has inserted successfully.
     inserts: int = 0
-    #: How many calls of ``delay_on_commit()`` have checked whether they are accepted.
+    #: How often this transaction's ``delay_on_commit()`` has checked whether a task accepts calls.
     questions: int = 0
-    #: The latest result of that check, and the monotonic time until which it may be reused, by task
-    #: and owner.
+    #: The latest answer to whether a task accepts calls, by task and owner. Each answer comes with
+    #: the monotonic time until which it may be reused.
     admissions: dict[tuple[str, Any], tuple[Any, float]] = field(default_factory=dict)
     #: How many calls of ``delay()`` the transaction has stored since its calls were last
     #: compressed; see ``packing``.

@@ -24,7 +24,7 @@ METHODS = (
 class Call(NamedTuple):
     name: str
     is_durable: bool
-    #: A worker gets the call only after its caller's transaction has committed.
+    #: Whether workers get the call only after its caller's transaction has committed.
     waits_for_commit: bool
 
 
@@ -33,7 +33,8 @@ def call_of(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call 
     if method == "send_task":
         return _call_by_name(args[1] if len(args) > 1 else kwargs.get("name", ""))
     task = args[0]
-    # In eager mode, a group or a chain calls ``apply()`` where it would have sent a message.
+    # Count ``apply()`` as sending a call only in eager mode, where a group or a chain uses it
+    # instead of a message. Otherwise ``apply()`` just runs the function.
     if method == "apply" and not task.app.conf.task_always_eager:
         return None
     return _call_of_task(task, is_on_commit=method.endswith("_on_commit"))

@@ -132,10 +132,10 @@ def _store_many(db: Any) -> None:
 
 
 def _pack(hooks: list[Any]) -> None:
-    """Compress neighbouring calls into the hook of the first one, which then publishes them all.
+    """Save memory by compressing the calls of consecutive ``on_commit`` callbacks into the first.
 
-    The emptied hooks stay in Django's list, because a running attempt has copied that list in case
-    the response to its COMMIT is lost.
+    That callback then publishes all the calls. The emptied callbacks stay in Django's list, because
+    a running attempt has copied that list in case the response to its COMMIT is lost.
     """
 
     def can_be_packed(hook: Any) -> bool:
@@ -178,8 +178,9 @@ def _allow_time(db: Any) -> None:
         if isinstance(hook, _CallOnCommit):
             (behind if is_behind else first).extend(each.calls for each in hook.publishers())
         elif isinstance(hook, Uncommitted):
-            # The message of a plain ``delay()`` counts as lost after the usual time, even behind
-            # the project's ``on_commit`` callbacks. Plain Celery would have sent it before them.
+            # Give a plain ``delay()`` no extra time for publishing, even if the project's
+            # ``on_commit`` callbacks run first. The dispatcher may then send the call before they
+            # end, as plain Celery would have done.
             first.append(hook.calls)
     after_commit.allow_time(first)
     after_commit.allow_time(behind, is_behind_hook=True)
@@ -233,8 +234,8 @@ class _CallOnCommit(PublishingHook):
         #: ``on_commit`` callback runs.
         self.may_change = True
         self._admission: admitting.Admission | None = None
-        #: If the call was stored early, an empty hook that a rollback of the row removes from
-        #: Django's list.
+        #: An empty ``on_commit`` callback that :meth:`store_early` registers with the call's row.
+        #: If the callback is gone from Django's list, a savepoint has rolled that row back.
         self._savepoint_mark: rollbacks.WatchedHook | None = None
 
     def ask_for_admission(self, memory: many_calls.Memory) -> admitting.Admission | None:
@@ -242,7 +243,10 @@ class _CallOnCommit(PublishingHook):
         return self._admission
 
     def will_share_quota(self, other: admitting.Admission) -> bool:
-        """Return whether the call is not made yet, and has the task and owner of ``other``."""
+        """Return whether this call is yet to be stored, and will use the same quota as ``other``.
+
+        Calls share a quota if they have the same task and owner.
+        """
         if self._admission is None or self._made_with is not None:
             return False
         return (self._admission.kind, self._admission.owner) == (other.kind, other.owner)
@@ -315,7 +319,7 @@ class _CallOnCommit(PublishingHook):
             self._made_with = self._context.run(self._state) if self.may_change else _FINAL
 
     def can_be_packed(self) -> bool:
-        """Return whether the call is stored, and will not have to be made again."""
+        """Return whether the call may be compressed: it is stored, and its arguments are final."""
         is_stored = self._made_with is _FINAL and self._hooks and not self._error
         return bool(is_stored) and all(map(uncommitted.can_be_packed, self._hooks))
 
@@ -453,7 +457,11 @@ def _withdraw(call: OutgoingCall) -> bool:
 
 
 def _can_precede_commit(task: Any, options: dict[str, Any]) -> bool:
-    """Return whether the call can be made before the commit, since a rollback would undo it all."""
+    """Return whether ``delay_on_commit()`` may run ``apply_async()`` before the commit.
+
+    That is safe only if ``apply_async()`` just stores a row, which a rollback undoes. An eager task
+    would run, for example, and a task that is not durable would be published.
+    """
     if not durability.is_durable(task) or task.app.conf.task_always_eager:
         return False
     names_broker = options.get("connection") or options.get("producer")

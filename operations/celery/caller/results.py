@@ -202,7 +202,8 @@ class _BeforeBackend(Operations):
             return stored
         ask = partial(self._projects.get_task_meta, task_id)
         if stored["status"] != states.SUCCESS:
-            # Only the backend knows a call that was left to Celery, or that has replaced this one.
+            # No row has a result, so ask the project's result backend. The call may never have been
+            # stored, or its task may have called ``replace()``.
             return dict(blocking.query(ask))
         # Ask the project's backend after a success too. It adds the children, and a value or types
         # that the row's JSON could not hold.
@@ -227,8 +228,8 @@ class _BeforeBackend(Operations):
 def _status(row: Row, note: AttemptNote, *, tracks_start: bool) -> tuple[str, Any]:
     state = row["state"]
     custom = ReportedState.of(row["progress"])
-    # Ignore a note that holds a retry (``next``). It comes from an earlier attempt, since a
-    # successful attempt writes no such note.
+    # The task has ended without a result if it raised ``Ignore``, or if its retry became another
+    # call. A note with ``next`` doesn't count: that is left over from an earlier attempt's retry.
     has_no_result = note.state in (states.IGNORED, states.RETRY) and not note.next
     is_ignored = state in (State.DONE, State.FAILED) and has_no_result
     if state == State.RUNNING or is_ignored:

@@ -66,11 +66,11 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
 
 
 def _keep_hidden(call: OutgoingCall, retry: StoredCall, first: StoredCall) -> None:
-    """Let a retry hide the arguments that the first call hides."""
+    """Keep the arguments that the original call hides from operators hidden in its retry too."""
     # Copy the caller's ``argsrepr`` and ``kwargsrepr``, which Celery leaves out of a retry.
     for mask in first.request.keys() & {"argsrepr", "kwargsrepr"}:
         retry.request.setdefault(mask, first.request[mask])
-    if personal := first.personal_copies(call.named):  # a deploy may have removed the option
+    if personal := first.personal_copies(call.named):  # a deploy may have changed ``personal``
         retry.payload.update(personal | call.named)
         retry.note_personal({*personal, *call.kind.personal})
 

@@ -39,7 +39,10 @@ _ROLLED_BACK = (
 
 @dataclass(eq=False)
 class _Revocation(rollbacks.WatchedHook):
-    """Warns when a rollback undoes ``revoke()`` in the database, although workers were told."""
+    """Logs a warning if the transaction in which ``revoke()`` has cancelled a call rolls back.
+
+    The row is then no longer cancelled, but the workers have already received the revocation.
+    """
 
     task_id: str
 

@@ -28,9 +28,10 @@ class PublishingHook:
         self.is_done = False
 
     def ready_hooks(self) -> "Sequence[Uncommitted] | None":
-        """Return the hooks that hold this hook's calls, so that an earlier hook can publish them.
+        """Return the objects with this ``on_commit`` callback's calls, to publish them in a batch.
 
-        Return None if this hook has more to do than to publish.
+        An earlier callback publishes that batch. Return None if this callback has more to do than
+        to publish, and so must run itself.
         """
         raise NotImplementedError
 
@@ -105,10 +106,10 @@ class Packed(Uncommitted):
 
 
 def can_be_packed(hook: object) -> bool:
-    """Return whether the hook has uncompressed calls, whose ``delay()`` has returned for all.
+    """Return whether the calls of this ``on_commit`` callback may be compressed now.
 
-    Until ``delay()`` returns, Celery may add an event to the call, even after a signal receiver has
-    made further calls.
+    The ``delay()`` of each call must have returned. Until then, Celery may add an event to the
+    call, even after a signal receiver has made further calls.
     """
     return type(hook) is Uncommitted and all(call.kept.result is not None for call in hook.calls)
 
@@ -131,8 +132,8 @@ def pack_if_many(new: Sequence[OutgoingCall]) -> None:
             start -= 1
         replacements: list[Any] = []
         for can_pack, run in groupby(entries[start:], lambda entry: can_be_packed(entry[1])):
-            # The new entry names no savepoint, so ``rollbacks`` handles a savepoint's rollback
-            # instead of Django.
+            # Register the compressed callback with an empty set of savepoints, so that Django keeps
+            # it when a savepoint rolls back. ``rollbacks`` then removes only the affected calls.
             if can_pack:
                 replacements.append((set(), Packed([hook for _, hook, _ in run]), False))
             else:

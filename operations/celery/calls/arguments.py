@@ -106,8 +106,8 @@ def _fits(task: Any, count: int, kwargs: dict[str, Any]) -> bool:
 def _names_of(task: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[str, ...]:
     """Return the parameter names for a call's positional arguments.
 
-    Return none if the task is decorated and the call doesn't fit, since a decorator then moves
-    them.
+    Return ``()`` if the task is decorated and the arguments don't fit its signature. The decorator
+    then probably adds an argument, so the positions are unknown.
     """
     if is_decorated(task) and not _fits(task, len(args), kwargs):
         return ()

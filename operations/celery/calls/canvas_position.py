@@ -106,8 +106,8 @@ def place_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str
     if "size" in mark:
         place["size"] = mark["size"]
     if (parent or sender) and place["id"] in map(request_id_of, signatures.last_ids(options)):
-        # The chain or chord after this call ends with the task id of the canvas's root, and so
-        # replaces that task; see ``states.replacements``.
+        # Mark the call as part of a chain or chord that replaces the canvas's first task. After
+        # ``replace()``, the last step has that task's id; see ``states.replacements``.
         place["replaces_root"] = True
     return place
 

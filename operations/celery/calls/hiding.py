@@ -34,9 +34,9 @@ def shown(
     *,
     with_personal: bool = False,
 ) -> dict[str, Any]:
-    """Return the payload without its hidden arguments.
+    """Return the payload as operators see it, with the hidden arguments masked.
 
-    :param members: those of a payload that is stored today
+    :param members: the keys that the payload of a new call of this task would have
     """
     stored, call = StoredCall(payload), arguments.read(payload)
     personal = () if with_personal else _personal_in(stored, personal, members)

@@ -111,7 +111,10 @@ class _Server:
         self.last_claim_failed = False
 
     def end_of_patience(self) -> float:
-        """Return until when a call whose claim begins now may wait for the database."""
+        """Return the monotonic time until which a worker retries a claim that begins now.
+
+        That is in ``PATIENCE`` seconds, or now if the database is known to have a long outage.
+        """
         now = time.monotonic()
         return now if now < self.impatient_until else now + PATIENCE
 

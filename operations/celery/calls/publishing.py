@@ -57,7 +57,8 @@ class Ticket:
     #: The row's ``kind``. A caller leaves it empty if the task has its usual name and the queue is
     #: known.
     kind: str = ""
-    #: The name under which the call is claimed. The worker that receives the message adds it.
+    #: The name that identifies the worker in the call's row while it runs the call. The worker
+    #: fills this in when it receives the message.
     claimed_by: str = ""
     #: The row's deployment. If it is empty, publishing fills in the application's deployment.
     deployment: str = ""

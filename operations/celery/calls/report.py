@@ -54,13 +54,15 @@ class Report:
     replays: int
     retries: int | None
     follow_ups: dict[str, int]
-    #: The signature and the options of each unsent link, and the value that all of them get.
+    #: ``links`` has the encoded signature and options of each link that is still to be sent.
+    #: ``argument`` is the task's encoded return value, which each link receives.
     links: list[str] = field(default_factory=list)
     argument: str | None = None
     #: The task's return value in the result backend's format. None if the backend doesn't need it.
     result: str | None = None
     stores_result: bool = False
-    #: The chord's body, if Celery has yet to count this part.
+    #: The encoded body of the chord whose header has this call. It is set only if the result
+    #: backend has yet to count the call as finished.
     chord: str | None = None
     #: ``AsyncResult.as_tuple()`` of each call that the task has made.
     children: list[Any] = field(default_factory=list)

@@ -52,12 +52,12 @@ class Start:
     #: Until when a failing claim is tried again, on the monotonic clock of the host.
     until: float
     has_failed: bool = False
-    #: A claim was sent, and may have committed.
+    #: Whether a statement to claim the call was sent, and so may have committed despite an error.
     is_in_doubt: bool = False
     #: The call's row, if the call was claimed in advance, outside the task's time limits.
     row: ClaimedRow | None = None
-    #: The number of replays, and the previous attempt's note. Both are read with the claim, because
-    #: the task may need them during a database outage.
+    #: How often operators have replayed the call, and the ``AttemptNote`` on how its previous
+    #: attempt ended. Both are read before the task starts, in case the database fails later.
     replays: int = 0
     last_note: str | None = None
 
@@ -85,8 +85,8 @@ class SeparateRetry:
 
     call: dict[str, Any]
     eta: datetime | None
-    #: The id of the retry's row if that is stored, or else the entry in ``Run.postponed`` that will
-    #: store it.
+    #: ``id`` is set once the retry has its own row. If storing must wait until the task ends,
+    #: ``postponed`` is the function in ``Run.postponed`` that will store the retry.
     id: uuid.UUID | None = None
     postponed: Callable[[], object] | None = None
 
@@ -100,7 +100,8 @@ class Reporting:
     has_links: bool = False
     #: How many calls have been made for the link that is being sent.
     calls_made: int = 0
-    #: PostgreSQL has counted the task as a part of its chord, and Celery's count is to follow.
+    #: Whether PostgreSQL has just counted this call as finished in its chord's header, so that the
+    #: result backend must still count it.
     is_new_part: bool = False
     #: What an outage has left for the dispatcher to send, and the description of that error.
     report: "Report | None" = None
@@ -124,7 +125,8 @@ class Run:
     separate_retry: SeparateRetry | None = None
     #: The last state that the task has reported itself, and its ``meta``.
     reported: tuple[str | None, Any] = (None, None)
-    #: A retry has become another call, which is stored, postponed, or sent without a row.
+    #: Whether ``retry()`` has made a separate call, instead of another attempt at this call. That
+    #: call may be stored, waiting to be stored, or sent without a row.
     has_sent_retry: bool = False
     #: The last ``Retry`` of another task that this task has called directly or eagerly. No call was
     #: sent for that retry.
@@ -145,8 +147,8 @@ class Run:
     savepoint: ExitStack | None = None
     #: The postponed write of an atomic task's success to the result backend, on ``sekali_worker``.
     success: Callable[[], object] | None = None
-    #: For an atomic task that commits when its function returns: the function has not been called
-    #: yet.
+    #: True until the task's function is called. This is set only for an atomic task that commits
+    #: when its function returns.
     awaits_function: bool = False
     is_lost: bool = False
     #: The first error that Celery has handled as the task's failure. It is kept because an outage
@@ -173,7 +175,8 @@ class Run:
         )
         progress = done or 0, total, str(state or "")
         if self.claim.kind.runs_on_celery_worker and has_backend(self.task):
-            # ``AsyncResult`` reads ``meta`` from the backend, so the row needs no copy.
+            # Store only the counts and the state's name in the call's row, and not ``meta``.
+            # ``AsyncResult`` reads ``meta`` from the result backend.
             self.claim.reporter.report(progress, is_fenced=self.claim.is_fenced)
             return
         if isinstance(meta, BaseException):

@@ -29,7 +29,9 @@ def run(servers: str, step: Callable[[], T]) -> T | None:
 def run_by_app(
     servers: str, step: Callable[[list[T]], object], work: Iterable[tuple[Any, T]]
 ) -> None:
-    """Call the step with the items of each application, since each may have servers of its own.
+    """Group the items by their task's Celery application, and call ``step`` with each group.
+
+    Each application may have its own broker and result backend.
 
     :param work: pairs of a task and an item
     """

@@ -37,7 +37,8 @@ _unsized: ContextVar[tuple[tuple[dict[str, Any], Any], ...]] = ContextVar("unsiz
 #: Limits the length of ``_unsized``. A chord whose header has raised an error stays in that list,
 #: until so many later chords have pushed it out.
 _DEEPEST = 100
-#: The attribute of a request whose part PostgreSQL has counted, while Celery has not.
+#: The name of a flag on a task's request. The flag says that PostgreSQL has already counted the
+#: call as finished in its chord's header, but the result backend has not.
 IS_COUNTED = "sekali_is_counted"
 
 
@@ -128,8 +129,9 @@ def _add_part(backend: Any, celerys: Callable[..., Any], *args: Any, **options: 
         with recording.outage_logged(task.name):
             recording.now(partial(chords.add_part, _chord(mark, task)))
             return
-        # The added part could not be stored, so remove the mark and leave the chord to Celery. With
-        # too small a size in PostgreSQL, the body would run early.
+        # The database could not record the call that ``add_to_chord()`` adds. So remove Sekali's
+        # option from the body, and let Celery alone count this chord. PostgreSQL would wait for one
+        # call too few, and the body would run early.
         del task.request.chord["options"][signatures.MARK]
 
 

@@ -109,13 +109,13 @@ class Box:
 
 @dataclass
 class Join:
-    """A chord whose body has no stored call."""
+    """A chord in the diagram of a canvas, for whose body no call has been stored."""
 
     #: The chord's id; None if only Celery counts the chord's parts.
     id: str | None
     body: str
-    #: The boxes that the body waits for. The first boxes of the body share this list as their
-    #: ``after``.
+    #: The diagram's nodes for the chord's header, which the body waits for. The body's first nodes
+    #: use this same list as ``after``, their predecessors.
     parts: list[Box]
 
 

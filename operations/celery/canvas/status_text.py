@@ -49,7 +49,8 @@ def of_part(operation: Operation) -> list[Prospect]:
         if not outline.is_cut and any(call.id == operation.pk for call in _awaited(join))
     ]
     if not found and (body := operation.canvas.get("body")):
-        # The body has been sent, or the canvas is too large to tell.
+        # Only name the body. Either it has already been sent, or the canvas is too large to work
+        # out what the body waits for.
         return [Prospect(f"The chord's body is {body}.", needs_attention=False)]
     return found
 

@@ -14,7 +14,7 @@ from operations.states.task_results import ids_of
 
 
 def stop_some(canvas: str, cancel: Callable[[list[uuid.UUID]], object]) -> int:
-    """Pass the next unfinished calls to ``cancel``, and return how many those were."""
+    """Pass one batch of the canvas's unfinished calls to ``cancel``, and return its size."""
     with transaction.atomic():
         ids = chords.stop_canvas(canvas, ids_of(canvas))
         cancel(ids)

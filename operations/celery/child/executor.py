@@ -150,8 +150,8 @@ class ProjectExecutor(Executor):
 
     def run(self, claim: Claim) -> AnyEnding:
         if self._only_claims or self._may_be_revoked():
-            # Keep the claimed row for the next pass, without the unique key that ``admit()`` has
-            # already dropped.
+            # Hand the claimed row back to the main process, which submits the call to the pool
+            # again. Clear ``unique_key``, which ``admit()`` has already dropped.
             self._start.row = replace(claim.row, unique_key=None)
             raise Claimed
         self._database.close()

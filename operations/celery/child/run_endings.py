@@ -86,8 +86,9 @@ def _full_ending(run: Run, value: Any) -> Done | Decided:
     if _is_requeued(run) and run.next_call is None:
         run.next_call = stored_call(run.claim)
     if run.wait and run.next_call is None:
-        # Store no note for a deferred call. The dispatcher then reports the failure to Celery if
-        # the call has waited too long.
+        # The task has raised ``NotReady``, so defer the call without storing Celery's state for
+        # this attempt. If the call has waited too long and fails, the dispatcher then knows that it
+        # must tell Celery.
         return Decided(run.wait, waits=True)
     keeps_children = run.children and not has_backend(run.task)
     if run.state != states.SUCCESS or not _is_done(run) or keeps_children:

@@ -133,8 +133,8 @@ def trace_task(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | N
     if this.first_error is not None and report.is_unreachable(this.task.backend, this.error):
         # Record the task's own error, and not the outage that kept Celery from storing that error.
         this.error = this.first_error
-    # Give the exception to the claim, which frees its traceback later. ``Retry`` and ``Ignore`` go
-    # no further than this.
+    # Record the exception, so that its traceback is freed after the attempt. ``Retry`` and
+    # ``Ignore`` are not raised again, so no outer code could record them.
     if isinstance(this.error, BaseException):
         this.claim.note_raised(this.error)
     if delivery:

@@ -57,8 +57,8 @@ def _is_news(row: Row) -> bool:
         return False
     if row["traced"] != "dead":
         return True
-    # Celery has seen this failure itself. Only a ``Reject`` on ``sekali_worker`` is still
-    # unreported, because Celery reports that in the main process of a ``celery worker``.
+    # The task has failed inside Celery, which has already reported that. The exception is a
+    # ``Reject`` on ``sekali_worker``, since only a ``celery worker`` reports a ``Reject``.
     is_rejected = AttemptNote.read(row["note"]).state == states.REJECTED
     return is_rejected and not durability.runs_on_celery_worker(declaration.tasks[row["kind"]])
 

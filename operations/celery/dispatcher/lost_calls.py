@@ -55,7 +55,8 @@ class _Overdue(NamedTuple):
     app: Any
     queue: str
     priority: int
-    #: Seconds for which the broker delays the message, if ``due_at`` does not allow for them.
+    #: Seconds by which the broker itself delays the message, as SQS can. This is 0 if the row's
+    #: ``due_at`` already includes the delay.
     held: float
 
     @classmethod
@@ -92,8 +93,8 @@ class Search:
     """One dispatcher's search for lost messages, which remembers what the previous search saw."""
 
     def __init__(self) -> None:
-        #: The receipts as of the previous search. Since then, workers have had time to claim those
-        #: messages, or to record that they hold them.
+        #: How far workers had read each queue at the previous search. Since then, they have had
+        #: time to claim those messages' calls, or to record that they hold the messages.
         self._receipts: _Receipts | None = None
         self._count = 0
 
@@ -155,8 +156,8 @@ def _is_overtaken(call: _Overdue, queue: QueueState, earlier: _Receipts, latest:
     own = publishing.route_of(call.queue, call.priority)
     if any(earlier.get((each, own), 0) > call.row["due_at"].timestamp() for each in receivers):
         return True
-    # The ranks of the priorities that workers have received from the call's queue since the last
-    # search.
+    # Collect the priorities of the messages that workers have taken from this queue since the last
+    # search. If one ranks below the call's, the call's message has left the queue.
     received = [
         queue.precedence(priority)
         for (receiver, route), sent in latest.items()

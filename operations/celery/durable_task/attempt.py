@@ -26,8 +26,9 @@ def run(task: Any, claim: Claim) -> Done:
 
     :raises Decided: the task has failed, or has asked for a retry
     """
-    # ``delivered`` is set in a ``celery worker``, which may receive a call that was stored before
-    # ``make_durable()``. That worker runs the task in its usual way.
+    # Use a transaction around the task and its handlers only on ``sekali_worker``. ``delivered`` is
+    # set in a ``celery worker``, which may receive a call that was stored before
+    # ``make_durable()``, and runs it in its usual way.
     if claim.kind.atomic and not delivered.get():
         return tracing.run(task, claim, _run_in_transaction)
     return tracing.run(task, claim)

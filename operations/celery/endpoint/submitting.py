@@ -22,7 +22,8 @@ from operations.states.acceptance import Accepted
 from operations.submission import Submission
 from sekali.conf import conf
 
-#: The parameter in which a task gets the versions that its client relies on.
+#: The task's parameter that gets the versions from a request's ``If-Match`` or
+#: ``expected_version``.
 _VERSIONS = "expected_versions"
 
 
@@ -136,7 +137,11 @@ class TaskSubmission(Submission):
         return seals.seal(*halves(plain)) if conf.SEKALI_SEAL_FINGERPRINTS else plain
 
     def _find_or_store(self) -> Accepted:
-        """Call the task unless the key is known, so a repeat reaches no base class or signal."""
+        """Return the existing call for the request's idempotency key, or else call the task.
+
+        The lookup comes first, so that a duplicate request runs no override of ``apply_async()``
+        and sends no signal.
+        """
         if earlier := self.earlier(expects_new_key=True):
             return earlier
         task, kwargs = self.endpoint.task, dict(self._kwargs or {})

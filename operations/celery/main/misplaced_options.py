@@ -40,7 +40,7 @@ def _options_outside(task: Any) -> list[str]:
     For example, ``expires`` is also Celery's, and a project's base class may have its ``unique``.
     """
     own, *bases = task.__class__.__mro__
-    if not vars(own).get("_decorated"):  # a class of the project's has attributes of its own
+    if not vars(own).get("_decorated"):  # a hand-written task class may use these names freely
         return []
     names = (vars(own).keys() & declaration.OPTIONS) - durability.own_options_of(task).keys()
     return sorted(name for name in names if not any(hasattr(base, name) for base in bases))

@@ -79,8 +79,8 @@ class StoredRequest:
         super().__init__(*args, **options)
         self.ticket = Ticket.read(self.request_dict)
         if self.ticket:
-            # Choose the claim's name here, and not in the child, so that this process can renew and
-            # end the claim.
+            # Choose the worker name that the child will write to the call's row. The main process
+            # must know that name to renew the child's claim, or to end it if the child dies.
             self.ticket = _for_worker(self.ticket, self.request_dict, self.hostname)
             self.request_dict[OWN] = self.ticket.header()
 
@@ -233,7 +233,10 @@ class StoredRequest:
         return end(claimed_by)
 
     def maybe_expire(self) -> Any:
-        """Ask the row before a message expires, since a merged call may have a later deadline."""
+        """Before Celery discards an expired message, reload the deadline from the call's row.
+
+        The row may have a later deadline if another ``unique`` call was merged into this one.
+        """
         if self.ticket and self.expires and self.expires < datetime.now(self.expires.tzinfo):
             # In a database outage, don't let a ``unique`` task's message expire here. The deadline
             # is then checked when the call is claimed.
@@ -283,8 +286,9 @@ class StoredRequest:
                 self.task.name, lambda: (self._find_claim(error), True), otherwise=(None, False)
             )
         if is_known and self._claim is None:
-            # The child holds no claim. A time limit may have expired while it was still waiting for
-            # one, so such a call runs again.
+            # The child has not claimed the call. If a time limit has expired, the child may still
+            # have been waiting for the database, so let the call run again. Leave any other error
+            # to Celery.
             is_repeated = isinstance(error, TimeLimitExceeded) and self._rescue(error)
             return self._report_retry(error) if is_repeated else as_celery()
         # Celery reports a hard time limit twice, so store the outcome only the first time. Inside

@@ -56,10 +56,10 @@ def start_again(consumer: Any, submit: Callable[[], Any]) -> None:
 
 
 def can_claim() -> bool:
-    """Return whether the worker may take stored calls, since all failed claims are released.
+    """Return whether this worker should take stored calls, or else put their messages back.
 
-    One child may be unable to connect while the others work. So the worker stops taking calls only
-    if the main process cannot release a claim either.
+    The result is False while the main process cannot reach the database to release a child's failed
+    claim. The child's failure alone is not enough, since other children may still connect.
     """
     return not writes.unreleased_claims()
 
@@ -67,8 +67,8 @@ def can_claim() -> bool:
 def note_failed_claim(task: str, ticket: Ticket) -> None:
     """Release a child's failed claim, which may have committed despite the error."""
     (writes.now_or_later if can_claim() else writes.later)(task, partial(_release, ticket), ticket)
-    # Note the outage in the main process, so that new children inherit it and don't wait again.
-    # Each child may run only one task.
+    # Record the outage in the main process, so that children forked from now on don't wait for the
+    # database. With ``--max-tasks-per-child=1``, every call would otherwise wait anew.
     if not can_claim():
         own_connection.server.note_long_outage()
 

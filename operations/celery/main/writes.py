@@ -97,7 +97,10 @@ def now_or_later(
 def later(
     task: str, store: Callable[[], Any], ticket: Ticket | None = None, *, is_ending: bool = False
 ) -> Write:
-    """Leave the statements to the thread without trying them, since the database just failed."""
+    """Queue a database write for the background thread, without trying it first.
+
+    Use this when the database has just failed.
+    """
     waiting.append(write := Write(task, store, ticket, is_ending))
     return write
 

@@ -186,7 +186,7 @@ class CallForm(forms.Form):
     def _submit(self, data: dict[str, Any], key: str | None) -> Any:
         """Store a call of the operation, and return its id.
 
-        Without a key, only return the validated input.
+        If ``key`` is None, store nothing, and return the validated input instead.
         """
         owner = self.cleaned_data["owner"]
         submission = Submission(self.kind, owner=owner, key=key, has_quota=False)

@@ -28,10 +28,11 @@ from sekali.celery_kinds import CELERY_PREFIX
 TIME_LIMIT = 10.0
 #: How many calls one step of the search scans: at first, and at most. The number grows by doubling.
 WINDOWS = 500, 50_000
-#: Up to this many pending and running calls are searched in one query, since no index has just
-#: those in order.
+#: If at most this many calls are pending or running, one query searches them all. Searching them in
+#: steps is slower, since no index lists only those calls by id.
 FEW_OPEN = 100_000
-#: Milliseconds for each of the two queries for a link that has not been sent.
+#: The timeout, in milliseconds, of each of the two queries that look for a task id among the links
+#: that are not sent yet.
 UNSENT_TIME = 2_000
 
 # Each of these conditions repeats the predicate of a partial index, so that PostgreSQL can use the
@@ -89,8 +90,9 @@ def find(
             open_calls = calls.filter(_OPEN, Q(pk__lt=before) if before else Q())
             of_open = search(open_calls, limit=limit + 1)
             parts = [_KEPT, *_ended_operations()]
-    # With several conditions, take the windows' bounds from all rows. Only the primary key's index
-    # has the rows of several partial indexes in one order.
+    # Each step searches a range of ids. With several conditions, measure that range over all rows,
+    # and not only the matching ones. Each condition has its own partial index, so only the primary
+    # key orders all their rows.
     walked = parts[0] if len(parts) == 1 else Q()
     with bounded.suppress_timeout():
         while top > since and len(found) <= limit:

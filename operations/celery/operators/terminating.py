@@ -74,7 +74,7 @@ def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
 
 
 def _obeys(app: Any, name: str) -> bool:
-    """Return whether the worker allows remote control, by asking it to revoke an empty list."""
+    """Return whether the worker accepts remote control, tested by a ``revoke`` of no task ids."""
     try:
         return "ok" in _revoke(app, name, {"task_id": []})
     except Exception:  # noqa: BLE001  (each transport has its own)

@@ -280,7 +280,7 @@ def _for_templates(task: Any, names: set[str], payload: dict[str, Any]) -> dict[
     """
     named = arguments.by_name(task, payload) or {}
     if not names <= named.keys():  # a default applies, or the arguments are pickled
-        with suppress(Exception):  # the attempt reports arguments that don't fit or load
+        with suppress(Exception):  # bad arguments are reported later, when the task runs
             args, kwargs, _ = Message.stored(task, payload).request(task.app)
             named = named_arguments(task, args, kwargs)
     return named | payload if arguments.is_decorated(task) else payload | named

@@ -75,7 +75,8 @@ def _create_tasks(app: Any) -> dict[str, Any]:
         for create in list(_state._on_app_finalizers):
             if create.__module__ in _DECORATORS:
                 create(app)
-        # A task with ``shared=False`` has no callback in that list, so evaluate its proxy.
+        # Create the tasks with ``shared=False`` by evaluating their lazy proxies. Those tasks have
+        # no callback in ``_on_app_finalizers``.
         for task in list(app._pending):
             maybe_evaluate(task)
     return dict(app._tasks)

@@ -54,7 +54,8 @@ def _declaring(task: Any) -> Any:
     if type(declared) is Proxy:
         return _state.get_current_app()
     if type(declared) is PromiseProxy or hasattr(type(declared), "apply_async"):
-        # Raised if the task's application has autofinalize=False, and is not finalized yet.
+        # Ignore the ``RuntimeError`` from an application that has ``autofinalize=False`` and is not
+        # finalized yet. The task's application is then unknown.
         with suppress(RuntimeError):
             return durability.app_of(declared)
     return None

@@ -168,7 +168,7 @@ def _may_wait(run: Run, error: NotReady) -> bool:
 
 
 def _wait(run: Run, cause: NotReady, at_least: float = 0) -> Any:
-    """Note that the call waits, and return the ``Retry`` that tells Celery so."""
+    """Defer the running call after ``NotReady``, and return a ``Retry`` exception for Celery."""
     delay = max(cause.delay, at_least)
     run.wait = NotReady(delay, cause.why, dependency=cause.dependency)
     run.wait.is_imposed, run.wait.waits_for_share = cause.is_imposed, cause.waits_for_share

@@ -53,7 +53,8 @@ class Borrower(DatabaseWrapper):
     for_handler = False
     #: Whether the thread is inside :meth:`briefly`.
     is_brief = False
-    #: Whether the handler's queries have the project's timeouts, and not the worker's.
+    #: Whether the handler's queries use the project's own database timeouts, instead of those that
+    #: ``sekali_worker`` sets.
     is_lifted = False
     #: A function that is called after each borrowing, and raises if the attempt may make no more
     #: queries.
@@ -70,8 +71,9 @@ class Borrower(DatabaseWrapper):
         self.for_handler, self.is_brief = False, True
         self._holds += 1
         try:
-            # Without the worker's timeouts, the statement may wait long for a row. It then counts
-            # as a handler's query, and leaves Sekali's own connection free.
+            # If the worker's database timeouts are off, borrow one of the handlers' connections.
+            # The statement may then wait long for a locked row, and must not occupy the connection
+            # that is reserved for Sekali.
             self._borrow(Use.QUERY if self.is_lifted else Use.OWN)
             yield
         finally:

@@ -43,13 +43,14 @@ Connection = psycopg.Connection[Any]
 CONNECT_PATIENCE = 10.0
 #: Seconds between two checks of the threads that wait.
 TICK = 0.1
-#: Seconds for which an additional connection may serve single queries without another wait.
+#: Once stalled queries have been allowed a connection beyond the pool's size, later queries may use
+#: that allowance for this many seconds.
 LINGER = 10.0
 #: Seconds after which an unused connection is closed: ``SURPLUS_IDLE`` beyond the pool's size, and
 #: otherwise ``MAX_IDLE``. The last connection stays open.
 SURPLUS_IDLE, MAX_IDLE = 1.0, 60.0
-#: If no thread has got a connection for a new atomic call for this many ``TICK`` intervals, only
-#: one such thread keeps waiting for each operation.
+#: After this many ``TICK`` intervals in which no thread has got a connection to start an atomic
+#: call, one thread for each operation keeps waiting. The others are freed for other work.
 CROWD_PATIENCE = 10
 #: For how many ``TICK`` intervals waiting threads must be stuck before the pool lends the first
 #: connection beyond its size.
@@ -83,7 +84,8 @@ class NotAdmitted(Exception):
 @dataclass(eq=False)
 class _Waiter:
     attempt_began: float
-    #: Identifies the operation that the thread wants to run, if any of its calls will do.
+    #: The operation whose next due call the thread wants to run. None if the thread waits for one
+    #: particular call, or for another purpose.
     kind: object = None
     #: The waiting thread blocks on this queue. It reads True when it may take a connection, and
     #: False if it will get none.
@@ -94,8 +96,8 @@ class _Waiter:
 class _Queue:
     waiting: deque[_Waiter] = field(default_factory=deque)
     lent: int = 0
-    #: Until ``allowed_until``, this queue may have this many connections even if the pool is
-    #: exhausted.
+    #: How many connections the threads of this queue may hold even if the pool is exhausted. It is
+    #: raised after a stall, and returns to 0 at ``allowed_until``.
     allowed: int = 0
     allowed_until: float = 0
     #: For how many ticks this queue's threads have waited while no connection came back for them.
@@ -138,7 +140,8 @@ class Checkout:
     #: Whether the connection must be closed instead of reused, for example because it had an error.
     is_spoilt: bool = False
     cursors: WeakSet[Any] = field(default_factory=WeakSet)
-    #: Cursors on the server that another thread has found unused, for the borrower to close.
+    #: Server-side cursors that were garbage-collected on another thread. The thread that has
+    #: borrowed the connection closes them.
     abandoned: list[Any] = field(default_factory=list)
 
 
@@ -314,10 +317,10 @@ class Pool:
         return ticks * SLOW_SERVER_FACTOR if are_all_in_queries else ticks
 
     def _send_spare_threads_away(self) -> None:
-        """If admissions have stalled, let only one thread keep waiting for each operation.
+        """If new atomic calls get no connections, keep only one waiting thread per operation.
 
-        Messages keep coming for calls that stay pending, and would take all threads away from other
-        operations.
+        The other threads get ``NotAdmitted``. Messages keep coming for calls that stay pending, and
+        would otherwise take all threads away from other operations.
         """
         if self._admission.stalled >= CROWD_PATIENCE:
             kinds = set()

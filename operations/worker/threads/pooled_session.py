@@ -64,7 +64,9 @@ class PooledSession(Session):
                 self.db.lender.take_back(checkout)
 
     def cut_off(self, refusal: Callable[[], BaseException]) -> None:
-        """Disconnect the attempt from another thread, which rolls back its open transaction.
+        """Break the attempt's database connection, which rolls back its open transaction.
+
+        This is called on a thread other than the attempt's own.
 
         :param refusal: returns the exception that the handler's further queries raise
         """

@@ -75,9 +75,9 @@ class TaskPool(thread.TaskPool):
         self.watchdog.terminate(id)
 
     def terminate_job(self, *_: object) -> None:
-        """Do nothing, since Celery names only a process.
+        """Do nothing, since Celery passes only a process id, which all threads share.
 
-        The request calls :meth:`terminate_task` too.
+        The request also calls :meth:`terminate_task`, which ends the right attempt.
         """
 
     def on_stop(self) -> None:

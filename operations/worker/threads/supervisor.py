@@ -51,9 +51,9 @@ from sekali.conf import conf
 log = logs.get_logger(__name__)
 
 INTERVAL = 0.1
-#: For each regular process, at most ``MOST_RETIRING`` others may be retiring, and ``MOST_ALONE``
-#: may each run a single attempt. A further worn process goes on taking messages until a retiring
-#: one has exited.
+#: Limits on extra processes, per regular process. ``MOST_RETIRING`` is for replaced processes that
+#: are finishing their attempts, and ``MOST_ALONE`` for those that run a single attempt. At the
+#: first limit, a process that is due for replacement goes on taking messages.
 MOST_RETIRING, MOST_ALONE = 2, 4
 #: The least seconds between the start of a process and that of its replacement, so that a process
 #: which fails at once doesn't keep a CPU busy.
@@ -105,7 +105,8 @@ class Supervisor:
         self._children: list[Child] = []
         self._started = dict.fromkeys(range(1, processes + 1), -math.inf)
         self._was_ready = self._has_failed = False
-        #: When the processes that still run are killed.
+        #: The monotonic time at which a shutdown kills the remaining child processes. It is
+        #: infinite until a shutdown begins.
         self._deadline = math.inf
 
     def run(self) -> bool:
@@ -123,8 +124,8 @@ class Supervisor:
             if self._deadline == math.inf:
                 self._fill_places()
             self._listen()
-            # Count at most one second towards a child's silence. If the supervisor has stood still,
-            # its children may have too.
+            # Add at most one second per loop to the time since each child last reported. After a
+            # pause of the whole machine, healthy children would otherwise be killed as frozen.
             passed = min(time.monotonic() - began, 1)
             for child in list(self._children):
                 self._look_after(child, passed)
