@@ -32,7 +32,10 @@ class InvalidationHook(partial[None]):
 
 
 def run_last_hook_after_invalidations(connection: Any) -> None:
-    """Move the newest ``on_commit()`` callback up, behind the last :class:`InvalidationHook`."""
+    """Move the newest ``on_commit()`` callback so that it runs right after cache invalidations.
+
+    Without an :class:`InvalidationHook` in the transaction, the callback runs first.
+    """
     hooks = enumerate(commit_hooks(connection), start=1)
     after = max((n for n, hook in hooks if isinstance(hook[1], InvalidationHook)), default=0)
     run_last_hook_first(connection, after)
@@ -48,8 +51,8 @@ def run_last_hook_first(connection: Any, after: int = 0) -> None:
     if of_test == len(blocks):
         return
     first = 0
-    # In a TestCase, stay behind the callbacks from before the code's own ``atomic()`` block.
-    # ``captureOnCommitCallbacks()`` relies on their positions.
+    # In a TestCase, don't move the callback ahead of those that were registered before the tested
+    # code opened its ``atomic()`` block. ``captureOnCommitCallbacks()`` relies on their positions.
     if of_test:
         savepoint = connection.savepoint_ids[of_test - 1]
         first = next(n for n, hook in enumerate(hooks) if savepoint in hook[0])

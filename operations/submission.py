@@ -263,7 +263,8 @@ class Submission:
         return outcome if isinstance(outcome, Accepted) else self._find_or_store()
 
     def _find_or_store(self) -> Accepted:
-        # No constraint knows the keys that were stored under an earlier name.
+        # If the task or operation had another name, look for the idempotency key before inserting.
+        # The unique constraint wouldn't notice a key that was stored under the old name.
         if (self.kind.aliases or self.former_kinds) and (found := self.earlier()):
             return found
         return self._store()
@@ -286,7 +287,10 @@ class Submission:
         return None
 
     def _is_duplicate(self, found: Accepted, kind_name: str) -> bool:
-        """Compare this request with the first one of its key, by the rules of the key's kind."""
+        """Return whether this request has the same input as the first with its idempotency key.
+
+        :param kind_name: the task or operation that the first request called, whose rules apply
+        """
         if kind_name not in self.former_kinds:
             return found.fingerprint == self._fingerprint() or self._means_the_same(found)
         if celery_kinds.is_task(kind_name):

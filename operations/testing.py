@@ -104,7 +104,9 @@ def _kinds_and_reader(operation: Any) -> tuple[list[str], Callable[[Any], dict[s
 
 
 def _of_task(task: Any) -> tuple[list[str], Callable[[Any], dict[str, Any]]] | None:
-    """Do :func:`_kinds_and_reader` for a Celery task or its name; None if the name is unknown.
+    """Return a Celery task's stored names, and a function that reads a call's arguments.
+
+    ``task`` is the task or its name. Return None if the name is unknown.
 
     The imports are local, so that a project without tasks never loads them.
     """
@@ -187,7 +189,7 @@ def drain(
 
 
 class _Crashes:
-    """The commits at which one ``drain(crash=True)`` has crashed, and the handlers' paths."""
+    """Remembers where ``drain(crash=True)`` has already crashed, and which steps have run."""
 
     def __init__(self) -> None:
         self.commits: set[object] = set()

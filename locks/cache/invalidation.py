@@ -95,7 +95,10 @@ def is_collecting() -> bool:
 
 
 def drop_early(keys: Sequence[str]) -> None:
-    """Delete keys before their regular invalidation, which will record and count them."""
+    """Delete keys from the cache now, and ignore an outage of the cache server.
+
+    Nothing is recorded or counted here. The caller must still invalidate the keys as usual.
+    """
     with suppress(CacheUnavailable):
         CacheServer().delete(keys)
 

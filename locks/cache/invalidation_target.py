@@ -16,8 +16,9 @@ class Target:
     def __init__(
         self, entry: str, keys: Keys, templates: Mapping[str, str], invalidated_by: list[str]
     ) -> None:
-        """
-        :raises TypeError: a dimension of the entry is missing, or is not one of the entry
+        """Store a template, such as ``{"sku": "{sku}"}``, for each argument of the loader.
+
+        :raises TypeError: ``templates`` lacks an argument of the loader, or has an unknown one
         """
         if set(templates) != set(keys.dimensions):
             raise TypeError(

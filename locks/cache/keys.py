@@ -114,7 +114,10 @@ class Keys:
 
 
 def token_of(key: str) -> str:
-    """Return the key that holds a reader's token while that reader loads the value of ``key``."""
+    """Return the name of the Redis key that marks ``key`` as being loaded: ``<key>!fill``.
+
+    That Redis key holds the random token of the reader that loads the value.
+    """
     return key + "!fill"
 
 

@@ -139,7 +139,7 @@ def extra_slot() -> AbstractContextManager[None]:
 
 @contextmanager
 def shared_slot(server: CacheServer, lease: float) -> Iterator[None]:
-    """Wait for a slot of all processes, and for one of this process, and hold both.
+    """Hold two slots for a load: one that all processes share, and one of this process.
 
     :param lease: seconds after which the shared slot is free again in any case
     :raises Overloaded: as :func:`process_slot`, or as :func:`slot_without_cache` in an outage

@@ -160,7 +160,9 @@ def _load_or_wait(
 def _ask_to_load(
     entry: Entry, server: CacheServer, missing: Wanted, token: str, found: Found
 ) -> dict[str, bytes]:
-    """Ask the server which values this reader must load. Returns their versions by key.
+    """Ask the cache server which of the ``missing`` values this reader must load.
+
+    Return the keys of those values, each with the current version of its cache entry.
 
     Values that the server has by now, or that may be served although they expired, move from
     ``missing`` to ``found``.
@@ -285,14 +287,17 @@ def _load(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
 
 
 def _decode_checked_into(found: Found, key: str, raw: bytes, server: CacheServer) -> None:
-    """Decode a value whose version and age ``begin.lua`` has checked."""
+    """Decode ``raw`` into ``found[key]``. ``begin.lua`` has already checked its version and age."""
     value = stored_value.parse(raw, raw.partition(b"\n")[0].partition(b" ")[2])
     if value is not None:
         _decode_into(found, key, value, server)
 
 
 def _decode_into(found: Found, key: str, value: StoredValue, server: CacheServer) -> None:
-    """Decode a value. If it cannot be decoded, it is deleted, and counts as missing."""
+    """Decode a cached value into ``found[key]``.
+
+    A value that can't be decoded is deleted from the cache, and counts as missing.
+    """
     try:
         found[key] = server.decoded(value.body)
     except Exception:  # other code may have written the value, and serializers raise anything

@@ -178,9 +178,10 @@ class CacheServer:
         return [_ANSWERS[kind](value) for kind, value in answers]
 
     def fill(self, fills: Sequence[Fill], token: str, version_key: str = "") -> list[bool]:
-        """Store each value whose token is still there (``lua/fill.lua``).
+        """Store loaded values in the cache, and return for each whether it was stored.
 
-        Returns for each whether it was stored.
+        ``lua/fill.lua`` skips a value whose load is no longer marked with this reader's ``token``.
+        That happens if the value was invalidated during the load, or if the load took too long.
         """
         commands = [
             _FILL.command(
@@ -192,9 +193,10 @@ class CacheServer:
         return [answer == 1 for answer in self._pipeline(commands)]
 
     def lengthen_lease(self, keys: Sequence[str], seconds: float) -> None:
-        """Give at least this time to running loads of these keys, and to their entry's later loads.
+        """Raise the time limit for loading these keys' values to at least ``seconds``.
 
-        The server keeps the time, because the next load is often made by another process.
+        The limit applies to the running loads, and to later loads of the same cache entry. The
+        server stores the limit, because the next load is often made by another process.
         """
         name = self._full_key(lease_of(keys[0]))
         self._pipeline(
@@ -244,7 +246,10 @@ class CacheServer:
     # --- loads whose values are not stored ----------------------------------------------
 
     def take_load_slot(self, name: str, lease: float, slots: int) -> bool:
-        """Take one of the slots that all processes share, for ``lease`` seconds at most."""
+        """Try to count one more load against ``slots``, the limit for all processes together.
+
+        Return False if the limit is reached. The load stops counting after ``lease`` seconds.
+        """
         command = _TAKE_LOAD_SLOT.command([self._full_key(_LOADS)], name, _ms(lease), slots)
         return self._pipeline([command]) == [1]
 

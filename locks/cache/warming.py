@@ -14,10 +14,13 @@ BATCH = 100
 
 @dataclass(frozen=True)
 class Warmed:
-    """The numbers of values that warming an entry has dealt with.
+    """The result of warming one cache entry, as numbers of values.
 
-    ``nothing`` do not exist in the source, and the entry does not cache that. With ``memory://``
-    every value counts as such.
+    :param hot: the values that the entry's ``hot`` function lists
+    :param before: those that were cached before warming
+    :param cached: those that were cached after warming
+    :param nothing: those that don't exist in the source, if the entry doesn't cache their absence.
+        With ``memory://`` every value counts here
     """
 
     hot: int = 0

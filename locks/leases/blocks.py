@@ -28,7 +28,8 @@ class Block:
     runner: Runner
     #: Whether the block only borrows a lease that other code has acquired and will release.
     is_shared: bool
-    #: Whether this is the outermost block under its lease, and so holds ``state.borrower``.
+    #: Whether this is the outermost ``with`` block or ``@leased`` function under its lease. The
+    #: outermost one holds the thread lock ``state.borrower``.
     is_outermost: bool
 
 

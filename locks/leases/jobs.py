@@ -54,7 +54,7 @@ class Job(Protocol):
         """Record that a ``@leased`` decorator on :attr:`function` now holds its lease."""
 
     def leased_function_returned(self) -> None:
-        """Note that :attr:`function` has done its work, although its lease may turn out lost."""
+        """Record that :attr:`function` has returned. Its lease may still turn out to be lost."""
 
     def leased_function_ended(self, wrapper: object) -> None:
         """Release the resource's lease, if :attr:`function` shared that lease and has ended."""

@@ -199,8 +199,9 @@ class Lease:
             before = self._latest
             if before.held:
                 raise LeaseHeld(f"The lease on {self.key!r} is held already.")
-            # Don't reuse a token from another attempt, unless the store may still have it. A
-            # token's prefix names its attempt, and this object may outlive that attempt.
+            # Decide whether to reuse the owner token of the previous acquire(). A token's prefix
+            # names the attempt that made it, and this object may outlive that attempt. So reuse
+            # another attempt's token only if the store may still have a lease under that token.
             fits = before.may_be_stored or before.owner_prefix == state.owner_prefix
             if fits and not before.released and (before is own or not before.lost):
                 state.claim = before.claim  # the store may have the lease under this owner

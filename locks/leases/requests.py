@@ -36,8 +36,8 @@ class RequestLeases:
         #: The leases that the view has released, but that stay held in their store until the
         #: transaction ends, by backend and key.
         self._kept: dict[tuple[int, str], LeaseState] = {}
-        #: The leases that must not be lost before the commit: the kept ones, and those with which
-        #: the view has acquired a kept key again.
+        #: The leases that must still be held at the commit: those in ``_kept``, and those that the
+        #: view has released and then acquired again.
         self._needed: list[LeaseState] = []
 
     def before_acquire(self, state: LeaseState) -> None:

@@ -40,7 +40,8 @@ class BatchClaim(Claim):
                 payload = invocation.load(self.kind, row)
                 invocation.check_arguments(self.kind, payload)
             except NotReady as error:
-                # Have the batch split, so that only this item waits for a newer worker.
+                # This worker's code is too old for the item. Raise BadPayload, which splits the
+                # batch, so that in the end only this item waits for a newer worker.
                 if self.row.others:
                     raise BadPayload(error.why) from error
                 raise

@@ -30,7 +30,7 @@ class CaughtErrors:
         #: True if a step's caught error was deleted or left unstored, so that the step is tried
         #: again when the handler next runs.
         self.is_retried = False
-        #: Errors that have left the handler, or a Celery task inside it.
+        #: The errors that the handler, or a Celery task inside it, has raised and not caught.
         self.raised: list[BaseException] = []
         self._failures = Counter[str]()
         self._not_the_handlers: list[BaseException] = []

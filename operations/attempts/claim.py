@@ -386,8 +386,8 @@ class Claim(FencedClaim):
                     f"The waits {min(waits)!r} and {name!r} overlap, but an operation waits for "
                     "one thing at a time. Await them in turn, or give await_for() a timeout."
                 )
-                # Raise on the attempt's thread, so that the error replaces the ``Suspended`` that
-                # the first wait raises there.
+                # Raise the error on the attempt's thread. The first of the two waits raises
+                # ``Suspended`` there, and this error must end the attempt in its place.
                 await self._awaiting.on_thread(self._interrupt, RuntimeError(why))
             waits.add(name)
             try:
@@ -453,7 +453,9 @@ class Claim(FencedClaim):
     def _store_caught_errors(self) -> None:
         for row, (name, error) in list(self._errors.unstored.items()):
             if persistently(partial(steps.has_taken_effect, self.id, name)):
-                raise error  # the step had committed before this error, so no fallback may run
+                # The step committed before it raised this error. Raise the error again, so that the
+                # handler can't go on to a fallback for work that was done.
+                raise error
             if self.kind.retry_failed_steps:
                 self._errors.is_retried = True
             else:
@@ -474,7 +476,8 @@ class Claim(FencedClaim):
     def _has_committed(self, step: str) -> bool:
         if not super()._has_committed(step):
             return False
-        if step:  # Read the step's row again, because it was part of the lost response.
+        # Load the step's stored row, which was lost together with the response to the COMMIT.
+        if step:
             with self.session.reconnecting():
                 self._remember(persistently(lambda: steps.load(self.id))[step])
         return True

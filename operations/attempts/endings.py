@@ -260,12 +260,12 @@ def seconds_deferred(claim: Claim) -> float:
 
 
 def seconds_waited(claim: Claim) -> float:
-    """Return how long the call has waited.
+    """Return the seconds that a deferred call has waited, or 0 if the call wasn't deferred.
 
-    A dependency that rejects it scales the delay by this.
+    A dependency that rejects the call uses this time to lengthen the next delay.
 
-    That is normally the deferred time. For a task with endless retries, such waits don't count as
-    deferred time, so the call's age is returned instead.
+    The result is normally :func:`seconds_deferred`. For a task with endless retries, waits for a
+    dependency don't count as deferred time, so the call's age is returned instead.
     """
     row = claim.row
     if row.deferred_since is None:

@@ -86,7 +86,8 @@ class Executor:
     def __init__(self, process: str, session: Session, claimed_by: str = "") -> None:
         self.claimed_by = claimed_by or f"{process}#{secrets.token_hex(4)}"
         self.session = session
-        #: The candidates from which the call was claimed, or None if it was claimed by its id.
+        #: The list of due calls from which this worker claimed the call, or None if the call was
+        #: claimed by its id.
         self.candidates: Candidates | None = None
         self._early: Early | None = None
 
@@ -166,7 +167,10 @@ class Executor:
             return request.first_of([which], on_resources=bool(kind.resource))[1]
 
         def again() -> ClaimedRow | None:
-            """Return the claim that a try with a lost response has made, or else claim anew."""
+            """Retry claiming after a database error.
+
+            The first try may have committed and only lost its response. If so, return that claim.
+            """
             only = None if kind.batch else id
             return claims.claim_made(only, kind.name, claimed_by=self.claimed_by) or claim()
 
@@ -308,7 +312,8 @@ class Executor:
             chain.around(claim),
         ):
             claim.calls = caller.calls
-            # The timeline measures the times of requests to dependencies from the claim.
+            # Time the handler's requests to other services from the moment when the call was
+            # claimed, for the call's timeline.
             caller.began = claim.row.received_at
             claim.payload = claim.load_payload()
             if kind.task is None:
@@ -329,8 +334,9 @@ class Executor:
                 raise RuntimeError("The handler returned with a transaction still open.")
             claim.has_finished = True
             is_left_to_delete = kind.invalidates and claim.ended is None
-            # Delete the cache entries of ``invalidates=`` now that the function has returned. After
-            # a failure, ``write()`` deletes them. For a task, the tracer has done so.
+            # Delete the cache entries of ``invalidates=`` now that the function has returned. Skip
+            # that for a Celery task or a function whose outermost decorator is ``@leased``, where
+            # the entries are already deleted. After a failure, ``write()`` deletes them.
             if is_left_to_delete and not (kind.task or marks.ends_with_lease(claim.function)):
                 job.invalidate_early()
             if isinstance(claim, BatchClaim):

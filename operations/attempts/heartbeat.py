@@ -150,11 +150,10 @@ class Heartbeat:
 
 
 def _request_again(heartbeats: list[Heartbeat]) -> list[tuple[Heartbeat, float | None]]:
-    """Request the lost leases again.
+    """Try to acquire the lost lease of each heartbeat again.
 
-    Return each heartbeat with its retry delay, or None if done.
-
-    Stop when the lease server is unavailable, since each further request would time out too.
+    Return each heartbeat with the seconds until its next try, or with None if it needs none. Stop
+    when the lease server is unavailable, since each further request would time out too.
     """
     left = heartbeats.copy()
     with suppress(LeaseUnavailable):  # the lease renewals have already logged the outage

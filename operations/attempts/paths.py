@@ -38,8 +38,9 @@ class Paths:
                     "so that every run gets the same answer."
                 )
         entered.update(claim.path)
-        # Expect nothing of the next run if a step is retried, since the step may end differently.
-        # The same goes for overlapping steps, which have no fixed order.
+        # Don't require the handler's next run to reach the step at which this run stopped if a step
+        # will be retried, since that step may end differently. The same goes for steps that ran
+        # concurrently, which have no fixed order.
         if claim.retries_a_step or (claim.has_overlapping_steps and not returned):
             self._stopped_at.pop(claim.id, None)
         elif goal is None and (returned or claim.path):

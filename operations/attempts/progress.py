@@ -13,7 +13,7 @@ from operations.states.claimed_row import ClaimedRow
 MAX_MESSAGE_LENGTH = 500
 
 Report = tuple[float, float | None, str]
-#: A report, together with extra members for the stored JSON object.
+#: A handler's progress report, together with extra keys for the JSON object that stores it.
 _Whole = tuple[Report, dict[str, str]]
 
 
@@ -29,8 +29,8 @@ class Reporter:
         self._stored: _Whole | None = None
         self._storing = threading.Lock()
         self._is_strict: bool | None = None
-        #: True if the handler's transaction may be above READ COMMITTED, but its connection was too
-        #: busy to ask.
+        #: True if the isolation level of the handler's transaction is unknown, because the
+        #: connection was too busy for a query. The level may then be stricter than READ COMMITTED.
         self._is_in_doubt = False
 
     def report(self, latest: Report, *, is_fenced: bool = True, **more: str) -> None:

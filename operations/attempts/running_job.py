@@ -22,8 +22,8 @@ from sekali.conf import conf
 #: Extra seconds that a call waits for an earlier attempt's lease to expire, since the lease and the
 #: wait are measured by different clocks.
 MARGIN = 0.1
-#: The key of the resource's lease in ``kept_leases``. The lease's own key may be taken there, by a
-#: ``@leased`` function that shares the lease.
+#: The dict key under which ``kept_leases`` holds the lease on the call's ``resource``. The lease's
+#: real key won't do, since a ``@leased`` function that shares the lease may be using that entry.
 _OF_RESOURCE = ""
 
 

@@ -7,8 +7,8 @@ from types import CodeType, FrameType
 
 #: Never interrupt these packages: an exception could leave a lock held that other threads need.
 _NEVER_IN = frozenset({"logging", "importlib", "_frozen_importlib"})
-#: Interrupt these packages only with ``insist``. They share state between threads, but a handler
-#: may also be stuck waiting in them.
+#: Code in these packages is interrupted only if the caller passes ``insist=True``. The packages
+#: share state between threads, but a handler may also be stuck waiting in them.
 _RATHER_NOT_IN = frozenset({"operations", "locks", "sekali", "redis", "contextlib", "asgiref"})
 #: The functions of ``threading`` that take or release a lock for their caller.
 _LOCKING = frozenset({"acquire", "release", "__enter__", "__exit__"})
@@ -67,8 +67,8 @@ def orm_write(frame: FrameType | None) -> FrameType | None:
 def suits_the_database(frame: FrameType | None, *, insist: bool) -> bool:
     """Return whether an exception at this frame would leave the database connection usable.
 
-    Inside psycopg, an exception leaves a response unread, so that place passes only with
-    ``insist``.
+    Inside psycopg, return False unless ``insist`` is true, because an exception there leaves the
+    server's response unread.
     """
     return not manages_connection(frame) and (insist or "psycopg" not in _packages(frame))
 

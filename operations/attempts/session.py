@@ -330,7 +330,11 @@ class Session:
 
     @property
     def ends_with_commit(self) -> bool:
-        """Whether only Sekali's own ``on_commit`` callback and a plain reset follow the commit."""
+        """Whether nothing of the project's needs this connection after the commit.
+
+        That is so if the only ``on_commit`` callback is Sekali's own, the handler has not changed
+        the connection's settings, and the connection doesn't use django-tenants.
+        """
         is_plain = not (session_changes.of(self._raw()).is_changed or tenants.has_tenant(self.db))
         return is_plain and len(commit_hooks(self.db)) == 1
 
@@ -404,9 +408,11 @@ class Session:
         return (raw := self.db.connection) is not None and session_changes.of(raw).has_state
 
     def _may_close(self) -> bool:
-        """Return whether ``close()`` may go ahead, and note if that loses the session's state.
+        """Return whether a ``close()`` during the attempt may really close the connection.
 
-        A handler may give up its own state by closing the connection, but not middleware's.
+        A handler may lose its own settings and locks by closing, but not those of middleware. If
+        middleware has left any, return False outside a transaction. Inside a transaction, allow the
+        close and mark the state as lost, so that the attempt can't go on without that state.
         """
         if self._has_state():
             if self.db.connection.closed:
@@ -512,7 +518,8 @@ class Session:
         own, begin, raw = self._statements(), self._begin(), self._raw()
         if not (begin or (is_last and session_changes.of(raw).is_changed)):
             return ""
-        # If the handler made no query, this saves the round trip that psycopg takes for BEGIN.
+        # If the handler made no query, PostgreSQL has no open transaction yet. Put BEGIN in this
+        # SQL then, because psycopg would send it in a separate round trip.
         is_open = self._status() != TransactionStatus.IDLE
         first = "SET CONSTRAINTS ALL IMMEDIATE" if is_open else "BEGIN"
         return f"{first}; {reset_statement(raw) + begin if begin else own.for_settling}"

@@ -136,7 +136,8 @@ class Changes:
     #: The connection uses django-tenants. Its search path doesn't count as state, because the
     #: library sets the path again on any other session.
     has_tenant: bool = False
-    #: The project's code has had the session, so it must be reset. This flag is not a guess.
+    #: True if the project's code has had access to the connection, which must therefore be reset.
+    #: This flag doesn't depend on examining any SQL.
     is_used: bool = False
     #: The session's settings may differ from those needed to store the attempt's outcome.
     is_changed: bool = False

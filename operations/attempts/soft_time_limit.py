@@ -101,7 +101,10 @@ class Timer:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the thread is still in the call during which the exception was injected."""
+        """Whether the handler's thread hasn't moved since ``SoftTimeLimitExceeded`` was injected.
+
+        The thread is then blocked, as in ``time.sleep()``, and has not received the exception yet.
+        """
         return self._injected_at == _place(self.frame())
 
     def note_expiry(self) -> None:
@@ -211,7 +214,7 @@ class Timer:
             details["soft_time_limit"] = seconds if math.isfinite(seconds) else None
 
     def allow(self, handler_is_running: bool) -> bool:
-        """Set ``handler_is_running``, and return what it was."""
+        """Set whether the soft time limit may interrupt this thread, and return the old value."""
         with self.lock:
             previous, self.handler_is_running = self.handler_is_running, handler_is_running
             self._injected_at = None  # the exception has arrived, and the frame can be freed

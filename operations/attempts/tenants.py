@@ -38,9 +38,10 @@ def forget_search_path(db: Any) -> None:
 
 
 def set_search_path(db: Any, *, with_public: bool = False) -> None:
-    """Set the tenant's search path again after a reset, of which the library knows nothing.
+    """Make django-tenants set the tenant's search path again, after the connection was reset.
 
-    :param with_public: Sekali's tables must be found, even if the handler has left them out
+    :param with_public: add the public schema even if the handler has left it out, so that Sekali's
+        tables are found
     """
     db.set_tenant(db.tenant, with_public or db.include_public_schema)
     db.cursor().close()  # the library sets the path when it makes a cursor

@@ -40,7 +40,10 @@ def invalidate(kind: Kind, claim: Any) -> list[str]:
 
 
 def invalidate_early(kind: Kind, claim: Any) -> None:
-    """Delete the cache entries as soon as a non-atomic function ends, before that is reported."""
+    """Delete the cache entries of ``invalidates=`` now, unless the task or operation is atomic.
+
+    Call this as soon as the function ends, so that whoever learns of its end reads no old value.
+    """
     if not kind.atomic and (keys := invocation.invalidated_keys(kind, claim)):
         drop_early(keys)
 

@@ -201,9 +201,10 @@ def fetch_impatiently(sql: str) -> list[Row]:
 
 
 def finds_any(query: Callable[[], QuerySet[Any]]) -> bool:
-    """Like :func:`finds`, for a function that always makes the same query.
+    """Return whether the queryset that ``query()`` returns has a row, as :func:`finds` does.
 
-    The query is built once, because that costs far more than a search that finds nothing.
+    ``query`` must always return the same queryset. Its SQL is cached, because building the SQL
+    costs far more than running a query that finds nothing.
     """
     return finds(_sql_of(query), {})
 

@@ -34,9 +34,10 @@ class _Search:
 
     @property
     def expected_in(self) -> int:
-        """The next round that may make this search.
+        """The number of the dispatcher's round in which this query is expected to run next.
 
-        Long intervals vary with the length of rounds, so such a search is expected a round early.
+        A query whose interval is over five rounds is expected a round early, because such intervals
+        vary with the duration of rounds.
         """
         return self.round + self.interval - (1 if self.interval > 5 else 0)
 
@@ -75,10 +76,11 @@ class Agenda:
             self._empty = set(asked) - found
 
     def _expected(self) -> list[_Search]:
-        """Return the searches whose interval is over, and all that are made more often.
+        """Return the queries that the dispatcher will probably make in this round.
 
-        Including the latter keeps the number of different statements, and so of plans, small. A
-        search that is more than a round late is left out: its duty may have found it too costly.
+        Those are the queries whose interval is over, and all with a shorter interval. Including the
+        latter keeps the number of different combined statements, and so of plans, small. A query
+        that is more than a round late is left out: its duty may have found it too costly.
         """
         # Iterate over a copy, since a helper thread may add a search.
         for key, search in list(self._searches.items()):

@@ -57,7 +57,7 @@ class NoResponse(psycopg.OperationalError):
 class _Limits(NamedTuple):
     strict: float = math.inf
     unless_busy: float = math.inf
-    #: The strict limit for a new connection.
+    #: The seconds that opening a connection may take inside :func:`within`.
     to_connect: float = math.inf
     #: The monotonic time by which every wait must end.
     until: float = math.inf

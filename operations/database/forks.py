@@ -65,9 +65,10 @@ def detach(db: Any) -> None:
 
 
 def is_inherited(db: Any) -> bool:
-    """Whether the connection or its pool still belongs to the parent of this process.
+    """Whether this forked process still shares the connection, or its pool, with its parent.
 
-    A fork that begins a transaction of its own has taken the connection over.
+    Return False inside a transaction that the forked process has begun itself, since that process
+    has then taken the connection over.
     """
     if not _inherited or not (_was_open(db.connection) or _was_open(_pool_of(db))):
         return False

@@ -126,7 +126,9 @@ class Plans:
         return results[len(begin) :], error
 
     def run_if_repeated(self, sql: str, parameters: Row, settings: str) -> Result | None:
-        """Run a statement if it had the same values the last time. Otherwise return None.
+        """Run a statement as a prepared one if its parameters are the same as the last time.
+
+        Otherwise run nothing and return None, so that the caller runs the statement as usual.
 
         The plan is the one that PostgreSQL would make for these values, and not a generic one.
 

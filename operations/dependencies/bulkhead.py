@@ -109,7 +109,7 @@ class Bulkhead:
 
     @contextmanager
     def place(self, holder: Hashable = None, *, can_wait: bool = True) -> Iterator[bool]:
-        """Occupy a place during the block. Yield False if no place is free.
+        """Count the block as one call to the dependency. Yield False if too many are running.
 
         :param holder: on threads, simultaneous calls with the same holder share one place
         :param can_wait: if False, the call needs no place on the project's own ``celery worker``
@@ -159,8 +159,8 @@ class _ThreadPlaces:
 
     def __init__(self) -> None:
         self._freed = threading.Condition()
-        #: For each holder, the time at which it took its place, and its running calls. The latest
-        #: holder comes last.
+        #: The attempts that are calling the dependency, the latest last. Each has the time at which
+        #: it began to count against the limit, and its running calls.
         self._taken: dict[Hashable, tuple[float, set[object]]] = {}
 
     @contextmanager

@@ -70,14 +70,14 @@ class BreakerState:
 
 @dataclass(frozen=True, kw_only=True)
 class BreakerStatistics(BreakerState):
-    """The state of a breaker, and what it has counted.
+    """The state of a circuit breaker, and what the breaker has counted.
 
-    :param succeeded: calls in the breaker's window
-    :param failed: calls in the breaker's window
-    :param retries: attempts in the window of the retry budget
+    :param succeeded: how many calls succeeded in the breaker's window
+    :param failed: how many calls failed in that window
+    :param retries: how many retries called the dependency in the retry budget's window
     :param retries_allowed: how many retries the budget allows in its window
-    :param calls: for each call under way, its worker and how many calls that worker may make at
-        once; 0: any number
+    :param calls: for each running call, its worker and how many calls that worker may make at once,
+        where 0 means no limit
     """
 
     succeeded: int

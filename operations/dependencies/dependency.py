@@ -111,8 +111,8 @@ class Dependency:
         :raises NotReady: the request may not be made now
         """
         attempt = current()
-        # All threads of one attempt share a place in the bulkhead, so they can't lock each other
-        # out.
+        # All threads of one attempt count as one caller against the limit on simultaneous calls
+        # (the bulkhead), so they can't lock each other out.
         with self._bulkhead.place(running(), can_wait=attempt.can_wait) as has_place:
             if not has_place:
                 raise self._full_bulkhead()

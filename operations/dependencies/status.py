@@ -20,12 +20,13 @@ class DependencyStatus:
     """The status of a dependency, from all processes together.
 
     :param state: ``closed``, ``open``, ``half-open`` or ``recovering``
-    :param opens_in: seconds until an open breaker allows a probe
+    :param opens_in: seconds until an open breaker allows a trial call
     :param recovery_rate: attempts a second that may call while the dependency is recovering
     :param calls_per_second: ended calls, on average over the breaker's window
-    :param failure_ratio: of the calls in that window; None: there were none since it opened
+    :param failure_ratio: the fraction of those calls that failed, or None if there were no calls
     :param budget_left: retries that the retry budget still allows
-    :param share_in_use: of the places in the worker that uses most of them; 1: all
+    :param share_in_use: how close the busiest worker is to its limit on simultaneous calls, such as
+        0.5 for three calls out of six
     """
 
     name: str

@@ -29,10 +29,11 @@ log = logs.get_logger(__name__)
 
 T = TypeVar("T")
 
-#: Seconds for which the dispatcher waits for a step. It is longer than a step's share of a round.
-#: A step that makes no progress for as long has stalled.
+#: Seconds for which the dispatcher waits for a step in a helper thread before going on without it.
+#: A healthy step takes less. A step that makes no progress for this long is reported as stalled.
 PATIENCE = 3.0
-#: The wait once a server has been slow. Several may be silent at once, and their waits add up.
+#: Replaces ``PATIENCE`` as the dispatcher's wait if the step's servers have been slow, or if
+#: another step is still running. Several servers may hang at once, and the waits for them add up.
 SHORT_PATIENCE = 1.0
 
 
@@ -112,7 +113,7 @@ class _Helpers:
             helper.thread.join()
 
     def _report_stalls(self) -> None:
-        """Report each step once that runs in the background and no longer makes progress."""
+        """Log ``dispatcher_step_stalled`` once for each step that has stopped making progress."""
         for servers, helper in self._by_servers.items():
             is_stuck = helper.is_busy and time.monotonic() - helper.progressed_at >= PATIENCE
             if is_stuck and not helper.has_stalled:

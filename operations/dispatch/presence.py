@@ -198,7 +198,10 @@ class Presence:
             self.renew()
 
     def renew(self, abilities: Sequence[str] | None = None) -> None:
-        """Write the row and update :attr:`dispatches`, which is false without abilities."""
+        """Renew this process's ``Node`` row, and learn whether this process must dispatch.
+
+        The answer is kept in :attr:`dispatches`. It is false if the process has no abilities.
+        """
         interval, outages, source = OFTEN, self._outages, self._abilities
         try:
             abilities = source() if abilities is None else abilities
@@ -224,7 +227,7 @@ class Presence:
             self._renew_at = time.monotonic() + interval * self._scale
 
     def step_back(self) -> None:
-        """Send this node to the back at its next renewal, so that another node may dispatch."""
+        """Let another process take over dispatching, from the next renewal of this node's row."""
         self._steps_back = True
 
     def note_outage(self) -> None:

@@ -43,7 +43,10 @@ def take_turns(
     """
 
     def turn_changes(seconds: float) -> bool:
-        """Wait up to ``seconds``. Return True early if a turn begins or ends, or on a stop."""
+        """Wait up to ``seconds``, and return False if nothing has changed.
+
+        Return True early if this process must start dispatching, stop dispatching, or shut down.
+        """
         until = time.monotonic() + seconds
         while True:
             presence.note_dispatcher()
@@ -77,8 +80,8 @@ def _abilities(presence: Presence, broker: Broker | None) -> Iterator[str]:
 
     Another node can dispatch for this one only if it has all of these.
     """
-    # Nodes older than 0.7 must not dispatch for this one. They end calls for waiting too long, and
-    # know no bulk actions on calls.
+    # Processes of releases before 0.7 lack this ability, so they never dispatch in place of this
+    # one. They would end calls for waiting too long, and know no bulk actions on calls.
     yield "rules of 0.7"
     yield "kinds " + _digest_of_kinds(tuple(map(_DEFINITION, registry.kinds())))
     yield "duties " + _digest(sorted(duties.names()))

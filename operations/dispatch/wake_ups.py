@@ -40,8 +40,8 @@ class _Backlog:
     started_at: datetime
     #: When workers last took a call, or when the rate limit will next let them.
     moved_at: float = field(default_factory=time.monotonic)
-    #: When the last wake-up since ``moved_at`` was sent. It may count as lost after ``delay``
-    #: seconds.
+    #: When the dispatcher last sent a message to wake a worker, if it did so after ``moved_at``.
+    #: The message may count as lost after ``delay`` seconds.
     sent_at: float = -math.inf
     delay: float = 0
     #: When a limit or a dependency last held the operation back, by the database's clock.
@@ -100,8 +100,9 @@ class Waker:
                     self._plan(backlog, held.get(name))
                 if name in held or left <= 0:
                     continue
-                # A few wake-ups suffice, since a worker wakes further workers. It doesn't while a
-                # dependency recovers, so then send the whole allowance.
+                # Send only a few wake-ups, since a woken worker wakes further workers. Workers
+                # don't do that while a dependency recovers, so then send as many as the dependency
+                # allows.
                 count = left if allowed is not None else 1 if name in limited else wake_ups.most()
                 with self._guard():
                     count = self._wake(registry.get(name), min(count, left), name in moving)
@@ -126,7 +127,7 @@ class Waker:
     def _plan(self, backlog: _Backlog, wait: float | None) -> None:
         """Schedule the next check in ``wait`` seconds, when the rate limit allows another call.
 
-        If that time is unknown, wait half as long as the backlog has stood still.
+        If ``wait`` is None or infinite, use half the time since workers last took a call.
         """
         now = time.monotonic()
         if wait is None or wait == math.inf:

@@ -55,7 +55,10 @@ def as_argument(signature: Signature, name: str, value: Any, *, is_item: bool | 
 
 
 def _is_whole(whole: Annotation, item: Annotation, value: Any) -> bool:
-    """Guess whether a value stored without ``is_item`` is the whole list, as is usual."""
+    """Guess whether a stored argument is the handler's whole list, and not one batch item.
+
+    The guess is needed for calls that were stored without ``is_item``. The whole list is usual.
+    """
     if isinstance(value, _COLLECTIONS):
         return not (item.may_be_collection and _fits(item, value)) or _fits(whole, value)
     # A string never counts as the whole list. It is iterable, but the handler doesn't expect to

@@ -49,8 +49,8 @@ SCALARS = frozenset({str, int, bool, type(None)})
 
 #: What replaces a secret in the result of ``plain()``. Pydantic uses the same mask.
 MASK = "**********"
-#: How many times the size limit ``Writer.encode()`` may use. The limit is meant for the plain form,
-#: which is shorter because it leaves out private and excluded fields.
+#: A value's JSON with types, from ``Writer.encode()``, may be this many times as large as the size
+#: limit. The limit is meant for the plain JSON, which leaves out private and excluded fields.
 ROOM = 4
 TOO_DEEP = "It contains itself, or is nested too deeply."
 
@@ -104,10 +104,10 @@ _COLLECTIONS: dict[type, str] = {
 
 
 class Writer:
-    """Writes values, and stops as soon as they are known to exceed ``limit`` bytes of JSON.
+    """Converts values to JSON data, and raises ``TooLarge`` once they exceed ``limit`` bytes.
 
     :param drain: store an iterable that cannot be restored, such as a generator, as a list
-    :param whole: rather raise than leave out the private attributes of a pydantic model
+    :param whole: raise an error instead of leaving out the private attributes of a pydantic model
     """
 
     def __init__(

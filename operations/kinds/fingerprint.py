@@ -28,11 +28,12 @@ from sekali.stored_call import StoredCall
 FINGERPRINT_VERSION = 2
 
 _HALF = 32
-#: A fingerprint also covers copies of the arguments that options such as ``resource`` name. To
-#: match an erased call, sets of up to this many arguments are tried, since options rarely name
-#: more.
+#: The most arguments that :func:`is_same_call` combines when it tries to reproduce a fingerprint. A
+#: fingerprint includes a copy of each argument that an option such as ``resource`` names, and
+#: options rarely name more than this many.
 _MOST_COPIES = 3
-#: The types whose JSON form tells all their values apart. That of a secret is only a mask.
+#: The types whose parsed values can be compared by their JSON form. That wouldn't work for a type
+#: such as ``SecretStr``, whose JSON is always the same mask.
 _SIMPLE = (str, int, float, Decimal, UUID, date)
 _EXACT = Context(prec=MAX_PREC)
 
@@ -62,8 +63,9 @@ def essential(kind: Kind, data: Payload) -> Payload:
 def is_same_call(task: Task, sent: Payload, stored: Payload, fingerprint: str) -> bool:
     """Whether a Celery call has the same ``args`` and ``kwargs`` as a stored one.
 
-    Of an erased call only the fingerprint is left. That also covers the copies of the arguments
-    which the task's options named at the time, so each set of a few parameters is tried.
+    If the stored arguments were erased, compare with their hash, ``fingerprint``. That hash
+    includes copies of the arguments that options such as ``resource`` named at the time. Which
+    those were is unknown, so try each combination of up to ``_MOST_COPIES`` arguments.
     """
     call = {name: sent.get(name) for name in ("args", "kwargs")}
     if not StoredCall(stored).is_erased:
@@ -72,7 +74,7 @@ def is_same_call(task: Task, sent: Payload, stored: Payload, fingerprint: str) -
     values = {name: named.get(name, each.default) for name, each in parameters.items()}
     for count in range(_MOST_COPIES + 1):
         for copies in combinations(values.items(), count):
-            with suppress(TypeError):  # a default that is no JSON
+            with suppress(TypeError):  # skip a default that JSON can't represent
                 if digest(dict(copies) | call) == fingerprint:
                     return True
     return False
@@ -81,8 +83,9 @@ def is_same_call(task: Task, sent: Payload, stored: Payload, fingerprint: str) -
 def without_payload(shape: Any, sent: Payload) -> str:
     """Return the fingerprint of a request whose input is not kept, as for a Celery task.
 
-    Its first half covers what was sent. Its second half covers what that means to the serializer
-    ``shape``, and stands in for the payload. Compare two of them with :func:`agree`.
+    The first half is a hash of the input as it was sent. The second half is a hash of the input as
+    the serializer ``shape`` reads it, with defaults filled in. Compare two such fingerprints with
+    :func:`agree`.
     """
     return digest(sent)[:_HALF] + digest(_meaning(shape, sent))[:_HALF]
 
@@ -97,7 +100,10 @@ def agree(one: str, other: str) -> bool:
 
 
 def _meaning(field: Any, sent: Any) -> Any:
-    """Return JSON data with its fixed defaults, and with one spelling for each simple value."""
+    """Normalize a request's JSON, so that requests which mean the same get the same hash.
+
+    Constant defaults are filled in, and simple values are parsed: "2" becomes 2 for an integer.
+    """
     if field is None or sent is None:
         return sent
     fields, child = fields_of(field), child_of(field)
@@ -111,7 +117,8 @@ def _meaning(field: Any, sent: Any) -> Any:
             if value is not drf.empty
         }
     if isinstance(field, drf.serializers.RelatedField):
-        return str(sent)  # parsing it would need the row, which may be gone
+        # Don't look up the related object, which may have been deleted since the first request.
+        return str(sent)
     try:
         value = field.to_internal_value(sent)
         if isinstance(value, Decimal):
@@ -124,12 +131,12 @@ def _meaning(field: Any, sent: Any) -> Any:
 
 
 def means_the_same(field: Any, sent: Any, stored: Any, *, represented: Any = None) -> bool:
-    """Return whether a serializer field reads two JSON values alike.
+    """Return whether a serializer field reads the JSON values ``sent`` and ``stored`` alike.
 
-    ``empty`` is a missing value.
+    Pass DRF's ``empty`` for a value that is missing.
 
-    :param represented: given only for a fingerprint of version 1, whose stored payload has computed
-        defaults and lacks some fields. It is the validated request's representation, or ``empty``
+    :param represented: the validated request's representation, or ``empty``. Pass it only for a
+        fingerprint of version 1, whose stored payload has computed defaults and lacks some fields
     """
     if represented is not None and field is not None:
         if (

@@ -28,8 +28,9 @@ from sekali.stored_call import REQUEST, StoredCall
 
 #: Data nested deeper than this is hidden, since searching it for secrets would exhaust the stack.
 DEEPEST = 64
-#: A text argument of this many characters or more isn't searched for in names and keys. None is
-#: that long, and the search would slow down the admin.
+#: With ``SEKALI_HIDE_TEXT``, text arguments are also removed from names and keys that quote them.
+#: An argument of this many characters or more is skipped: no name or key is that long, and
+#: searching for the argument would slow down the admin.
 _QUOTED = 1_000
 
 
@@ -129,15 +130,21 @@ class Filter:
         return self.key(resource, template) if resource and hidden_text.is_on() else resource
 
     def error(self, problem: Any) -> Any:
-        """Filter the column ``error``. Its code stays, unless that is really a message."""
+        """Return a call's ``error`` without the hidden values.
+
+        ``SEKALI_HIDE_TEXT`` spares a code such as ``out_of_stock``, but not a message used as a
+        code.
+        """
         with hidden_text.hiding(False):
             shown = self.data(problem)
         if not isinstance(shown, dict):
             return hidden_text.data(shown)
         kept = shown.keys() & {"type", "title", "category", "code"}
         if not hidden_text.is_code(code := problem.get("code", "")):
-            kept &= {"category"}  # the type and the title are made from the code
-            if shown.get("code") != code:  # the title has the hidden value in another spelling
+            # The code is free text, so don't spare it, or the type and title made from it.
+            kept &= {"category"}
+            # If the code contained a hidden value, hide the title, which respells that value.
+            if shown.get("code") != code:
                 shown["title"] = HIDDEN
         return hidden_text.data(shown) | {name: shown[name] for name in kept}
 
@@ -199,7 +206,8 @@ class Filter:
             return payload
         if kind and kind.shown:
             return kind.shown(payload, with_personal=personal)
-        # An unknown task may have secrets anywhere.
+        # Hide the whole payload of a Celery task that this process doesn't know, since any of its
+        # arguments may be a secret.
         if kind is None and StoredCall(payload).has_request:
             return dict.fromkeys(payload, HIDDEN)
         names = () if personal else kind.personal_in(payload) if kind else payload.keys()
@@ -286,9 +294,12 @@ def _without_hidden_names(data: Any) -> Any:
 
 
 def restored(typed: Any, shown: Any, old: Any) -> Any:
-    """Return what was typed into a form, with the old values in the places that are still hidden.
+    """Return an edited payload, with the real values in place of untouched ``HIDDEN`` marks.
 
-    :raises TypeError: a placeholder has moved, or is part of a changed text
+    :param typed: what the operator has submitted
+    :param shown: what the form showed, with secrets hidden
+    :param old: the stored payload
+    :raises TypeError: a ``HIDDEN`` mark has moved, or is part of a changed text
     """
     if repr(typed) == repr(shown):
         return old

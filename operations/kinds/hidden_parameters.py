@@ -22,7 +22,7 @@ class Parameters:
         self._further = rest.get(inspect.Parameter.VAR_POSITIONAL, "secret")
         self._keywords = rest.get(inspect.Parameter.VAR_KEYWORD, "")
         self._typed: dict[str, Any] = {}
-        with suppress(Exception):  # an annotation may be any text
+        with suppress(Exception):  # evaluating a string annotation may raise anything
             hints = type_hints(function).items()
             self._typed = {name: hint for name, hint in hints if _has_secret(hint, ())}
 

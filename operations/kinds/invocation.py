@@ -36,7 +36,7 @@ def load(kind: Kind, row: Any) -> Any:
 
 
 def load_step(data: Any, function: Any = None) -> Any:
-    """Return the stored result of a step, or a signal. It raises what :func:`load` raises."""
+    """Decode a step's stored result or a signal's value. Raises the errors of :func:`load`."""
     try:
         return encoding.decode(data, lambda: result_hint(function))
     except UnknownField as error:
@@ -64,7 +64,11 @@ def call(kind: Kind, claim: Any) -> Any:
 
 
 def check_arguments(kind: Kind, arguments: dict[str, Any]) -> None:
-    """Compare stored arguments with the handler's parameters. It raises what :func:`load` does."""
+    """Check that a call's stored arguments fit the handler's parameters.
+
+    :raises NotReady: an argument is unknown, so the call must wait for a worker with newer code
+    :raises BadPayload: a required argument is missing
+    """
     assert kind.signature is not None
     if unknown := arguments.keys() - kind.signature.annotations.keys():
         raise _left_to_a_newer_worker(f"This worker's handler has no parameter {min(unknown)!r}.")

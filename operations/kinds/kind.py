@@ -142,7 +142,11 @@ class Kind:
         return Kind(name=self.name + suffix, is_follow_up=True, **shared, **options)
 
     def personal_in(self, payload: Payload) -> frozenset[str]:
-        """Return a payload's personal fields. A batch item counts even under an earlier name."""
+        """Return the names of the payload's fields that are declared ``personal``.
+
+        For a batch handler with ``personal``, every key of the payload counts, because the item may
+        have been stored before the parameter was renamed.
+        """
         is_item = self.personal and self.signature and self.signature.takes_items
         return self.personal.union(payload) if is_item else self.personal
 

@@ -93,9 +93,9 @@ def _using(callback: Any) -> Any:
 
 
 def _check(kind: Kind, callback: Any) -> bool:
-    """Return whether the callback takes the claim.
+    """Check the signature of an ``on_failure`` callback, and return whether it takes ``claim``.
 
-    :raises TypeError: it cannot be called as the handler above does
+    :raises TypeError: the callback can't take the operation's arguments together with ``error``
     """
     if kind.signature and "error" in kind.signature.annotations:
         raise TypeError("the handler has a parameter of that name.")

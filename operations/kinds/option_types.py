@@ -14,9 +14,11 @@ LARGEST_BATCH = 10_000
 
 
 def read(option: str, value: Any) -> Any:
-    """Return the value in its usual form. ``option_checks`` says whether it is in range.
+    """Convert an option's value to the type that ``Kind`` holds, such as a ``timedelta``.
 
-    :raises TypeError: it has the wrong type; the message names the option
+    ``option_checks`` checks the value's range later.
+
+    :raises TypeError: the value has the wrong type; the message names the option
     """
     if option not in _READERS:
         return value

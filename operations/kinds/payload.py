@@ -193,9 +193,10 @@ def from_serializer(kind: Kind, serializer: Any, sent: Payload, url: Mapping[str
 
 
 def _mark(payload: Payload) -> str:
-    """Return a short digest of the payload, to be stored in ``validated``.
+    """Return a short digest of the payload, to be stored in the column ``validated``.
 
-    A mismatch shows that only the payload was changed, as an earlier release's edit does.
+    A later mismatch shows that ``validated`` is out of date. That happens when an earlier release
+    edits a call, since that release changes only the column ``payload``.
     """
     return digest(payload)[:12]
 
@@ -448,7 +449,10 @@ def _refuse_masks(data: Any) -> None:
 
 
 def _load_represented(kind: Kind, row: Any) -> Any:
-    """Load a row of an earlier release, whose values have been through the validators already."""
+    """Return the handler's input from a row that an earlier release stored without ``validated``.
+
+    That payload holds the serializer's output, so validators must not transform its values again.
+    """
     if not isinstance(row.payload, dict):
         raise BadPayload("The stored payload is not a JSON object.")
     serializer = kind.serializer(context=context_for(row.owner_id))
@@ -510,10 +514,10 @@ _warned_of_names: set[str] = set()
 
 
 def _warn_of_marked_name(kind_name: str, argument: str) -> None:
-    """Warn once per task that a value such as a UUID gives another name than its string does.
+    """Log ``name_differs_from_text`` once per task, for an argument such as a UUID or a date.
 
-    The name in ``resource``, ``unique`` or ``rate_key`` isn't corrected, because new calls must
-    keep matching stored ones.
+    In ``resource``, ``unique`` and ``rate_key``, ``pk`` and ``str(pk)`` then give different names.
+    The name isn't corrected, because new calls must keep matching stored ones.
     """
     if kind_name not in _warned_of_names:
         _warned_of_names.add(kind_name)

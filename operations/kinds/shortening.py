@@ -5,11 +5,13 @@ Long texts stay whole here. ``redaction`` cuts those, after it has found the sec
 
 from typing import Any
 
-#: About so many characters of one argument are shown on a page.
+#: The admin shows about this many characters of each argument.
 SHOWN_LENGTH = 10_000
-#: The payload, ``args`` and ``kwargs`` keep all their members if they have at most so many.
+#: If the payload, ``args`` or ``kwargs`` has at most this many members, each member is shortened
+#: separately. With more members, the whole list or dict is cut like a single argument.
 _FEW = 30
-#: What each value counts for besides its text, since a page gives it an indented line.
+#: The characters that each value adds to the length besides its text, since the admin shows each
+#: value on an indented line.
 _LINE = 8
 
 
@@ -26,13 +28,13 @@ def shortened(payload: Any, limit: int, depth: int = 0) -> Any:
 
 
 def _start_of(value: Any, room: int) -> tuple[Any, int]:
-    """Return the start of a value, and how many characters are left after it."""
+    """Cut a list or dict to about ``room`` characters. Return it, and the unused characters."""
     room -= _LINE + (len(value) if isinstance(value, str) else 0)
     if not isinstance(value, dict | list):
         return value, room
     kept: dict[Any, Any] = {}
     for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-        # A pair stays together, because one half may tell that the other is a secret.
+        # Never cut a pair, such as ["password", "abc"]: one half may show that the other is secret.
         if room <= 0 and len(value) > 2:
             kept["…"] = f"[cut; {len(value):,} items in all]"
             break

@@ -138,9 +138,9 @@ class Annotation:
         return conversion.with_models(value, validated)
 
     def fit(self, value: Any) -> Any:
-        """Return the value itself, or what it obviously means, such as a list for a tuple.
+        """Return the value if it has this type, or else convert it, as from a tuple to a list.
 
-        :raises ValueError: it does not have this type
+        :raises ValueError: no conversion gives a value of this type
         """
         try:
             return self.check(value)

@@ -28,8 +28,8 @@ class Task:
     #: The task's function with the project's decorators, but without wrappers that libraries add
     #: for their options.
     function: object = None
-    #: The members of a payload: those of a stored call, and the arguments that are copied there
-    #: for templates such as ``resource``.
+    #: The keys of the task's payload: the usual ones, such as ``args`` and ``kwargs``, and the
+    #: names of the arguments that are copied there for templates such as ``resource``.
     members: tuple[str, ...]
     #: Returns the signature of the task's function.
     signature: Callable[[], inspect.Signature]
@@ -40,8 +40,9 @@ class Task:
     #: Returns the names of a payload's arguments that the task's decorator may have moved, which
     #: filters must not rely on. None for a task without such a decorator.
     doubtful_names: Callable[[Payload], set[str]] | None
-    #: Returns the arguments that today's options name, for a payload that may be older than those
-    #: options. The result may have further members. Only for workers, since it may unpickle.
+    #: Takes a payload, and returns at least the arguments that templates such as ``resource`` now
+    #: name. The payload may have been stored before those options were declared. Only workers may
+    #: call this function, since it may unpickle.
     for_templates: Callable[[Payload], Payload] = dict
     #: Completes a payload that an operator has edited. Raises TypeError if the arguments don't fit
     #: the task.

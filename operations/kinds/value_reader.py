@@ -82,10 +82,11 @@ def refuse_ambiguous(text: Any) -> None:
 
 @dataclass(frozen=True)
 class Reader:
-    """Reads the values of one parameter.
+    """Converts the text that an operator has typed to a value for one parameter.
 
-    :param is_strict: the type is an annotation. A default only says how to read plain text, so
-        ``limit=10`` may still get ``None`` or ``all``
+    :param is_strict: True if ``hint`` is the parameter's annotation, which the value must fit.
+        False if ``hint`` is only a guess, as from a default: ``limit=10`` may still get ``None`` or
+        ``all``
     """
 
     hint: Any = Any
@@ -105,7 +106,9 @@ class Reader:
             return cls(typing.Optional[hint] if parameter.default is None else hint)  # noqa: UP045
         members = list(alternatives(hint))
         if Decimal in members and float not in members and str not in members:
-            return cls(Decimal | int, is_strict=False)  # the union also has an unknown class
+            # The union has Decimal and a class that can't be typed in. Read 19.90 as a Decimal, but
+            # allow other values too.
+            return cls(Decimal | int, is_strict=False)
         return cls.like(parameter.default)
 
     @classmethod
@@ -217,7 +220,7 @@ class Reader:
 
 def _resolved(written: Any, function: Any) -> Any:
     """Evaluate an annotation, even one whose names are imported under ``TYPE_CHECKING``."""
-    with suppress(Exception):  # an annotation may be any text
+    with suppress(Exception):  # evaluating a string annotation may raise anything
         return resolve(written, getattr(inspect.unwrap(function), "__globals__", {}))
     with suppress(Exception):
         text = re.sub(r"\w+\.", "", getattr(written, "__forward_arg__", written))

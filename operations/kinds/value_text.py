@@ -112,7 +112,7 @@ def parsed(text: str, *, as_digits: bool = False) -> Any:
 
 
 def straightened(text: str) -> str:
-    """Return a text with straight quotes if only its curly ones keep it from being a value.
+    """Replace curly quotes by straight ones if the text can be parsed only then, as with [“a”].
 
     Any other text stays as it is, and so does a curly apostrophe between double quotes.
     """

@@ -87,7 +87,8 @@ class DeadLetter(PinnedModel):
         indexes: ClassVar = [
             models.Index(fields=["state", "-id"], name="operations_letters_of_state"),
             models.Index(fields=["signature", "-id"], name="operations_letters_of_group"),
-            # Serves the check of causes, which looks at each ``kind`` of a signature separately.
+            # Finds the dead letters of one task or operation among those with the same error
+            # signature. The check of a group's cause looks at each ``kind`` separately.
             models.Index(fields=["signature", "kind", "state"], name="operations_letters_of_cause"),
         ]
 

@@ -23,7 +23,8 @@ class IdempotencyRecord(PinnedModel):
     owner = models.ForeignKey(
         settings.AUTH_USER_MODEL, models.CASCADE, null=True, db_index=False, related_name="+"
     )
-    #: A key with a scope or without an owner has ``<owner>:<scope>`` here, and no ``owner``.
+    #: If an idempotency key has a scope or has no owner, this column holds ``<owner>:<scope>``, and
+    #: the column ``owner`` is NULL.
     scope = models.TextField(blank=True, db_default="")
     kind = models.CharField(max_length=100)
     key = models.CharField(max_length=255)

@@ -15,7 +15,8 @@ from sekali.pinned_model import PinnedManager, PinnedModel
 
 #: A request that still has no response status after this time has an unknown outcome.
 LONGEST_REQUEST = timedelta(minutes=15)
-#: The unknown outcomes that nobody has checked. ``non_atomic`` lets a partial index find them.
+#: Selects the requests whose outcome is unknown, and which no operator has checked yet. The
+#: condition on ``non_atomic`` lets PostgreSQL use a partial index.
 IS_UNKNOWN = Q(non_atomic=True, checked_at__isnull=True) & (
     Q(status__gte=500) | Q(status__isnull=True, created_at__lte=Now() - LONGEST_REQUEST)
 )

@@ -11,7 +11,7 @@ from operations.models.idempotency_record import IdempotencyRecord
 from sekali.pinned_model import PinnedModel
 
 _EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
-#: :func:`public_id_of` in SQL.
+#: An SQL expression for the id by which operators name a request, as :func:`public_id_of` gives it.
 PUBLIC_ID = """encode(
     substr(uuid_send(id), 1, 8) || int8send((extract(epoch FROM created_at) * 1000000)::bigint),
     'hex'

@@ -45,8 +45,9 @@ class Accepted:
     fingerprint_version: int
 
 
-#: The control row of a task or operation, if it rejects this owner's new calls. ``array_position``
-#: also finds NULL, which stands for calls without an owner.
+#: SQL to follow ``FROM``. It finds the ``KindControl`` row of a task or operation if that row
+#: rejects this owner's new calls. ``array_position`` also finds NULL, which stands for calls
+#: without an owner.
 _REFUSING = """
 operations_kindcontrol WHERE kind = %(kind)s AND (NOT accepting OR (
     shed_until > statement_timestamp()
@@ -162,8 +163,9 @@ RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
 ACCEPT = _ACCEPT.format("")
 _VALUE = "%(value)s::text"
 _TRY_LOCK = unique_values.try_lock(_VALUE, "%(lock)s")
-#: Inserts nothing if another caller has stored the ``unique`` value since this caller searched.
-#: In autocommit mode, the lock of that search has ended.
+#: Like ``ACCEPT``, but inserts nothing if another caller has stored a call with the same ``unique``
+#: value since this caller searched for one. That can happen in autocommit mode, where the search's
+#: advisory lock ends with its statement.
 ACCEPT_UNIQUE = _ACCEPT.format(f"""AND (SELECT {_TRY_LOCK}) AND NOT EXISTS (
     {unique_values.calls_with(_VALUE)} WHERE id <> ALL(%(seen)s::uuid[])
 )""")
@@ -249,9 +251,10 @@ _IGNORES_RESULT = "(o.payload #> '{celery,ignore_result}' = 'true') IS TRUE"
 
 
 def _for_both_calls(request: str) -> str:
-    """Return a Celery request that expires, or ignores its result, only if both calls do.
+    """Return SQL for the stored Celery request of two ``unique`` calls that are merged.
 
-    The note ``is_merged`` tells the worker that a published message may be out of date.
+    The merged call expires, or ignores its result, only if both calls do. The flag ``is_merged``
+    tells the worker that a published message may be out of date.
     """
     return f"""jsonb_set(({request}) - 'expires' || jsonb_strip_nulls(jsonb_build_object(
         'expires', {_LATER_EXPIRES}, 'ignore_result', {_IGNORES_RESULT} AND %(ignores_result)s
@@ -322,8 +325,9 @@ _UNDER_EARLIER_ID = (
 )
 _OWN_DEADLINE = """COALESCE(%(deadline)s::timestamptz,
     GREATEST(start, statement_timestamp()) + %(lifetime)s::float8 * interval '1 second')"""
-#: The deadline after a debounce. The latest call decides, unless one of the calls has Celery's
-#: ``expires``. Sekali's option ``expires`` counts from the start, so that deadline moves with it.
+#: SQL for a waiting call's deadline after ``debounce`` has merged a new call into it. Normally the
+#: new call's deadline applies. If either call has Celery's ``expires``, the later deadline applies,
+#: or none if one call has none. A deadline from Sekali's option ``expires`` moves with the start.
 _DEBOUNCED_DEADLINE = f"""CASE
     WHEN NOT {_IS_TASK} OR COALESCE({_ITS_EXPIRES}, {_OWN_EXPIRES}) IS NULL THEN {_OWN_DEADLINE}
     WHEN o.expires_at IS NULL OR {_OWN_DEADLINE} IS NULL THEN NULL
@@ -474,9 +478,10 @@ def _merge(parameters: Row) -> Row:
 
 
 def _insert_with_lock(parameters: Row, found: Row) -> Row | None:
-    """Insert a call while holding the lock of its ``unique`` value.
+    """Insert a call while holding the advisory lock of its ``unique`` value.
 
-    If possible, ``unique_key`` is the value itself, because earlier releases look for that.
+    If possible, store the value itself as ``unique_key`` instead of a key derived from it, because
+    earlier releases search only for the value.
     """
     own = {"seen": array(found["seen"] or ())}
     # Above READ COMMITTED, a conflict with a row that the transaction cannot see would abort it.
@@ -648,7 +653,7 @@ _TAKE_PLACE = "UPDATE operations_operation SET seq = %(seq)s WHERE id = %(id)s"
 
 
 def take_place(id: uuid.UUID, seq: int) -> None:
-    """Give a new call the ``seq`` that its transaction has reserved for it."""
+    """Set a new call's ``seq``, its position in the order of calls, to a reserved number."""
     execute(_TAKE_PLACE, {"id": id, "seq": seq})
 
 

@@ -29,8 +29,9 @@ WHERE resource = o.resource AND resource <> '' AND {IS_READY} AND seq >= {FIRST_
   ) >= seq, true)
 """
 
-#: Whether a call keeps its place in the resource's order. It does if its id is in ``asking``, if it
-#: is parked, or if it became due in the last ``kept`` seconds. The last two don't apply while a
+#: An SQL condition: later calls on the resource must let this call go first. That holds if a worker
+#: wants to start the call now (``asking``), if the call is marked as waiting for the resource
+#: (``parked``), or if it became due in the last ``kept`` seconds. The last two don't apply while a
 #: pause or limit holds the call back, which may last long.
 _IS_PRESENT = """(id = ANY(%(asking)s::uuid[]) OR (
     (parked OR COALESCE(sent_at, due_at) > statement_timestamp() - %(kept)s * interval '1 s')
@@ -49,8 +50,9 @@ FROM waiting
 WHERE COALESCE(not_before <= statement_timestamp() AND {_IS_PRESENT} AND {_KEEPS_ORDER}, false)
 """
 
-#: Selects the first contenders, as many as the first one's ``concurrency``. That is one unless
-#: ``can_share`` says that some task or operation has the option.
+#: Selects the first calls that could start on the resource, as many as the first call's
+#: ``concurrency``. If no task or operation has that option, ``can_share`` is false and the limit is
+#: one.
 _HEAD = f"""
 SELECT * FROM contender ORDER BY {START_ORDER} LIMIT CASE WHEN %(can_share)s
     THEN (SELECT concurrency FROM contender ORDER BY {START_ORDER} LIMIT 1) ELSE 1 END

@@ -44,9 +44,9 @@ SELECT letter, kind, resource FROM freed ORDER BY letter
 def discard(
     ages: Mapping[str, timedelta], *, key_retention: timedelta, reason: str
 ) -> Iterator[list[str]]:
-    """Discard the open dead letters that are too old.
+    """Discard the open dead letters that are too old, in batches.
 
-    Yield each batch's list of ``kind`` values.
+    For each batch, yield a list with the ``kind`` of each discarded dead letter.
 
     :param ages: the age limit for each task or operation, none of which may have a compensation
     """

@@ -26,8 +26,8 @@ from operations.states.task_payloads import NOTE
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 
-#: The call needs an announcement, and is not reserved. The first line must match the condition of
-#: the index ``operations_unannounced``.
+#: An SQL condition: Celery has not been told that the call is dead or cancelled, and no process is
+#: telling it now. The first line must match the condition of the index ``operations_unannounced``.
 _IS_UNANNOUNCED = f"""
 announced IS NULL AND kind LIKE '{CELERY_PREFIX}%%' AND state IN ('dead', 'cancelled')
 AND (sent_at > statement_timestamp()) IS NOT TRUE
@@ -51,9 +51,10 @@ def find_unannounced(kinds: Sequence[str], *, may_unpickle: bool) -> list[Row]:
     return search(_UNANNOUNCED, parameters)
 
 
-#: Reserves a call for its announcement. A second reservation marks it as announced at once, so
-#: there is no third try: an error callback may have killed the first process. ``is_forgotten``
-#: marks a call of an earlier release that ended over an hour ago, for which nobody waits any more.
+#: Reserves a dead or cancelled call, so that only this process tells Celery about it. A second
+#: reservation marks the call as announced at once, so there is no third try: an error callback may
+#: have killed the first process. ``is_forgotten`` marks a call of an earlier release that ended
+#: over an hour ago, for which nobody waits any more.
 _RESERVE = f"""
 UPDATE operations_operation AS o
 SET sent_at = statement_timestamp() + make_interval(secs => %(length)s),
@@ -89,12 +90,12 @@ WHERE id = %(id)s AND sent_at = %(sent_at)s
 
 
 def finish(reserved: Row) -> None:
-    """Mark a reserved call as announced."""
+    """Record that Celery has been told about the end of a call from :func:`reserve`."""
     _end_reservation(reserved, announced=True)
 
 
 def release(reserved: Row) -> None:
-    """Give up a reservation because the result backend is down, so that it is tried again."""
+    """Undo :func:`reserve` when the result backend is down, so that Celery is told later."""
     _end_reservation(reserved, announced=None)
 
 
@@ -110,12 +111,12 @@ WHERE id = %(id)s AND (state = %(state)s AND {_IS_UNANNOUNCED}) IS TRUE
 
 
 def take(id: uuid.UUID, state: str) -> bool:
-    """Mark an unannounced call in this state as announced. Return whether the row changed."""
+    """Mark a call in this ``state`` as reported to Celery. Return False if no row changed."""
     return bool(execute(_TAKE, {"id": id, "state": state}))
 
 
-#: The call still waits for this message, or runs because of it. Each attempt gets a message of its
-#: own, so revoking an older message must not cancel a later attempt.
+#: An SQL condition: the call still waits for the revoked message, or runs because of it. Each
+#: attempt gets a message of its own, so revoking an older message must not cancel a later attempt.
 _IS_OF_MESSAGE = """o.id = %(id)s AND (
     o.state = 'pending' AND COALESCE(o.epoch, 0) = %(epoch)s OR o.claimed_by = %(claimed_by)s
 ) IS TRUE"""

@@ -28,8 +28,8 @@ from operations.states.shared_sql import (
     batch_parameters,
 )
 
-#: The size of the largest batch that may include ``o``. A call runs alone if it was asked to
-#: cancel, or has had a bug or lost a worker by itself.
+#: SQL for the size of the largest batch that may include the call ``o``. The size is 1 if the call
+#: was asked to cancel, or if an unexpected error or a lost worker has been counted against it.
 _MOST = """CASE WHEN o.cancel_requested OR o.bugs > 0 OR o.losses > 0 THEN 1
     ELSE LEAST(o.batch_limit, %(batch)s::int) END"""
 

@@ -48,8 +48,9 @@ SELECT * FROM freed
 #: Matches the calls in ``ids``, except compensations, which must run to their end.
 _CHOSEN = f"o.id = ANY(%(ids)s::uuid[]) AND o.kind NOT LIKE '%%{COMPENSATION_SUFFIX}'"
 _NEVER_CLAIMED = "o.state IS NOT DISTINCT FROM 'pending' AND o.epoch IS NULL"
-#: An owner may cancel a call only at an expected version. Child calls and ``on_failure`` calls are
-#: excluded, because they are part of work that has begun.
+#: An SQL condition: the call's owner may cancel it. If ``versions`` is given, the call must have
+#: one of them. Child calls and ``on_failure`` calls are excluded, because they are part of work
+#: that has begun.
 _AS_THE_OWNER_EXPECTS = f"""o.parent_step IS NULL AND o.captured -> '{FAILURE}' IS NULL
     AND (%(versions)s::int[] IS NULL OR o.version = ANY(%(versions)s::int[]))
 """
@@ -88,7 +89,8 @@ def revoke(id: uuid.UUID) -> list[Envelope] | None:
     return wake_on_commit([rows[0]["resource"]]) if rows else None
 
 
-#: The call is pending, with no effects or steps, so a worker would find nothing to stop or undo.
+#: An SQL condition: the call is pending, with no effects or steps. Such a call can be cancelled at
+#: once, since a worker would find nothing to stop or undo.
 _IS_BETWEEN_ATTEMPTS = """o.state IS NOT DISTINCT FROM 'pending' AND NOT o.effects_began
     AND NOT EXISTS (SELECT FROM operations_step WHERE operation_id = o.id)"""
 

@@ -33,7 +33,7 @@ FEW, MANY = 8, 512
 
 
 class Early(NamedTuple):
-    """A claim that is sent in the same round trip as the previous attempt's commit."""
+    """A statement that claims the next call in the round trip of the previous attempt's commit."""
 
     candidates: list[Row]
     pipelined: Pipelined
@@ -88,7 +88,10 @@ class Demand:
         return min(FEW + int(3 * self.taken_by_others), MANY)
 
     def for_a_search(self) -> int:
-        """Return how many rows to search for: a little more than was used of the last result."""
+        """Return how many due calls the next search should fetch, and restart the count.
+
+        That is enough for one claim, plus 1.25 times the calls used since the last search.
+        """
         used, self._used_since_search = self._used_since_search, 0
         return min(self.for_a_claim() + used * 5 // 4, next_up.PAGE)
 
@@ -125,8 +128,8 @@ class Candidates:
         """Note a new call, and make it the next candidate if no other call is known to be due."""
         self._cutoff.include(row["due_at"])
         with self._lock:
-            # With ``rate_key``, the new call must not overtake throttled calls, which a search
-            # doesn't see.
+            # Don't add a call that has a ``rate_key``. It could overtake older calls that wait for
+            # their rate limit, since a search doesn't see those.
             if self._last_search.is_complete and not self._rows and not self.kind.rate_key:
                 self._rows.append(row)
 

@@ -54,10 +54,10 @@ _NEXT_REVIEW = "statement_timestamp() + interval '10 minutes'"
 
 @dataclass(frozen=True)
 class Chord:
-    """What each part knows of its chord.
+    """What each call in a chord's header knows about the chord.
 
-    :param task: the part's task, whose application can send the body
-    :param size: how many parts the header has. Only the last of them knows that
+    :param task: the call's task, whose Celery application can send the chord's body
+    :param size: how many calls the header has. Only the last of them knows that
     """
 
     id: str
@@ -124,7 +124,9 @@ RETURNING (SELECT is_first FROM part), {_IS_COMPLETE} AS is_complete
 
 
 def count_part(chord: Chord, part: Part) -> Row | None:
-    """Count a part once. A success replaces a failure, and a closed chord counts nothing.
+    """Record the outcome of one call in a chord's header (a part), counting each call once.
+
+    A success replaces the call's earlier failure. Nothing is counted after :func:`close`.
 
     :returns: None if nothing has changed. Otherwise ``is_first`` says that the part has ended for
         the first time, and ``is_complete`` that all parts have now succeeded
@@ -146,8 +148,9 @@ def add_part(chord: Chord) -> None:
     execute(_ADD, vars(chord))
 
 
-#: Reserves a chord, and returns a row if the caller may go ahead. The caller also may if the chord
-#: is not stored: such a chord has no durable part, so nobody competes with Celery.
+#: Reserves a chord, and returns a row if the caller may send its body or report its failure. A row
+#: is also returned if the chord is not stored. Such a chord has no durable task in its header, so
+#: only Celery will finish it.
 _RESERVE = """
 WITH reserved AS (
     UPDATE operations_chord AS c
@@ -211,9 +214,9 @@ def close(id: str, state: Literal["sent", "refused"]) -> None:
     execute(_CLOSE, {"id": id, "state": state})
 
 
-#: The dispatcher takes over an unfinished chord only when none of its parts is running. During an
-#: outage, a part's worker may have finished the chord without recording that. The worker makes up
-#: for the record before it stores the part's outcome.
+#: An SQL condition: the dispatcher may finish the chord, because nobody else has and no call of its
+#: header is running. The worker of a running call may have finished the chord during a database
+#: outage. That worker records this before it stores the call's outcome.
 _IS_ABANDONED = f"{_IS_UNFINISHED} AND NOT " + _HAS_CALL.format(
     f"o.state = 'running' AND {_IS_PART}"
 )
@@ -305,7 +308,10 @@ def erase_expired_results() -> int:
 
 
 def forget_result(task_id: str) -> None:
-    """Let a part's result expire now. A chord that is under way keeps it for its body."""
+    """Erase the result that a chord has stored for this call in its header.
+
+    If the chord is still under way, the result is only marked as expired, since the body needs it.
+    """
     if rows := fetch_all(_EXPIRE, {"task_id": task_id}):
         execute(_ERASE_FORGOTTEN, {"ids": [row["chord"] for row in rows]}, indexed=True)
 

@@ -69,7 +69,8 @@ _SLOT = f"""CASE WHEN %(shares)s THEN (
     ) AS taken, generate_series(0, count) AS free WHERE (free = ANY(slots)) IS NOT TRUE
 ) ELSE 0 END"""
 
-#: Since when the call has waited only for a worker. The parameter ``sent_at`` is the message's.
+#: SQL for the time from which the call could have started, had a worker been free. The parameter
+#: ``sent_at`` is the time in the message that the worker has received.
 _QUEUED_AT = """CASE WHEN o.sent_at IS NULL
     THEN LEAST(GREATEST(o.due_at, %(sent_at)s::timestamptz), statement_timestamp())
     ELSE LEAST(o.sent_at, %(sent_at)s::timestamptz) END"""

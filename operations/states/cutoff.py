@@ -57,7 +57,10 @@ class Cutoff:
         self._next_full_search = time.monotonic() + pause
 
     def move_to(self, oldest: datetime) -> None:
-        """Set the cutoff, after a search has found that no call was due before ``oldest``."""
+        """Let later searches skip the calls that were due before ``oldest``, less the margin.
+
+        Call this after a search has found that no such call is waiting.
+        """
         self._time = oldest - self._margin
 
     def include(self, due_at: datetime) -> None:

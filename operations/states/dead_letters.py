@@ -225,8 +225,8 @@ def finish_discard(id: uuid.UUID, *, retention: timedelta) -> None:
         raise ClaimLost(id)
 
 
-#: A replayed dead letter gets another ``message_id``, so that the same problem can be recorded
-#: again.
+#: Marks a dead letter that belongs to no call as replayed or discarded. A replay also changes its
+#: ``message_id``, so that the same message can get a new dead letter if it fails again.
 CLOSE_LETTER = """
 UPDATE operations_deadletter
 SET state = %(state)s, decided_by_id = %(by)s, decided_at = statement_timestamp(),

@@ -45,8 +45,8 @@ class Stage(enum.StrEnum):
     ENDED = "ended"
 
 
-#: The call is ``sent`` or ``overdue``. Statements add ``IS TRUE`` to keep the planner on the
-#: primary key.
+#: An SQL condition: the call is pending and its message was sent, so its stage is ``sent`` or
+#: ``overdue``. Statements add ``IS TRUE`` to keep the planner on the primary key.
 HAS_MESSAGE = "state = 'pending' AND sent_at IS NOT NULL"
 _IS_OVERDUE = f"{HAS_MESSAGE} AND due_at <= statement_timestamp()"
 _STAGE = f"""CASE
@@ -88,9 +88,9 @@ class Found(NamedTuple):
     scope: str
 
     def awaits(self, epoch: int) -> bool:
-        """Return whether a message that was sent at this epoch can start the call.
+        """Return whether a message can still start the call, given the message's ``epoch``.
 
-        Each attempt gets its own messages, so those of an earlier attempt can't.
+        The call's epoch changes with each claim, so a message for an earlier attempt can't.
         """
         return self.epoch == epoch and self.stage not in (Stage.CLAIMED, Stage.ENDED)
 
@@ -126,11 +126,12 @@ WHERE id = %(id)s AND (unique_key IS NOT NULL AND state = 'pending') IS TRUE
 
 
 def final_expires(id: uuid.UUID) -> Row | None:
-    """Let no further call merge with a ``unique`` call, and return a row with Celery's ``expires``.
+    """Stop further calls from merging into a ``unique`` call, and read Celery's ``expires``.
 
-    That column is NULL while a caller has locked the call, since the caller may move the deadline.
+    If another transaction has locked the call, nothing changes and ``expires`` is NULL, since that
+    transaction may still move the deadline.
 
-    :returns: None if it is no waiting ``unique`` call
+    :returns: a row with ``expires``; or None if the id is not that of a pending ``unique`` call
     """
     return fetch_one(_FINAL_EXPIRES, {"id": id})
 
@@ -248,7 +249,10 @@ WHERE {_among_ids(_IS_SOON_OVERDUE)}
 
 
 def hold(ids: Sequence[uuid.UUID]) -> None:
-    """Keep calls from becoming overdue while their messages wait in a worker, and look lost."""
+    """Postpone the time at which these calls' messages count as lost and are sent again.
+
+    A worker calls this for messages that it has taken from the queue, but not started yet.
+    """
     execute(_HOLD, {"ids": array(ids), "age": conf.SEKALI_LOST_MESSAGE_AGE})
 
 
@@ -329,7 +333,8 @@ def correct(ids: Sequence[uuid.UUID], queues: Sequence[str], seconds: Sequence[f
     execute(_CORRECT, {"ids": array(ids), "queues": queues, "seconds": [*map(float, seconds)]})
 
 
-#: Three or more messages have led to no claim. This must match the index ``operations_unclaimed``.
+#: An SQL condition: three or more of the call's messages have left the queue without a worker
+#: claiming the call. The text must match the condition of the index ``operations_unclaimed``.
 _IS_NOT_CLAIMED = "unclaimed >= 3 AND finished_at IS NULL"
 #: Finds the tasks whose calls stay unclaimed. The query jumps through the index from task to task,
 #: and reads at most 100 calls of each.

@@ -178,8 +178,9 @@ def foreign(most: int | None = None) -> list[Foreign]:
     return [Foreign(**row) for row in rows]
 
 
-#: The call still needs its deployment. It is open, or is dead and can be replayed, or was cancelled
-#: and the result backend has not been told.
+#: An SQL condition: the call's deployment still has work to do for it. The call is pending or
+#: running, or is dead and can be replayed, or was cancelled and the result backend has not been
+#: told.
 _HAS_FUTURE = """(
     state IN ('pending', 'running') OR finished_at IS NOT NULL AND state = 'dead'
     OR announced IS NULL AND kind LIKE 'celery:%%' AND state = 'cancelled'

@@ -81,9 +81,7 @@ class Retry:
 class Defer:
     """The call cannot run now, and is tried again after ``delay`` seconds.
 
-    No attempt is counted.
-
-    ``began`` says whether the handler had begun.
+    No attempt is counted. ``began`` says whether the handler had begun.
     """
 
     delay: float

@@ -27,9 +27,9 @@ _OVERDUE = f"o.id = ANY(ARRAY({_EXPIRED} LIMIT {BATCH} FOR UPDATE SKIP LOCKED))"
 
 
 def expire(id: uuid.UUID | None = None) -> int:
-    """Cancel a batch of expired calls, or only the call ``id`` if it has expired.
+    """Cancel a batch of expired calls, and return how many were cancelled.
 
-    Return how many.
+    With ``id``, cancel only that call, and only if it has expired.
     """
     if id is None and not finds(f"{_EXPIRED} LIMIT 1", {"id": None, **deployments.parameters()}):
         return 0

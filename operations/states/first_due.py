@@ -61,8 +61,9 @@ class Fronts:
         #: For each open transaction that has written calls, a time before its first write.
         self._writers: dict[str, datetime] = {}
         self._writers_seen_at = _LONG_AGO
-        # The margin covers scheduled calls, which are due for up to one round of the dispatcher
-        # before a search can see them.
+        # For each operation, the time before which searches skip index entries. That time is set
+        # back by two dispatch intervals, because a scheduled call is due for up to one interval
+        # before a search can see it.
         self.cutoffs: dict[str, Cutoff] = defaultdict(
             lambda: Cutoff(margin=2 * conf.SEKALI_DISPATCH_INTERVAL)
         )

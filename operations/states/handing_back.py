@@ -14,8 +14,8 @@ from operations.states.task_payloads import NOTE
 
 _WAITS_FOR_ITS_TIME = f"""o.finished_at IS NULL AND o.state = 'pending' AND o.sent_at IS NULL
     AND o.not_before > statement_timestamp() AND NOT o.cancel_requested AND {deployments.IS_OURS}"""
-#: The call has steps or a parent, and so can't be handed back. Under plain Celery it would repeat
-#: its finished steps, and could not wake the parent that waits for it.
+#: An SQL condition: the call has steps or a parent, and so can't be handed to plain Celery. There
+#: the call would repeat its finished steps, and could not wake the parent that waits for it.
 _HAS_STEPS = """(
     o.parent_step IS NOT NULL OR EXISTS (SELECT FROM operations_step WHERE operation_id = o.id)
 )"""

@@ -137,7 +137,9 @@ LEFT JOIN next ON id IN (SELECT id FROM admitted)
 
 
 def wake(resources: Collection[str], *, asking: Iterable[uuid.UUID] = ()) -> list[Envelope]:
-    """Unpark the calls that these resources admit now, and return messages to wake workers.
+    """Make the waiting calls that may now start on these resources visible to workers again.
+
+    Return the messages that the caller must publish to wake workers.
 
     The commit does not wait for the disk, since :func:`sweep` repeats what a crash undoes.
     """
@@ -206,9 +208,10 @@ FROM walk AS o WHERE seq IS NOT NULL LIMIT %(limit)s
 
 
 def sweep(after: Row | None = None) -> Row | None:
-    """Call :func:`wake` for the next resources that have parked calls.
+    """Wake calls that still wait for a resource although it is free, as after a crash.
 
-    Return the ``after`` for the next sweep, or None at the end.
+    One sweep checks up to ``SWEEP`` resources. Return the position to pass as ``after`` to the next
+    sweep, or None if no resources are left.
     """
     bookmarks.tidy()
     if not finds(_ANY_PARKED, {}):
@@ -428,7 +431,10 @@ SELECT DISTINCT NULL::uuid, resource FROM parked
 
 
 def _admitted(due: list[Row], kind: Kind) -> list[Row]:
-    """Replace the calls in ``due`` by those that their resources admit now, and park the rest."""
+    """Return the calls that may start now on the resources of the calls in ``due``.
+
+    Calls without a resource are returned as they are. Calls that must wait are marked ``parked``.
+    """
     ids = [row["id"] for row in due if row["resource"]]
     if not ids:
         return due

@@ -35,10 +35,12 @@ from sekali.celery_kinds import QUEUE_CONTROL
 
 #: The most rows that one statement handles, such as throttled keys or expired starts.
 BATCH = 2_000
-#: Seconds after which a throttled key that has room is checked again. The calls that were released
-#: for that room may never start, for example because they are cancelled.
+#: Seconds after which the dispatcher checks a throttled ``rate_key`` value again, if its rate
+#: allows more starts. The calls that were just released may never start, for example because they
+#: are cancelled.
 RECHECK = 1
-#: The fraction of a rate's period for which room may stay unused, so calls are released in batches.
+#: The shortest pause between two releases of throttled calls, as a fraction of the rate's period:
+#: 1.8 seconds for a rate per minute. The pause lets calls be released in batches.
 SLACK = 0.03
 
 #: An operator's rate per second, as whole starts per period. For example, 0.5 allows one start in
@@ -274,7 +276,11 @@ SELECT name FROM unnest(%(kinds)s::text[]) AS name, LATERAL (
 
 
 def throttled_outside_backlog() -> set[str]:
-    """Return the tasks and operations that have throttled calls which the backlog leaves out."""
+    """Return the tasks and operations with calls that wait for the rate of their ``rate_key``.
+
+    Counts of the backlog miss such calls. Tasks and operations with ``order="fifo"`` are left out,
+    because their throttled calls stay in the backlog.
+    """
     names = [kind.name for kind in registry.kinds() if kind.rate_key and not kind.fifo]
     rows = fetch_all(_HIDDEN_KINDS, {"kinds": names}, indexed=True) if names else []
     return {row["name"] for row in rows}
@@ -314,7 +320,7 @@ WHERE id = ANY(ARRAY(
 
 
 def _first_due(kinds: Iterable[Kind]) -> list[tuple[Kind, float]]:
-    """Return those of ``kinds`` that have throttled keys, with the seconds until a key is due."""
+    """Return each of ``kinds`` that has throttled calls, with the seconds until its next check."""
     names = [kind.name for kind in kinds]
     rows = search(_FIRST_DUE, {"kinds": names}) if names else []
     return [(registry.get(row["name"]), row["wait"]) for row in rows]
@@ -351,8 +357,9 @@ ORDER BY until LIMIT {BATCH}"""
 _PRUNE = f"""
 DELETE FROM operations_ratestart WHERE id = ANY(ARRAY({_LAPSED} FOR UPDATE SKIP LOCKED))
 """
-#: Makes keys due now if they would wait longer than one period. That happens only after a deploy
-#: has shortened or removed the rate's period.
+#: Makes throttled ``rate_key`` values due for a check now, if they would wait longer than one
+#: period of their rate. That happens only after a deploy has shortened the period or removed the
+#: rate.
 _HURRY = f"""
 UPDATE operations_throttledkey SET due_at = statement_timestamp() WHERE id = ANY(ARRAY(
     SELECT late.id FROM unnest(%(kinds)s::text[], %(periods)s::float8[]) AS known (name, period),

@@ -29,9 +29,9 @@ WHERE id IN
 
 
 def erase_contents(subquery: str, parameters: Row) -> None:
-    """Erase all that calls may say about a person.
+    """Erase the columns of these calls that may hold personal data.
 
-    ``kind``, state and times stay for statistics.
+    Each call's ``kind``, state and times stay, for statistics.
 
     :param subquery: SQL in parentheses that selects the calls' ids, using ``parameters``
     """

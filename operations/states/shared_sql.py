@@ -97,8 +97,8 @@ IS_READY = "finished_at IS NULL AND state <> 'running' AND NOT asleep"
 #: The order in which ready calls start, spelled as in their indexes: by priority, then oldest
 #: first.
 START_ORDER = "priority * -1, seq"
-#: The call is ready, and its time has come. A call with ``sent_at`` is excluded, because its own
-#: message will start it.
+#: An SQL condition: a worker may take the call from the table now, because it is pending and its
+#: time has come. A call with ``sent_at`` is excluded, because its own message will start it.
 IS_DUE = """finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NULL
     AND due_at <= statement_timestamp() AND not_before <= statement_timestamp()"""
 
@@ -120,8 +120,8 @@ QUEUE = """CASE WHEN starts_with(o.kind, 'celery:')
 #: deadline.
 IS_EXPIRED = "(o.expires_at <= statement_timestamp() AND o.epoch IS NULL)"
 
-#: All pending calls that are not asleep. Unsent and sent calls are read from their separate
-#: indexes.
+#: A subquery for all pending calls that are not ``asleep``, as scheduled and suspended calls are.
+#: Unsent and sent calls are selected separately, because they have separate indexes.
 BACKLOG = f"""(
     SELECT * FROM operations_operation WHERE {IS_READY} AND sent_at IS NULL
     UNION ALL

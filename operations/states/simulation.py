@@ -29,7 +29,8 @@ def send_again(id: uuid.UUID) -> None:
     execute(_SEND_AGAIN, {"id": id})
 
 
-# Skipped time counts as deferred, so that ``SEKALI_DEFER_LIMIT`` is reached as in production.
+# Simulates the passing of time for the calls that wait for a delay or a sleep. The skipped time
+# counts as deferred time, so that a test reaches ``SEKALI_DEFER_LIMIT`` as production would.
 _SKIP_AHEAD = """
 WITH waiting AS (
     SELECT id, not_before - statement_timestamp() AS rest FROM operations_operation

@@ -42,7 +42,7 @@ MAX_STEPS = 10_000
 #: The largest size of a step's result or a signal's value, as JSON.
 MAX_BYTES = 256 * 1024
 WITH_EFFECTS = frozenset({"step", "call", "children"})
-#: The type of a row that holds an error which the handler caught.
+#: The ``type`` of a ``Step`` row that holds a step's exception which the handler caught.
 ERROR = "error"
 
 
@@ -414,8 +414,9 @@ def has_unfinished_children(step: Checkpoint, *, or_dead: bool = True) -> bool:
     return bool(row["has_open"] or (or_dead and row["dead"]))
 
 
-#: The step still waits for children or a compensation. In ``CHANGED_PARENTS``, a parent that is
-#: being cancelled does not wait for dead children, but does wait for a dead compensation.
+#: An SQL condition: the step still waits for child calls or a compensation. In ``CHANGED_PARENTS``,
+#: a parent that is being cancelled does not wait for dead children, but does wait for a dead
+#: compensation.
 _AWAITS_CHILDREN = "step.finished_at IS NULL AND step.type IN ('children', 'compensation')"
 _ANY_PARENT = f"SELECT FROM operations_step AS step WHERE {_AWAITS_CHILDREN} LIMIT 1"
 CHANGED_PARENTS = f"""

@@ -72,11 +72,10 @@ def _text(value: object) -> str:
 
 
 def _data(value: Any) -> Any:
-    """Return a value as JSON data.
+    """Return an exception's argument or attribute as JSON data.
 
-    Raise ``ValueError`` if it is large or holds arbitrary objects.
-
-    Such an object could refer to anything.
+    :raises ValueError: the value is too large, or contains an instance of an arbitrary class, whose
+        attributes could hold anything
     """
     text = steps.serialize(value)
     if '"$object"' in text or len(text) > steps.MAX_BYTES // 4:

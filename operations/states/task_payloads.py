@@ -96,7 +96,9 @@ WHERE operation_id = (SELECT id FROM held) AND details -> 'celery' IS NOT NULL
 
 
 def erase_retries(claim: ClaimedRow, last_call: Row) -> None:
-    """Erase the attempts' notes once a task has ended, and move ``last_call`` to the payload.
+    """Erase the arguments that ``retry()`` has left in the attempts of a task that has ended.
+
+    ``last_call`` has the latest arguments, and is written to the call's payload.
 
     The latest arguments are erased from the payload when the outcome is stored. If this worker dies
     before that, the next attempt reads them there.

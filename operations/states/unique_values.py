@@ -20,13 +20,16 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from operations.database import Row
 
-#: The seconds for which one transaction waits for others, over all of its calls.
+#: The total seconds that one transaction waits for other transactions to release the locks of
+#: ``unique`` values, however many calls it makes.
 PATIENCE = 1.0
-#: After this share of that time, callers compete for a second lock instead. Those who wait for the
-#: same long transaction then store one call between them.
+#: After this fraction of ``PATIENCE``, a caller stops trying the ``unique`` value's first advisory
+#: lock, and tries a second one. Callers that wait for the same long transaction then merge their
+#: calls into one, instead of each storing its own.
 _SECOND_LOCK_FROM = 0.8
-#: The most values that a transaction locks, because PostgreSQL reserves room for only 64 locks per
-#: connection. An import stores its further values under derived keys.
+#: The most ``unique`` values that a transaction locks, because PostgreSQL reserves room for only 64
+#: locks per connection. A transaction with more values, such as a bulk import of data, stores the
+#: further calls without a lock, under a :func:`derived_key`.
 MOST_LOCKS = 32
 
 #: An SQL condition for a call that has a ``unique_key`` and hasn't ended. The text must match the
@@ -35,15 +38,19 @@ IS_UNIQUE = "unique_key IS NOT NULL AND state NOT IN ('done', 'failed', 'dead', 
 
 
 def derived_key(value: str, id: uuid.UUID) -> str:
-    """Return a key that only this call has, and that :func:`calls_with` finds."""
+    """Return a ``unique_key`` made of the value's hash and the call's id, so it never conflicts.
+
+    :func:`calls_with` still finds the call by ``value``.
+    """
     return f"{hashlib.sha256(value.encode()).hexdigest()}q{id.hex}"
 
 
 def calls_with(value: str, columns: str = "id") -> str:
-    """Return a query for the waiting calls ``o`` of the kind that have this SQL value.
+    """Return a query for a task's or operation's waiting calls that have this ``unique`` value.
 
-    Letters bound the range of derived keys, because some collations ignore punctuation.
-    ``ORDER BY`` keeps the planner on the unique index.
+    ``value`` is an SQL expression. A derived key is ``<hash>q<id>``, so the query also searches
+    from ``<hash>p`` to ``<hash>r``. The separator is alphabetic because some collations ignore
+    punctuation. ``ORDER BY`` keeps the planner on the unique index.
     """
     stem = f"encode(sha256(convert_to({value}, 'UTF8')), 'hex')"
     return f"""
@@ -57,7 +64,11 @@ def calls_with(value: str, columns: str = "id") -> str:
 
 
 def try_lock(value: str, number: str = "1") -> str:
-    """Return an SQL condition that takes a lock of this SQL value until the transaction ends."""
+    """Return SQL that tries, without waiting, to take the advisory lock of a ``unique`` value.
+
+    The SQL is true if it got the lock, which lasts until the transaction ends. Both arguments are
+    SQL expressions, and ``number`` chooses the value's first or second lock.
+    """
     return f"pg_try_advisory_xact_lock(hashtextextended({value}, {number}))"
 
 
@@ -69,7 +80,7 @@ TRANSACTION_COLUMNS = """transaction_timestamp() AS began,
 
 @dataclass
 class _Transaction:
-    """What a connection's latest transaction has used up."""
+    """How long a connection's latest transaction has waited, and which values it has locked."""
 
     #: The transaction's start time. It identifies the transaction even behind a pooler, or if
     #: Django doesn't know that one is open.
@@ -79,7 +90,7 @@ class _Transaction:
 
 
 class Turns:
-    """The tries of one call: which lock the next try asks for, and when the caller gives up."""
+    """Paces one caller's tries to lock a ``unique`` value, and decides when to give up."""
 
     def __init__(self, value: str) -> None:
         self._value, self._patience = value, PATIENCE
@@ -89,13 +100,18 @@ class Turns:
         self.lock = 1
 
     def parameters(self) -> Row:
-        """Return ``lock``, and in ``no_lock_in`` the transaction that may take no further lock."""
+        """Return the SQL parameters for the next try.
+
+        ``lock`` says which of the value's two advisory locks to try. ``no_lock_in`` is the start
+        time of a transaction that already holds ``MOST_LOCKS`` locks and may take no more, or None.
+        """
         is_full = len(self._used.locks) >= MOST_LOCKS
         return {"lock": self.lock, "no_lock_in": self._used.began if is_full else None}
 
     def note(self, found: Row) -> None:
-        """Take note of a try that has merged with no call."""
-        # In autocommit mode each try is a transaction, and the wait must still end.
+        """Record a try that found no waiting call to merge with, and any lock that the try got."""
+        # Reset the time waited for a new transaction, but only on the first try. In autocommit mode
+        # each try is a new transaction, so the wait would otherwise never end.
         if not self._tries and found["began"] != self._used.began:
             self._used = self._attributes["sekali_unique"] = _Transaction(found["began"])
         self._tries += 1

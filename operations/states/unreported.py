@@ -117,7 +117,7 @@ def give_up(ids: list[uuid.UUID]) -> list[Row]:
 
 
 def prune() -> None:
-    """Delete the rows that were given up, once their calls are gone."""
+    """Delete the given-up successes that expired over a day ago, and whose calls are gone."""
     execute(_PRUNE, {})
 
 

@@ -13,7 +13,7 @@ from typing import Protocol
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A request of one owner for one key. ``ttl`` is in seconds."""
+    """One owner's request to hold the lease on ``key`` for ``ttl`` seconds."""
 
     key: str
     owner: str

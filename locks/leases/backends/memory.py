@@ -86,5 +86,5 @@ class MemoryBackend:
                 yield HeldLease(key, holder.owner, *who, holder.fence, age, remaining)
 
     def counts(self) -> dict[str, int]:
-        """Nothing is sent here, so the process still has all its counts."""
+        """Return no counters. With this backend, all counts stay in ``leases/counters.py``."""
         return {}
