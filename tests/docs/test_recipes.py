@@ -1,10 +1,11 @@
-"""What the reference and the production checklist advise for arguments and secrets."""
+"""What the manual says about arguments, secrets and options."""
 
 import base64
 import json
 import re
 
 import pytest
+from django.contrib.auth.models import Group
 from kombu import serialization
 
 from operations import testing
@@ -63,3 +64,20 @@ def test_a_rescued_call_says_what_it_was_for_only_with_keep_arguments(db, durabl
     testing.drain(crash=True)
     call = Operation.objects.get()
     assert (call.state, "Jane" in str(call.payload)) == ("done", keep)
+
+
+def create_team(name):
+    Group.objects.create(name=name)
+    raise ConnectionError
+
+
+def test_atomic_applies_only_to_the_tasks_stored_calls(db, durable_app):
+    task = declare(durable_app, create_team, name="create_team", sekali={"atomic": True})
+    task.delay("stored")
+    task.chunks([["chunk"]], 1).apply_async()
+    task.apply(["eager"])
+    with pytest.raises(ConnectionError):
+        task("direct")
+    testing.drain()
+    teams = Group.objects.filter(name__in=["stored", "chunk", "eager", "direct"])
+    assert {team.name for team in teams} == {"chunk", "eager", "direct"}
