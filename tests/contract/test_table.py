@@ -15,8 +15,8 @@ def rows():
     """The cells of each row, by the text of its first cell."""
     page = (TREE / "docs/reference/features.md").read_text()
     lines = re.findall(r"^\|(.*)\|$", re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", page), re.MULTILINE)
-    table = [[cell.strip() for cell in line.split("|")] for line in lines[2:]]
-    return {name: cells for name, *cells in table}
+    table = [[cell.strip() for cell in line.split("|")] for line in lines]
+    return {name: cells for name, *cells in table if name not in ("Feature", "---")}
 
 
 def contract_tests():
