@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import transaction
-from django.db.models import Case, OuterRef, Subquery, When
+from django.db.models import OuterRef, Subquery
 from django.db.models.functions import Now
 from django.utils import timezone
 
@@ -31,10 +31,6 @@ BATCH = 5_000
 SAMPLE = 100
 #: Digits of a signature that commands show. ``--group`` accepts as many, or more.
 SHORT_SIGNATURE = 12
-
-#: A query expression for the tasks and operations for which a group of dead letters is muted. It is
-#: NULL if the group isn't muted now.
-_MUTED_KINDS = Case(When(muted_until__gt=Now(), then="muted_kinds"))
 
 _COUNT_CHANGES = """
 WITH taken AS (
@@ -198,14 +194,13 @@ def muted() -> dict[str, list[str]]:
     One cause, such as a refused connection in a helper, can spread to further tasks. Nobody has
     muted those. A mute from before 0.13.0 has no kinds, and only hides its group in the list.
     """
-    found = LetterGroup.objects.exclude(muted_kinds=None).values_list("pk", _MUTED_KINDS)
+    found = LetterGroup.objects.filter(muted_until__gt=Now()).values_list("pk", "muted_kinds")
     return {signature: kinds for signature, kinds in found if kinds}
 
 
 #: A group's ``kinds`` also lists those whose dead letters are all closed, so look for an open one.
 _KINDS_WITH_LETTERS = """
-SELECT DISTINCT name, muted_until > statement_timestamp() AND name = ANY(muted_kinds)
-FROM operations_lettergroup AS cause, unnest(kinds) AS name
+SELECT name, signature FROM operations_lettergroup AS cause, unnest(kinds) AS name
 WHERE open > 0 AND (cardinality(kinds) = 1 OR (
     SELECT true FROM operations_deadletter
     WHERE signature = cause.signature AND kind = name AND state = 'open' LIMIT 1
@@ -218,7 +213,9 @@ def kinds_with_letters() -> tuple[set[str], set[str]]:
     with sql_cursor() as cursor:
         cursor.execute(_KINDS_WITH_LETTERS)
         pairs = cursor.fetchall()
-    return {kind for kind, _ in pairs}, {kind for kind, is_muted in pairs if not is_muted}
+    muted_kinds = muted() if pairs else {}
+    not_muted = {kind for kind, signature in pairs if kind not in muted_kinds.get(signature, ())}
+    return {kind for kind, _ in pairs}, not_muted
 
 
 def _care(group: LetterGroup) -> dict[str, Any]:

@@ -52,9 +52,7 @@ WHERE owner = %(owner)s AND {IS_OPEN_REQUEST} ORDER BY created_at
 """
 
 #: Empties a row's message, and a message that an earlier release has stored as a dependency's name.
-_NO_MESSAGE = f"""message = '', dependency = CASE
-    WHEN dependency ~ '{hidden_text.CODE}' OR dependency = ANY(%(declared)s::text[])
-    THEN dependency ELSE '' END"""
+_NO_MESSAGE = f"message = '', dependency = {dependency_names.NAME_IN_COLUMN}"
 
 #: The statements that erase the personal data of calls. In each, ``{}`` stands for a subquery that
 #: selects the calls' ids.

@@ -21,6 +21,12 @@ def name_in(text: str) -> str:
     return text if hidden_text.is_code(text) or text in declared() else ""
 
 
+#: :func:`name_in` as SQL, for the column ``dependency``. Its parameter is :func:`declared`.
+NAME_IN_COLUMN = f"""CASE
+    WHEN dependency ~ '{hidden_text.CODE}' OR dependency = ANY(%(declared)s::text[])
+    THEN dependency ELSE '' END"""
+
+
 def shown(stored: str, as_message: Callable[[str], str]) -> str:
     """Return a stored name for display. Releases before 0.13.0 have also stored messages there.
 
