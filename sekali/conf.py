@@ -268,7 +268,7 @@ class Conf(Source):
         seconds, 1, "How often `sekali_worker`'s dead letter queue is read."
     )
 
-    topic("Database sessions of workers")
+    topic("Database connections of workers")
     DATABASE_ISOLATION = Setting(
         text,
         "read committed",
