@@ -33,7 +33,11 @@ _PLAIN_SUBJECT = Case(When(subject__regex="^(lease|letters):", then=Value("")), 
 
 class AuditSearchForm(SearchForm):
     run = forms.IntegerField(
-        label="Run", required=False, min_value=1, max_value=LARGEST_ID, widget=forms.TextInput
+        label="Bulk action",
+        required=False,
+        min_value=1,
+        max_value=LARGEST_ID,
+        widget=forms.TextInput,
     )
     part_of = forms.IntegerField(
         required=False, min_value=1, max_value=LARGEST_ID, widget=forms.HiddenInput

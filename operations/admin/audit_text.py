@@ -52,6 +52,7 @@ _NOUNS = {
     "letter": "dead letter",
     "deadletter": "dead letter",
     "group": "cause",
+    "run": "bulk action",
     "storedschedule": "schedule",
 }
 _OF_USER = {"quota.change": "the quota of ", "second_factor.issue": "a second factor for "}
@@ -138,7 +139,7 @@ def _deed(
             return f"sent the signal {name} to {subject}"
         case "operation.cancel" | "letter.replay" | "letter.edit" | "letter.discard", {"run": run}:
             changes = {name: value for name, value in after.items() if name != "run"}
-            return _with_changes(f"{done} in run {run}", subject, before, changes)
+            return _with_changes(f"{done} in bulk action {run}", subject, before, changes)
         case "run.extend", {"letters": count}:
             return f"{done} by {count} dead letter{pluralize(count)}"
         case "letters.expire", counts:
@@ -147,7 +148,7 @@ def _deed(
             aim = {"cancel": "cancel calls", "run_again": "run calls again"}.get(what)
             chosen = _text(after.get("selection") or after.get("filter") or "all")
             if "cancelled_by" in after:
-                chosen += f"; cancelled by run {after['cancelled_by']}"
+                chosen += f"; cancelled by bulk action {after['cancelled_by']}"
             limit = f"; at most {after['limit']}" if "limit" in after else ""
             return f"{done} to {aim or f'{what} dead letters'} ({chosen}{limit})"
     return _with_changes(done, subject, before, after)

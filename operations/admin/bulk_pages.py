@@ -120,7 +120,7 @@ def _show(
     # Link back to the bulk action that cancelled the calls, since their list has no such filter.
     if calls.cancelled_by:
         back = reverse("admin:operations_replayrun_change", args=[calls.cancelled_by])
-        parent = f"Cancel run {calls.cancelled_by}"
+        parent = f"Bulk action {calls.cancelled_by}"
     more |= {"parents": [(back, parent)], "back": back, "conditions": call_conditions(calls)}
     return show(request, admin.site, template, title, **more)
 

@@ -24,7 +24,7 @@ def call_conditions(calls: CallFilter) -> list[tuple[str, str]]:
         *((name, local_text(at)) for name, at in times.items() if at),
         ("queue", calls.queue),
         ("tenant", calls.scope),
-        ("cancelled by run", str(calls.cancelled_by or "")),
+        ("cancelled by bulk action", str(calls.cancelled_by or "")),
         ("names", "confirmed" if calls.confirm_names else ""),
     ]
     return [*((name, text) for name, text in named if text), *calls.where]

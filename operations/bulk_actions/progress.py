@@ -199,15 +199,17 @@ def _recent(run: ReplayRun) -> tuple[int, int]:
     return run.succeeded - run.succeeded_before, run.failed - run.failed_before
 
 
-def shortfall(run: ReplayRun) -> str:
+def shortfall(run: ReplayRun, *, noun: str = "run") -> str:
     """Return a note on a bulk action's progress for the operator, or ``""``.
 
     The note says why the bulk action is waiting or slow, or how many of the calls that it counts as
     succeeded have yet to end.
+
+    :param noun: the note's word for a bulk action. Commands keep "run" for programs that read them
     """
     if holds.goes_on_by_itself(run):
         end = "that pause ends" if stored.awaited_kind(run) else "the breaker allows calls again"
-        return f"The run goes on by itself when {end}."
+        return f"The {noun} goes on by itself when {end}."
     if run.action == BulkAction.RUN_AGAIN and run.finished_at:
         count = run.items.filter(state=ItemState.SUCCEEDED, note=SCHEDULED).count()
         return f"Scheduled again for later, and counted as succeeded: {count:,}." if count else ""
@@ -227,7 +229,7 @@ def shortfall(run: ReplayRun) -> str:
         )
     if is_under_way and run.tokens >= max(1, 0.9 * run.rate):
         return (
-            f"It cannot keep its rate of {run.rate:g} a second. A run goes no faster than the "
+            f"It cannot keep its rate of {run.rate:g} a second. A {noun} goes no faster than the "
             "workers end its calls, and gives way to other work."
         )
     return ""

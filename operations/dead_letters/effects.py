@@ -35,16 +35,19 @@ def described(operation: Operation) -> str:
     return "None committed. A rollback does not undo calls to other services."
 
 
-def on_discard(kind_name: str) -> str:
-    """Return a sentence on whether discarding a dead call undoes the call's committed changes."""
+def on_discard(kind_name: str, *, noun: str = "kind") -> str:
+    """Return a sentence on whether discarding a dead call undoes the call's committed changes.
+
+    :param noun: the sentence's word for an operation. Commands and the REST API keep "kind"
+    """
     try:
         kind = registry.get(kind_name)
     except UnknownKind:
         if celery_kinds.is_task(kind_name):
             return "A discard leaves them in place, because a task has no compensation."
-        return "This version does not know the kind, and cannot discard it."
+        return f"This version does not know the {noun}, and cannot discard it."
     if kind.compensates:
         return "A compensation cannot be discarded."
     if kind.compensate:
-        return "A discard runs the kind's compensation to undo them."
-    return "A discard leaves them in place, because the kind has no compensation."
+        return f"A discard runs the {noun}'s compensation to undo them."
+    return f"A discard leaves them in place, because the {noun} has no compensation."

@@ -121,7 +121,9 @@ def decide(
         form=form,
         preview=found,
         kinds=found.kinds.items(),
-        on_discard=[(kind, effects.on_discard(kind)) for kind in found.kinds if kind],
+        on_discard=[
+            (kind, effects.on_discard(kind, noun="operation")) for kind in found.kinds if kind
+        ],
         prospects=status_text.after_replay(letters.letters()) if action == RunAction.REPLAY else (),
         skipped=found.skipped.items(),
         scopes=found.scopes.items(),

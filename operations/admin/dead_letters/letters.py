@@ -181,7 +181,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
             arrived=letter.created_at,
             decider=_decider(letter) if letter.decided_at else "",
             blocked=letter.blocked,
-            on_discard=effects.on_discard(letter.kind),
+            on_discard=effects.on_discard(letter.kind, noun="operation"),
             is_open=letter.state == LetterState.OPEN,
             is_compensation=letter.kind.endswith(COMPENSATION_SUFFIX),
         )

@@ -44,7 +44,7 @@ _ACTIONS = {"pause": False, "resume": True, "rate": True, "cancel": False}
 @admin.register(ReplayRun)
 class ReplayRunAdmin(ReadOnlyAdmin):
     list_display = (
-        *("__str__", "created_at", "status", "started_by"),
+        *("bulk_action", "created_at", "status", "started_by"),
         *("total", "succeeded", "failed", "skipped"),
     )
     list_filter = ("state", "action")
@@ -53,6 +53,9 @@ class ReplayRunAdmin(ReadOnlyAdmin):
     def get_page_urls(self) -> list[URLPattern]:
         page = self.admin_site.admin_view(self.run_page)
         return [path("<int:run>/change/", page, name="operations_replayrun_change")]
+
+    def bulk_action(self, run: ReplayRun) -> str:
+        return f"Bulk action {run.pk}: {run.action.replace('_', ' ')}"
 
     def status(self, run: ReplayRun) -> str:
         return two_lines(badge(_shown_state(run)), run.pause_reason)
@@ -85,7 +88,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             request,
             self.admin_site,
             "run",
-            str(found).capitalize(),
+            self.bulk_action(found),
             parents=[(reverse("admin:operations_replayrun_changelist"), "Bulk actions")],
             list=way_back.address(request) if "list" in request.GET else "",
             run=RunDetails(found).data,
@@ -94,7 +97,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             failed=action.failed.capitalize(),
             is_waiting=holds.goes_on_by_itself(found),
             is_of_calls=calls is not None,
-            shortfall=shortfall(found),
+            shortfall=shortfall(found, noun="bulk action"),
             is_paced=action.is_paced,
             calls=list_address(calls) if calls and has_links else "",
             query=urlencode(found.filter) if has_links else None,
@@ -150,8 +153,7 @@ def _control(request: HttpRequest, run: ReplayRun) -> None:
             messages.error(request, f"{form[name].label}: {' '.join(map(str, errors))}")
         return
     reason, rate = form.cleaned_data["reason"], form.cleaned_data.get("rate")
-    if rate is None:
-        rate = run.rate
+    rate = run.rate if rate is None else rate
     try:
         match action:
             case "pause":
@@ -163,7 +165,9 @@ def _control(request: HttpRequest, run: ReplayRun) -> None:
                 messages.success(request, f"The rate is now {rate:g} a second.")
             case "cancel":
                 runs.cancel(run.pk, author, reason)
-    except (WrongState, ValueError) as error:
+    except WrongState:
+        messages.error(request, "This bulk action has ended, and can no longer be changed.")
+    except ValueError as error:
         messages.error(request, str(error))
 
 

@@ -75,6 +75,7 @@ class Finding:
     :param is_over: no affected call is open or dead, so the overview omits the finding
     :param is_muted: an operator has muted the problem, so the overview omits the finding
     :param problem_in_notice: in a notification, replaces a ``problem`` that may quote arguments
+    :param problem_on_page: replaces ``problem`` in the admin's overview
     """
 
     problem: str
@@ -94,6 +95,7 @@ class Finding:
     is_over: bool = False
     is_muted: bool = False
     problem_in_notice: str = ""
+    problem_on_page: str = ""
 
 
 #: A check finds nothing if all is well. It may raise any exception.

@@ -179,6 +179,7 @@ def check_runs() -> Iterator[Finding]:
             f"Run {run.pk} is paused. {run.pause_reason}",
             f"Resume or cancel it: manage.py replay_runs resume {run.pk}",
             "dead-letters",
+            problem_on_page=f"Bulk action {run.pk} is paused. {run.pause_reason}",
             action_on_page="Resume or cancel it.",
             page=("replayrun", str(run.pk)),
         )

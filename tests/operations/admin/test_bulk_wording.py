@@ -33,7 +33,19 @@ def test_a_run_that_was_undone_says_so(chief, settings, in_time):
     assert ("undone before it started" in page, "Cancelled" in page) == (in_time, not in_time)
     assert ("undone" in read(chief, RUNS)) == in_time
     verb = "undid" if in_time else "cancelled"
-    assert f"chief {verb} run {run.pk}" in read(chief, "/admin/operations/auditentry/")
+    assert f"chief {verb} bulk action {run.pk}" in read(chief, "/admin/operations/auditentry/")
+
+
+def test_pages_name_a_bulk_action_as_the_manual_does(chief):
+    chief.post(f"{LIST}bulk/?action=cancel&state=scheduled", {"reason": "Not needed"})
+    ReplayRun.objects.update(starts_at=Now())
+    run = ReplayRun.objects.get()
+    page = chief.post(f"{RUNS}{run.pk}/change/", {"action": "pause"}, follow=True).text
+    assert "Stop this bulk action" in page
+    assert f"Bulk action {run.pk}: cancel" in page
+    assert f"Bulk action {run.pk}: cancel" in read(chief, RUNS)
+    assert f"Bulk action {run.pk} is paused." in read(chief, "/admin/operations/overview/")
+    assert str(run) == f"cancel run {run.pk}", "commands print this"
 
 
 def test_a_search_says_how_to_act_on_all_that_match(chief, staff):

@@ -52,7 +52,7 @@ def test_run_these_again_takes_exactly_the_calls_of_one_cancel(export, ran, admi
     admin_client.post(address, CARE | dict(hidden))
     assert finish().succeeded == 2
     assert sorted(ran) == [2, 3]
-    assert f"cancelled by run {run}" in sentence(
+    assert f"cancelled by bulk action {run}" in sentence(
         AuditEntry.objects.filter(action="run.start").last()
     )
 
@@ -129,7 +129,7 @@ def test_the_entry_of_a_cancel_names_its_task_and_no_argument(export):
     export.delay("ann-lee")
     cancel_all()
     entry = AuditEntry.objects.get(action="operation.cancel")
-    assert "of shop.export in run" in sentence(entry)
+    assert "of shop.export in bulk action" in sentence(entry)
     assert "ann-lee" not in str(vars(entry))
 
 

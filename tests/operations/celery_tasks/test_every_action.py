@@ -153,7 +153,7 @@ def test_a_run_goes_on_when_the_pause_of_its_task_ends(deliver, down, chief, sta
         command("run-again", "shop.deliver", f"--state={state}", *FAST)
         run = advance(ReplayRun.objects.get(), 2)
     assert (run.state, run.waiting) == ("paused", 1)
-    assert "goes on by itself" in read(chief, f"{RUNS}{run.pk}/change/")
+    assert "The bulk action goes on by itself" in read(chief, f"{RUNS}{run.pk}/change/")
     if meanwhile == "held":
         runs.pause(run.pk, ADA)
     elif meanwhile == "abandoned":  # as an earlier release has left it
