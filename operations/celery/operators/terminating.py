@@ -52,15 +52,18 @@ def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
             "Its handler takes batches, so that would stop other items too. Cancel it, so that it "
             f"is not retried, and wait for the time limit or restart {name}."
         )
+    restart = f"Cancel it, and restart {name}."
+    if kind.runs_on_celery_worker:
+        restart += " A warm shutdown waits for the task, so kill the worker if the task hangs."
     for worker in workers.running():
         is_celerys = worker.name == name and worker.role == Node.Role.CELERY_WORKER
         if is_celerys and worker.pool in _UNSTOPPABLE:
-            return f"Celery's {worker.pool} pool cannot stop a task. Cancel it, and restart {name}."
+            return f"Celery's {worker.pool} pool cannot stop a task. {restart}"
     app, _ = _address(operation)
     with app.connection_for_write() as broker:
         has_control = broker.transport.driver_type not in _WITHOUT_CONTROL
     if not (has_control and app.conf.worker_enable_remote_control):
-        return f"Its worker has no remote control. Cancel it, and restart {name}."
+        return f"Its worker has no remote control. {restart}"
     if not (
         kind.runs_on_celery_worker
         or conf.WORKER_REMOTE_CONTROL

@@ -26,7 +26,7 @@ class _Handler(WSGIRequestHandler):
 
 
 def make_exporter(host: str, port: int) -> ThreadingWSGIServer:
-    """Return a listening server. If ``METRICS_TOKEN`` is set, scrapes must send it.
+    """Return a listening server. If ``SEKALI_METRICS_TOKEN`` is set, scrapes must send it.
 
     :raises OSError: the address is taken
     """
@@ -42,7 +42,7 @@ def make_exporter(host: str, port: int) -> ThreadingWSGIServer:
         given = environ.get("HTTP_AUTHORIZATION", "").encode("latin-1")
         if expected and not hmac.compare_digest(given, expected):
             start_response("401 Unauthorized", [("WWW-Authenticate", "Bearer")])
-            return [b"Send METRICS_TOKEN as bearer token.\n"]
+            return [b"Send SEKALI_METRICS_TOKEN as bearer token.\n"]
         if environ["PATH_INFO"] != "/metrics":
             start_response("404 Not Found", [("Content-Type", "text/plain")])
             return [b"The metrics are at /metrics.\n"]

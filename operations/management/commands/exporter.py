@@ -34,8 +34,8 @@ class Command(ReportCommand):
             return
         if not conf.METRICS_TOKEN and not _is_loopback(host):
             raise CommandError(
-                f"Anyone could read the metrics on {host}: set METRICS_TOKEN, and give it to "
-                "Prometheus as 'authorization: {credentials: ...}'."
+                f"Anyone could read the metrics on {host}: set SEKALI_METRICS_TOKEN, and give it "
+                "to Prometheus as 'authorization: {credentials: ...}'."
             )
         try:
             server = make_exporter(host, port)

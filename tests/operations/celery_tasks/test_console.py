@@ -250,6 +250,7 @@ def test_terminate_says_when_it_has_not_stopped_the_task(mail, chief, staff, mon
     assert chief.post(url, {"reason": ""}).context["form"].errors
     page, can = chief.post(url, {"reason": "hangs"}, follow=True).text, pool == "prefork"
     assert ("may still be running" if can else "pool cannot stop a task") in page
+    assert ("A warm shutdown waits" not in page) == can
     assert AuditEntry.objects.filter(action="operation.terminate", reason="hangs").exists() == can
     assert Operation.objects.get().cancel_requested == can
 

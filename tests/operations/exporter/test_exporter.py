@@ -127,7 +127,7 @@ def test_clients_cannot_read_metrics(stack: Stack) -> None:
     """The API has none, and an exporter that others can reach wants a token."""
     stack.start(workers=0, dispatchers=0, sandbox=False)
     assert httpx.get(f"{stack.api_url}/metrics", timeout=60).status_code == 404
-    with pytest.raises(AssertionError, match="METRICS_TOKEN"):
+    with pytest.raises(AssertionError, match="set SEKALI_METRICS_TOKEN"):
         stack.manage("exporter", "--host", "::")
     url = stack.add_exporter(env={"METRICS_TOKEN": "secret"})
     assert httpx.get(url, timeout=60).status_code == 401
