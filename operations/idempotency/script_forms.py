@@ -43,7 +43,11 @@ class ScriptsFormRequest(FormRequest):
         return found
 
     def _may_be_edited(self, incoming: Incoming) -> bool:
-        """Whether the key's first response is stored and is not JSON, which indicates an API."""
+        """Whether other content under this key may count as an edit of the form.
+
+        The key's first response must be stored, and must not be JSON. A JSON response indicates
+        an API, where reusing a key with other content is an error.
+        """
         first = StoredResponse.objects.filter(pk=incoming.identity.id)
         headers = first.values_list("headers", flat=True).first()
         types = (value for name, value in headers or () if name.lower() == "content-type")

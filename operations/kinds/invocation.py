@@ -85,9 +85,11 @@ def encode_result(value: Any) -> Any:
 
 
 def store_result(value: Any) -> tuple[Any, str | None]:
-    """Return a handler's result for the columns ``result`` and ``returned``.
+    """Return a handler's result as plain JSON data, and as JSON text that keeps its types.
 
-    :raises BadResult: it has no JSON form, or is too large
+    These go into the columns ``result`` and ``returned``.
+
+    :raises BadResult: the result has no JSON form, or is too large
     """
     if value is None:
         return None, None

@@ -36,7 +36,10 @@ _OF_TRACER = frozenset({"parent_id", "root_id", "priority"})
 
 
 def prepare(run: Run) -> None:
-    """Install the wrappers, and note that no link is sent yet. Call this before the tracer."""
+    """Wrap ``Backend.mark_as_done()`` and signatures' ``apply_async()``, once per process.
+
+    If the call has links, note that none is sent yet. Call this before Celery's tracer.
+    """
     _install()
     if run.request.get("callbacks") or run.request.get("chain"):
         run.claim.links_sent = LinksSent.NONE

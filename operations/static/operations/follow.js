@@ -34,7 +34,7 @@ function replace(id, page) {
   const shown = document.getElementById(id);
   const current = page.getElementById(id);
   if (!current) {
-    shown?.closest("form")?.remove(); // The run has ended: there is nothing to control.
+    shown?.closest("form")?.remove(); // An ended bulk action has no controls.
   } else if (shown) {
     update(shown, current);
   }
