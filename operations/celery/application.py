@@ -205,6 +205,8 @@ def _send_task(
         if why:
             left_out.refuse_key(name, own, why)
             return call(**options)
+        if "key" in own:
+            declaration.declare_old_names(task, app.tasks)
         kind = groups.once(declaration.kind_of, task)
         assert kind is not None
         return call_path.send(task, kind, own, options, call)

@@ -37,7 +37,8 @@ REMEDY = (
     "declares the kind in one of these, and restart the workers. If it was renamed, add aliases=."
 )
 REMEDY_FOR_TASKS = (
-    "Start a worker that imports the task. If it was renamed, keep app.tasks['old.name'] = task. "
+    "Start a worker that imports the task. If it was renamed, keep app.tasks['old.name'] = task "
+    "(in a receiver of on_after_finalize, if your project uses that signal). "
     "If it is gone for good, cancel its calls with 'manage.py sekali_tasks cancel'."
 )
 #: The ``deferred_why`` of a call whose message has reached a worker that doesn't know its ``kind``.

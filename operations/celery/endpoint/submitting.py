@@ -62,6 +62,7 @@ class TaskEndpoint:
         if isinstance(given, Task) and given.name == task.name:
             task = given.app.tasks[task.name]  # ``shared_task`` returns a proxy
         self.task = task
+        declaration.declare_old_names(task, task.app.tasks)
         self.kind = kind_of(task)
         if has_version and _VERSIONS not in arguments.parameters(task).parameters:
             raise ImproperlyConfigured(

@@ -87,8 +87,20 @@ def declare_all(by_name: Mapping[str, Any]) -> None:
     for name, task in ours.items():
         if name == task.name:
             kind_of(task)
-        elif getattr(registry.find(kind_name(name)), "alias_of", "") != kind_name(task.name):
-            declare(task, [old for old, each in ours.items() if old != each.name == task.name])
+        else:
+            declare_old_names(task, ours)
+
+
+def declare_old_names(task: Any, by_name: Mapping[str, Any]) -> None:
+    """Register the task's other names in ``by_name`` as aliases, unless they are already.
+
+    Call this before looking up an idempotency key, which may be stored under an old name. A project
+    can add that name after Django has started, as in a receiver of ``on_after_finalize``.
+    """
+    old_names = [old for old, each in list(by_name.items()) if old != each.name == task.name]
+    known = (registry.find(kind_name(old)) for old in old_names)
+    if any(kind is None or kind.alias_of != kind_name(task.name) for kind in known):
+        declare(task, old_names)
 
 
 def kinds_by_name(app: Any) -> dict[str, dict[str, str]]:
