@@ -58,7 +58,8 @@ class Dependency:
     :param total_timeout: seconds that a request may take. A
         :class:`~operations.dependencies.http_client.BoundedClient` ends its requests in time
     :param failures: exceptions by which the client reports an outage, such as ``httpx.HTTPError``.
-        They reach the caller unchanged, so also list them in ``autoretry_for``
+        They reach the caller unchanged, so also list them in ``autoretry_for``. An exception
+        counts as a response if its ``response.status_code`` is 400, 404, 409, 410 or 422
     :param answers: exceptions by which the client reports a response of the service. An exception
         that matches both lists counts as a response
     :param share: part of a worker's processes, or of each process's threads, that may call at once;
@@ -137,8 +138,8 @@ class Dependency:
                 result = "bad"
                 error.dependency = self.name
                 raise
-            except self._failures:
-                result = "bad"
+            except self._failures as error:
+                result = "ok" if _rejects_one_request(error) else "bad"
                 raise
             except Exception as error:
                 self._uncounted_errors.add(error)
@@ -228,6 +229,16 @@ class Dependency:
             )
         if changed:
             log.warning("circuit_breaker_changed", extra={"dependency": self.name, "to": changed})
+
+
+def _rejects_one_request(error: Exception) -> bool:
+    """Whether the error carries an HTTP response that blames the request, such as a 404.
+
+    httpx and requests raise the same class for a 404 as for a 503. If both counted as failures, a
+    few calls with bad input would stop all requests to a healthy service.
+    """
+    status = getattr(getattr(error, "response", None), "status_code", None)
+    return status in (400, 404, 409, 410, 422)
 
 
 def _are_exception_classes(given: object) -> bool:

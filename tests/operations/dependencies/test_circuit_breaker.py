@@ -5,6 +5,7 @@ import time
 from dataclasses import replace
 from typing import Any
 
+import httpx
 import pytest
 from billiard.exceptions import SoftTimeLimitExceeded
 
@@ -65,6 +66,19 @@ def test_named_failures_open_it_and_reach_the_caller_unchanged(either, make):
 @pytest.mark.parametrize("error", [FileNotFoundError(), Refused("declined")])
 def test_an_answer_is_no_failure_although_its_base_class_is(locks, make, error):
     assert fail(make(failures=[Exception], answers=[FileNotFoundError]), 12, error) == 12
+
+
+@pytest.mark.parametrize(
+    ("status", "is_outage"),
+    [(400, False), (404, False), (422, False), (401, True), (429, True), (503, True)],
+)
+def test_the_rejection_of_one_request_is_no_outage(locks, make, status, is_outage):
+    response = httpx.Response(status, request=httpx.Request("GET", "http://localhost/"))
+    with pytest.raises(httpx.HTTPError) as raised:
+        response.raise_for_status()
+    dependency = make(failures=[httpx.HTTPError])
+    fail(dependency, 12, raised.value)
+    assert succeed(dependency) is not is_outage
 
 
 @pytest.mark.parametrize("failures", [OSError, "OSError", [OSError()], [int]])
