@@ -212,7 +212,7 @@ def _merging(fits: str, merge: str) -> str:
     """
     return f"""
 WITH same AS MATERIALIZED (
-    {unique_values.calls_with(_VALUE, f"id, seq, unique_key, ({fits}) IS TRUE AS fits")}
+    {unique_values.calls_with(_VALUE, f"id, seq, xmin, unique_key, ({fits}) IS TRUE AS fits")}
 ), merged AS ({merge})
 SELECT merged.*, search.*, {unique_values.TRANSACTION_COLUMNS},
     current_setting('transaction_isolation') = 'read committed' AS sees_commits,
@@ -221,6 +221,7 @@ SELECT merged.*, search.*, {unique_values.TRANSACTION_COLUMNS},
     THEN {_TRY_LOCK} END AS has_lock
 FROM (
     SELECT array_agg(id) AS seen, array_agg(id) FILTER (WHERE fits) AS fitting,
+        array_agg(xmin::text) AS writers,
         bool_or(unique_key = {_VALUE}) AS is_taken, {_IS_ADMITTED} AS is_admitted
     FROM same
 ) AS search LEFT JOIN merged ON true
@@ -231,7 +232,7 @@ ORDER BY merged.created_at
 #: The helper columns that the statement of :func:`_merging` selects besides the call's own. They
 #: are removed before the row is returned.
 _SEARCH_COLUMNS = {"seen", "fitting", "is_taken", "is_admitted", "sees_commits", "has_lock"}
-_SEARCH_COLUMNS |= {"began", "lock_timeout", "left_resource"}
+_SEARCH_COLUMNS |= {"began", "lock_timeout", "left_resource", "writers"}
 #: Matches the calls that the new call may merge with. With ``ANY(ARRAY(...))`` instead of ``IN``,
 #: the planner would expect ten rows, and read all of a small table.
 _FITS = "id IN (SELECT id FROM same WHERE fits)"

@@ -11,6 +11,7 @@ subtransaction, and above 64 in a transaction PostgreSQL slows down other connec
 """
 
 import hashlib
+import math
 import time
 import uuid
 from dataclasses import dataclass, field
@@ -23,10 +24,14 @@ from operations.database import Row
 #: The total seconds that one transaction waits for other transactions to release the locks of
 #: ``unique`` values, however many calls it makes.
 PATIENCE = 1.0
-#: After this fraction of ``PATIENCE``, a caller stops trying the ``unique`` value's first advisory
-#: lock, and tries a second one. Callers that wait for the same long transaction then merge their
-#: calls into one, instead of each storing its own.
-_SECOND_LOCK_FROM = 0.8
+#: Waiting for a transaction that has since committed doesn't count towards ``PATIENCE``. Otherwise,
+#: in a burst of short transactions, each caller at the back would store an extra call. These
+#: seconds limit all of a transaction's waits together.
+LONGEST_WAIT = 5.0
+#: For this last fraction of ``PATIENCE``, a caller tries the ``unique`` value's second advisory
+#: lock instead of the first. Callers that wait for the same long transaction then merge their calls
+#: into one, instead of each storing its own.
+_SECOND_LOCK_FOR = 0.2
 #: The most ``unique`` values that a transaction locks, because PostgreSQL reserves room for only 64
 #: locks per connection. A transaction with more values, such as a bulk import of data, stores the
 #: further calls without a lock, under a :func:`derived_key`.
@@ -86,6 +91,8 @@ class _Transaction:
     #: Django doesn't know that one is open.
     began: datetime | None = None
     waited: float = 0
+    #: The part of ``waited`` that was spent on transactions which have since committed.
+    excused: float = 0
     locks: set[tuple[str, int]] = field(default_factory=set)
 
 
@@ -93,10 +100,13 @@ class Turns:
     """Paces one caller's tries to lock a ``unique`` value, and decides when to give up."""
 
     def __init__(self, value: str) -> None:
-        self._value, self._patience = value, PATIENCE
+        self._value, self._lock_timeout = value, math.inf
         self._attributes = vars(connections[DEFAULT_DB_ALIAS])
         self._used: _Transaction = self._attributes.get("sekali_unique") or _Transaction()
         self._tries, self._since = 0, time.monotonic()
+        #: The transactions that last wrote the waiting calls, and the seconds waited since then.
+        self._writers: list[str] | None = None
+        self._unchanged_for = 0.0
         self.lock = 1
 
     def parameters(self) -> Row:
@@ -114,18 +124,23 @@ class Turns:
         # each try is a new transaction, so the wait would otherwise never end.
         if not self._tries and found["began"] != self._used.began:
             self._used = self._attributes["sekali_unique"] = _Transaction(found["began"])
+        if found["writers"] != self._writers:
+            self._used.excused += self._unchanged_for
+            self._writers, self._unchanged_for, self._tries = found["writers"], 0, 0
         self._tries += 1
-        self._patience = min(PATIENCE, found["lock_timeout"] or PATIENCE)
+        self._lock_timeout = found["lock_timeout"] or math.inf
         if found["has_lock"]:
             self._used.locks.add((self._value, self.lock))
 
     def wait(self) -> bool:
         """Sleep before the next try. Return False instead if the time is used up."""
-        if (left := self._patience - self._used.waited) <= 0:
+        limit = min(PATIENCE + self._used.excused, LONGEST_WAIT, self._lock_timeout)
+        if (left := limit - self._used.waited) <= 0:
             return False
         time.sleep(pause := min(0.004 * self._tries, 0.05, left))
         before, self._since = self._since, time.monotonic()
-        self._used.waited += max(pause, self._since - before)  # a test may have frozen the clock
-        if self._used.waited >= _SECOND_LOCK_FROM * self._patience:
-            self.lock = 2
+        waited = max(pause, self._since - before)  # a test may have frozen the clock
+        self._used.waited += waited
+        self._unchanged_for += waited
+        self.lock = 2 if left - waited <= _SECOND_LOCK_FOR * min(PATIENCE, limit) else 1
         return True

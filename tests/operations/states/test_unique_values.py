@@ -1,7 +1,11 @@
 """Callers with the same ``unique`` value, in transactions that overlap."""
 
+import itertools
 import random
 from concurrent.futures import ThreadPoolExecutor
+from queue import Queue
+from threading import Semaphore
+from types import SimpleNamespace
 
 import pytest
 from django.db import OperationalError, connection, transaction
@@ -11,6 +15,7 @@ from operations import operation
 from operations.models import Operation
 from operations.states import acceptance, unique_values
 from operations.testing import drain
+from tests.lab.waiting import PATIENCE
 from tests.operations.attempts.running import elsewhere, sql
 
 pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
@@ -123,3 +128,31 @@ def test_transactions_in_random_orders_all_commit_and_get_their_results(options)
         ids = {id for ids in pool.map(request, range(12)) for id in ids}
     drain(skip_waits=True)
     assert set(Operation.objects.filter(state="done").values_list("id", flat=True)) == ids
+
+
+@pytest.mark.parametrize("options", [{"expires": 3600}, {"debounce": 60}])
+@pytest.mark.parametrize(("longest_wait", "calls"), [(10, 1), (1, 2)])
+def test_a_caller_waits_anew_for_each_short_transaction(monkeypatch, options, longest_wait, calls):
+    """Each of five transactions holds the call for 0.4 seconds of the caller's clock."""
+    job, pauses, goes_on = declare(**options), Queue(), Semaphore(0)
+    clock = SimpleNamespace(
+        monotonic=itertools.count(0, 0.4).__next__,
+        sleep=lambda _: pauses.put(True) or goes_on.acquire(timeout=PATIENCE),
+    )
+    monkeypatch.setattr(unique_values, "PATIENCE", 1)
+    monkeypatch.setattr(unique_values, "LONGEST_WAIT", longest_wait)
+    first = job.enqueue(1)
+    monkeypatch.setattr(unique_values, "time", clock)
+    with ThreadPoolExecutor(1) as pool:
+        for turn in range(5):
+            with transaction.atomic():
+                Operation.objects.filter(pk=first.id).update(priority=0)
+                if turn:
+                    goes_on.release()
+                else:
+                    caller = pool.submit(elsewhere, lambda: job.enqueue(1))
+                    caller.add_done_callback(lambda _: pauses.put(False))
+                if not pauses.get(timeout=PATIENCE):
+                    break
+        goes_on.release()
+        assert len({first.id, caller.result().id}) == calls
