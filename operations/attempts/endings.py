@@ -299,6 +299,7 @@ def deferral(claim: Claim, cause: NotReady, *, began: bool) -> Defer | Dead:
             error_type="DeferredTooLong",
             message=f"Deferred for {waited:.0f} s. {reason}".strip()[:MESSAGE_LIMIT],
             dependency=dependency_names.name_in(dependency)[:100],
+            given_dependency=_stored(dependency)[:100],
             signature=signature(category, "DeferredTooLong", reason, claim.kind.name),
         )
     )
@@ -312,6 +313,7 @@ def _failure(error: BaseException, category: Category, dependency: str = "") -> 
         message=_stored(error)[:MESSAGE_LIMIT],
         traceback=storable(tracebacks.formatted(error))[-TRACEBACK_LIMIT:],
         dependency=name[:100],
+        given_dependency=_stored(dependency)[:100],
         signature=signature_of(category, error, name or normalised(_stored(dependency))),
     )
 

@@ -179,7 +179,9 @@ class BulkActions:
             for row in waiting.order_by("not_before", "seq")[:limit].iterator(100)
         ]
         if self.options["json"]:
-            self.out.write(json.dumps(self._with_marks(calls), default=str))
+            text = json.dumps(self._with_marks(calls), default=str)
+            # Quote NaN and Infinity, which an argument may be, but which are not valid JSON.
+            self.out.write(json.dumps(json.loads(text, parse_constant=str)))
             return
         last = ("result", "arguments") if results else ("arguments",)
         names = "task", "id", "due", "attempts", "operation", *last

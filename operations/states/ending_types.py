@@ -21,6 +21,9 @@ class Failure:
     function_finished: bool | None = None
     #: If the finished function is a task with links, a ``LinksSent`` that says which were sent.
     links_sent: str = ""
+    #: The error's text for its dependency, even one that isn't a name, such as "Mail server". Only
+    #: the dead letter keeps this text, so that operators can select by it.
+    given_dependency: str = ""
 
 
 @dataclass(frozen=True)

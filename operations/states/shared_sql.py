@@ -201,7 +201,7 @@ INSERT_DEAD_LETTERS = """
         attempts,
         COALESCE((SELECT min(started_at) FROM operations_attempt WHERE operation_id = freed.id),
                  started_at),
-        last_processed_at, %(category)s, %(dependency)s, %(error_type)s, %(message)s,
+        last_processed_at, %(category)s, %(given_dependency)s, %(error_type)s, %(message)s,
         %(traceback)s, %(signature)s, '', 'open', statement_timestamp(), '',
         %(function_finished)s::boolean, %(links_sent)s
     FROM freed WHERE state = 'dead'
@@ -213,6 +213,7 @@ def failure_parameters(failure: Failure) -> dict[str, Any]:
     return {
         "category": failure.category,
         "dependency": failure.dependency,
+        "given_dependency": failure.dependency or failure.given_dependency,
         "error_type": failure.error_type,
         "message": failure.message,
         "traceback": failure.traceback,

@@ -116,6 +116,15 @@ def test_the_json_of_waiting_has_arguments_by_name_and_whole_lists(task):
     assert call["arguments"] == {"orders": orders, "password": "[hidden]"}
 
 
+def test_the_json_of_waiting_stays_valid_with_a_nan(task):
+    @task("rate")
+    def rate(score): ...
+
+    rate.delay(float("nan"))
+    (call,) = json.loads(command("waiting", "--json"))
+    assert call["arguments"] == {"score": "NaN"}
+
+
 @pytest.mark.parametrize("canary", ["--ca", "--can"])
 def test_newer_flags_leave_the_abbreviations_of_older_ones_working(export, canary):
     export.delay(1)

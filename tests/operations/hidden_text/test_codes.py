@@ -83,3 +83,9 @@ def test_a_code_and_a_declared_name_stay(staff):
     refused = Operation.objects.get(state="failed")
     assert "out_of_stock" in read(viewer, f"/admin/operations/operation/{refused.pk}/change/")
     assert "Mail server" in read(viewer, "/admin/operations/lettergroup/")
+
+
+def test_dead_letters_are_selected_by_a_name_that_is_not_declared():
+    run(DependencyError("Mail server"))
+    assert "Mail server" in command("list", "--dependency=Mail server", name="dead_letters")
+    assert counted() == {("dead", ""): 1}
