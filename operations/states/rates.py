@@ -19,6 +19,7 @@ from typing import Any
 
 from operations.database import (
     INDEXES_ONLY,
+    Row,
     agenda,
     execute,
     fetch_all,
@@ -42,6 +43,8 @@ RECHECK = 1
 #: The shortest pause between two releases of throttled calls, as a fraction of the rate's period:
 #: 1.8 seconds for a rate per minute. The pause lets calls be released in batches.
 SLACK = 0.03
+#: How many throttled keys of a task or operation :func:`tidy` checks for a raised rate.
+SAMPLE = 10
 
 #: An operator's rate per second, as whole starts per period. For example, 0.5 allows one start in
 #: two seconds, and 2.5 allows three in 1.2 seconds.
@@ -370,13 +373,54 @@ UPDATE operations_throttledkey SET due_at = statement_timestamp() WHERE id = ANY
     ) AS late
 ))
 """
+#: Checks ``limit`` throttled keys, beginning with ``first``, and makes those due that have room but
+#: would go on waiting. ``next`` is the key to continue with, or NULL after the last key.
+_HURRY_WITH_ROOM = f"""
+WITH checked AS MATERIALIZED (
+    SELECT id, key, due_at FROM operations_throttledkey
+    WHERE kind = %(kind)s AND key >= %(first)s ORDER BY key LIMIT %(limit)s
+), hurried AS (
+    UPDATE operations_throttledkey SET due_at = statement_timestamp() WHERE id = ANY(ARRAY(
+        SELECT id FROM operations_throttledkey WHERE id = ANY(ARRAY(
+            SELECT id FROM checked, operations_starts(%(rate_of)s, key, %(period)s, false)
+            WHERE due_at > statement_timestamp() + interval '{RECHECK} second'
+              AND started < %(starts)s::int
+        )) FOR UPDATE SKIP LOCKED
+    ))
+    RETURNING id
+)
+SELECT EXISTS (SELECT FROM hurried) AS has_room,
+    CASE WHEN count(*) = %(limit)s THEN max(key) END AS next
+FROM checked
+"""
+#: The key with which the next sample of each task or operation begins.
+_next_sample: dict[str, str] = {}
+
+
+def _notice_raised_rate(kind: Kind) -> None:
+    """Make throttled keys due if a deploy has allowed them more starts.
+
+    Checking every key is costly, so that happens only if a key in a small sample has room. The
+    samples go through all keys in turn, because a worker with the old rate may throttle more keys
+    during a rolling deploy.
+    """
+
+    def check(first: str, limit: int) -> Row:
+        parameters = {**rate_parameters(kind), "kind": kind.name, "first": first, "limit": limit}
+        return fetch_all(_HURRY_WITH_ROOM, parameters, indexed=True)[0]
+
+    sample = check(_next_sample.get(kind.name, ""), SAMPLE)
+    _next_sample[kind.name] = sample["next"] or ""
+    if sample["has_room"]:
+        first = ""
+        while first := check(first, BATCH)["next"]:
+            pass
 
 
 def tidy() -> None:
     """Delete the recorded starts of attempts that are too old to count towards a rate.
 
-    Also let throttled ``rate_key`` values go on sooner, if their rate now has a shorter period or
-    has been removed.
+    Also let throttled ``rate_key`` values go on sooner, if their rate has been raised or removed.
     """
     while not agenda.rules_out(_LAPSED, {}) and execute(_PRUNE, {}, indexed=True) == BATCH:
         pass
@@ -384,4 +428,6 @@ def tidy() -> None:
         return
     periods = {kind.name: _period_of_keys(kind) for kind in registry.kinds()}
     execute(_HURRY, {"kinds": list(periods), "periods": list(periods.values())}, indexed=True)
+    for kind, _ in _first_due(kind for kind in registry.kinds() if kind.rate_key):
+        _notice_raised_rate(kind)
     unthrottle([kind for kind in registry.kinds() if not kind.rate_key])

@@ -43,6 +43,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database",
 KIND = "t.rated"
 
 
+@pytest.fixture(autouse=True)
+def _samples_begin_with_the_first_key(monkeypatch):
+    monkeypatch.setattr(rates, "_next_sample", {})
+
+
 def declare(**options):
     def handler(account: str = "a") -> None: ...
 
@@ -377,6 +382,38 @@ def test_a_deploy_that_removes_or_raises_the_rate_releases_the_keys(options):
     declare(**options)
     rates.tidy()
     assert work() == ids[1:]
+
+
+@pytest.mark.parametrize("rate", ["3/h", "3/day"])
+def test_a_deploy_that_allows_more_starts_releases_as_many_calls_as_fit(rate):
+    ids = many(declare(rate="1/h", rate_key="{account}"), "aaaaa")
+    work()
+    declare(rate=rate, rate_key="{account}")
+    rates.tidy()
+    assert work() == ids[1:3]
+
+
+def test_a_higher_rate_releases_all_keys_at_once(monkeypatch):
+    ids = many(declare(rate="1/h", rate_key="{account}"), 2 * ["", *"abcdefghijklmnopqrstuvwx"])
+    work()
+    rates.tidy()
+    assert not ThrottledKey.objects.filter(due_at__lte=Now()).exists()
+    declare(rate="2/h", rate_key="{account}")
+    monkeypatch.setattr(rates, "BATCH", 7)
+    rates.tidy()
+    assert work() == ids[25:]
+
+
+def test_a_key_that_an_old_worker_throttles_is_found_among_keys_without_room():
+    many(declare(rate="2/h", rate_key="{account}"), 3 * "abcdefghijklmno")
+    work()
+    rates.tidy()
+    _, waits = many(declare(rate="1/h", rate_key="{account}"), "zz")
+    work()
+    declare(rate="2/h", rate_key="{account}")
+    rates.tidy()
+    rates.tidy()
+    assert work() == [waits]
 
 
 #: Copies of the throttled operation, each with a key of its own that has used up its rate.
