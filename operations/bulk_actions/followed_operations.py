@@ -3,19 +3,20 @@
 The bulk action has an *item* for each selected call or dead letter, and advances in *steps*.
 """
 
+import math
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
 from operations.bulk_actions.actions import ACTIONS
-from operations.bulk_actions.stored import IS_LATER_LETTER
+from operations.bulk_actions.stored import IS_LATER_LETTER, undoes_cancel
 from operations.kinds import registry
 from operations.models import ReplayRun
+from operations.states import rates
 from operations.states.shared_sql import BLOCKED_BY_DEAD, IS_READY, START_ORDER
 from sekali.database import sql_cursor
 
-#: The note for an item whose new call is due much later. The bulk action doesn't wait for that
-#: call.
+#: The note for an item whose new call starts later. The bulk action doesn't wait for that call.
 SCHEDULED = "It is scheduled again."
 
 
@@ -40,6 +41,9 @@ class Progress:
 #: Updates each item in progress from the state of its call, and counts the items. An item has
 #: failed if its call has a newer dead letter, even a closed one. A refused (``failed``) call counts
 #: as a success after a replay, but as a failure after "run again".
+#:
+#: The undo of a cancel doesn't wait for a call whose first attempt is held back by its start time,
+#: debounce or rate. Such calls would fill the trial batch, and the others would be restored late.
 _FOLLOW = f"""
 WITH seen AS (
     SELECT item.id, o.asleep, o.state = 'cancelled' AS is_cancelled,
@@ -60,6 +64,12 @@ WITH seen AS (
             WHEN o.state = 'cancelled' THEN 'skipped'
             WHEN o.id IS NULL OR o.state IN ('done', 'failed') THEN 'succeeded'
             WHEN o.state = 'pending' AND {BLOCKED_BY_DEAD} THEN 'skipped'
+            WHEN %(undoes_cancel)s AND o.state = 'pending' AND o.epoch IS NULL AND (
+                o.not_before > statement_timestamp() OR o.kind = ANY(%(held_by_rate)s::text[])
+                OR EXISTS (
+                    SELECT FROM operations_throttledkey WHERE kind = o.kind AND key = o.rate_key
+                )
+            ) THEN 'succeeded'
             WHEN o.asleep AND o.not_before > statement_timestamp() + interval '10 minutes'
                 THEN CASE WHEN o.epoch IS NULL AND o.run_after IS NOT NULL
                     THEN 'succeeded' ELSE 'skipped' END
@@ -87,6 +97,7 @@ def follow(run: ReplayRun) -> Progress:
     if not run.in_progress:
         return Progress()
     action = ACTIONS[run.action]
+    held = rates.held(registry.kinds()) if undoes_cancel(run) else {}
     parameters: dict[str, Any] = {
         "run": run.pk,
         "failing_states": list(action.failing_states),
@@ -94,6 +105,8 @@ def follow(run: ReplayRun) -> Progress:
         "scheduled": SCHEDULED,
         "last_step": run.advanced_at,
         "blockable_kinds": registry.blockable(),
+        "undoes_cancel": undoes_cancel(run),
+        "held_by_rate": [kind for kind, seconds in held.items() if math.isfinite(seconds)],
     }
     with sql_cursor() as cursor:
         cursor.execute(_FOLLOW, parameters)

@@ -211,15 +211,14 @@ def shortfall(run: ReplayRun, *, noun: str = "run") -> str:
         end = "that pause ends" if stored.awaited_kind(run) else "the breaker allows calls again"
         return f"The {noun} goes on by itself when {end}."
     if run.action == BulkAction.RUN_AGAIN and run.finished_at:
-        count = run.items.filter(state=ItemState.SUCCEEDED, note=SCHEDULED).count()
-        return f"Scheduled again for later, and counted as succeeded: {count:,}." if count else ""
+        return _about_scheduled(run)
     if run.action == BulkAction.CANCEL:
         cancelled = Operation.objects.filter(stored.has_succeeded_in(run))
         asked = cancelled.filter(UNFINISHED, cancel_requested=True)
         count = asked.count() if run.finished_at else 0
         return f"{count:,} had started, and have yet to end in a worker." if count else ""
     if run.state != RunState.RUNNING or not run.waiting:
-        return ""
+        return _about_scheduled(run) if stored.undoes_cancel(run) else ""
     is_under_way = sum(_recent(run)) >= max(1, run.canary)
     is_slow = run.advanced_at - run.starts_at > SLOW_START
     if not is_under_way and is_slow and run.in_progress and not _room(run, QUEUED):
@@ -233,6 +232,15 @@ def shortfall(run: ReplayRun, *, noun: str = "run") -> str:
             "workers end its calls, and gives way to other work."
         )
     return ""
+
+
+def _about_scheduled(run: ReplayRun) -> str:
+    """Return a note on the calls that count as succeeded without having run, or ``""``."""
+    count = run.items.filter(state=ItemState.SUCCEEDED, note=SCHEDULED).count()
+    note = f"Scheduled again for later, and counted as succeeded: {count:,}."
+    if stored.undoes_cancel(run):
+        note += " Those calls had not started, because of their start time, debounce or rate."
+    return note if count else ""
 
 
 def _too_many_fail(run: ReplayRun) -> bool:

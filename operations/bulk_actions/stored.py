@@ -171,6 +171,11 @@ def state_column(action: str, state: str) -> dict[str, str]:
     return {"state": stored_state(action, state)}
 
 
+def undoes_cancel(run: ReplayRun) -> bool:
+    """Return whether this bulk action runs the calls of a bulk cancel again."""
+    return "cancelled_by" in run.filter
+
+
 def is_paused_by_person(run: ReplayRun) -> bool:
     start = PAUSED_BY.partition("{")[0]
     return run.state == RunState.PAUSED and run.pause_reason.startswith(start)

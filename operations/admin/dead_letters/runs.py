@@ -21,7 +21,7 @@ from operations.admin.plain_number import Number
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.reason_field import ReasonField
 from operations.admin.undone_runs import is_undone
-from operations.bulk_actions import holds, runs
+from operations.bulk_actions import holds, runs, stored
 from operations.bulk_actions.actions import ACTIONS
 from operations.bulk_actions.call_filter import CallFilter
 from operations.bulk_actions.progress import shortfall
@@ -98,6 +98,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             is_waiting=holds.goes_on_by_itself(found),
             is_of_calls=calls is not None,
             shortfall=shortfall(found, noun="bulk action"),
+            undoes_cancel=stored.undoes_cancel(found),
             is_paced=action.is_paced,
             calls=list_address(calls) if calls and has_links else "",
             query=urlencode(found.filter) if has_links else None,
@@ -173,6 +174,8 @@ def _control(request: HttpRequest, run: ReplayRun) -> None:
 
 def _time_left(run: ReplayRun, now: datetime) -> str:
     """Estimate the time left from the speed since the start or last resume; "" if unknown."""
+    if stored.undoes_cancel(run) and run.succeeded_before:
+        return ""  # the speed would leave out the calls that were only scheduled
     resumed = AuditEntry.objects.filter(
         subject=f"run:{run.pk}", action="run.resume", before__isnull=False
     ).aggregate(latest=Max("at"))["latest"]
