@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.release, pytest.mark.usefixtures("own_kinds")]
 
 def look(page, name):
     """Nothing may be hidden at the side, on a desktop or on a phone."""
+    page.wait_for_load_state()  # a deferred script turns the rows into cards
     for width in (390, 1280):
         page.set_viewport_size({"width": width, "height": 800})
         picture(page, f"{name}-{width}")
