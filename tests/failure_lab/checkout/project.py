@@ -14,6 +14,7 @@ from django import forms
 from django.contrib import admin, messages
 from django.contrib.auth import login
 from django.contrib.auth.models import Group, User
+from django.core.handlers.asgi import ASGIRequest
 from django.db import transaction
 from django.db.models.signals import pre_save
 from django.dispatch import receiver
@@ -39,8 +40,13 @@ def wait_at_gate(instance, **_):
         transaction.on_commit(lambda: os.kill(os.getpid(), signal.SIGKILL))
 
 
+def rendered_for_asgi(request, response):
+    """Follow the guide's advice, since ASGI never renders the response of an abandoned click."""
+    return response.render() if isinstance(request, ASGIRequest) else response
+
+
 def show(request, text=""):
-    return TemplateResponse(request, "page.html", {"text": text})
+    return rendered_for_asgi(request, TemplateResponse(request, "page.html", {"text": text}))
 
 
 def enter(request):
@@ -82,6 +88,9 @@ class Apply(SessionWizardView):
         Group.objects.create(name=f"step {self.steps.current}")
         return super().process_step(form)
 
+    def render_to_response(self, context):
+        return rendered_for_asgi(self.request, super().render_to_response(context))
+
     def done(self, steps, **_):
         return show(self.request, " and ".join(step.cleaned_data["answer"] for step in steps))
 
@@ -89,6 +98,9 @@ class Apply(SessionWizardView):
 @method_decorator(protected, name="changeform_view")
 class GroupAdmin(admin.ModelAdmin):
     fields = ("name",)
+
+    def response_add(self, request, group):
+        return rendered_for_asgi(request, super().response_add(request, group))
 
 
 admin.site.unregister(Group)
