@@ -92,7 +92,7 @@ class Command(ReportCommand):
 
     def _list_tasks(self, *, as_json: bool) -> None:
         apps = list(durability.applications) or [None]
-        found = {name: task for app in apps for name, task in discovery.all_tasks(app).items()}
+        found = {task.name: task for app in apps for task in discovery.all_tasks(app).values()}
         own = [task for _name, task in sorted(found.items()) if durability.is_of_project(task)]
         tasks = [_describe(task) for task in own]
         if as_json:

@@ -6,6 +6,7 @@ from rest_framework.test import APIRequestFactory, force_authenticate
 from operations.api import SubmitView
 from operations.celery.tasks import declaration
 from operations.models import Operation
+from tests.operations.celery_tasks.test_bulk_actions import command
 
 
 def ship(order_id: int):
@@ -38,3 +39,8 @@ def test_an_alias_counts_although_the_task_was_declared_before(
         durable_app.tasks["shop.old"] = renamed
     send(renamed, admin_user)
     assert Operation.objects.count() == calls
+
+
+def test_a_task_with_an_alias_is_listed_once(durable_app, database):
+    durable_app.tasks["shop.old"] = durable_app.task(name="shop.new", shared=False)(ship)
+    assert command().count("shop.new: durable") == 1
