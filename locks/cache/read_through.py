@@ -153,8 +153,21 @@ def _load_or_wait(
     if missing:
         counters.add(entry.name, {"miss": len(missing)})
         with shared_slot(server, entry.lease):
-            found |= _load(entry, server, missing)
+            found |= _load_unless_cached(entry, server, missing)
     return found
+
+
+def _load_unless_cached(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
+    """Load the values that are still missing after a reader has waited for a slot.
+
+    Without this second look, every waiting reader of one slow value would query the database.
+    """
+    found: Found = {}
+    with suppress(CacheUnavailable):
+        for key, raw in read_fresh(entry, list(wanted)).items():
+            _decode_checked_into(found, key, raw, server)
+    missing = {key: wanted[key] for key in wanted if key not in found}
+    return found | _load(entry, server, missing) if missing else found
 
 
 def _ask_to_load(
@@ -287,7 +300,7 @@ def _load(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
 
 
 def _decode_checked_into(found: Found, key: str, raw: bytes, server: CacheServer) -> None:
-    """Decode ``raw`` into ``found[key]``. ``begin.lua`` has already checked its version and age."""
+    """Decode ``raw`` into ``found[key]``. Its version and age must have been checked."""
     value = stored_value.parse(raw, raw.partition(b"\n")[0].partition(b" ")[2])
     if value is not None:
         _decode_into(found, key, value, server)

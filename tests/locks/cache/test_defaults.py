@@ -5,10 +5,12 @@ import threading
 import time
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from locks.cache import CacheEntry, Overloaded, budget, definition, load_limits
+from locks.cache.errors import CacheUnavailable
 from locks.cache.server import CacheServer
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.waiting import PATIENCE, wait_until
@@ -97,6 +99,24 @@ def test_while_redis_is_up_no_read_fails_because_others_hang(readers):
     readers.reads.append(in_thread(after_many_hits))
     readers.wait_for_loads(7)
     assert readers.finish() == [0, 1, 2, 3, 4, 0, 5]
+
+
+@pytest.mark.parametrize(("is_up", "loads"), [(True, 1), (False, 2)])
+def test_a_value_that_arrives_during_the_wait_for_a_slot_is_not_loaded_again(
+    readers, monkeypatch, is_up, loads
+):
+    def when_the_first_load_has_ended(*_):
+        readers.may_end.release(2)
+        first.result(PATIENCE)
+        if not is_up:
+            monkeypatch.setattr(CacheServer, "read", Mock(side_effect=CacheUnavailable))
+        return True
+
+    readers.declare(wait=0, lease=600)
+    first = readers.read(7)
+    readers.wait_for_loads(1)
+    monkeypatch.setattr(CacheServer, "take_load_slot", when_the_first_load_has_ended)
+    assert (readers.entry.get(number=7), len(readers.started)) == (7, loads)
 
 
 @pytest.mark.slow
