@@ -46,6 +46,8 @@ from sekali.celery_kinds import PLANNED_RETRY
 from sekali.conf import conf
 
 _DATABASES = (OperationalError, InterfaceError, DatabaseUnavailable)
+#: The length of the column ``dependency``.
+DEPENDENCY_LIMIT = 100
 
 AnyEnding = Ending | Suspended | Cancelled
 
@@ -298,8 +300,8 @@ def deferral(claim: Claim, cause: NotReady, *, began: bool) -> Defer | Dead:
             category=category,
             error_type="DeferredTooLong",
             message=f"Deferred for {waited:.0f} s. {reason}".strip()[:MESSAGE_LIMIT],
-            dependency=dependency_names.name_in(dependency)[:100],
-            given_dependency=_stored(dependency)[:100],
+            dependency=dependency_names.name_in(dependency)[:DEPENDENCY_LIMIT],
+            given_dependency=_whole_or_empty(dependency),
             signature=signature(category, "DeferredTooLong", reason, claim.kind.name),
         )
     )
@@ -312,10 +314,15 @@ def _failure(error: BaseException, category: Category, dependency: str = "") -> 
         error_type=type(error).__qualname__[:200],
         message=_stored(error)[:MESSAGE_LIMIT],
         traceback=storable(tracebacks.formatted(error))[-TRACEBACK_LIMIT:],
-        dependency=name[:100],
-        given_dependency=_stored(dependency)[:100],
+        dependency=name[:DEPENDENCY_LIMIT],
+        given_dependency=_whole_or_empty(dependency),
         signature=signature_of(category, error, name or normalised(_stored(dependency))),
     )
+
+
+def _whole_or_empty(dependency: str) -> str:
+    """Return the text if it fits its column. An erasure could not find an address that was cut."""
+    return text if len(text := _stored(dependency)) <= DEPENDENCY_LIMIT else ""
 
 
 def _stored(text: object) -> str:

@@ -142,6 +142,7 @@ def _data_in(value: Any, shape: Shape) -> Any:
     members = parsed(value) if isinstance(value, str) else value
     if not isinstance(members, dict):
         return value
-    if "code" in shape and not hidden_text.is_code(members.get("code", "")):
-        shape = {key: each for key, each in shape.items() if key != "code"}
+    for name, is_ours in (("code", hidden_text.is_code), ("dependency", dependency_names.name_in)):
+        if name in shape and not is_ours(str(members.get(name, ""))):
+            shape = {key: each for key, each in shape.items() if key != name}
     return [_data_in(each, shape[key]) if key in shape else each for key, each in members.items()]

@@ -97,7 +97,9 @@ def declare_old_names(task: Any, by_name: Mapping[str, Any]) -> None:
     Call this before looking up an idempotency key, which may be stored under an old name. A project
     can add that name after Django has started, as in a receiver of ``on_after_finalize``.
     """
-    old_names = [old for old, each in list(by_name.items()) if old != each.name == task.name]
+    old_names = [
+        old for old, each in list(by_name.items()) if old != getattr(each, "name", "") == task.name
+    ]
     known = (registry.find(kind_name(old)) for old in old_names)
     if any(kind is None or kind.alias_of != kind_name(task.name) for kind in known):
         declare(task, old_names)

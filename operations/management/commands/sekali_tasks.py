@@ -92,8 +92,9 @@ class Command(ReportCommand):
 
     def _list_tasks(self, *, as_json: bool) -> None:
         apps = list(durability.applications) or [None]
-        found = {task.name: task for app in apps for task in discovery.all_tasks(app).values()}
-        own = [task for _name, task in sorted(found.items()) if durability.is_of_project(task)]
+        registered = (task for app in apps for task in discovery.all_tasks(app).values())
+        found = {task.name: task for task in registered if durability.is_of_project(task)}
+        own = [found[name] for name in sorted(found)]
         tasks = [_describe(task) for task in own]
         if as_json:
             self.stdout.write(json.dumps(tasks))

@@ -41,6 +41,12 @@ def test_an_alias_counts_although_the_task_was_declared_before(
     assert Operation.objects.count() == calls
 
 
+def test_a_plain_function_among_the_tasks_breaks_no_call(durable_app, database, monkeypatch):
+    monkeypatch.setitem(durable_app.tasks, "stub", ship)
+    call(durable_app.task(name="shop.new", shared=False)(ship), None)
+    assert Operation.objects.count() == 1
+
+
 def test_a_task_with_an_alias_is_listed_once(durable_app, database):
     durable_app.tasks["shop.old"] = durable_app.task(name="shop.new", shared=False)(ship)
     assert command().count("shop.new: durable") == 1

@@ -8,7 +8,7 @@ from django.contrib.auth.models import User
 from operations import DependencyError, Refused, operation, testing
 from operations.dead_letters import groups, review
 from operations.diagnostics.exporter import operation_metrics
-from operations.housekeeping import ledger_totals, personal_data
+from operations.housekeeping import ledger_totals, own_structure, personal_data
 from operations.models import Attempt, DeadLetter, LetterGroup, Operation
 from operations.models.ledger import LedgerTotal
 from operations.observability import metrics
@@ -89,3 +89,14 @@ def test_dead_letters_are_selected_by_a_name_that_is_not_declared():
     run(DependencyError("Mail server"))
     assert "Mail server" in command("list", "--dependency=Mail server", name="dead_letters")
     assert counted() == {("dead", ""): 1}
+
+
+def test_no_cut_sentence_is_stored_since_an_erasure_would_miss_it():
+    run(DependencyError(TEXT * 4))
+    assert DeadLetter.objects.get().dependency == ""
+
+
+@pytest.mark.parametrize(("name", "is_searched"), [(TEXT, True), ("mail", False)])
+def test_an_erasure_searches_a_sentence_in_the_filter_of_a_replay(name, is_searched):
+    found = own_structure.data_in_column("replayrun", "filter", {"dependency": name})
+    assert (name in found) == is_searched
