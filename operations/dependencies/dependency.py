@@ -59,7 +59,7 @@ class Dependency:
         :class:`~operations.dependencies.http_client.BoundedClient` ends its requests in time
     :param failures: exceptions by which the client reports an outage, such as ``httpx.HTTPError``.
         They reach the caller unchanged, so also list them in ``autoretry_for``. An exception
-        counts as a response if its ``response.status_code`` is 400, 404, 409, 410 or 422
+        counts as a response if its ``response.status_code`` is a 4xx other than 408 or 429
     :param answers: exceptions by which the client reports a response of the service. An exception
         that matches both lists counts as a response
     :param share: part of a worker's processes, or of each process's threads, that may call at once;
@@ -235,10 +235,11 @@ def _rejects_one_request(error: Exception) -> bool:
     """Whether the error carries an HTTP response that blames the request, such as a 404.
 
     httpx and requests raise the same class for a 404 as for a 503. If both counted as failures, a
-    few calls with bad input would stop all requests to a healthy service.
+    few calls with bad input or one customer's expired token would stop all requests to a healthy
+    service.
     """
     status = getattr(getattr(error, "response", None), "status_code", None)
-    return status in (400, 404, 409, 410, 422)
+    return status in range(400, 500) and status not in (408, 429)
 
 
 def _are_exception_classes(given: object) -> bool:

@@ -70,7 +70,7 @@ def test_an_answer_is_no_failure_although_its_base_class_is(locks, make, error):
 
 @pytest.mark.parametrize(
     ("status", "is_outage"),
-    [(400, False), (404, False), (422, False), (401, True), (429, True), (503, True)],
+    [(401, False), (403, False), (404, False), (408, True), (429, True), (503, True)],
 )
 def test_the_rejection_of_one_request_is_no_outage(locks, make, status, is_outage):
     response = httpx.Response(status, request=httpx.Request("GET", "http://localhost/"))
