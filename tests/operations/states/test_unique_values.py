@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from queue import Queue
 from threading import Semaphore
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError, connection, transaction
@@ -66,7 +67,9 @@ def test_without_the_advisory_lock_the_call_waits_in_the_database(monkeypatch):
             without_blocking(transaction.atomic(lambda: job.enqueue(1)))
 
 
-def test_a_transaction_waits_only_once_and_keeps_its_lock_timeout():
+def test_a_transaction_waits_only_once_and_keeps_its_lock_timeout(monkeypatch):
+    # Count only the pauses. With a real clock, the first call may leave a few milliseconds unused.
+    monkeypatch.setattr(unique_values, "time", Mock(monotonic=lambda: 0))
     job = declare()
 
     @transaction.atomic
