@@ -51,7 +51,7 @@ SELECT {PUBLIC_ID} AS id FROM operations_storedresponse
 WHERE owner = %(owner)s AND {IS_OPEN_REQUEST} ORDER BY created_at
 """
 
-#: Empties a row's message, and a message that an earlier release has stored as a dependency's name.
+#: Empties a row's message, and a message that is stored as a dependency's name.
 _NO_MESSAGE = f"message = '', dependency = {dependency_names.NAME_IN_COLUMN}"
 
 #: The statements that erase the personal data of calls. In each, ``{}`` stands for a subquery that

@@ -28,7 +28,7 @@ NAME_IN_COLUMN = f"""CASE
 
 
 def shown(stored: str, as_message: Callable[[str], str]) -> str:
-    """Return a stored name for display. Releases before 0.13.0 have also stored messages there.
+    """Return a stored name for display. Dead letters and older rows may hold a message instead.
 
     :param as_message: removes from a message what the reader must not see
     """
