@@ -307,3 +307,10 @@ def pytest_runtest_makereport(
                     if process.log.exists():
                         report.sections.append((process.name, process.output()[-6000:]))
     return report
+
+
+@pytest.fixture
+def new_defaults(settings, monkeypatch):
+    """``SEKALI_DEFAULTS = "0.14"``, in this process and in those that the test starts later."""
+    settings.SEKALI_DEFAULTS = "0.14"
+    monkeypatch.setenv("SEKALI_DEFAULTS", "0.14")

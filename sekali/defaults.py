@@ -1,0 +1,64 @@
+"""The default values that ``SEKALI_DEFAULTS`` chooses between.
+
+A released program must keep its behaviour, so a better default applies only to projects that ask
+for it. Other code reads a value from ``conf.defaults`` or from a setting, and never compares
+releases. The values of a published release never change.
+"""
+
+from typing import NamedTuple
+
+from django.core.exceptions import ImproperlyConfigured
+
+
+class Defaults(NamedTuple):
+    """The defaults of keywords and settings, with their values for a project that names none."""
+
+    #: Of ``Lease`` and ``@leased``.
+    until_commit: bool = False
+    #: Of ``@leased``.
+    if_held: str = "raise"
+    #: Of ``Dependency``.
+    fail_fast: bool = True
+    #: Of ``testing.drain()``.
+    raise_errors: bool = False
+
+    SEKALI_SEAL_FINGERPRINTS: bool = False
+    SEKALI_HIDE_TEXT: bool | None = None
+    SEKALI_ENCRYPT_STEPS: bool = False
+    SEKALI_NAMES_FROM_TEXT: bool = False
+    SEKALI_MERGE_LONG_BURSTS: bool = False
+    SEKALI_UNIQUE_BY_PRIORITY: bool = False
+    SEKALI_SENTRY_SKIP_EXPECTED: bool = False
+    SEKALI_CACHE_IN_TESTS: bool = False
+    SEKALI_EAGER_OPTIONS: bool = False
+
+
+RELEASES = {
+    "0.13": Defaults(),
+    "0.14": Defaults(
+        until_commit=True,
+        if_held="wait",
+        fail_fast=False,
+        raise_errors=True,
+        SEKALI_SEAL_FINGERPRINTS=True,
+        SEKALI_HIDE_TEXT=True,
+        SEKALI_ENCRYPT_STEPS=True,
+        SEKALI_NAMES_FROM_TEXT=True,
+        SEKALI_MERGE_LONG_BURSTS=True,
+        SEKALI_UNIQUE_BY_PRIORITY=True,
+        SEKALI_SENTRY_SKIP_EXPECTED=True,
+        SEKALI_CACHE_IN_TESTS=True,
+        SEKALI_EAGER_OPTIONS=True,
+    ),
+}
+NEWEST = list(RELEASES)[-1]
+
+
+def defaults_of(release: str) -> Defaults:
+    """Return the defaults for a value of ``SEKALI_DEFAULTS``, which may be empty."""
+    if not release:
+        return Defaults()
+    if release not in RELEASES:
+        known = " or ".join(f'"{each}"' for each in RELEASES)
+        raise ImproperlyConfigured(f"SEKALI_DEFAULTS must be {known}, not {release!r}.")
+    return RELEASES[release]
