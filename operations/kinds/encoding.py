@@ -182,7 +182,7 @@ class Writer:
             self._items[id(value)] = value, items
         return self._items[id(value)][1]
 
-    def _plain(self, value: Any) -> Any:  # noqa: C901, PLR0912
+    def _plain(self, value: Any) -> Any:  # noqa: C901
         cls = type(value)
         if cls in SCALARS:
             self._spend(len(value) + 3 if cls is str else 2)
@@ -211,21 +211,26 @@ class Writer:
                 return {self._plain_key(key): self._plain(item) for key, item in value.items()}
             case set() | frozenset():
                 return sorted(self._plain(list(value)), key=repr)
-            case re.Pattern():
-                return self._plain(value.pattern)
-            case _ if text := _as_text(value):
-                return self._plain(text[1])
-            case _ if dataclasses.is_dataclass(cls):
-                names = [name for name in records.field_names(cls) if hasattr(value, name)]
-                return self._plain({name: getattr(value, name) for name in names})
-            case _ if hasattr(cls, "model_dump"):
-                return self._plain(_dump(value))
-            case _ if is_secret(cls):
-                return self._plain(MASK)
-            case _ if _is_pydantic_text(cls):
-                return self._plain(str(value))
-            case Iterable():
-                return self._plain(self._read(value))
+        return self._plain(self._contents(value))
+
+    def _contents(self, value: Any) -> Any:
+        """Return the text, fields or items that stand for an object in plain JSON."""
+        cls = type(value)
+        if isinstance(value, re.Pattern):
+            return value.pattern
+        if text := _as_text(value):
+            return text[1]
+        if dataclasses.is_dataclass(cls):
+            names = [name for name in records.field_names(cls) if hasattr(value, name)]
+            return {name: getattr(value, name) for name in names}
+        if hasattr(cls, "model_dump"):
+            return _dump(value)
+        if is_secret(cls):
+            return MASK
+        if _is_pydantic_text(cls):
+            return str(value)
+        if isinstance(value, Iterable):
+            return self._read(value)
         raise TypeError(f"An object of type {cls.__name__} is not JSON serializable.")
 
     def _plain_key(self, key: Any) -> str:

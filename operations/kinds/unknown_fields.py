@@ -72,27 +72,41 @@ def _in_field(field: Any, value: Any, prefix: str) -> _Paths:
 def _in_hint(hint: Any, value: Any, prefix: str) -> _Paths:
     if type(value) in SCALARS:
         return
-    origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
-    parts: list[tuple[Any, Any, str]] = []
-    if origin in (typing.Union, UnionType):
-        parts = [(member, value, prefix) for member in arguments]
-    elif origin in (typing.Annotated, typing.Required, typing.NotRequired):
-        parts = [(arguments[0], value, prefix)]
-    elif aliased := getattr(origin, "__value__", None):  # a type statement
-        parts = [(aliased, value, prefix)]
+    origin = typing.get_origin(hint) or hint
+    if members := _members(origin, typing.get_args(hint)):
+        parts = [(member, value, prefix) for member in members]
     elif typing_extensions.is_typeddict(origin) and isinstance(value, Mapping):
         hints = _hints(origin)
         yield from ((f"{prefix}{key}", key in hints) for key in value)
         parts = [(hints[key], value[key], f"{prefix}{key}.") for key in value if key in hints]
-    elif type(value) is origin and (is_record(origin) or hasattr(origin, "_fields")):
-        hints = _hints(cast("Hashable", origin))
-        parts = [(hint, getattr(value, n, None), f"{prefix}{n}.") for n, hint in hints.items()]
-    elif arguments and isinstance(value, Mapping | Sequence):
-        items = value.values() if isinstance(value, Mapping) else value
-        inner = arguments[-1:] if isinstance(value, Mapping) else arguments
-        parts = [(each, item, prefix) for item in items for each in inner]
+    else:
+        parts = _contents(origin, typing.get_args(hint), value, prefix)
     for part in parts:
         yield from _in_hint(*part)
+
+
+def _members(origin: Any, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the hints that a union, a wrapper such as ``Annotated``, or an alias stands for."""
+    if origin in (typing.Union, UnionType):
+        return arguments
+    if origin in (typing.Annotated, typing.Required, typing.NotRequired):
+        return arguments[:1]
+    aliased = getattr(origin, "__value__", None)  # a type statement
+    return (aliased,) if aliased else ()
+
+
+def _contents(
+    origin: Any, arguments: tuple[Any, ...], value: Any, prefix: str
+) -> list[tuple[Any, Any, str]]:
+    """Return the hint, value and path of each field of a record, or each item of a collection."""
+    if type(value) is origin and (is_record(origin) or hasattr(origin, "_fields")):
+        hints = _hints(cast("Hashable", origin))
+        return [(hint, getattr(value, n, None), f"{prefix}{n}.") for n, hint in hints.items()]
+    if arguments and isinstance(value, Mapping | Sequence):
+        items = value.values() if isinstance(value, Mapping) else value
+        inner = arguments[-1:] if isinstance(value, Mapping) else arguments
+        return [(each, item, prefix) for item in items for each in inner]
+    return []
 
 
 @lru_cache(maxsize=1024)
