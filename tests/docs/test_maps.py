@@ -24,7 +24,6 @@ MAPPED = [
     "operations/bulk_actions",
     "operations/search",
     "operations/states",
-    "tests",
 ]
 
 
@@ -37,6 +36,11 @@ def missing_from_map(package):
 @pytest.mark.parametrize("package", MAPPED)
 def test_a_map_names_each_module(package):
     assert missing_from_map(TREE / package) == []
+
+
+def test_the_readme_of_the_tests_has_a_line_for_each_folder():
+    named = re.findall(r"(?m)^\| `(\w+)` \|", read("../tests/README"))
+    assert sorted(named) == [module.name for module in pkgutil.iter_modules([TREE / "tests"])]
 
 
 def test_a_module_that_is_missing_from_its_map_is_noticed(tmp_path):
