@@ -1,0 +1,60 @@
+"""Sekali finds the running test under pytest and under unittest."""
+
+import os
+import subprocess
+import sys
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from django.test import SimpleTestCase, TestCase
+
+from sekali.current_test import PerTest, current_test
+
+VISITS = PerTest(list)
+
+
+@pytest.fixture(scope="module")
+def of_module():
+    VISITS.get().append("module")
+    return current_test()
+
+
+@pytest.fixture
+def _visit():
+    VISITS.get().append("fixture")
+    yield
+    assert VISITS.get() == ["fixture", "thread"]
+
+
+@pytest.mark.parametrize("_run", [1, 2])
+@pytest.mark.usefixtures("_visit")
+def test_a_test_shares_its_value_only_with_its_own_fixtures_and_threads(of_module, _run):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(lambda: VISITS.get().append("thread")).result()
+    assert VISITS.get() == ["fixture", "thread"]
+    assert (of_module.is_shared, current_test().is_shared) == (True, False)
+
+
+@pytest.mark.parametrize("base", [unittest.TestCase, SimpleTestCase, TestCase])
+def test_each_test_of_a_suite_has_its_own_value(database, base):
+    class Tests(base):
+        @classmethod
+        def setUpTestData(cls):
+            assert current_test().is_shared
+            VISITS.get().append("class")
+
+        def setUp(self):
+            VISITS.get().append("set-up")
+
+        def test(self):
+            assert (VISITS.get(), current_test().is_shared) == (["set-up"], False)
+
+    result = unittest.TestSuite([Tests("test"), Tests("test")]).run(unittest.TestResult())
+    assert (result.testsRun, result.errors + result.failures) == (2, [])
+
+
+def test_a_program_that_a_test_starts_is_no_test():
+    assert "PYTEST_CURRENT_TEST" in os.environ
+    code = "from sekali.current_test import current_test; print(current_test())"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "None\n"
