@@ -1,6 +1,7 @@
 from django.apps import AppConfig
 from django.core import checks
 
+from locks import transaction_end
 from sekali import in_memory, lazy, query_caches, unmigrated
 from sekali.conf import conf
 from sekali.discovery import discover
@@ -11,6 +12,7 @@ class LocksApp(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
+        transaction_end.install()
         conf.defaults  # noqa: B018 - an unknown SEKALI_DEFAULTS stops the start
         checks.register(lazy.function("locks.leases.checks:check_lease_server"), "locks")
         checks.register(lazy.function("locks.cache.checks:check_cache"), "locks")

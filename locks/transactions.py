@@ -11,6 +11,9 @@ from typing import Any
 
 from django.db import Error
 
+#: libpq's ``PQTRANS_INERROR``.
+_IN_ERROR = 3
+
 
 def commit_hooks(connection: Any) -> list[Any]:
     """Return the pending ``on_commit()`` callbacks, each as ``(savepoints, function, robust)``.
@@ -36,9 +39,13 @@ def run_last_hook_after_invalidations(connection: Any) -> None:
 
     Without an :class:`InvalidationHook` in the transaction, the callback runs first.
     """
+    run_last_hook_first(connection, after_invalidations(connection))
+
+
+def after_invalidations(connection: Any) -> int:
+    """Return the position in :func:`commit_hooks` that follows the last cache invalidation."""
     hooks = enumerate(commit_hooks(connection), start=1)
-    after = max((n for n, hook in hooks if isinstance(hook[1], InvalidationHook)), default=0)
-    run_last_hook_first(connection, after)
+    return max((n for n, hook in hooks if isinstance(hook[1], InvalidationHook)), default=0)
 
 
 def run_last_hook_first(connection: Any, after: int = 0) -> None:
@@ -78,6 +85,12 @@ def own_blocks(connection: Any) -> list[Any]:
 def is_in_own_block(connection: Any) -> bool:
     """Whether an ``atomic()`` block is open, apart from those of a ``TestCase``."""
     return bool(own_blocks(connection))
+
+
+def has_failed(connection: Any) -> bool:
+    """Whether an SQL error has aborted PostgreSQL's transaction, even if Django doesn't know."""
+    info = getattr(connection.connection, "info", None)
+    return getattr(info, "transaction_status", None) == _IN_ERROR
 
 
 @contextmanager

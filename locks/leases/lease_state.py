@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable
 from enum import Enum
 
-from locks.leases import boot_clock, counters
+from locks.leases import boot_clock, counters, this_thread
 from locks.leases.backends.interface import Backend, Claim, Refused
 from locks.leases.keepers import Keeper
 from sekali.reporting import GuardedLogger
@@ -100,6 +100,7 @@ class LeaseState:
         """Return a copy of this object for the same lease, without the ``on_lost`` callback."""
         other = LeaseState(self.claim, self.backend, None)
         other.fence, other._ends_at, other._phase = self.fence, self._ends_at, self._phase
+        this_thread.note(other)
         return other
 
     # --- changes ------------------------------------------------------------------------
@@ -122,6 +123,7 @@ class LeaseState:
         if boot_clock.now() >= ends_at:
             return False
         self.fence, self._ends_at, self._phase = fence, ends_at, _Phase.HELD
+        this_thread.note(self)
         return True
 
     def extend(self, sent: float) -> None:

@@ -13,11 +13,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
-from psycopg.pq import TransactionStatus
 
 from locks.leases.errors import LeaseLost
 from locks.transactions import (
     commit_hooks,
+    has_failed,
     is_in_own_block,
     open_blocks,
     own_blocks,
@@ -86,18 +86,12 @@ class ViewTransaction:
     @property
     def is_doomed(self) -> bool:
         """Whether the pending writes cannot commit, after an error or ``set_rollback(True)``."""
-        return self.is_pending and (self.db.needs_rollback or self._has_failed())
+        return self.is_pending and (self.db.needs_rollback or has_failed(self.db))
 
     @property
     def is_broken(self) -> bool:
         """Whether the writes cannot commit because of an error, rather than ``set_rollback()``."""
         return self.is_doomed and self._rollback_requests[-1:] != [True]
-
-    def _has_failed(self) -> bool:
-        session = self.db.connection
-        return (
-            session is not None and session.pgconn.transaction_status == TransactionStatus.INERROR
-        )
 
     @contextmanager
     def handling_exception(self) -> Iterator[None]:

@@ -16,7 +16,7 @@ FOR_CALLS = """
     celery celery.app.* celery.backends* celery.contrib* celery.utils.* cronsim* django.*
     opentelemetry.* shop.tasks uuid_utils*
     sekali sekali.*
-    locks locks.apps locks.models locks.transactions
+    locks locks.apps locks.models locks.transactions locks.transaction_end
     locks.cache locks.cache.breaker locks.cache.counters locks.cache.errors locks.cache.keys
     locks.cache.invalidation_records locks.cache.invalidation_target locks.database
     locks.leases locks.leases.backends locks.leases.backends.interface locks.leases.errors

@@ -1,6 +1,6 @@
-"""Wraps the methods of Celery and Django for which they offer no signal or extension point.
+"""Wraps the methods of Celery for which it offers no signal or extension point.
 
-Examples are groups, retries, progress, ``delay_on_commit()`` and commits. Each wrapper of a public
+Examples are groups, retries, progress and ``delay_on_commit()``. Each wrapper of a public
 method calls the original, and changes nothing for applications that are not durable.
 """
 
@@ -14,8 +14,8 @@ from celery.backends.asynchronous import AsyncBackendMixin
 from celery.backends.base import Backend, SyncBackendMixin
 from celery.contrib.django.task import DjangoTask
 from celery.result import AsyncResult
-from django.db.backends.base.base import BaseDatabaseWrapper
 
+from locks import transaction_end
 from locks.transactions import commit_hooks, reopened
 from operations.celery.caller import (
     call_path,
@@ -42,11 +42,8 @@ def install() -> None:
         wrap(backends, "iter_native", _wait)
     wrap(DjangoTask, "delay_on_commit", _delay_on_commit)
     wrap(DjangoTask, "apply_async_on_commit", on_commit.apply_async)
-    wrap(BaseDatabaseWrapper, "commit", _commit)  # Django has no hook before a commit
-    wrap(BaseDatabaseWrapper, "rollback", _roll_back)
-    wrap(BaseDatabaseWrapper, "savepoint", _make_savepoint)
-    wrap(BaseDatabaseWrapper, "savepoint_commit", _release_savepoint)
-    wrap(BaseDatabaseWrapper, "savepoint_rollback", _roll_back_savepoint)
+    transaction_end.install()
+    transaction_end.observer = _CallsInTransactions()
 
 
 @cache
@@ -140,28 +137,18 @@ def _delay_on_commit(original: Callable[[], Any], task: Any, args: Any, kwargs: 
     on_commit.apply_async(original, task, (args, kwargs), {})
 
 
-def _roll_back(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> None:
-    rollbacks.roll_back(db, original)
+class _CallsInTransactions(transaction_end.Observer):
+    """Stores a transaction's remaining calls at its commit, and drops those that are undone."""
 
+    roll_back = staticmethod(rollbacks.roll_back)
+    roll_back_savepoint = staticmethod(rollbacks.roll_back_savepoint)
+    forget_savepoint = staticmethod(rollbacks.forget_savepoint)
 
-def _make_savepoint(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> Any:
-    savepoint = original()
-    rollbacks.note_savepoint(db, savepoint)
-    return savepoint
+    def note_savepoint(self, db: Any, savepoint: str) -> None:
+        rollbacks.note_savepoint(db, savepoint)
 
-
-def _release_savepoint(original: Callable[[], Any], db: Any, args: Any, kwargs: Any) -> None:
-    original()
-    rollbacks.forget_savepoint(db, args[0] if args else kwargs.get("sid"))
-
-
-def _roll_back_savepoint(original: Callable[[], Any], db: Any, args: Any, kwargs: Any) -> None:
-    rollbacks.roll_back_savepoint(db, args[0] if args else kwargs.get("sid"), original)
-
-
-def _commit(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> None:
-    if commit_hooks(db) and not db.in_atomic_block:
-        with reopened(db):
-            on_commit.prepare_commit(db)
-    rollbacks.note_commit(db)
-    original()
+    def prepare_commit(self, db: Any) -> None:
+        if commit_hooks(db) and not db.in_atomic_block:
+            with reopened(db):
+                on_commit.prepare_commit(db)
+        rollbacks.note_commit(db)

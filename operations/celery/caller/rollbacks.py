@@ -48,9 +48,8 @@ def watch(db: Any, hook: WatchedHook) -> None:
     db.on_commit(hook)
 
 
-def note_savepoint(db: Any, savepoint: str | None) -> None:
-    if savepoint:
-        many_calls.memory_of(db).savepoints[savepoint] = next(_numbers)
+def note_savepoint(db: Any, savepoint: str) -> None:
+    many_calls.memory_of(db).savepoints[savepoint] = next(_numbers)
 
 
 def forget_savepoint(db: Any, savepoint: str) -> None:
