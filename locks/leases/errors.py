@@ -1,5 +1,7 @@
 """Errors of leases: one class for each situation."""
 
+from django.db import connections
+
 
 class LeaseError(Exception):
     """Base class of lease errors. Raised directly when a lease is misused."""
@@ -24,3 +26,10 @@ class LeaseHeld(LeaseError):
 
 class LeaseLost(LeaseError):
     """The lease expired or was taken away before its holder had finished."""
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*args)
+        # Outside a transaction, the holder's writes have committed and this error undoes nothing.
+        self._is_in_transaction = any(
+            db.connection and not db.autocommit for db in connections.all(initialized_only=True)
+        )

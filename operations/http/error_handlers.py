@@ -14,18 +14,16 @@ from rest_framework import exceptions
 from rest_framework.response import Response
 
 from locks.cache import Overloaded
+from locks.transactions import is_in_own_block
 from operations.database import DatabaseUnavailable, is_read_only
+from operations.http import busy_responses
 from operations.http.addresses import is_admin
+from operations.http.busy_responses import RETRY_AFTER_OUTAGE, RETRY_AFTER_OVERLOAD
 from operations.http.problem import MEDIA_TYPE, ApiProblem, describe, response
 from operations.observability import logs
 from operations.states.operation_errors import Problem
 
 log = logs.get_logger(__name__)
-
-#: ``Retry-After`` in seconds while the database does not answer.
-RETRY_AFTER_OUTAGE = 3
-#: ``Retry-After`` in seconds while too many requests load what is not in the cache.
-RETRY_AFTER_OVERLOAD = 1
 
 _MALFORMED = (400, "malformed_request", "Check the URL and the headers, such as Host.")
 _FORBIDDEN = (403, "forbidden", "Your account does not have permission for this request.")
@@ -40,8 +38,13 @@ _BUG = (
 # --- in the views of Django REST framework ---------------------------------------------
 
 
-def exception_handler(error: Exception, _context: Mapping[str, Any]) -> Response:
+def exception_handler(error: Exception, context: Mapping[str, Any]) -> Response:
     """Return a problem response for any exception that a view raises."""
+    has_own_problem = isinstance(error, DatabaseUnavailable | Overloaded)
+    if not has_own_problem and busy_responses.is_for_middleware(error):
+        if is_in_own_block(connection):
+            raise error  # the middleware responds after the rollback
+        error = busy_responses.problem_for(context["request"], error) or error
     problem, headers = _problem_of(error)
     return Response(problem, status=problem["status"], headers=headers, content_type=MEDIA_TYPE)
 

@@ -5,12 +5,18 @@ from collections.abc import Mapping
 from typing import Any
 
 from django.http import HttpResponse
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
 from rest_framework.exceptions import APIException
 
 from operations.observability import logs
 from operations.states.operation_errors import Problem, type_of
 
 MEDIA_TYPE = "application/problem+json"
+_PAGE = (
+    '<!DOCTYPE html><html lang="en"><meta name="viewport" content="width=device-width">'
+    "<title>{0}</title><h1>{0}</h1><p>{1}</p></html>"
+)
 
 #: The types of the API's own problems, and their titles.
 TITLES = {
@@ -28,6 +34,7 @@ TITLES = {
     "forbidden": "Not allowed",
     "not_found": "Not found",
     "method_not_allowed": "Method not allowed",
+    "resource_busy": "Busy with other work",
     "not_cancellable": "Too late to cancel",
     "precondition_failed": "The version has changed",
     "amount_too_large": "The amount is too large",
@@ -92,3 +99,8 @@ def response(problem: Problem, headers: Mapping[str, str] | None = None) -> Http
         content_type=MEDIA_TYPE,
         headers={"Cache-Control": "no-store", "Vary": "Authorization", **(headers or {})},
     )
+
+
+def page(title: str, text: str) -> SafeString:
+    """Return a short HTML page that explains a problem to a browser's user."""
+    return format_html(_PAGE, title, text)

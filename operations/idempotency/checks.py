@@ -9,13 +9,13 @@ from typing import Any
 from django.core import checks
 from django.db import connection
 
+from operations.http.view_writes import is_marked_non_atomic
 from operations.idempotency.options import (
     ATTRIBUTE,
     INSIDE_DRF,
     NEEDS_MARK,
     ON_DISPATCH,
     UNSAFE_METHODS,
-    is_marked_non_atomic,
 )
 
 

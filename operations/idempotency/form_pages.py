@@ -7,15 +7,11 @@ from typing import Any
 
 from django.http import HttpRequest, HttpResponse
 from django.template import TemplateDoesNotExist, loader
-from django.utils.html import format_html
 
+from operations.http import problem as problems
 from operations.http.problem import ApiProblem
 from operations.idempotency.responses import StillRunning
 
-_PAGE = (
-    '<!DOCTYPE html><html lang="en"><meta name="viewport" content="width=device-width">'
-    "<title>{0}</title><h1>{0}</h1><p>{1}</p></html>"
-)
 #: The title and the text of each notice, by the code of its :class:`ApiProblem`.
 _TEXTS = {
     "request_in_progress": (
@@ -48,7 +44,7 @@ def page_for(problem: ApiProblem, request: HttpRequest, template: str) -> HttpRe
             template, {"code": code, "title": title, "text": text}, request
         )
     except TemplateDoesNotExist:
-        page = format_html(_PAGE, title, text)
+        page = problems.page(title, text)
     # Use 202 while the first click runs and may succeed. A proxy might replace a 409 by its own
     # error page.
     status = 202 if isinstance(problem, StillRunning) else problem.status_code

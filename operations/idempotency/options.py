@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS
 from django.http.request import HttpHeaders
 
 #: The attribute of a view class or function that has its options.
@@ -83,8 +82,3 @@ def options_for(view: Any, method: str) -> Options | None:
     options: Options | None = getattr(view, ATTRIBUTE, None)
     action = (getattr(view, "action_map", None) or {}).get(method, method)
     return options if options and hasattr(view, action) and options.covers(action) else None
-
-
-def is_marked_non_atomic(function: object) -> bool:
-    """Whether the function has ``transaction.non_atomic_requests`` for the default database."""
-    return DEFAULT_DB_ALIAS in getattr(function, "_non_atomic_requests", ())

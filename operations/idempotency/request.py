@@ -31,11 +31,12 @@ from locks.transactions import commit_hooks, is_in_own_block, is_in_test_case
 from operations.http import idempotency_key
 from operations.http.middleware import add_log_fields
 from operations.http.problem import ApiProblem
+from operations.http.view_writes import KEY_IS_USED, is_marked_non_atomic
 from operations.idempotency import responses, sent_key
 from operations.idempotency.content import Content, fingerprint
 from operations.idempotency.form_result import FormResult, cipher_for
 from operations.idempotency.identity import Identity, identify
-from operations.idempotency.options import NEEDS_MARK, Options, is_marked_non_atomic
+from operations.idempotency.options import NEEDS_MARK, Options
 from operations.idempotency.responses import Incoming, TakenKey
 from operations.idempotency.senders import Sender, sender_of
 from operations.idempotency.shown_path import shown_path
@@ -144,6 +145,7 @@ class KeyedRequest(ABC):
                 is_late = response is not None and self._taken and self._is_atomic
                 if not (is_late and transaction.was_refused(error)):
                     raise
+                self._request.META[KEY_IS_USED] = ""
                 return self._handle_late(error)
             if self._first:
                 responses.count_repeat(self._first)
@@ -247,7 +249,7 @@ class KeyedRequest(ABC):
             return
         self._taken = found
         calls_of_request.set(found.calls)
-        request.META[IS_RUNNING] = "true"
+        request.META[IS_RUNNING] = request.META[KEY_IS_USED] = "true"
         self._until_response.callback(request.META.pop, IS_RUNNING, None)
 
     def _identify(self) -> Identity | None:
@@ -328,6 +330,7 @@ class KeyedRequest(ABC):
     def _record_failure(self, taken: TakenKey) -> None:
         if self._is_atomic:
             self._transaction.roll_back()
+            self._request.META[KEY_IS_USED] = ""
             return
         with suppress(Error):  # If this write fails, the row keeps no status, as after a crash.
             taken.store_status(500)

@@ -1,0 +1,28 @@
+""":class:`BusyMiddleware`, which responds to Sekali's errors that a view has not caught."""
+
+from django.http import HttpRequest, HttpResponse
+from django.utils.deprecation import MiddlewareMixin
+
+from sekali import lazy
+
+#: This is in ``request.META`` once the view has returned a response that is yet to be rendered.
+VIEW_RETURNED = "sekali.view_returned"
+
+_response_to = lazy.function("operations.http.busy_responses:response_to")
+
+
+class BusyMiddleware(MiddlewareMixin):
+    """Turns errors such as ``LeaseHeld`` into 409, 422, 429 or 503.
+
+    Put this class first in ``MIDDLEWARE``, so that Django asks the project's own middleware before.
+    """
+
+    def process_template_response(
+        self, request: HttpRequest, response: HttpResponse
+    ) -> HttpResponse:
+        request.META[VIEW_RETURNED] = "true"
+        return response
+
+    def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
+        response: HttpResponse | None = _response_to(request, error)
+        return response
