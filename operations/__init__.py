@@ -34,11 +34,13 @@ if TYPE_CHECKING:
     from operations.python_api.decorator import operation
     from operations.python_api.enqueueing import Enqueuer
     from operations.python_api.handles import Handle, Progress
+    from operations.python_api.open_calls import open_calls
     from operations.submission import submit
 else:
     _HOMES = ("errors", "database", "submission", "python_api.handles", "dependencies")
     _API = (
         "python_api.current_claim",
+        "python_api.open_calls",
         "python_api.enqueueing",
         "attempts.claim",
         "python_api.decorator",
@@ -55,6 +57,7 @@ __all__ = [
     "Enqueuer",
     "Handle",
     "Progress",
+    "open_calls",
     "submit",
     # exceptions that a caller may get
     "DatabaseUnavailable",

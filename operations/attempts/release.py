@@ -8,6 +8,7 @@ import locks
 from locks.leases.backends.interface import HeldLease
 from operations.attempts import unseen_commits
 from operations.broker import get_broker
+from operations.kinds import marked_names
 from operations.observability import logs
 from operations.states import claims
 from operations.states.messages import Envelope
@@ -38,6 +39,16 @@ def logging_outage(event: str) -> Iterator[None]:
         log.warning(event, extra={"reason": str(error)})
 
 
+def release_resource(resource: str, id: uuid.UUID, claimed_by: str) -> None:
+    """Release the lease that another process has taken for a call's resource.
+
+    Both spellings of the name are tried, because that process may have had other settings.
+    """
+    with logging_outage("lease_not_released"):
+        for key in {resource, marked_names.unmarked(resource)} - {""}:
+            locks.release(key, lease_owner(id, claimed_by))
+
+
 def publish_woken(woken: Sequence[Envelope]) -> None:
     """Wake workers for calls that have waited for a resource."""
     if woken:
@@ -51,20 +62,16 @@ def complete_rescue(
     """Release the leases of a dead or stopped process, and publish the calls that waited."""
     for operation in rescued:
         crash_point("rescue.committed")
-        with (
-            logs.operation_context(
-                operation.id,
-                kind=operation.kind,
-                request_id=operation.request_id,
-                idempotency_key=operation.idempotency_key,
-                resource=operation.resource,
-            ),
-            logging_outage("lease_not_released"),
+        with logs.operation_context(
+            operation.id,
+            kind=operation.kind,
+            request_id=operation.request_id,
+            idempotency_key=operation.idempotency_key,
+            resource=operation.resource,
         ):
             log.warning("operation_rescued", extra={"state": operation.state.value})
             unseen_commits.invalidate_for_lost(operation.id, operation.kind)
-            if operation.resource:
-                locks.release(operation.resource, lease_owner(operation.id, operation.claimed_by))
+            release_resource(operation.resource, operation.id, operation.claimed_by)
     if woken:
         publish(woken)
 

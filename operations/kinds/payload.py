@@ -33,7 +33,7 @@ from django.utils.crypto import salted_hmac
 from django.utils.functional import SimpleLazyObject
 
 from operations.errors import BadPayload
-from operations.kinds import argument_shape, drf, unknown_fields
+from operations.kinds import argument_shape, drf, marked_names, unknown_fields
 from operations.kinds.encoding import (
     MASK,
     ROOM,
@@ -47,7 +47,7 @@ from operations.kinds.encoding import (
     plain,
 )
 from operations.kinds.fingerprint import digest
-from operations.kinds.kind import Kind, Payload
+from operations.kinds.kind import Kind, Payload, shortened
 from operations.kinds.records import UnknownClass, UnknownField
 from operations.kinds.serializer_fields import (
     MISMATCH,
@@ -494,10 +494,18 @@ def _parse(field: Any, value: Any) -> Any:
 def derived_columns(kind: Kind, input: Input, *, id: object, owner: object) -> dict[str, Any]:
     """Return the columns that depend on the input. Code that stores input must store these too."""
     values = template_values(kind, input)
-    return {
-        "resource": kind.resource_of(id=id, owner=owner, payload=values),
-        "rate_key": kind.rate_key_of(owner=owner, payload=values),
-    }
+    resource = kind.resource_of(id=id, owner=owner, payload=values)
+    if resource and kind.task and conf.SEKALI_NAMES_FROM_TEXT:
+        # Queue behind the calls that still have another spelling of the name. Prefer the spelling
+        # that this call would have had without the setting, whose calls it must not overtake.
+        names = list(map(shortened, marked_names.spellings(resource, whole_numbers=False)))
+        with suppress(TypeError):  # a marker takes no format, as in "{day:.7}"
+            names.insert(0, kind.resource_of(id=id, owner=owner, payload=_as_stored(kind, input)))
+        if len(names := list(dict.fromkeys(names))) > 1:
+            # A dead letter may block later calls, and a replay must not start a second line.
+            counts_dead = kind.on_dead == "block" or kind.fifo
+            resource = marked_names.first_in_use(names, counts_dead=counts_dead) or resource
+    return {"resource": resource, "rate_key": kind.rate_key_of(owner=owner, payload=values)}
 
 
 def template_values(kind: Kind, input: Input) -> Payload:
@@ -505,6 +513,13 @@ def template_values(kind: Kind, input: Input) -> Payload:
 
     The values are the validated ones, so that different spellings give the same name.
     """
+    values = _as_stored(kind, input)
+    if kind.task and conf.SEKALI_NAMES_FROM_TEXT:
+        return {name: marked_names.as_text(value) for name, value in values.items()}
+    return values
+
+
+def _as_stored(kind: Kind, input: Input) -> Payload:
     return {
         name: _template_value(kind, name, input) for name in kind.template_names & kind.field_names
     }
@@ -516,15 +531,16 @@ _warned_of_names: set[str] = set()
 def _warn_of_marked_name(kind_name: str, argument: str) -> None:
     """Log ``name_differs_from_text`` once per task, for an argument such as a UUID or a date.
 
-    In ``resource``, ``unique`` and ``rate_key``, ``pk`` and ``str(pk)`` then give different names.
-    The name isn't corrected, because new calls must keep matching stored ones.
+    In ``resource``, ``unique`` and ``rate_key``, ``pk`` and ``str(pk)`` then give different names,
+    unless ``SEKALI_NAMES_FROM_TEXT`` is on.
     """
-    if kind_name not in _warned_of_names:
+    if not (conf.SEKALI_NAMES_FROM_TEXT or kind_name in _warned_of_names):
         _warned_of_names.add(kind_name)
         reason = (
             f"The argument {argument!r} has a type that JSON lacks, such as a UUID, a decimal or a "
             "date. In resource, unique and rate_key it gives another name than its text does. "
-            f"Pass str({argument}) in every call, once no call with the old name is waiting."
+            f"Pass str({argument}) in every call, once no call with the old name is waiting, "
+            "or turn on SEKALI_NAMES_FROM_TEXT."
         )
         log.warning("name_differs_from_text", extra={"task": kind_name, "reason": reason})
 

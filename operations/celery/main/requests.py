@@ -6,7 +6,6 @@ the message header that names the call's row, so a request without one is not a 
 
 import os
 import secrets
-import uuid
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -29,11 +28,10 @@ from celery.states import FAILURE, REJECTED
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from celery.worker import state
 
-import locks
 from operations.attempts import unseen_commits
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
-from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
+from operations.attempts.release import complete_rescue, publish_woken, release_resource
 from operations.celery.calls import publishing, running
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
@@ -315,7 +313,7 @@ class StoredRequest:
         if self.is_requeued:
             run = replace(run, state=REJECTED, error=Reject(run.error, requeue=True))
         _settle(run)
-        _free(run.claim.resource, run.claim.id, run.claim.row.claimed_by)
+        release_resource(run.claim.resource, run.claim.id, run.claim.row.claimed_by)
 
     def _find_claim(self, error: BaseException) -> Claim | None:
         ticket = self.ticket
@@ -339,7 +337,7 @@ def _cancel(ticket: Ticket, expired: bool) -> bool:
     if revoked.resources:
         unseen_commits.invalidate_for_lost(ticket.id, ticket.kind)
     for resource in revoked.resources:
-        _free(resource, ticket.id, ticket.claimed_by)
+        release_resource(resource, ticket.id, ticket.claimed_by)
     publish_woken(wake_on_commit(revoked.resources))
     return revoked.is_news
 
@@ -353,12 +351,6 @@ def _settle(run: running.Run) -> None:
         if isinstance(ending, Dead) and (category := causes.get(type(run.error))):
             ending = Dead(replace(ending.failure, category=category))
         Unstored(run.claim.row, ending, run.claim.details).store()
-
-
-def _free(resource: str, id: uuid.UUID, claimed_by: str) -> None:
-    if resource:
-        with logging_outage("lease_not_released"):
-            locks.release(resource, lease_owner(id, claimed_by))
 
 
 def end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception) -> None:

@@ -18,6 +18,7 @@ from operations.controls import kind_names
 from operations.controls.interrupted_calls import as_field, marks_of
 from operations.diagnostics.figures import waiting
 from operations.diagnostics.figures.event_text import as_texts, in_words, shown
+from operations.kinds import marked_names
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.hidden import Filter
 from operations.kinds.on_failure import FAILURE
@@ -441,7 +442,8 @@ def leases(operation: Operation) -> Iterator[Event]:
     """Yield an event for each holder of a lease on the call's resource."""
     if operation.resource:
         try:
-            held = [lease for lease in held_leases() if lease.key == operation.resource]
+            key = marked_names.lease_key(operation.resource)
+            held = [lease for lease in held_leases() if lease.key == key]
         except LeaseUnavailable as error:
             yield Event(None, "lease unknown", {"reason": str(error)})
             return
