@@ -49,7 +49,8 @@ class ControlForm(LateForm, _ControlForm):
     compared = ("accepting", "paused", "rate", "max_running")
 
     rate = PlainNumber(
-        "NumberField", help_text="Start at most this many attempts per second. Empty: no limit."
+        "NumberField",
+        help_text="Start at most this many attempts per second. A declared rate applies too.",
     )
     max_running = PlainNumber(
         "IntegerField", help_text="Run at most this many calls at once. Empty: no limit."
@@ -159,6 +160,9 @@ class KindControlAdmin(GuardedAdmin):
             kinds = pause_notes.concerned([obj.kind], kind_status.list_kinds())
             for note in pause_notes.holders(kinds):
                 messages.warning(request, note)
+        for kind in kind_status.list_kinds() if changed.get("rate") else ():
+            if kind.kind == obj.kind and kind.rate_warning:
+                messages.warning(request, kind.rate_warning)
 
     def has_add_permission(self, request: HttpRequest) -> bool:  # noqa: ARG002
         return False

@@ -14,6 +14,7 @@ _SYMPTOMS = {
     "hanging tasks": "hanging",
     "time limits": "over time limit",
     "unclaimed calls": "unclaimed",
+    "stalled calls": "stalled",
     "schedules": "overdue",
     "causes": "replaying",
 }

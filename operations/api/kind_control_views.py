@@ -66,6 +66,12 @@ class KindRepresentation(serializers.Serializer[Any]):
         child=serializers.IntegerField(),
         help_text="The other pending operations, counted by what they wait for.",
     )
+    throttled = serializers.IntegerField(
+        help_text="Due calls that wait for the rate of their key, and that `pending` leaves out."
+    )
+    declared_rate = serializers.CharField(
+        allow_blank=True, help_text="The rate in the code, in words. `rate` applies in addition."
+    )
     behind_dead = serializers.IntegerField(help_text="Deprecated name of `blocked`.")
     blocked = serializers.IntegerField(
         help_text="Pending operations that wait for a decision about a dead one before them."

@@ -34,7 +34,7 @@ from operations.controls import kind_names
 from operations.controls.interrupted_calls import as_field, marks_of
 from operations.controls.operation_conditions import STATES
 from operations.kinds import registry
-from operations.management import finding, letter_runs, run_output, selecting
+from operations.management import finding, letter_runs, rate_option, run_output, selecting
 from operations.management.author import author_of
 from operations.management.names import whole_name
 from operations.models import Operation, ReplayRun
@@ -65,7 +65,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--group-by", metavar="NAME", help="With waiting: count the values of this argument.")
     add("--results", action="store_true", help="With waiting: add the result backend's state.")
     add("--cancelled-by", metavar="RUN", help="With run-again: the calls of this bulk cancel.")
-    add("--rate", type=float, help=f"With run-again: calls per second (default {_PACE.rate:g}).")
+    add(
+        "--rate",
+        type=rate_option.per_second,
+        help=f"The highest rate, {rate_option.EXAMPLES} (default {_PACE.rate:g}).",
+    )
     add("--canary", type=int, help=f"Try this many before the rest (default {_PACE.canary}).")
     add("--failure-limit", type=float, help="Pause when more than this fraction fails.")
     add(

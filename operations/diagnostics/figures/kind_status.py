@@ -8,7 +8,7 @@ from typing import NamedTuple
 from operations.controls import backlog, kind_names, pauses, worker_tasks, workers
 from operations.controls.pause_set import PauseSet
 from operations.database import Row, fetch_all
-from operations.kinds import registry
+from operations.kinds import Kind, registry
 from operations.states.shared_sql import RUNNING
 from sekali.celery_kinds import QUEUE_CONTROL
 
@@ -29,6 +29,10 @@ class KindStatus:
     :param shedding: too many calls wait, so new ones are rejected, at least from the owners who
         have the most waiting
     :param paused_by: the names of the pauses that hold the task, or a queue to which its calls go
+    :param throttled: due calls that wait for the rate of their key, and that ``pending`` leaves
+        out. With ``order="fifo"``, such calls count as ``pending`` and ``held`` instead
+    :param declared_rate: the rate in the code, such as "3/h for each key". An operator's ``rate``
+        applies in addition
     """
 
     kind: str
@@ -51,10 +55,22 @@ class KindStatus:
     startable: int = 0
     worker_wait: float = 0.0
     paused_by: list[str] = field(default_factory=list, compare=False)
+    throttled: int = 0
+    declared_rate: str = field(default="", compare=False)
 
     @property
     def why_held(self) -> str:
         return backlog.describe(self.held)
+
+    @property
+    def rate_warning(self) -> str:
+        """A warning for an operator who may expect a limit to replace the declared rate, or ""."""
+        if not (self.rate and self.declared_rate):
+            return ""
+        return (
+            f"{kind_names.label(self.kind)} declares the rate {self.declared_rate}, which still "
+            "applies. A limit cannot raise that rate."
+        )
 
     @property
     def is_listed(self) -> bool:
@@ -70,6 +86,7 @@ class _Known(NamedTuple):
     queue: str
     critical: bool = False
     runs_on_celery_worker: bool = True
+    rate: str = ""
 
 
 _STORED = f"""
@@ -79,7 +96,10 @@ SELECT * FROM (
     SELECT kind, accepting, paused, rate, max_running, paused_until, resume_rate,
         shed_until > statement_timestamp() AS shedding
     FROM operations_kindcontrol
-) AS control USING (kind)
+) AS control USING (kind) FULL JOIN (
+    SELECT kind, count(*) FILTER (WHERE asleep) AS throttled FROM operations_operation
+    WHERE throttled AND finished_at IS NULL GROUP BY kind
+) AS waiting USING (kind)
 """
 
 
@@ -94,11 +114,15 @@ def list_kinds() -> list[KindStatus]:
         groups[group.kind].append(group)
     found = PauseSet.read()
     known = [
-        _Known(kind.name, kind.queue, kind.critical, kind.runs_on_celery_worker)
+        _Known(kind.name, kind.queue, kind.critical, kind.runs_on_celery_worker, _rate_of(kind))
         for kind in registry.kinds()
     ]
     known += [_Known(name, queue) for name, queue in worker_tasks.kinds().items()]
     return [_status(kind, groups[kind.name], stored.get(kind.name, {}), found) for kind in known]
+
+
+def _rate_of(kind: Kind) -> str:
+    return f"{kind.rate} for each key" if kind.rate and kind.rate_key else kind.rate
 
 
 def _status(kind: _Known, groups: list[backlog.Group], stored: Row, found: PauseSet) -> KindStatus:
@@ -119,5 +143,6 @@ def _status(kind: _Known, groups: list[backlog.Group], stored: Row, found: Pause
         oldest=round(max((group.oldest for group in groups), default=0.0), 3),
         worker_wait=round(max((group.waited for group in groups), default=0.0), 3),
         paused_by=[pauses.name_of(pause) for pause in found.holding(*controls)],
+        declared_rate=kind.rate,
         **stored,
     )

@@ -23,6 +23,7 @@ log = logs.get_logger(__name__)
 PATIENCE: dict[str, float] = {
     "causes": 0,
     "hanging tasks": 0,
+    "stalled calls": 0,
     "workers": 60,
     "unserved queues": 60,
     "schedules": 60,

@@ -41,7 +41,7 @@ from operations.kinds.serializer_fields import fields_of, shape_of
 from operations.kinds.value_fields import accepts, read_for, with_type
 from operations.kinds.value_reader import FROM_TEXT, Reader
 from operations.kinds.value_text import loaded, printed
-from operations.management import letter_runs, selecting, typed_values
+from operations.management import letter_runs, rate_option, selecting, typed_values
 from operations.management.author import add_author_arguments
 from operations.management.names import check_name, whole_name
 from operations.models import DeadLetter
@@ -77,7 +77,10 @@ class Command(ReportCommand):
             deciding.add_argument("--all", action="store_true", help="All open dead letters.")
             deciding.add_argument("--limit", type=int, help="Only so many, the oldest first.")
             deciding.add_argument(
-                "--rate", type=float, default=_PACE.rate, help="Maximum dead letters per second."
+                "--rate",
+                type=rate_option.per_second,
+                default=_PACE.rate,
+                help=f"The highest rate, {rate_option.EXAMPLES}.",
             )
             deciding.add_argument(
                 "--canary",

@@ -6,12 +6,12 @@ wait, while ``refuse`` rejects new calls.
 
 import argparse
 import json
+from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
 
 from django import forms
 from django.core.management.base import CommandError
-from rest_framework import serializers
 from rest_framework.exceptions import ValidationError
 
 from locks.management.base import ReportCommand
@@ -21,11 +21,11 @@ from operations.controls.pause_set import ALL, all_kinds
 from operations.diagnostics.figures import kind_status, pause_notes, queues
 from operations.kinds import registry
 from operations.kinds.fields import IntegerField, NumberField
+from operations.management import rate_option
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name, whole_name
 from operations.models import KindControl
 from operations.observability.durations import duration
-from operations.states import rates
 from sekali.celery_kinds import QUEUE_CONTROL
 from sekali.one_line import one_line
 
@@ -75,9 +75,9 @@ class Command(ReportCommand):
         )
         pause.add_argument(
             "--resume-rate",
-            type=_or_none(NumberField()),
+            type=_or_none(_rate),
             default=...,
-            help="Then start at most so many per second, until what has piled up has started. "
+            help=f"The rate at which the backlog then starts, {rate_option.EXAMPLES}. "
             "Pausing again keeps the rate, and 'none' removes it.",
         )
         for action in _CHANGES:
@@ -85,13 +85,13 @@ class Command(ReportCommand):
         limit = self._add_change(actions, "limit", "Set limits; 'none' removes one.")
         limit.add_argument(
             "--rate",
-            type=_or_none(NumberField()),
+            type=_or_none(_rate),
             default=...,
-            help="Start at most this many attempts per second.",
+            help=f"The highest rate of attempts, {rate_option.EXAMPLES}.",
         )
         limit.add_argument(
             "--max-running",
-            type=_or_none(IntegerField()),
+            type=_or_none(IntegerField().run_validation),
             default=...,
             help="Run at most this many operations at once.",
         )
@@ -120,6 +120,9 @@ class Command(ReportCommand):
             self.stdout.write(json.dumps([asdict(kind) for kind in found], default=str))
         else:
             self._show(found, names)
+        for kind in found if action == "limit" else ():
+            if kind.rate_warning:
+                self.stderr.write(one_line(kind.rate_warning), str)
         if action in ("pause", "resume"):
             kinds = pause_notes.concerned(names, kinds)
             for note in (*notes, *pause_notes.holders(kinds), *pause_notes.fed_by_beat(kinds)):
@@ -177,7 +180,6 @@ class Command(ReportCommand):
             raise CommandError(str(error)) from error
 
     def _show(self, found: list[kind_status.KindStatus], names: list[str]) -> None:
-        throttled = rates.throttled_outside_backlog()
         for kind in found if names else (kind for kind in found if kind.is_listed):
             words = ["accepting" if kind.accepting else "refused"]
             words += [pauses.describe(kind)] if kind.paused or kind.resume_rate else []
@@ -188,7 +190,9 @@ class Command(ReportCommand):
             words += [f"at most {kind.max_running} at once"] if kind.max_running else []
             words += ["critical"] if kind.critical else []
             held = f" ({kind.why_held})" if kind.held else ""
-            if kind.kind in throttled:
+            words += [f"declared rate {kind.declared_rate}"] if kind.declared_rate else []
+            if kind.throttled:
+                words.append(f"{kind.throttled} waiting for a rate_key")
                 held += " (not counting due calls that wait for their rate_key)"
             self.stdout.write(
                 f"{kind.kind}\t{kind.pending} pending{held}, {kind.running} running, "
@@ -208,12 +212,16 @@ def _values(options: dict[str, Any]) -> dict[str, Any]:
     return values
 
 
-def _or_none(field: serializers.Field[Any, Any, Any, Any]) -> Any:
+def _rate(text: str) -> float:
+    return rate_option.per_second(text, NumberField().run_validation)
+
+
+def _or_none(read: Callable[[str], Any]) -> Any:
     def parse(text: str) -> Any:
         if text == "none":
             return None
         try:
-            return field.run_validation(text)
+            return read(text)
         except ValidationError:
             raise argparse.ArgumentTypeError(
                 f"{text!r} is neither a plain number nor 'none'."

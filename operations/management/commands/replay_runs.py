@@ -12,6 +12,7 @@ from django.core.management.base import CommandError
 from locks.management.base import ReportCommand
 from operations.bulk_actions import runs
 from operations.bulk_actions.runs import WrongState
+from operations.management import rate_option
 from operations.management.author import add_author_arguments, author_of
 from operations.management.run_output import (
     exit_unless_complete,
@@ -48,9 +49,9 @@ class Command(ReportCommand):
             if action in ("resume", "rate"):
                 control.add_argument(
                     "--rate",
-                    type=float,
+                    type=rate_option.per_second,
                     required=action == "rate",
-                    help="Maximum dead letters or calls per second.",
+                    help=f"The highest rate, {rate_option.EXAMPLES}.",
                 )
             add_author_arguments(control, reason_required=False)
             control.add_argument("--json", action="store_true", help="Write JSON.")
