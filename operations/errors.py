@@ -11,9 +11,10 @@ from typing import Any
 from django.core.exceptions import ObjectDoesNotExist
 
 from sekali.names import name_of
+from sekali.retry_after import seconds_of
 
 
-def _seconds(delay: float | timedelta) -> float:
+def _seconds(delay: float | timedelta | str) -> float:
     """Return the delay in seconds, or raise ``ValueError`` if it is NaN or far too large.
 
     Checking here raises the error in the handler. Later, while the attempt's outcome is stored, an
@@ -64,16 +65,22 @@ class DependencyError(Exception):
 
     :param dependency: its name, e.g. ``payments``
     :param detail: a sentence for operators
-    :param retry_after: how long the dependency asked to wait, in seconds, if it did
+    :param retry_after: how long the dependency asked to wait: seconds, a timedelta, or the header
+        ``Retry-After``, which may be a date
     """
 
     def __init__(
-        self, dependency: str, detail: str = "", *, retry_after: float | timedelta | None = 0
+        self, dependency: str, detail: str = "", *, retry_after: float | timedelta | str | None = 0
     ) -> None:
         super().__init__(dependency, detail)
         self.dependency = str(name_of(dependency))
         self.detail = detail
-        self.retry_after = _seconds(retry_after or 0)
+        try:
+            self.retry_after = _seconds(retry_after or 0)
+        except ValueError:
+            if not isinstance(retry_after, str):
+                raise
+            self.retry_after = seconds_of(retry_after)
 
     def __str__(self) -> str:
         return f"{self.dependency}: {self.detail}" if self.detail else self.dependency

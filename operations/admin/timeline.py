@@ -52,7 +52,7 @@ _READABLE = {
     *("$model", "$queryset", "$list", "$tuple", "$set", "$frozenset", "$dict", "$counter"),
     *("$fraction", "$int", "$range", "$url"),
 }
-_CALLS = {"success": "done", "failure": "dead"}
+_CALLS = {"success": "done", "rejected": "failed", "failure": "dead"}
 
 
 @dataclass

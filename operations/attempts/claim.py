@@ -23,6 +23,7 @@ from operations.attempts.awaiting import Awaiting, Completed, Errand
 from operations.attempts.caught_errors import CaughtErrors
 from operations.attempts.fence import FencedClaim, StoreStep
 from operations.database import persistently
+from operations.dependencies.calling_attempt import CallingAttempt
 from operations.errors import BadResult, Cancelled, ClaimLost
 from operations.kinds import invocation
 from operations.kinds.timetable import TICK
@@ -59,6 +60,9 @@ class Claim(FencedClaim):
 
     An ``async def`` handler awaits ``astep``, ``acall``, ``asleep``, ``await_for`` and ``amap``.
     """
+
+    # The attempt's requests to dependencies, once the handler has started.
+    caller: CallingAttempt | None = None
 
     @property
     def scheduled_for(self) -> datetime | None:
@@ -313,6 +317,8 @@ class Claim(FencedClaim):
 
     def drop_tracebacks(self) -> None:
         """Clear the tracebacks of the handler's errors. Call this after reporting them."""
+        if self.caller:
+            self.caller.failures.clear()
         if not self.kind.runs_on_celery_worker and (
             self._interruption is not None or "_errors" in vars(self)
         ):

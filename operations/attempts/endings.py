@@ -91,7 +91,8 @@ class Decided(Exception):
         if self.is_expected:
             return Refusal(type(error).__name__, _stored(error)[:MESSAGE_LIMIT], self.payload)
         is_retried = self.gave_up or self.is_handed_over or self.retry_in is not None
-        why = _failure(error, *_cause_of(self.origin, claim.kind, is_retried=is_retried))
+        cause = _cause_of(self.origin, claim.kind, is_retried=is_retried)
+        why = _failure(error, *_blaming_service(cause, self.origin, claim))
         return handed_over(why, self.payload) if self.is_handed_over else self.after(why)
 
     def after(self, why: Failure) -> Retry | Dead:
@@ -172,7 +173,8 @@ def _classify(error: BaseException, claim: Claim) -> Ending:
         case Overloaded():
             return deferral(claim, NotReady(conf.SEKALI_PARK_DELAY, str(error)), began=True)
     is_retried = isinstance(error, kind.autoretry_for)
-    why = _failure(error, *_cause_of(error, kind, is_retried=is_retried))
+    category, _ = cause = _cause_of(error, kind, is_retried=is_retried)
+    why = _failure(error, *_blaming_service(cause, error, claim))
     match error:
         case BadPayload() | UnusableAnswer():
             return Dead(why)
@@ -186,7 +188,7 @@ def _classify(error: BaseException, claim: Claim) -> Ending:
                 "To allow more, raise the operation's time_limit, and soft_time_limit if it is set."
             )
             return _retry(claim, replace(why, message=message))
-        case _ if is_retried or why.category == Category.DEPENDENCY:
+        case _ if is_retried or category == Category.DEPENDENCY:
             return _retry(claim, why)
         case _:
             return _after_bug(claim, why)
@@ -220,6 +222,20 @@ def _cause_of(error: BaseException, kind: Kind, *, is_retried: bool) -> tuple[Ca
             return Category.DEPENDENCY, "database"
         case _:
             return Category.BUG, ""
+
+
+def _blaming_service(
+    cause: tuple[Category, str], error: BaseException, claim: Claim
+) -> tuple[Category, str]:
+    """Replace a guessed cause by the dependency that has counted the error as its failure.
+
+    The result only describes the failure, and doesn't decide about retries.
+    """
+    is_guess = cause[0] in (Category.BUG, Category.DEPENDENCY)
+    if is_guess and claim.caller and not isinstance(error, DependencyError | NotReady):
+        service = claim.caller.service_behind(error)
+        return (Category.DEPENDENCY, service) if service else cause
+    return cause
 
 
 def _dependency_of(error: BaseException) -> str:

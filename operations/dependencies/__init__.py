@@ -4,6 +4,8 @@
 ``dependency``             :class:`Dependency`: every call goes through its ``call()``
 ``circuit_breaker``        when calls stop, and how they start again; ``…_shared`` keeps the
                            state for all processes, ``…_local`` for one if that is not possible
+``client_errors``          which errors of a client count as failures of the service
+``hanging``                the error that a view gets while the service hangs
 ``retry_budget``           how many attempts that are retries may call
 ``bulkhead``               how many processes of a worker may call at once
 ``deadline``               when a call must be over

@@ -68,6 +68,10 @@ def set_pool(size: int, threads: int = 1, *, is_projects: bool = False) -> None:
         _pool = _Pool(os.dup(file.fileno()), size, threads, _this_process(), is_projects)
 
 
+def is_in_worker() -> bool:
+    return _pool is not None
+
+
 def worker() -> str:
     """Return ``host:pid`` of this worker's main process, or of this process outside a worker."""
     return _this_process() if _pool is None else _pool.worker

@@ -4,13 +4,21 @@
 """
 
 from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import TYPE_CHECKING, Literal
 
+from operations.dependencies.options import clean_policy
 from sekali.conf import conf
+
+#: How a breaker treats a caller. ``waits``: the caller can wait, so the ramp and the retry budget
+#: apply too. ``fails``: only an open breaker rejects the caller. ``view``: the caller passes an
+#: open breaker, but one at a time while the service hangs. ``passes``: the caller always passes.
+Caller = Literal["waits", "fails", "view", "passes"]
 
 
 @dataclass(frozen=True, kw_only=True)
 class BreakerPolicy:
-    """When the breaker opens, and how it closes again. Durations are seconds.
+    """When the breaker opens, and how it closes again. Durations are seconds or timedeltas.
 
     The breaker opens when at least ``minimum`` requests were made in a ``window`` and the share
     ``ratio`` of them failed. It also opens after ``minimum`` failures in a row without a success
@@ -31,25 +39,47 @@ class BreakerPolicy:
     ramp_doubling: float = 3
     ramp: float = 30
 
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            window: float | timedelta = ...,
+            minimum: int = ...,
+            ratio: float = ...,
+            cooldown: float | timedelta = ...,
+            longest_cooldown: float | timedelta = ...,
+            ramp_start: float = ...,
+            ramp_doubling: float | timedelta = ...,
+            ramp: float | timedelta = ...,
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        times = "window", "cooldown", "longest_cooldown", "ramp_doubling", "ramp"
+        clean_policy(self, times=times, numbers=("minimum", "ratio", "ramp_start"))
+
 
 @dataclass(frozen=True)
 class Decision:
     """A circuit breaker's decision on whether a call may be made.
 
-    :param verdict: ``call`` or ``probe`` allows the call. ``open``, ``recovering`` or
-        ``retry_budget`` is the reason for rejecting it
+    :param verdict: ``call`` or ``probe`` allows the call, and ``extra`` lets a caller that can't
+        wait pass an open breaker. ``open``, ``hangs``, ``recovering`` or ``retry_budget`` is the
+        reason for rejecting the call
     :param wait: seconds after which to ask again
     :param shared: the decision came from the state that all processes share, including the
         dispatcher
+    :param hang: with ``hangs``, the last failure as ``hanging.describe()`` returned it
     """
 
     verdict: str
     wait: float = 0
     shared: bool = True
+    hang: str = ""
 
     @property
     def allowed(self) -> bool:
-        return self.verdict in ("call", "probe")
+        return self.verdict in ("call", "probe", "extra")
 
 
 @dataclass(frozen=True)
@@ -78,6 +108,7 @@ class BreakerStatistics(BreakerState):
     :param retries_allowed: how many retries the budget allows in its window
     :param calls: for each running call, its worker and how many calls that worker may make at once,
         where 0 means no limit
+    :param changed_ago: seconds since the breaker opened or closed, if that is known
     """
 
     succeeded: int
@@ -85,3 +116,4 @@ class BreakerStatistics(BreakerState):
     retries: int
     retries_allowed: float
     calls: list[tuple[str, int]]
+    changed_ago: float | None = None

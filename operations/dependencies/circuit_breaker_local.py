@@ -12,6 +12,7 @@ from operations.dependencies.circuit_breaker import (
     BreakerPolicy,
     BreakerState,
     BreakerStatistics,
+    Caller,
     Decision,
 )
 from operations.dependencies.retry_budget import RetryBudget
@@ -38,30 +39,46 @@ class LocalBreaker:
         self._cooldown = breaker.cooldown
         self._probe = ""
         self._probe_until = 0.0
+        self._changed_at: float | None = None
+        #: The last failure if the service hangs, and the one view's call that may wait for it.
+        self._hang = self._view = ""
+        self._view_until = 0.0
 
-    def admit(self, call_id: str, *, first: bool, retry: bool) -> Decision:
+    def admit(
+        self, call_id: str, *, first: bool, retry: bool, caller: Caller = "waits"
+    ) -> Decision:
         """Decide whether a call may be made. See :meth:`SharedBreaker.admit`."""
         now = time.monotonic()
         with self._lock:
             if self._open_until is not None:
-                wait = self._wait(now)
-                if wait > 0:
-                    return Decision("open", wait, shared=False)
-                self._probe, self._probe_until = call_id, now + self._probe_timeout
-                return Decision("probe")
+                return self._admit_while_open(call_id, caller, now)
             if first:
                 while self._attempts and self._attempts[0][0] < now - self._budget.window:
                     self._attempts.popleft()
-                if retry and not self._within_budget():
+                if retry and caller == "waits" and not self._within_budget():
                     return Decision("retry_budget", self._budget.window / 10, shared=False)
                 self._attempts.append((now, retry))
             return Decision("call")
 
-    def record_result(self, call_id: str, result: str, *, retry_after: float = 0) -> str:
+    def record_result(
+        self,
+        call_id: str,
+        result: str,
+        *,
+        retry_after: float = 0,
+        is_extra: bool = False,
+        hang: str | None = None,
+    ) -> str:
         """Record how a call ended. See :meth:`SharedBreaker.record_result`."""
         now = time.monotonic()
         with self._lock:
+            if hang is not None:
+                self._hang = hang
+            if call_id == self._view:
+                self._view_until = 0.0
             if self._open_until is not None:
+                if result == "ok" and (is_extra or call_id == self._probe):
+                    return self._close(now)
                 return self._record_while_open(call_id, result, now, retry_after)
             if result == "none":
                 return ""
@@ -75,7 +92,13 @@ class LocalBreaker:
             if not self._must_open(now):
                 return ""
             self._open(now, self._breaker.cooldown, retry_after)
+            self._changed_at = now
             return "open"
+
+    def close(self) -> str:
+        """Close the breaker. See :meth:`SharedBreaker.close`."""
+        with self._lock:
+            return "" if self._open_until is None else self._close(time.monotonic())
 
     def read_state(self) -> BreakerState:
         """Return the state of the breaker in this process alone."""
@@ -101,7 +124,20 @@ class LocalBreaker:
             retries=attempts.count(True),
             retries_allowed=self._retries_allowed(attempts.count(False)),
             calls=[],
+            changed_ago=None if self._changed_at is None else round(now - self._changed_at, 3),
         )
+
+    def _admit_while_open(self, call_id: str, caller: Caller, now: float) -> Decision:
+        if caller == "view" and self._hang:
+            if now < self._view_until:
+                return Decision("hangs", 1, shared=False, hang=self._hang)
+            self._view, self._view_until = call_id, now + self._probe_timeout
+        if caller in ("view", "passes"):
+            return Decision("extra")
+        if (wait := self._wait(now)) > 0:
+            return Decision("open", wait, shared=False)
+        self._probe, self._probe_until = call_id, now + self._probe_timeout
+        return Decision("probe")
 
     def _wait(self, now: float) -> float:
         """Return the seconds until the open breaker allows a probe."""
@@ -112,14 +148,16 @@ class LocalBreaker:
 
     def _record_while_open(self, call_id: str, result: str, now: float, retry_after: float) -> str:
         if call_id != self._probe:
-            return ""  # ignore a call that began before the breaker opened
+            return ""  # only a probe's failure postpones the next probe
         self._probe = ""
         if result == "bad":
             self._open(now, 2 * self._cooldown, retry_after)
-        elif result == "ok":
-            self._open_until, self._failures_in_a_row, self._last_ok = None, 0, now
-            return "closed"
         return ""
+
+    def _close(self, now: float) -> str:
+        self._open_until, self._failures_in_a_row, self._last_ok = None, 0, now
+        self._probe, self._hang, self._view_until, self._changed_at = "", "", 0.0, now
+        return "closed"
 
     def _open(self, now: float, cooldown: float, retry_after: float) -> None:
         longest = self._breaker.longest_cooldown

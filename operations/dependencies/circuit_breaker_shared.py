@@ -13,6 +13,7 @@ from operations.dependencies.circuit_breaker import (
     BreakerPolicy,
     BreakerState,
     BreakerStatistics,
+    Caller,
     Decision,
 )
 from operations.dependencies.retry_budget import RetryBudget
@@ -30,7 +31,7 @@ log = logs.get_logger(__name__)
 PAUSE = 2.0
 _SCRIPTS = {
     name: LuaScript(__file__, "prelude", name)
-    for name in ("admit", "record_result", "read_state", "read_statistics")
+    for name in ("admit", "record_result", "close", "read_state", "read_statistics")
 }
 
 
@@ -78,7 +79,14 @@ class SharedBreaker:
         )
 
     def admit(
-        self, call_id: str, *, first: bool, retry: bool, places: int, worker: str
+        self,
+        call_id: str,
+        *,
+        first: bool,
+        retry: bool,
+        places: int,
+        worker: str,
+        caller: Caller = "waits",
     ) -> Decision:
         """Decide whether a call may be made, and count it if so.
 
@@ -88,8 +96,9 @@ class SharedBreaker:
         :param places: how many calls its worker may make at once; 0: any number
         :raises SharedStateUnavailable: there is no decision
         """
-        verdict, wait = self._run("admit", call_id, int(first), int(retry), places, worker)
-        return Decision(verdict.decode(), int(wait) / 1000)
+        arguments = call_id, int(first), int(retry), places, worker, caller
+        verdict, wait, *hang = self._run("admit", *arguments)
+        return Decision(verdict.decode(), int(wait) / 1000, hang=hang[0].decode() if hang else "")
 
     def record_result(
         self,
@@ -99,17 +108,31 @@ class SharedBreaker:
         retry_after: float = 0,
         places: int = 0,
         worker: str = "",
+        is_extra: bool = False,
+        hang: str | None = None,
     ) -> str:
         """Record how a call ended.
 
         :param result: ``ok``, ``bad``, or ``none``: it says nothing about the dependency
         :param retry_after: seconds for which the dependency asks for no calls
         :param places: as given to :meth:`admit`, like ``worker``
+        :param is_extra: the call has passed an open breaker, so its success closes the breaker
+        :param hang: what ``hanging.describe()`` says about a failure
         :returns: ``open`` or ``closed`` if the breaker changed to that, otherwise an empty string
         :raises SharedStateUnavailable: the result is not recorded
         """
         pause = round(retry_after * 1000)
-        changed: bytes = self._run("record_result", call_id, result, pause, places, worker)
+        arguments = call_id, result, pause, places, worker, int(is_extra)
+        changed: bytes = self._run("record_result", *arguments, *([] if hang is None else [hang]))
+        return changed.decode()
+
+    def close(self) -> str:
+        """Close the breaker, as a successful probe does.
+
+        :returns: ``closed``, or an empty string if the breaker wasn't open
+        :raises SharedStateUnavailable: the breaker may still be open
+        """
+        changed: bytes = self._run("close")
         return changed.decode()
 
     def read_state(self) -> BreakerState:
@@ -125,7 +148,7 @@ class SharedBreaker:
 
         :raises SharedStateUnavailable: the state is unknown
         """
-        state, wait, rate, ok, bad, retries, allowed, *calls = self._run("read_statistics")
+        state, wait, rate, ok, bad, retries, allowed, age, *calls = self._run("read_statistics")
         under_way = [call.decode().split(" ", 2)[1:] for call in calls]
         return BreakerStatistics(
             state=state.decode(),
@@ -136,6 +159,7 @@ class SharedBreaker:
             retries=int(retries),
             retries_allowed=float(allowed),
             calls=[(worker, int(places)) for places, worker in under_way],
+            changed_ago=None if age < 0 else age / 1000,
         )
 
     def _run(self, script: str, *arguments: object) -> Any:

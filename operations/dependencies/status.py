@@ -27,6 +27,7 @@ class DependencyStatus:
     :param budget_left: retries that the retry budget still allows
     :param share_in_use: how close the busiest worker is to its limit on simultaneous calls, such as
         0.5 for three calls out of six
+    :param changed_ago: seconds since the breaker opened or closed, if that is known
     """
 
     name: str
@@ -39,6 +40,7 @@ class DependencyStatus:
     calls_under_way: int
     share_in_use: float
     workers: list[WorkerShare]
+    changed_ago: float | None = None
 
 
 def status_from(name: str, statistics: BreakerStatistics, window: float) -> DependencyStatus:
@@ -61,4 +63,5 @@ def status_from(name: str, statistics: BreakerStatistics, window: float) -> Depe
             WorkerShare(worker, count, places)
             for (worker, places), count in sorted(workers.items())
         ],
+        changed_ago=statistics.changed_ago,
     )

@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 
+import httpx
 import pytest
 from django.contrib.auth.models import Group
 from django.db import OperationalError
@@ -12,6 +13,7 @@ from operations import Dependency, DependencyError, NotReady, Refused, states, t
 from operations.bulk_actions.run_again import run_again
 from operations.controls.audit import Author
 from operations.dependencies import BreakerPolicy, bulkhead, dependency
+from operations.diagnostics.figures import history
 from operations.errors import BadPayload, UnusableAnswer
 from operations.models import DeadLetter, Operation
 from operations.states import simulation
@@ -194,6 +196,36 @@ def test_failed_trials_use_retries_so_that_one_call_cannot_keep_a_breaker_open(
         Operation.objects.filter(pk=row.pk).update(not_before=Now(), due_at=Now())
         jobs.attempt(fresh(row))
     assert (trials, fresh(bad).state, fresh(good).state) == (["bad", "bad", "good"], "dead", "done")
+
+
+@feature("Circuit breakers and `dependencies`")
+@pytest.mark.parametrize("options", [retrying(httpx.HTTPError), {}], ids=["retrying", "plain"])
+def test_a_counted_error_names_its_service_and_gets_no_more_retries(jobs, courier, options):
+    bank = Dependency("bank", connect_timeout=1, total_timeout=60, failures=[httpx.HTTPError])
+
+    @jobs.declare(**options)
+    def pay(status: int):
+        with bank.call():
+            httpx.Response(status, request=httpx.Request("GET", "/")).raise_for_status()
+
+    failed, rejected = jobs.call(pay, 503), jobs.call(pay, 401)
+    testing.drain(skip_waits=True)
+    letter = DeadLetter.objects.get(operation=failed)
+    assert (letter.category, letter.dependency) == ("dependency", "bank")
+    assert DeadLetter.objects.get(operation=rejected).dependency == ""
+    assert fresh(failed).attempts == fresh(rejected).attempts
+    assert [result for *_, result in history.calls_of(rejected.history.first())] == ["rejected"]
+
+
+@feature("Circuit breakers and `dependencies`")
+def test_only_a_call_that_cannot_wait_passes_an_open_breaker(jobs, courier, new_defaults):
+    @jobs.declare()
+    def label():
+        with courier.call():
+            pass
+
+    open_breaker(courier)
+    assert jobs.attempt(jobs.call(label)).state == ("done" if jobs.is_task else "pending")
 
 
 @feature("Bulkheads")

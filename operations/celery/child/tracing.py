@@ -72,7 +72,8 @@ def run(
     this = Run(task, claim, request, args)
     reporting.prepare(this)
     claim.function = task.run
-    calling_attempt.current().can_wait = outcomes.waits_for_dependencies(this)
+    caller = calling_attempt.current()
+    caller.is_task, caller.can_wait = True, outcomes.waits_for_dependencies(this)
     if (failure := _kept_failure(this)) is not None:
         this.state, this.error, this.reported = states.IGNORED, Ignore(), (states.FAILURE, failure)
         return ending_of_run(this)

@@ -12,9 +12,12 @@
 --   first:N retry:N   first attempts and retries that called in the slice
 --   streak last_ok    failures since the last success, and when that was
 --   open_until        the breaker is open until then, and half-open afterwards
+--   opened_at         when it opened; earlier releases neither set nor remove this field
 --   cooldown          for how long it was open last
 --   probe probe_until id of the call that is the probe, and until when no other probe is allowed
---   recovered_at      when the last probe succeeded
+--   hang              describes the last failure if the service hangs, and is otherwise empty
+--   view view_until   id of the one view's call that waits for such a service, and until when
+--   recovered_at      when the breaker closed
 --   ramp:N            attempts that called in second N of the recovery
 --
 -- Times are milliseconds of the server's clock. If the clock is set back, a time may be further in
@@ -103,6 +106,16 @@ end
 -- Attempts that may call in one second of the recovery.
 local function ramp_limit(passed)
     return math.max(1, math.floor(policy.ramp_start * 2 ^ (passed / policy.ramp_doubling)))
+end
+
+local function close()
+    for _, name in ipairs({'open_until', 'streak', 'probe', 'probe_until', 'hang', 'view_until'}) do
+        drop(name)
+    end
+    set('recovered_at', now)
+    set('last_ok', now)
+    redis.call('PEXPIRE', key, policy.kept)
+    return 'closed'
 end
 
 local function call_name(id, places, worker)

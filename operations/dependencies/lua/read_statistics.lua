@@ -5,7 +5,8 @@
 -- Returns the state (closed, open, half-open or recovering), the milliseconds until an open breaker
 -- allows a probe, the attempts a second that may call during the recovery, the successful and the
 -- failed calls in the breaker's window, the retries in the budget's window, and how many the budget
--- allows there; then each call under way.
+-- allows there; then the milliseconds since the breaker opened or closed, or -1; then each call
+-- under way.
 local name, wait, rate = 'closed', 0, 0
 local open = left('open_until', policy.longest_cooldown)
 local passed = recovering()
@@ -18,9 +19,14 @@ elseif passed then
 end
 local allowed = policy.budget_floor * policy.budget_window / 1000
     + policy.budget_share * total('first', policy.budget_window)
+local changed = number(open and 'opened_at' or 'recovered_at')
+if open and changed and changed < (number('last_ok') or 0) then
+    changed = nil -- an earlier release has opened the breaker since then
+end
 local answer = {
     name, tostring(wait), tostring(rate), total('ok', policy.window), total('bad', policy.window),
     total('retry', policy.budget_window), tostring(allowed),
+    changed and math.max(0, now - changed) or -1,
 }
 for _, call in ipairs(redis.call('ZRANGEBYSCORE', calls, string.format('%.0f', now), '+inf')) do
     table.insert(answer, call)

@@ -5,6 +5,8 @@
 -- ARGV[3]           ok, bad, or none: the result says nothing about the dependency
 -- ARGV[4]           milliseconds for which the dependency asks for no calls, or 0
 -- ARGV[5], ARGV[6]  as in admit.lua
+-- ARGV[7]           '1' if the call has passed an open breaker with the verdict extra
+-- ARGV[8]           the new value of the field hang, if there is one
 --
 -- Returns 'open' or 'closed' if the breaker changed to that, otherwise ''.
 local result, retry_after = ARGV[3], tonumber(ARGV[4])
@@ -22,20 +24,23 @@ local function open(cooldown)
 end
 
 redis.call('ZREM', calls, call_name(ARGV[2], ARGV[5], ARGV[6]))
+if ARGV[8] then
+    redis.call('HSET', key, 'hang', ARGV[8])
+end
+if state.view == ARGV[2] then
+    drop('view_until')
+end
 if state.open_until then
+    if result == 'ok' and (state.probe == ARGV[2] or ARGV[7] == '1') then
+        return close()
+    end
     if state.probe ~= ARGV[2] then
-        return '' -- the call began before the breaker opened
+        return '' -- only a probe's failure postpones the next probe
     end
     drop('probe')
     drop('probe_until')
     if result == 'bad' then
         open(2 * (number('cooldown') or policy.cooldown))
-    elseif result == 'ok' then
-        drop('open_until')
-        drop('streak')
-        set('recovered_at', now)
-        set('last_ok', now)
-        return 'closed'
     end
     return ''
 end
@@ -58,6 +63,7 @@ local silent = not last_ok or now - last_ok > policy.window or last_ok > now
 -- The second rule is for calls so slow that a window never contains enough of them.
 if (volume >= policy.minimum and bad >= policy.ratio * volume)
     or (state.streak + 0 >= policy.minimum and silent) then
+    set('opened_at', now)
     return open(recovering() and 2 * (number('cooldown') or 0) or policy.cooldown)
 end
 return ''

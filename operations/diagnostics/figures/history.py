@@ -314,7 +314,7 @@ def shown_keys(attempt: Attempt) -> list[str]:
     return [hidden_text.key(redact_key(key)) for key in invalidated_by(attempt)]
 
 
-_RESULTS = {"ok": "success", "bad": "failure"}
+_RESULTS = {"ok": "success", "rejected": "rejected", "bad": "failure"}
 
 
 def _parent_and_signals(operation: Operation, hidden: Filter) -> Iterator[Event]:

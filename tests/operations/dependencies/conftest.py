@@ -51,7 +51,7 @@ def pass_time(locks, monkeypatch, settings):
         passed += seconds
         with locks.client() as client:
             for key in client.keys("sekali:dependency:*"):
-                for field in {b"open_until", b"probe_until", b"recovered_at"} & set(
+                for field in {b"open_until", b"probe_until", b"view_until", b"recovered_at"} & set(
                     client.hkeys(key)
                 ):
                     client.hincrby(key, field, -round(seconds * 1000))

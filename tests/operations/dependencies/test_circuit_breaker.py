@@ -13,6 +13,7 @@ from operations import DependencyError, NotReady, Refused
 from operations.dependencies import (
     BreakerPolicy,
     Dependency,
+    calling,
 )
 from operations.dependencies.dependency import _registered
 from sekali.conf import conf
@@ -151,7 +152,7 @@ def test_calls_increase_during_the_recovery(locks, make, pass_time):
     fail(dependency, 5)
     pass_time(PATIENT.cooldown)
     for limit in (4, 8, 16):
-        while succeed(dependency):
+        while calling(retry=False, waited=0)(succeed)(dependency):
             pass
         with locks.client() as client:
             seconds = client.hscan_iter(f"sekali:dependency:{dependency.name}", "ramp:*")

@@ -74,10 +74,9 @@ def test_the_delay_after_a_refusal_is_short_while_the_dispatcher_paces(
     dependency = make(replace(QUICK, cooldown=0.1, ramp_start=1, ramp_doubling=30, ramp=60))
     fail(dependency, 5)
     wait_until(lambda: succeed(dependency))
-    wait_until(lambda: not succeed(dependency))
-    with calling(retry=False, waited=waited), pytest.raises(NotReady) as refusal:
+    with pytest.raises(NotReady) as refusal:
         while True:
-            with dependency.call():
+            with calling(retry=False, waited=waited), dependency.call():
                 pass
     assert refusal.value.delay <= 3
 

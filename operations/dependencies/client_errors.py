@@ -1,0 +1,85 @@
+"""Decides what an error of a service's client says about the service.
+
+No client is imported. Their errors are read by the attributes in which they keep the HTTP status.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple
+
+from billiard.exceptions import SoftTimeLimitExceeded
+
+from operations.errors import DependencyError, NotReady, Refused
+
+#: How a request ended. ``rejected``: the service works, but has declined this request. ``bad``: the
+#: service has failed. ``none``: the error says nothing about the service.
+Result = Literal["ok", "rejected", "bad", "none"]
+
+#: Where clients keep the HTTP status. urllib's ``code`` is left out, because other clients use that
+#: name for their own numbers.
+_STATUS_PATHS = (
+    ("response", "status_code"),  # httpx, requests
+    ("response", "status"),
+    ("response", "ResponseMetadata", "HTTPStatusCode"),  # botocore
+    ("status_code",),
+    ("status",),  # aiohttp, urllib
+    ("http_status",),  # Stripe
+)
+#: AWS often reports throttling and time-outs with the status 400. Their codes contain one of the
+#: words, or are among the others.
+_AWS_WORDS = ("Throttl", "RequestTimeout", "TooManyRequests", "ThroughputExceeded")
+_AWS_CODES = (
+    "BandwidthLimitExceeded",
+    "LimitExceededException",
+    "PriorRequestNotComplete",
+    "RequestLimitExceeded",
+    "SlowDown",
+    "TransactionInProgressException",
+)
+
+
+class ErrorRules(NamedTuple):
+    """The options ``failures`` and ``answers`` of a dependency."""
+
+    failures: tuple[type[Exception], ...]
+    answers: tuple[type[Exception], ...]
+
+    def judge(self, error: BaseException | None) -> Result:
+        """Return the result of a request whose block has raised ``error``, or nothing."""
+        if error is None or isinstance(error, NotReady):
+            return "ok"
+        if isinstance(error, (Refused, *self.answers)):
+            return "rejected"
+        if isinstance(error, DependencyError | SoftTimeLimitExceeded):
+            return "bad"
+        if isinstance(error, self.failures):
+            return "rejected" if _concerns_one_request(error) else "bad"
+        return "none"
+
+
+def status_of(error: BaseException) -> int | None:
+    """Return the status of the HTTP response that the error reports, if there was a response."""
+    found = (read(error, *path) for path in _STATUS_PATHS)
+    return next((each for each in found if isinstance(each, int) and 100 <= each < 600), None)
+
+
+def read(holder: Any, *path: str) -> Any:
+    """Follow attributes and keys from an error. Return None if one of them is missing."""
+    try:
+        for name in path:
+            holder = holder.get(name) if isinstance(holder, Mapping) else getattr(holder, name)
+    except Exception:  # noqa: BLE001  (an attribute of the error may do anything)
+        return None
+    return holder
+
+
+def _concerns_one_request(error: Exception) -> bool:
+    """Whether the error reports a response that is no sign of an outage, such as a 301 or a 404.
+
+    Clients raise the same class for a 404 as for a 503. If both counted as failures, a few calls
+    with bad input or one customer's expired token would stop all requests to a healthy service.
+    """
+    code = read(error, "response", "Error", "Code")
+    if isinstance(code, str) and (code in _AWS_CODES or any(word in code for word in _AWS_WORDS)):
+        return False
+    status = status_of(error)
+    return status in range(300, 500) and status not in (408, 429)

@@ -1,0 +1,139 @@
+"""Callers that can't wait, such as views and tasks without retries, and the types of options."""
+
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from email.utils import format_datetime
+
+import pytest
+from celery import Celery
+
+from operations import Dependency, DependencyError, NotReady
+from operations.dependencies import BreakerPolicy, RetryBudget, bulkhead, calling, hanging
+from tests.operations.dependencies.breaker_calls import PATIENT, fail, succeed
+
+
+@contextmanager
+def task_without_retries(retry=False):
+    with calling(retry=retry, waited=0) as attempt:
+        attempt.is_task = True
+        yield
+
+
+@pytest.fixture
+def hung(either, make, new_defaults, monkeypatch):
+    monkeypatch.setattr(hanging, "SLOW", 0)
+    monkeypatch.setattr(bulkhead, "_pool", None)
+    dependency = make(failures=[OSError])
+    fail(dependency, 5, TimeoutError())
+    return dependency
+
+
+def test_the_ramp_rejects_only_callers_that_can_wait(locks, make, pass_time):
+    dependency = make(replace(PATIENT, ramp_start=1, ramp_doubling=1000, ramp=1000))
+    fail(dependency, 5)
+    pass_time(PATIENT.cooldown)
+    assert all(succeed(dependency) for _ in range(20))
+    assert all(task_without_retries()(succeed)(dependency) for _ in range(20))
+    waiting = [calling(retry=False, waited=0)(succeed)(dependency) for _ in range(50)]
+    assert waiting[0], "the other callers have used up the ramp"
+    assert not all(waiting)
+
+
+def test_the_retry_budget_rejects_only_callers_that_can_wait(either, make):
+    dependency = make(budget=RetryBudget(share=0, floor=0))
+    with task_without_retries(retry=True):
+        assert succeed(dependency)
+    with calling(retry=True, waited=0):
+        assert not succeed(dependency)
+
+
+@pytest.mark.parametrize(
+    ("defaults", "fail_fast", "requests"),
+    [("", None, 5), ("", False, 9), ("0.14", None, 9), ("0.14", True, 5)],
+)
+def test_a_view_passes_an_open_breaker(either, make, settings, defaults, fail_fast, requests):
+    dependency = make(fail_fast=fail_fast)
+    settings.SEKALI_DEFAULTS = defaults
+    assert fail(dependency, 9) == requests
+    with calling(retry=False, waited=0):
+        assert not succeed(dependency)
+
+
+def test_a_views_failure_postpones_no_trial_and_its_success_closes_the_breaker(hung, pass_time):
+    pass_time(PATIENT.cooldown)
+    assert fail(hung, 3) == 3
+    assert hung.breaker_state().state == "half-open"
+    assert succeed(hung)
+    assert hung.breaker_state().state in ("closed", "recovering")
+
+
+def test_one_view_at_a_time_waits_for_a_hanging_service_but_every_task_does(hung):
+    @Celery(set_as_current=False).task(shared=False, lazy=False)
+    def unstored():
+        return fail(hung, 1, TimeoutError())
+
+    with hung.call():
+        with pytest.raises(TimeoutError) as raised, hung.call():
+            pass
+        assert isinstance(raised.value, NotReady)
+        with task_without_retries():
+            assert fail(hung, 3, TimeoutError()) == 3
+        assert unstored() == 1
+
+
+def test_a_killed_view_does_not_keep_its_place(hung, locks, pass_time):
+    assert hung._admit("killed", first=True, retry=False, caller="view").allowed
+    assert not succeed(hung)
+    pass_time(3 * hung.total_timeout)
+    assert succeed(hung)
+
+
+def test_all_views_pass_after_a_quick_failure(hung, monkeypatch):
+    monkeypatch.setattr(hanging, "SLOW", 1000)
+    fail(hung, 1, ConnectionRefusedError())
+    with hung.call():
+        assert succeed(hung)
+
+
+def test_a_view_makes_its_request_if_the_failures_class_allows_no_subclass(hung):
+    class Final(OSError):
+        def __init_subclass__(cls):
+            raise TypeError
+
+    fail(hung, 1, Final())
+    with hung.call():
+        assert succeed(hung)
+
+
+def test_retry_after_may_be_the_header():
+    date = format_datetime(datetime.now(UTC) + timedelta(minutes=50), usegmt=True)
+    assert 2000 < DependencyError("bank", retry_after=date).retry_after <= 3000
+    assert DependencyError("bank", retry_after="soon").retry_after == 0
+
+
+def test_times_may_be_timedeltas(monkeypatch):
+    monkeypatch.setattr("operations.dependencies.dependency._registered", {})
+    minute = timedelta(minutes=1)
+    bank = Dependency("bank", connect_timeout=minute / 2, total_timeout=minute)
+    assert (bank.connect_timeout, bank.total_timeout) == (30, 60)
+    assert BreakerPolicy(cooldown=minute, ramp=minute) == BreakerPolicy(cooldown=60, ramp=60)
+    assert RetryBudget(window=2 * minute).window == 120
+
+
+def bank(**options):
+    return Dependency("a bank", **{"connect_timeout": 1, "total_timeout": 2} | options)
+
+
+@pytest.mark.parametrize(
+    ("declare", "options"),
+    [
+        (bank, "connect_timeout total_timeout share answers breaker budget fail_fast"),
+        (BreakerPolicy, "window minimum cooldown"),
+        (RetryBudget, "window floor"),
+    ],
+)
+def test_a_wrong_type_names_the_option(declare, options):
+    for option in options.split():
+        with pytest.raises(TypeError, match=f": {option} must be"):
+            declare(**{option: "5"})
