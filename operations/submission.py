@@ -460,7 +460,8 @@ class Submission:
             deployment=self.deployment,
             queue=self.queue,
             canvas=json.dumps(self.canvas) if self.canvas else None,
-            has_rate=bool(kind.rate),
+            has_rate=kind.counts_starts,
+            has_per=kind.has_per,
             # Only a task's REST endpoint sets ``fingerprint``.
             expects_new_key=bool(self.fingerprint),
             can_be_refused=self.can_be_refused,

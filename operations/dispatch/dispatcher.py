@@ -307,12 +307,17 @@ class Dispatcher:
     def _until_room(self) -> float:
         """Return the seconds until a rate limit or another limit may allow a waiting call."""
         again_at = self._waker.again_at if self._waker else math.inf
-        return max(0, min(self._unthrottle_at, again_at) - time.monotonic())
+        return max(
+            0, min(self._unthrottle_at, again_at, *duties.on_room.values()) - time.monotonic()
+        )
 
     def _use_room(self) -> None:
         if self._waker:
             self._waker.again_at = math.inf
+        senders, duties.on_room = duties.on_room, {}
         self._unthrottle()
+        for send in list(senders):
+            send()
         if self._waker:
             helper_threads.run(_OWN_BROKER, partial(self._waker.wake, only_limited=True))
 

@@ -8,6 +8,9 @@ from collections.abc import Callable, Iterator
 from django.utils.module_loading import import_string
 
 _intervals: dict[str, float] = {}
+#: Functions that send calls which wait for a rate, each with the monotonic time at which its rate
+#: has room. Between its rounds, the dispatcher removes and calls them when any rate has room.
+on_room: dict[Callable[[], object], float] = {}
 
 
 def add(path: str, *, every: float = 0) -> None:

@@ -20,15 +20,13 @@ from operations.database import Row
 from operations.dispatch.dependency_pacing import DependencyPacing
 from operations.dispatch.helper_threads import with_progress
 from operations.kinds import Kind, registry
-from operations.states import batches, next_up, rates
+from operations.states import batches, next_up, rate_turns, rates
 from operations.states.first_due import Fronts, last_starts
 from operations.states.messages import Envelope
 from operations.states.outbox import Due
+from operations.states.rates import SHORTEST_PAUSE
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
-
-#: The shortest pause, in seconds, before an operation with a rate or other limit is checked again.
-SHORTEST_PAUSE = 0.03
 
 
 @dataclass
@@ -83,6 +81,7 @@ class Waker:
         limited = {kind.name for kind in kinds if kind.rate or kind.name in controls}
         kinds = [kind for kind in kinds if kind.name in limited or not only_limited]
         moving = {k.name for k in kinds if self._has_moved(k, due[k.name], starts.get(k.name))}
+        _wait_for_turns(kinds, held)
         sent = 0
         for names, allowed in self._pacing.allowances(kinds):
             left = conf.SEKALI_DISPATCH_BATCH if allowed is None else allowed
@@ -162,3 +161,10 @@ class Waker:
             last = backlog.delay if now >= backlog.sent_at + backlog.delay else 0
             backlog.sent_at, backlog.delay = now, lost_messages.next_delay(last)
         return len(envelopes)
+
+
+def _wait_for_turns(kinds: list[Kind], held: dict[str, float]) -> None:
+    """Put the operations in line that only the rate of their dependency holds back."""
+    for kind in kinds:
+        if held.get(kind.name, math.inf) < math.inf and not kind.rate_key:
+            rate_turns.join(rates.rate_parameters(kind), [""])

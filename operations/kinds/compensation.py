@@ -15,6 +15,8 @@ def compensation_of(kind: Kind, compensate: Handler) -> Kind:
     """
     from operations.kinds.own_serializers import CompensationPayload  # noqa: PLC0415  (``drf``)
 
+    # A compensation has no value for ``per``.
+    limited_by = "" if kind.has_per else kind.limited_by
     return kind.follow_up(
         COMPENSATION_SUFFIX,
         handler=compensate,
@@ -22,6 +24,8 @@ def compensation_of(kind: Kind, compensate: Handler) -> Kind:
         atomic=False,
         concurrency=kind.concurrency,
         dependencies=kind.dependencies,
+        limited_by=limited_by,
+        rate=kind.rate if limited_by else "",
         autoretry_for=kind.autoretry_for,
         max_retries=kind.max_retries,
         retries_bugs=kind.retries_bugs,

@@ -6,8 +6,9 @@ from typing import Any
 
 from operations.kinds import drf
 from operations.kinds.batch import batch_problems
+from operations.kinds.dependency_limits import missing_for_per
 from operations.kinds.kind import NO_LIMIT, Kind, is_kind_name, names_in
-from operations.kinds.rate import MAX_COUNT
+from operations.kinds.rate import problem_with_rate
 from operations.kinds.serializer_fields import child_of, fields_of, shape_of
 from operations.kinds.timetable import timetable_problems
 
@@ -71,12 +72,9 @@ def is_duration(value: object) -> bool:
 
 
 def _timing(kind: Kind) -> Iterator[str]:
-    if kind.rate and not kind.parsed_rate:
-        yield (
-            f"rate {kind.rate!r} is not a number from 0.001 to {MAX_COUNT} with /s, /m, /h or /d, "
-            "such as '10/m'."
-        )
-    if kind.rate_key and not kind.rate:
+    if problem := problem_with_rate(kind.rate):
+        yield problem
+    if kind.rate_key and not kind.counts_starts:
         yield "rate_key needs rate."
     for option in ("expires", "debounce", "max_delay"):
         if getattr(kind, option) is not None and not is_duration(getattr(kind, option)):
@@ -128,6 +126,7 @@ def _file_fields(field: Any, path: str, parents: tuple[type, ...]) -> Iterator[s
 
 def _names_of_fields(kind: Kind) -> Iterator[str]:
     fields = kind.field_names
+    yield from missing_for_per(kind.limited_by, kind.rate_key, fields)
     for option, names in (
         ("resource", names_in(kind.resource) - _OWN_FIELDS),
         ("unique", names_in(kind.unique) - {"owner"}),

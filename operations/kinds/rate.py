@@ -7,6 +7,9 @@ from typing import NamedTuple
 #: The largest count in a rate. There is a limit because each start is stored as a row until the
 #: rate's period is over.
 MAX_COUNT = 100_000
+#: A dependency's starts are counted under its name with this prefix. No task's name has a space.
+OF_DEPENDENCY = "dependency "
+LONGEST_NAME = 100 - len(OF_DEPENDENCY)
 #: The length of each unit of time, in seconds.
 SECONDS = {
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
@@ -32,6 +35,16 @@ def parse_rate(text: str) -> Rate | None:
     if match[3] == "M" or not (unit := SECONDS.get(match[3].lower())):  # M may mean a month
         return None
     return Rate(math.ceil(number), int(match[2] or 1) * unit * math.ceil(number) / number)
+
+
+def problem_with_rate(text: str) -> str:
+    """Return an error message if the text is neither a rate nor empty."""
+    if not text or parse_rate(text):
+        return ""
+    return (
+        f"rate {text!r} is not a number from 0.001 to {MAX_COUNT} with /s, /m, /h or /d, "
+        "such as '10/m'."
+    )
 
 
 def refilled(tokens: float, rate: float, seconds: float) -> float:

@@ -45,6 +45,7 @@ The modules follow the life of a call.
    - ``next_up`` has the rule for what starts next.
    - ``admission`` is the part of that rule for resources.
    - ``rates`` is the part for rates and for an operator's controls.
+   - ``rate_turns`` shares a dependency's rate fairly.
    - ``map_calls`` applies a task's controls to its ``map()`` and ``chunks()``.
    - ``candidates`` lists what a worker process tries to claim next.
    - ``batch_candidates`` does that for an operation that takes batches.

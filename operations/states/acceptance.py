@@ -74,14 +74,18 @@ _TIMES = """(
     ) AS latest
 ) AS times"""
 
-#: Whether a rate or concurrency limit is holding earlier calls back. The new call's message would
-#: overtake them, so the caller leaves sending to the dispatcher.
-_WOULD_OVERTAKE = f"""CASE WHEN %(has_rate)s OR EXISTS (
+_HAS_LIMITS = """EXISTS (
     SELECT FROM operations_kindcontrol
     WHERE kind = %(kind)s AND (rate IS NOT NULL OR max_running IS NOT NULL)
-) THEN EXISTS (
+)"""
+#: Whether a rate or concurrency limit is holding earlier calls back. The new call's message would
+#: overtake them, so the caller leaves sending to the dispatcher.
+#:
+#: With ``per``, the unsent calls of other values don't count. The dispatcher sends one call of a
+#: resource at a time, so in a slow queue the healthy values would fall further and further behind.
+_WOULD_OVERTAKE = f"""CASE WHEN %(has_rate)s OR {_HAS_LIMITS} THEN EXISTS (
     SELECT FROM operations_throttledkey WHERE kind = %(kind)s AND key = %(rate_key)s::text
-) OR (
+) OR (NOT %(has_per)s OR {_HAS_LIMITS}) AND (
     SELECT seq FROM operations_operation WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}
     ORDER BY priority * -1, {TENANT}, seq LIMIT 1
 ) IS NOT NULL ELSE false END"""
@@ -414,6 +418,7 @@ def accept(
         "on_failure": None,
         "rate_key": None,
         "has_rate": False,
+        "has_per": False,
         "can_be_refused": True,
         "canvas": None,
         **dict.fromkeys(("fingerprint", "fingerprint_version", "retention", "deployment", "queue")),

@@ -187,7 +187,7 @@ _ROOM = f"""
 SELECT GREATEST(0, LEAST(%(batch)s::int, (
     SELECT {part.FREE_PLACES} FROM operations_kindcontrol AS control WHERE kind = %(kind)s
 ), (
-    SELECT min(starts - started) FROM (SELECT '' AS rate_key) AS o, LATERAL {part.LOCKED_RATES}
+    SELECT min(room) FROM (SELECT '' AS rate_key) AS o, LATERAL {part.LOCKED_RATES}
 ))) AS room
 """
 

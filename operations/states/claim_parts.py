@@ -47,13 +47,13 @@ OPERATOR_ALLOWS = f"""NOT EXISTS (
 #: set one.
 HAS_RATE = "(%(starts)s::int IS NOT NULL OR %(controlled)s)"
 
-#: Each rate of the call, with the number of calls that have ``started`` in its period.
-#: ``operations_starts()`` locks the rate's key until the commit, and counts what was committed
+#: Each rate of the call, with its ``room``.
+#: ``operations_room()`` locks the rate's key until the commit, and counts what was committed
 #: before. Above READ COMMITTED the function can't count, and returns NULL.
-LOCKED_RATES = f"{RATES}, operations_starts(rate.kind, rate.key, rate.period, true)"
+LOCKED_RATES = f"{RATES}, operations_room(rate.kind, rate.key, taker, starts, rate.period, true)"
 
 RATES_HAVE_ROOM = f"""(NOT {HAS_RATE} OR NOT EXISTS (
-    SELECT FROM {LOCKED_RATES} WHERE (started < starts) IS NOT TRUE
+    SELECT FROM {LOCKED_RATES} WHERE (room > 0) IS NOT TRUE
 ))"""
 
 # --- Starting the call ----------------------------------------------------------------
@@ -104,8 +104,8 @@ RETURNED = f"{CLAIMED_COLUMNS}, o.rate_key"
 
 #: Counts each call in ``claimed`` against its rates.
 COUNT_STARTS = f"""
-INSERT INTO operations_ratestart (kind, key, until)
-SELECT rate.kind, rate.key, o.started_at + period * interval '1 second'
+INSERT INTO operations_ratestart (kind, key, taker, until)
+SELECT rate.kind, rate.key, taker, o.started_at + period * interval '1 second'
 FROM claimed AS o, LATERAL {RATES} WHERE {HAS_RATE}
 RETURNING id
 """

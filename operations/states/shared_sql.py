@@ -112,6 +112,9 @@ HAS_NO_MESSAGE = """finished_at IS NULL AND sent_at IS NULL
 DEPLOYMENT = "COALESCE(deployment, '')"
 SET_ASIDE_AS = "CASE WHEN asleep THEN 'asleep' WHEN parked THEN 'parked' ELSE '' END"
 
+#: The room that a declared rate has for ``key``; see ``rates``, which also has the parameters.
+ROOM_OF_KEY = "operations_room(%(rate_of)s, key, %(taker)s, %(starts)s::int, %(period)s, false)"
+
 #: The queue of a Celery call ``o``. Release 0.5 has it only in the payload.
 QUEUE = """CASE WHEN starts_with(o.kind, 'celery:')
     THEN COALESCE(o.queue, o.payload #>> '{celery,sekali,queue}') END"""

@@ -172,7 +172,7 @@ class Turn:
         call's message then finds the queue empty, and would overtake them.
         """
         kind = self._kind
-        if not (kind.rate or kind.name in kind_controls.held_kinds()):
+        if not (kind.counts_starts or kind.name in kind_controls.held_kinds()):
             return False
         named = reading.named(id, kind.name)
         if named is None or named["is_marked"] or not named["is_due"]:
