@@ -8,6 +8,7 @@
 - ``forms`` has the subclass for an ordinary form submission, and ``script_forms`` the one for a
   form that JavaScript sends. ``senders`` tells the two apart. ``form_identity`` computes a
   submission's id, and ``form_tokens`` tells for which visitor a CSRF token or key was rendered.
+  ``view_calls`` numbers the views that handle one form.
 - ``form_protection`` decides whether a form can be protected, and reports the view otherwise.
 - ``first_click`` stores a ``form_result``, using ``encryption``. The result includes the changes
   that ``form_session`` and ``form_messages`` find. ``request_end`` tells when Django has finished

@@ -55,7 +55,9 @@ def dispatch(view: Any, /, request: HttpRequest, *args: Any, **kwargs: Any) -> A
         return _reported(view, request, call())
     if inspect.iscoroutinefunction(getattr(view, method)):
         raise TypeError(IS_ASYNC.format(type(view).__name__))
-    return _respond(view, request, adapter(view, request, options), call)
+    keyed = adapter(view, request, options)
+    keyed.arguments = args, kwargs
+    return _respond(view, request, keyed, call)
 
 
 def lacks_handler(view: Any, method: str) -> bool:
@@ -79,6 +81,7 @@ def run(
     if not adapter:
         return _reported(view, request, respond())
     keyed = adapter(view, request, options, function.api)
+    keyed.arguments = args, kwargs
     vars(request)[_PENDING] = view, keyed
     try:
         return _respond(view, request, keyed, respond)

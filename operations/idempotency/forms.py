@@ -35,6 +35,7 @@ from operations.idempotency.identity import Identity
 from operations.idempotency.plain import PlainRequest
 from operations.idempotency.responses import Incoming, StillRunning, TakenKey
 from operations.idempotency.second_click import Click
+from operations.idempotency.view_calls import ViewCall
 from operations.models import StoredResponse
 from operations.observability import logs
 
@@ -55,8 +56,6 @@ _UNANSWERED_FOR = timedelta(hours=1)
 #: The values of the cookie for a user who has seen no response. She was either told to wait, or has
 #: already got the first click's changes to her session.
 _WAITING, _LACKS_RESPONSE = "1", "2"
-#: The attribute of a request that counts the decorated views which have already handled its form.
-_EARLIER_VIEWS = "sekali_earlier_views"
 
 
 class FormRequest(PlainRequest):
@@ -66,16 +65,19 @@ class FormRequest(PlainRequest):
     _is_navigation = True
 
     _before: Before
+    _call: ViewCall
     _sent: SentForm
+    _has_stored = False
     _click: Click | None = None
     #: The first click's row and its decrypted result. A row of 0.11.0 has no encrypted result.
     _found: tuple[StoredResponse, FormResult | None] | None = None
 
     def respond(self, dispatch: Callable[[], Any]) -> Any:
-        self._before = Before(self._request, follows_view=bool(self._earlier_views))
+        self._call = ViewCall(self._request, (self.view_name, self.arguments))
+        self._before = Before(self._request, follows_view=bool(self._call.earlier))
         response = super().respond(partial(self._dispatch, dispatch))
         if self.has_found_key:
-            vars(self._request)[_EARLIER_VIEWS] = self._earlier_views + 1
+            self._call.count(has_row=self._has_stored or not self._taken)
         if self._problem:
             self._restore_without_response(response)
         if self._click and self._is_navigation:
@@ -83,10 +85,6 @@ class FormRequest(PlainRequest):
         return response
 
     # Row 1: a new submission runs each ``@idempotent`` view that its request calls.
-
-    @property
-    def _earlier_views(self) -> int:
-        return int(vars(self._request).get(_EARLIER_VIEWS, 0))
 
     @property
     def _starts_with_key_alone(self) -> bool:
@@ -112,7 +110,7 @@ class FormRequest(PlainRequest):
         visitor = Visitor.guest(self._before.csrf_secret, key, token) if is_guest else Visitor()
         # An ordinary submission gets a row for each decorated view that it calls. A form from
         # JavaScript gets one row in all, because a second row would look like an edited form.
-        earlier = self._earlier_views if self._is_navigation else 0
+        earlier = self._call.number if self._is_navigation else 0
         self._sent = SentForm(key, token, content, cipher, visitor, earlier, self._identity_of)
         if self._starts_with_key_alone:
             return self._sent.identity_of_key()
@@ -122,7 +120,7 @@ class FormRequest(PlainRequest):
         self._click = click = Click(incoming.identity)
         # With JavaScript, only the first view waits. A later view shares that view's row, and so
         # would wait for its own request.
-        waits = self._is_navigation or not self._earlier_views
+        waits = self._is_navigation or not self._call.number
         incoming = replace(
             incoming, is_form=self._is_navigation, is_over=self._is_over, waits=waits
         )
@@ -134,6 +132,7 @@ class FormRequest(PlainRequest):
         return self._take_edit(incoming, click)
 
     def _store_response(self, taken: TakenKey, response: Any) -> None:
+        self._has_stored = True
         if responses.is_too_large(response):
             taken.store(response)
         else:

@@ -69,6 +69,8 @@ class KeyedRequest(ABC):
     _may_nest = True
     #: False if middleware may still change a ``TemplateResponse``, which is then stored later.
     _renders_in_transaction = True
+    #: The arguments that the view gets besides the request.
+    arguments: object = None
 
     def __init__(self, view: Any, request: HttpRequest, options: Options) -> None:
         self._view, self._request, self._options = view, request, options

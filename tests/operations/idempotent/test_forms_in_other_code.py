@@ -5,6 +5,7 @@ from django import forms
 from django.contrib.auth.backends import ModelBackend
 from django.contrib.auth.mixins import LoginRequiredMixin
 from django.contrib.auth.models import Group
+from django.db import transaction
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect
 from django.template.response import TemplateResponse
@@ -247,3 +248,43 @@ def test_the_fixture_turns_a_repeats_exception_into_a_warning(browser, either_mo
     browser.serve(around_post(before=only_once(error)))
     with resend_requests(), pytest.warns(RuntimeWarning, match="got 302, but its repeat raises"):
         assert (browser.submit({}).status_code, saved()) == (302, 1)
+
+
+@pytest.mark.parametrize("is_class", [False, True])
+@pytest.mark.parametrize("rollbacks", [[True, False, False], [True, False, True, False]])
+def test_a_view_that_is_rolled_back_and_retried_counts_once(
+    browser, either_mode, is_class, rollbacks
+):
+    act = type("Act", (View,), {"post": lambda _self, request: add(request)})
+    view, rollbacks = idempotent(act).as_view() if is_class else idempotent(add), iter(rollbacks)
+
+    def retrying(request):
+        while True:
+            with transaction.atomic():
+                response = view(request)
+                if not next(rollbacks):
+                    return response
+                transaction.set_rollback(True)
+
+    browser.serve(retrying)
+    assert (browser.submit().url == browser.submit().url, saved()) == (True, 1)
+
+
+def test_a_view_that_is_retried_after_a_5xx_counts_once(browser):
+    statuses = iter([503, 200, 200])
+    view = idempotent(lambda _: save() and HttpResponse(status=next(statuses)))
+    browser.serve(lambda r: first if (first := view(r)).status_code < 500 else view(r))
+    assert ([browser.submit().status_code for _ in range(2)], saved()) == ([200, 200], 1)
+
+
+def test_a_view_with_other_arguments_is_no_retry(browser):
+    view, rollbacks = idempotent(lambda _, to: save() and redirect(to)), iter([True, False])
+
+    def both(request):
+        with transaction.atomic():
+            view(request, "/a")
+            transaction.set_rollback(next(rollbacks))
+        return view(request, "/b")
+
+    browser.serve(both)
+    assert [is_replay(browser.submit()) for _ in range(2)] == [False, True]
