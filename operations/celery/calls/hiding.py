@@ -61,11 +61,24 @@ def hide_in_texts(task: Any, claim: Any, args: Sequence[Any], kwargs: dict[str, 
 
     A retry may have new arguments, and only the worker can read pickled arguments.
     """
+    if claim.attempt > 1 or StoredCall(claim.payload).is_opaque:
+        _hide(task, claim, args, kwargs)
+
+
+def hide_for_retry(task: Any, claim: Any, args: Any, kwargs: Any) -> None:
+    """Redact the hidden arguments given to ``retry()``, which this attempt's error may quote."""
+    # Leave it to Celery to reject other types.
+    args = args if isinstance(args, list | tuple) else ()
+    kwargs = kwargs if isinstance(kwargs, dict) else {}
+    if args or kwargs:
+        _hide(task, claim, args, kwargs)
+
+
+def _hide(task: Any, claim: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
     stored = StoredCall(claim.payload)
-    if claim.attempt > 1 or stored.is_opaque:
-        personal = _personal_in(stored, claim.kind.personal, claim.kind.task.members)
-        seen = _without_hidden(task, personal, stored, args, kwargs)
-        redaction.hide_too(redaction.hidden_in({"args": args, "kwargs": kwargs}, seen))
+    personal = _personal_in(stored, claim.kind.personal, claim.kind.task.members)
+    seen = _without_hidden(task, personal, stored, args, kwargs)
+    redaction.hide_too(redaction.hidden_in({"args": list(args), "kwargs": kwargs}, seen))
 
 
 def _personal_in(

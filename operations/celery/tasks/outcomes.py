@@ -16,6 +16,7 @@ from celery import states
 from celery.exceptions import Retry, TaskPredicate
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
+from operations.celery.calls import hiding
 from operations.celery.calls.running import Run, current, run_of
 from operations.celery.tasks.durability import has_steps
 from operations.errors import DependencyError, NotReady, Refused
@@ -49,6 +50,7 @@ def retry(original: partial[Any], task: Any, args: Any, options: Any) -> Any:
             return as_retry
     if delay := _longer_delay_for_service(task, given):
         original = partial(original.func, task, **given | {"countdown": delay, "eta": None})
+    hiding.hide_for_retry(task, run.claim, given.get("args"), given.get("kwargs"))
     run.is_in_retry = True
     run.goes_on_after_retry = not throws
     try:

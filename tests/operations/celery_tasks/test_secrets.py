@@ -411,3 +411,31 @@ def test_a_printed_call_has_its_task_id(chosen, task, api):
         api.get(f"/api/v1/operations/{letter.operation_id}").json(),
     ]
     assert [one["task_id"] for one in printed] == [id] * 8
+
+
+@pytest.mark.parametrize(
+    ("quoted_by", "options"),
+    [("next attempt", PERSONAL), ("retry", PERSONAL), ("last retry", PERSONAL), ("retry", {})],
+)
+def test_an_error_hides_a_personal_value_that_a_retry_introduces(
+    task, settings, listen, displays, quoted_by, options
+):
+    settings.SEKALI_HIDE_TEXT = False
+    listen()
+
+    @task(bind=True, sekali=options, max_retries=int(quoted_by != "last retry"))
+    def forward(self, word):
+        if word != SECRET:
+            error = ValueError(f"Moved to {SECRET}") if "retry" in quoted_by else None
+            new = (
+                {"args": (SECRET,)}
+                if self.max_retries
+                else {"args": (), "kwargs": {"word": SECRET}}
+            )
+            raise self.retry(**new, exc=error, countdown=0)
+        fail(word if quoted_by == "next attempt" else "another")
+
+    forward.delay("first@example.com")
+    testing.drain()
+    for_viewers, _ = displays(DeadLetter.objects.get())
+    assert bool(telling(for_viewers)) == (not options), telling(for_viewers)
