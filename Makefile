@@ -84,7 +84,7 @@ soak: $(INSTALLED_DEV) ## a long run that looks for leaks; OPERATIONS=100000 SEE
 bench: $(INSTALLED_DEV) $(INSTALLED_PEERS) ## compare with other tools; BENCH="--rounds 1" is quicker
 	$(BIN)/python -m tests.bench $(BENCH)
 
-schema: $(INSTALLED_DEV) ## after a migration: write docs/schema.sql
+schema: $(INSTALLED_DEV) ## after a change of SQL: write docs/schema.sql and docs/statements.sql
 	WRITE_SCHEMA=1 $(BIN)/python -m pytest tests/docs/test_schema.py
 
 docs: $(INSTALLED_DOCS) ## refresh the reference, and build the manual into .local/site

@@ -1,4 +1,4 @@
-"""``docs/schema.sql`` shows today's schema, with a purpose for each index and trigger."""
+"""``docs/schema.sql`` and ``docs/statements.sql`` show today's schema and statements."""
 
 import os
 import tomllib
@@ -6,6 +6,7 @@ import tomllib
 from django.db import connection
 
 from deploy.local import TREE
+from tests.lab import statements
 from tests.lab.schema import MISSING, Schema
 
 FILE, PURPOSES = "docs/schema.sql", "docs/site/schema_purposes.toml"
@@ -35,3 +36,14 @@ def test_a_new_index_shows_up_and_asks_for_its_purpose(db):
     schema = Schema(purposes())
     assert "operations_new" in schema.names
     assert f"-- {MISSING}\nCREATE INDEX operations_new" in schema.text
+
+
+def test_the_statements_are_current_and_whole():
+    file = TREE / "docs/statements.sql"
+    if os.environ.get("WRITE_SCHEMA"):
+        file.write_text(statements.text())
+    is_current = file.read_text() == statements.text()
+    assert is_current, f"A statement has changed. Run `make schema` for {file.name}."
+    words = " ".join(file.read_text().split())
+    for section in statements.SECTIONS.values():
+        assert [p for p in section if " ".join(statements.sql_of(p).split()) not in words] == []
