@@ -5,10 +5,14 @@ import subprocess
 import sys
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 from django.test import SimpleTestCase, TestCase
 
+from locks import Lease
+from operations import Dependency, NotReady
+from operations.dependencies import dependency
 from sekali.current_test import PerTest, current_test
 
 VISITS = PerTest(list)
@@ -58,3 +62,27 @@ def test_a_program_that_a_test_starts_is_no_test():
     assert "PYTEST_CURRENT_TEST" in os.environ
     code = "from sekali.current_test import current_test; print(current_test())"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "None\n"
+
+
+def test_breakers_and_leases_in_memory_end_with_their_test(settings, monkeypatch):
+    settings.SEKALI_LOCKS_URL = settings.LOCKS_URL = "memory://"
+    monkeypatch.setattr(dependency, "_registered", {})
+    courier = Dependency("courier", connect_timeout=1, total_timeout=2, failures=[OSError])
+
+    class Tests(unittest.TestCase):
+        @classmethod
+        def setUpClass(cls):
+            cls.enterClassContext(Lease("of-class", ttl=600))
+
+        def test(self):
+            assert courier.breaker_state().state == "closed"
+            for _ in range(30):
+                with suppress(OSError, NotReady), courier.call():
+                    raise OSError
+            assert courier.breaker_state().state != "closed"
+            leases = [Lease(key, ttl=600) for key in ("of-test", "of-test", "of-class")]
+            assert [lease.acquire() for lease in leases] == [True, False, False]
+            self.addClassCleanup(leases[0].release)
+
+    result = unittest.TestSuite([Tests("test"), Tests("test")]).run(unittest.TestResult())
+    assert (result.testsRun, result.errors + result.failures) == (2, [])

@@ -4,10 +4,11 @@ import itertools
 import os
 import threading
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from locks.leases import boot_clock, process_identity
 from locks.leases.backends.interface import Claim, Granted, HeldLease, Refused, Release
+from sekali.current_test import RunningTest, current_test
 
 
 @dataclass
@@ -16,9 +17,13 @@ class _Holder:
     since: float
     until: float = 0
     fence: int = 0
+    test: RunningTest | None = field(default_factory=current_test)
 
     @property
     def remaining(self) -> float:
+        # A lease ends with the test that took it. One that was taken for several tests stays.
+        if self.test and not self.test.is_shared and current_test() not in (None, self.test):
+            return 0
         return max(0, self.until - boot_clock.now())
 
 
