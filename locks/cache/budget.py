@@ -27,6 +27,16 @@ def one_request() -> Iterator[None]:
         _left.reset(token)
 
 
+@contextmanager
+def refunded() -> Iterator[None]:
+    """Don't count the block's calls. For polling, which has a time limit of its own."""
+    left = _left.get()
+    try:
+        yield
+    finally:
+        _left.set(left)
+
+
 def is_spent() -> bool:
     """Return whether the request has used up its budget and must do without the cache."""
     left = _left.get()

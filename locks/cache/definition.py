@@ -2,13 +2,17 @@
 
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Generic, Protocol, TypeVar
 
 from billiard.exceptions import SoftTimeLimitExceeded
 from django.core.exceptions import ImproperlyConfigured
 
 from locks.cache.keys import Keys, name_of
+from sekali.reporting import GuardedLogger
+
+log = GuardedLogger(__name__)
 
 T = TypeVar("T")
 
@@ -18,6 +22,14 @@ DEFAULT_LEASE = 5
 
 #: Every definition, by name.
 definitions: dict[str, "EntryDefinition[Any]"] = {}
+
+
+class Serializer(Protocol):
+    """Converts values as the cache server's settings say."""
+
+    def encoded(self, value: Any) -> bytes: ...
+
+    def decoded(self, body: bytes) -> Any: ...
 
 
 class EntryDefinition(Generic[T]):
@@ -52,11 +64,15 @@ class EntryDefinition(Generic[T]):
     :param in_transactions: use the cache inside a transaction too, as views under
         ``ATOMIC_REQUESTS`` need. A cached value may then predate the reader's own write or row
         lock, unless that transaction has invalidated it
+    :param audit: pass False if the loader depends on the request or on the time
     :raises ImproperlyConfigured: the parameters do not fit together
     """
 
     #: A loader's errors that always reach the reader, even if an expired value could be served.
     never_hides: ClassVar[tuple[type[Exception], ...]] = (SoftTimeLimitExceeded,)
+    # Whether ``@cached`` has declared the entry.
+    is_function: ClassVar[bool] = False
+    _keys_class: ClassVar[type[Keys]] = Keys
 
     def __init__(
         self,
@@ -79,6 +95,7 @@ class EntryDefinition(Generic[T]):
         invalidated_by: Sequence[str] = (),
         hot: Callable[[], Iterable[Mapping[str, Any]]] | None = None,
         in_transactions: bool = False,
+        audit: bool = True,
     ) -> None:
         self.name = name
         self.key_template = key
@@ -98,9 +115,13 @@ class EntryDefinition(Generic[T]):
         self.in_transactions = in_transactions
         #: The name of the loader's module, for the documentation.
         self.declared_in = load.__module__
-        self.keys = Keys(name, revision, key, load)
-        #: The cache key that holds the entry's version. Empty unless the entry is versioned.
-        self.version_key = self.keys.prefix if versioned else ""
+        self.is_audited = audit
+        self.keys = self._keys_class(name, revision, key, load)
+        self.versioned = versioned
+        #: The cache key that holds the entry's version, if it needs one. With ``key=""``, the only
+        #: value has that cache key.
+        self.version_key = self.keys.prefix if versioned and key else ""
+        self._warned: set[str] = set()
         self._load = load
         self._load_many = load_many
         if problem := self._problem():
@@ -112,6 +133,27 @@ class EntryDefinition(Generic[T]):
         if self._load_many is not None and len(many) > 1:
             return self._load_many(many)
         return [self._load(**dimensions) for dimensions in many]
+
+    def serialize(self, _key: str, value: Any, default: Serializer, /) -> tuple[Any, bytes]:
+        # Return the value as a reader gets it, and as the cache stores it.
+        body = default.encoded(value)
+        returned = default.decoded(body)
+        with suppress(TypeError, ValueError):  # an array has no truth value
+            if returned != value:
+                self.warn_once(
+                    "cached_value_changed",
+                    "JSON changes the loader's value, such as a decimal, tuple or dictionary key. "
+                    "Return only JSON's types, or use @cached.",
+                )
+        return returned, body
+
+    def deserialize(self, _key: str, body: bytes, default: Serializer, /) -> Any:
+        return default.decoded(body)
+
+    def warn_once(self, event: str, reason: str) -> None:
+        if event not in self._warned:
+            self._warned.add(event)
+            log.warning(event, extra={"entry": self.name, "reason": reason})
 
     def random_ttl(self, value: T | None) -> float:
         """Return a loaded value's TTL in seconds, or 0 if it must not be stored."""

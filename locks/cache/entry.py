@@ -70,9 +70,9 @@ class CacheEntry(EntryDefinition[T]):
 
         :raises TypeError: the entry is not versioned
         """
-        if not self.version_key:
+        if not self.versioned:
             raise TypeError(f"Cache entry {self.name!r} is not versioned.")
-        return self.version_key
+        return self.keys.prefix
 
     def invalidate(self, **dimensions: Any) -> None:
         """Delete a value when the current transaction commits. See :func:`invalidate`."""

@@ -11,15 +11,17 @@ from typing import Any
 
 from django.db import Error, connections
 
+from locks.cache import in_tests
 from locks.cache.definition import EntryDefinition
 from locks.cache.invalidation import is_collecting, pending_keys
 from locks.database import database_alias
-from locks.transactions import is_in_test_case
+from locks.transactions import is_in_own_block, is_in_test_case
 from sekali.database import sql_cursor
 
-_SEES_WHAT_OTHERS_SEE = """
-SELECT pg_current_xact_id_if_assigned() IS NULL
-    AND current_setting('transaction_isolation') = 'read committed'
+_READS_COMMITTED = "current_setting('transaction_isolation') = 'read committed'"
+_SEES_WHAT_OTHERS_SEE = f"pg_current_xact_id_if_assigned() IS NULL AND {_READS_COMMITTED}"
+_BLOCKS_SOMEBODY = """
+EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid)))
 """
 
 
@@ -34,13 +36,18 @@ def is_open() -> bool:
 def bypassed(entry: EntryDefinition[Any], keys: Collection[str]) -> Collection[str]:
     """Return the keys whose values the open transaction must read from the source."""
     connection = connections[database_alias()]
+    has_test_cache = in_tests.applies_to(entry)
+    if is_in_test_case(connection):
+        if not has_test_cache:  # a ``TestCase`` never commits, so Redis would get no invalidation
+            return keys
+        if not is_in_own_block(connection):
+            return ()
     if not (entry.in_transactions and connection.in_atomic_block):
         return keys
-    # Bypass the cache for every key if the invalidated keys can't be known. A task or operation
-    # names its keys only at its commit, and a ``TestCase`` never commits.
-    if is_collecting() or is_in_test_case(connection):
+    # A task or operation names the keys of its ``invalidates`` only at its commit.
+    if is_collecting() and (entry.invalidated_by or not entry.is_function):
         return keys
-    invalidated = pending_keys()
+    invalidated = in_tests.pending_keys() if has_test_cache else pending_keys()
     return keys if entry.version_key in invalidated else [key for key in keys if key in invalidated]
 
 
@@ -50,11 +57,23 @@ def may_store() -> bool:
     Inside a transaction, that requires READ COMMITTED and no writes so far, and costs a query. A
     broken transaction gives False instead of an error, since the loader may not need the database.
     """
-    if not is_open():
-        return True
+    return not is_open() or _holds(_SEES_WHAT_OTHERS_SEE)
+
+
+def may_store_by_commit() -> bool:
+    """Return whether this thread's values may be stored, at the latest once it has committed."""
+    return not is_open() or _holds(_READS_COMMITTED)
+
+
+def blocks_somebody() -> bool:
+    """Return whether another connection waits for a lock of this thread's transaction."""
+    return is_open() and _holds(_BLOCKS_SOMEBODY)
+
+
+def _holds(condition: str) -> bool:
     try:
         with sql_cursor(connections[database_alias()]) as cursor:
-            cursor.execute(_SEES_WHAT_OTHERS_SEE)
+            cursor.execute(f"SELECT {condition}")
             return bool(cursor.fetchone()[0])
     except Error:
         return False

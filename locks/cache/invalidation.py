@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
-from locks.cache import counters, invalidation_records
+from locks.cache import counters, in_tests, invalidation_records
 from locks.cache.errors import CacheUnavailable
 from locks.cache.keys import name_of
 from locks.cache.server import CacheServer
@@ -32,9 +32,12 @@ def invalidate(*keys: str) -> None:
     """
     if not keys:
         return
+    applied = in_tests.invalidate(keys)
     collected = getattr(_current, "collected", None)
     if collected is not None and database_alias() == DEFAULT_DB_ALIAS:
         collected.add(keys)
+        return
+    if not (keys := tuple(key for key in keys if key not in applied)):
         return
     invalidation_records.record(keys)
     transaction.on_commit(InvalidationHook(drop, keys), using=database_alias(), robust=True)
@@ -42,12 +45,10 @@ def invalidate(*keys: str) -> None:
 
 
 def pending_keys() -> set[str]:
-    """Return the keys that will be deleted when the open transaction commits.
-
-    Keys that are invalidated inside :func:`collecting` aren't included.
-    """
+    """Return the keys that will be deleted when the open transaction commits."""
     hooks = (hook[1] for hook in commit_hooks(connections[database_alias()]))
-    return {key for hook in hooks if isinstance(hook, InvalidationHook) for key in hook.args[0]}
+    keys = {key for hook in hooks if isinstance(hook, InvalidationHook) for key in hook.args[0]}
+    return keys.union(_current.collected.keys()) if is_collecting() else keys
 
 
 class Collected:

@@ -1,7 +1,8 @@
 """The template for the cache key that each call of a task or operation invalidates."""
 
 import string
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from locks.cache.keys import Keys
@@ -45,9 +46,22 @@ class Target:
         :raises ValueError: the values give no valid key. The message quotes no value, because
             values may be personal data
         """
-        try:
+        with self._explaining(fields):
             texts = {name: template.format(**fields) for name, template in self._templates.items()}
             return self._keys.rendered(self._keys.converted(texts))
+
+    def current_tenant(self) -> str | None:
+        # Return the caller's tenant, if the key depends on it.
+        return None
+
+    def key_for(self, _tenant: str | None, fields: Mapping[str, Any], /) -> str:
+        # Return the key for a result of ``current_tenant()``, or for all tenants if it is None.
+        return self.key(fields)
+
+    @contextmanager
+    def _explaining(self, fields: Mapping[str, Any]) -> Iterator[None]:
+        try:
+            yield
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
             raise ValueError(self._problem_with(fields)) from error
 
@@ -57,9 +71,11 @@ class Target:
                 return "missing"
             return "None" if fields[name] is None else f"a {type(fields[name]).__name__}"
 
-        types = ", ".join(f"{name}: {each.__name__}" for name, each in self._keys.types.items())
         values = ", ".join(f"{name} is {described(name)}" for name in sorted(self.fields))
-        return f"The key needs {types}, which this call's values don't give: {values}."
+        return f"The key needs {self._needs()}, which this call's values don't give: {values}."
+
+    def _needs(self) -> str:
+        return ", ".join(f"{name}: {each.__name__}" for name, each in self._keys.types.items())
 
     def declared_by(self, kind: str) -> None:
         """Add this task or operation to the cache entry's ``invalidated_by``."""

@@ -121,6 +121,11 @@ def token_of(key: str) -> str:
     return key + "!fill"
 
 
+def notice_of(key: str) -> str:
+    """Return the key that tells readers to stop waiting for a load of ``key``."""
+    return key + "!notice"
+
+
 def revisions_of(key: str) -> str:
     """Return the key that lists which revisions of ``key``'s entry may have cached values."""
     return name_of(key) + "!revisions"

@@ -5,21 +5,21 @@ began:
 
 - A value found in the cache was there during the read, and an invalidation deletes it.
 - A value loaded by this reader was loaded during the read. Its loader also reads values of
-  other entries from their source, so that their ages do not add up.
+  other entries from their source, so that their ages do not add up. Only cached functions use
+  the cache there too.
 - A value loaded by another reader is only taken from the cache. It was stored there only
   because its token was still present. The token was set before the load, and every
   invalidation deletes it.
 """
 
-import os
-import random
 import secrets
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext, suppress
+from contextvars import ContextVar
 from typing import Any
 
-from locks.cache import counters, in_transactions, stored_value
+from locks.cache import budget, counters, in_tests, in_transactions, stored_value, storing
 from locks.cache.definition import EntryDefinition
 from locks.cache.errors import CacheUnavailable, Overloaded
 from locks.cache.keys import MAX_LENGTH
@@ -30,8 +30,10 @@ from locks.cache.load_limits import (
     shared_slot,
     slot_without_cache,
 )
+from locks.cache.load_renewal import renewing
 from locks.cache.server import AlreadyLoaded, CacheServer, Fill, LoadGranted, LoadRunning
 from locks.cache.stored_value import StoredValue
+from locks.cache.waiting import Wait
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
@@ -42,15 +44,10 @@ Wanted = dict[str, dict[str, Any]]
 #: Values by key.
 Found = dict[str, Any]
 
-#: The first and the longest polling interval, in seconds, while a reader waits for another's load.
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.005, 0.05
-#: The limit on polls per second for all waiting readers of a process together. More polling would
-#: starve the thread that loads.
-_MOST_LOOKS = 1000
-#: The readers in this process that are waiting for another reader to load a value, each by its
-#: random token. The more of them there are, the less often each polls the cache server.
-_waiting: set[str] = set()
-os.register_at_fork(after_in_child=_waiting.clear)
+_UNKNOWN_LOAD = LoadRunning(b"", token=b"unknown", ended=b"")
+#: The keys that the caller is loading. A loader may read its own key, for example in a signal's
+#: receiver, and must not wait for itself.
+_own_loads: ContextVar[tuple[str, ...]] = ContextVar("locks_cache_loads", default=())
 
 
 def read(entry: Entry, wanted: Wanted) -> Found:
@@ -59,7 +56,8 @@ def read(entry: Entry, wanted: Wanted) -> Found:
     :raises Overloaded: too many loads are running
     """
     server = CacheServer()
-    if is_loading() or server.stores_nothing:
+    is_nested = not entry.is_function and is_loading()
+    if is_nested or (server.stores_nothing and not in_tests.applies_to(entry)):
         return _bypass(entry, server, wanted)
     if not in_transactions.is_open():
         return _read(entry, server, wanted)
@@ -78,6 +76,8 @@ def _read(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
     if max(map(len, wanted)) > MAX_LENGTH:
         with process_slot():
             return _load(entry, server, wanted)
+    if server.stores_nothing:
+        return _read_in_test(entry, server, wanted)
     started = time.perf_counter()
     try:
         raws, version = server.read(list(wanted), entry.version_key)
@@ -88,18 +88,51 @@ def _read(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
     for key, raw in zip(wanted, raws, strict=True):
         if value := stored_value.parse(raw, version):
             if value.is_fresh(entry.longest_ttl):
-                _decode_into(found, key, value, server)
+                _decode_into(found, entry, server, key, value.body)
             elif value.may_be_served(entry.stale):
                 expired[key] = value
+        if key not in found and (body := storing.pending_body(server, key, version)):
+            _decode_into(found, entry, server, key, body)
     counters.add(entry.name, {"read": 1, "read_us": _us_since(started), "hit": len(found)})
     if len(found) < len(wanted):
         missing = {key: wanted[key] for key in wanted if key not in found}
-        if in_transactions.may_store():
+        if _may_take_tokens(entry, missing):
             found |= _load_or_wait(entry, server, missing, expired)
         else:  # load without a token, so that no reader waits for values that won't be stored
             counters.add(entry.name, {"miss": len(missing)})
             with extra_slot():
                 found |= _load(entry, server, missing)
+    return found
+
+
+def _may_take_tokens(entry: Entry, missing: Wanted) -> bool:
+    if any(key in missing for key in _own_loads.get()):
+        return False
+    if in_transactions.may_store_by_commit() if entry.is_function else in_transactions.may_store():
+        return True
+    _warn_of_transaction(entry)
+    return False
+
+
+def _warn_of_transaction(entry: Entry) -> None:
+    reason = "A transaction can't fill the cache if it has failed or is not READ COMMITTED."
+    if not entry.is_function:
+        reason += " After a write or a row lock, only @cached can."
+    entry.warn_once("cache_not_filled", reason)
+
+
+def _read_in_test(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
+    found: Found = {}
+    for key in wanted:
+        if body := in_tests.get(key):
+            _decode_into(found, entry, server, key, body)
+    missing = {key: wanted[key] for key in wanted if key not in found}
+    counters.add(entry.name, {"hit": len(found), "miss": len(missing)})
+    with extra_slot():
+        loaded = _load_serialized(entry, server, missing) if missing else {}
+    for key, (value, body) in loaded.items():
+        found[key] = value
+        in_tests.store(key, body, entry.negative if value is None else entry.ttl)
     return found
 
 
@@ -127,32 +160,24 @@ def _load_or_wait(
     found: Found = {}
     missing = dict(wanted)
     token = secrets.token_hex(16)
-    started = time.monotonic()
-    pause = _FIRST_PAUSE
+    wait = Wait(entry)
     try:
         while missing:
             asked = time.monotonic()
-            versions = _ask_to_load(entry, server, missing, token, found)
+            with budget.refunded() if wait.has_paused else nullcontext():
+                versions, running = _ask_to_load(entry, server, missing, token, found)
             if versions:
                 granted = {key: missing.pop(key) for key in versions}
                 found |= _load_and_store(entry, server, granted, versions, token, asked, expired)
-            elif missing:
-                if time.monotonic() - started >= entry.wait:
-                    break
-                _waiting.add(token)
-                seconds = max(pause, len(_waiting) / _MOST_LOOKS)
-                time.sleep(seconds * random.uniform(0.5, 1))  # noqa: S311
-                pause = min(_LONGEST_PAUSE, pause * 1.5)
+            elif running and not wait.pause(running):
+                break
     except CacheUnavailable:
         return found | _load_without_cache(entry, server, missing)
     finally:
-        _waiting.discard(token)
-    if pause > _FIRST_PAUSE:
-        waited = int((time.monotonic() - started) * 1_000_000)
-        counters.add(entry.name, {"waited": 1, "waited_us": waited})
+        wait.end()
     if missing:
         counters.add(entry.name, {"miss": len(missing)})
-        with shared_slot(server, entry.lease):
+        with extra_slot() if wait.may_block_loader else shared_slot(server, entry.lease):
             found |= _load_unless_cached(entry, server, missing)
     return found
 
@@ -165,17 +190,18 @@ def _load_unless_cached(entry: Entry, server: CacheServer, wanted: Wanted) -> Fo
     found: Found = {}
     with suppress(CacheUnavailable):
         for key, raw in read_fresh(entry, list(wanted)).items():
-            _decode_checked_into(found, key, raw, server)
+            _decode_checked_into(found, entry, server, key, raw)
     missing = {key: wanted[key] for key in wanted if key not in found}
     return found | _load(entry, server, missing) if missing else found
 
 
 def _ask_to_load(
     entry: Entry, server: CacheServer, missing: Wanted, token: str, found: Found
-) -> dict[str, bytes]:
+) -> tuple[dict[str, bytes], dict[str, LoadRunning]]:
     """Ask the cache server which of the ``missing`` values this reader must load.
 
-    Return the keys of those values, each with the current version of its cache entry.
+    Return the keys of those values, each with the current version of its cache entry. Also return
+    the other readers' loads that this reader has to wait for.
 
     Values that the server has by now, or that may be served although they expired, move from
     ``missing`` to ``found``.
@@ -192,19 +218,23 @@ def _ask_to_load(
         learns_lease=entry.learns_lease,
     )
     versions: dict[str, bytes] = {}
+    running: dict[str, LoadRunning] = {}
     for key, answer in zip(tuple(missing), answers, strict=True):
         match answer:
             case LoadGranted(version):
                 versions[key] = version
             case AlreadyLoaded(raw):
-                _decode_checked_into(found, key, raw, server)
+                _decode_checked_into(found, entry, server, key, raw)
                 counters.add(entry.name, {"miss": 1})
             case LoadRunning(raw) if raw:
-                _decode_checked_into(found, key, raw, server)
+                _decode_checked_into(found, entry, server, key, raw)
                 counters.add(entry.name, {"stale": 1})
         if key in found:
             del missing[key]
-    return versions
+        elif key not in versions:
+            # After an unreadable value, pause too, since its deletion may have failed.
+            running[key] = answer if isinstance(answer, LoadRunning) else _UNKNOWN_LOAD
+    return versions, running
 
 
 def _load_and_store(
@@ -223,17 +253,18 @@ def _load_and_store(
     :param asked: monotonic time just before the tokens were set
     """
     found: Found = {}
+    renewal = renewing(entry, server, granted, token) if entry.is_function else nullcontext()
     try:
-        with process_slot():
-            found = _load(entry, server, granted)
+        with renewal, process_slot():
+            loaded = _load_serialized(entry, server, granted)
         may_store = in_transactions.may_still_store()
     except BaseException as error:
-        _abandon(server, granted, token)
+        storing.abandon(server, granted, token)
         may_hide = isinstance(error, Exception) and not isinstance(error, entry.never_hides)
         if may_hide and not in_transactions.is_open():  # the error may have broken a transaction
             for key in granted:
                 if key in expired:
-                    _decode_into(found, key, expired[key], server)
+                    _decode_into(found, entry, server, key, expired[key].body)
         if len(found) < len(granted):
             raise
         reason = f"{type(error).__name__}: {error}"
@@ -241,40 +272,36 @@ def _load_and_store(
         counters.add(entry.name, {"stale": len(granted)})
         return found
     counters.add(entry.name, {"miss": len(granted)})
-    # The age counts from before the load, because the loader may have read the source at its start.
-    age = time.monotonic() - asked
-    fills, not_stored = [], []
-    for key, value in found.items():
-        ttl = entry.random_ttl(value) - age
-        if may_store and ttl > 0:
-            stale = 0 if value is None else entry.stale
-            fills.append(Fill(key, versions[key], server.encoded(value), ttl, stale))
-        else:
-            not_stored.append(key)
-    if not_stored:
-        _abandon(server, not_stored, token)
-    if fills:
-        _store(entry, server, fills, token, age)
-    return found
+    # An entry's age counts from before the load, because the loader may have read the source at its
+    # start. A cached function's value is stored however long the load took, as in Django's cache.
+    age = 0 if entry.is_function else time.monotonic() - asked
+    fills = {
+        key: Fill(key, versions[key], body, ttl, 0 if value is None else entry.stale)
+        for key, (value, body) in loaded.items()
+        if (ttl := entry.random_ttl(value) - age) > 0
+    }
+    if may_store:
+        _store(entry, server, list(fills.values()), token, age)
+    elif entry.is_function:
+        for fill in fills.values():
+            storing.store_at_commit(entry, server, fill, token)
+    else:
+        _warn_of_transaction(entry)
+        fills = {}
+    if not_stored := loaded.keys() - fills.keys():
+        storing.abandon(server, not_stored, token)
+    return {key: value for key, (value, _) in loaded.items()}
 
 
 def _store(entry: Entry, server: CacheServer, fills: list[Fill], token: str, age: float) -> None:
-    try:
-        stored = sum(server.fill(fills, token, entry.version_key))
-    except CacheUnavailable:
-        stored = 0
-    counters.add(entry.name, {"filled": stored, "rejected": len(fills) - stored})
+    if not fills:
+        return
+    storing.store(entry, server, fills, token)
     if entry.learns_lease and age > entry.lease:
         # Give later loads twice this load's time, up to the TTL. More would not help, because a
         # value whose load takes longer than the TTL is never stored.
         with suppress(CacheUnavailable):
             server.lengthen_lease([fill.key for fill in fills], min(2 * age, entry.longest_ttl))
-
-
-def _abandon(server: CacheServer, keys: Iterable[str], token: str) -> None:
-    # Ignore an outage: the tokens that mark these loads as running expire by themselves.
-    with suppress(CacheUnavailable):
-        server.abandon_loads(list(keys), token)
 
 
 def _load_without_cache(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
@@ -285,36 +312,48 @@ def _load_without_cache(entry: Entry, server: CacheServer, wanted: Wanted) -> Fo
 
 def _load(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
     """Load values from their source, and give them the form that they have after caching."""
+    return {key: value for key, (value, _) in _load_serialized(entry, server, wanted).items()}
+
+
+def _load_serialized(entry: Entry, server: CacheServer, wanted: Wanted) -> dict[str, tuple[Any, bytes]]:
     started = time.perf_counter()
+    outer = _own_loads.set((*_own_loads.get(), *wanted))
     try:
         values = entry.load_from_source(list(wanted.values()))
     except BaseException as error:
         name: counters.Name = "overloaded" if isinstance(error, Overloaded) else "load_error"
         counters.add(entry.name, {name: 1})
         raise
+    finally:
+        _own_loads.reset(outer)
     counters.add_load(entry.name, _us_since(started))
-    return {
-        key: server.decoded(server.encoded(value))
-        for key, value in zip(wanted, values, strict=True)
-    }
+    loaded = dict(zip(wanted, values, strict=True))
+    try:
+        return {key: entry.serialize(key, value, server) for key, value in loaded.items()}
+    except Exception as error:
+        error.add_note(f"The cache can't store the value of {entry.name!r}.")
+        raise
 
 
-def _decode_checked_into(found: Found, key: str, raw: bytes, server: CacheServer) -> None:
+def _decode_checked_into(found: Found, entry: Entry, server: CacheServer, key: str, raw: bytes) -> None:
     """Decode ``raw`` into ``found[key]``. Its version and age must have been checked."""
     value = stored_value.parse(raw, raw.partition(b"\n")[0].partition(b" ")[2])
     if value is not None:
-        _decode_into(found, key, value, server)
+        _decode_into(found, entry, server, key, value.body)
 
 
-def _decode_into(found: Found, key: str, value: StoredValue, server: CacheServer) -> None:
+def _decode_into(found: Found, entry: Entry, server: CacheServer, key: str, body: bytes) -> None:
     """Decode a cached value into ``found[key]``.
 
     A value that can't be decoded is deleted from the cache, and counts as missing.
     """
     try:
-        found[key] = server.decoded(value.body)
+        found[key] = entry.deserialize(key, body, server)
     except Exception:  # other code may have written the value, and serializers raise anything
-        log.exception("cached_value_not_decodable", extra={"key": key})
+        if entry.is_function:  # usual after a deploy that has moved a class
+            log.info("cached_value_not_decodable", extra={"key": key})
+        else:
+            log.exception("cached_value_not_decodable", extra={"key": key})
         with suppress(CacheUnavailable):
             server.delete([key])
 

@@ -5,6 +5,7 @@
                                served any more
 ``<key>!fill``         string  the random token of the reader that loads the value;
                                expires when the load takes too long
+``<key>!notice``       string  tells readers to stop waiting for a load; expires in seconds
 ``<name>@<revision>``  string  the random version of all values of a versioned entry
 ``<name>!revisions``   zset    each ``<name>@<revision>`` that may have values, scored by
                                the time at which the last of them expires
@@ -22,7 +23,8 @@ trip, or two if the server has lost a script.
 
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, cast
@@ -33,10 +35,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django_redis.cache import RedisCache
 from redis.exceptions import RedisError, ResponseError
 
-from locks.cache import budget, counters
+from locks.cache import budget, counters, in_tests
 from locks.cache.breaker import breaker_for
 from locks.cache.errors import CacheUnavailable
-from locks.cache.keys import lease_of, prefix_of, revisions_of, token_of
+from locks.cache.keys import lease_of, notice_of, prefix_of, revisions_of, token_of
 from locks.connections import Command, send_or_reconnect
 from locks.lua_script import LuaScript
 from locks.sentinel import place_of
@@ -55,6 +57,7 @@ _LEASE_KEPT = 86_400
 
 _BEGIN = LuaScript(__file__, "begin")
 _FILL = LuaScript(__file__, "fill")
+_KEEP = LuaScript(__file__, "keep")
 _ABANDON = LuaScript(__file__, "abandon")
 _TAKE_LOAD_SLOT = LuaScript(__file__, "take_load_slot")
 
@@ -78,6 +81,9 @@ class LoadRunning:
     """Another reader is loading the value. ``raw`` is the expired value, or empty."""
 
     raw: bytes
+    token: bytes
+    #: The token of this load or of an earlier one, if its readers should wait no longer.
+    ended: bytes
 
 
 LoadAnswer = AlreadyLoaded | LoadGranted | LoadRunning
@@ -108,7 +114,7 @@ class CacheServer:
     Every call raises :class:`CacheUnavailable` if the server does not answer or refuses. While
     the circuit breaker is open, it does so at once.
 
-    With ``memory://`` there is no server. The cache is then always empty, and readers bypass it.
+    With ``memory://`` there is no server. Readers then bypass the cache, or use ``in_tests.py``.
     """
 
     def __init__(self) -> None:
@@ -166,6 +172,7 @@ class CacheServer:
                     [
                         self._full_key(revisions_of(key)),
                         self._full_key(lease_of(key)),
+                        self._full_key(notice_of(key)),
                         *self._script_keys(key, version_key),
                     ],
                     *rest,
@@ -175,7 +182,7 @@ class CacheServer:
                 for key in keys
             ]
         )
-        return [_ANSWERS[kind](value) for kind, value in answers]
+        return [_ANSWERS[kind](*values) for kind, *values in answers]
 
     def fill(self, fills: Sequence[Fill], token: str, version_key: str = "") -> list[bool]:
         """Store loaded values in the cache, and return for each whether it was stored.
@@ -209,7 +216,33 @@ class CacheServer:
 
     def abandon_loads(self, keys: Sequence[str], token: str) -> None:
         """Remove this reader's token from the keys, so that other readers can load the values."""
-        self._pipeline([_ABANDON.command([self._full_key(token_of(key))], token) for key in keys])
+        self._pipeline(
+            [_ABANDON.command(self._full_keys(key, token_of, notice_of), token) for key in keys]
+        )
+
+    def token_keeper(
+        self, keys: Iterable[str], token: str, ttl: float
+    ) -> Callable[[float, float], None]:
+        """Return a function that extends these loads (``lua/keep.lua``), and ignores an outage.
+
+        The function takes the seconds for which the token lasts, and those for which other readers
+        should wait. Any thread may call it, even if ``KEY_FUNCTION`` depends on this thread.
+        """
+        loads = [
+            (self._full_keys(key, token_of, notice_of, prefix_of, revisions_of), prefix_of(key))
+            for key in keys
+        ]
+
+        def keep(seconds: float, awaited: float) -> None:
+            times = _ms(seconds), _ms(awaited), _ms(ttl)
+            with suppress(CacheUnavailable):
+                self._pipeline([_KEEP.command(names, token, *times, of) for names, of in loads])
+
+        return keep
+
+    def has_token(self, key: str, token: str) -> bool:
+        """Return whether this reader's load has neither expired nor been invalidated."""
+        return bool(self._call("GET", self._full_key(token_of(key))) == token.encode())
 
     def delete(self, keys: Sequence[str]) -> None:
         """Delete values (or versions) together with the tokens of running loads.
@@ -218,6 +251,7 @@ class CacheServer:
         does this take a second round trip.
         """
         if self.stores_nothing:
+            in_tests.delete(keys)
             return
         lists = list(dict.fromkeys(map(revisions_of, keys)))
         questions = [("ZRANGE", self._full_key(name), 0, -1) for name in lists]
@@ -304,6 +338,9 @@ class CacheServer:
         return self._breaker.is_open
 
     # --- sending ------------------------------------------------------------------------
+
+    def _full_keys(self, key: str, *derivations: Callable[[str], str]) -> list[str]:
+        return [self._full_key(derive(key)) for derive in derivations]
 
     def _script_keys(self, key: str, version_key: str) -> list[str]:
         names = [self._full_key(key), self._full_key(token_of(key))]

@@ -2,9 +2,11 @@
 --
 -- KEYS[1]  the revisions of the entry that may have values (zset)
 -- KEYS[2]  the time that slow loads of the entry need, ms (zset with the member "ms")
--- KEYS[3]  the value (string, see locks/cache/stored_value.py)
--- KEYS[4]  the token of the reader that is loading it (string)
--- KEYS[5]  the version of the entry (string); absent for an entry without versions
+-- KEYS[3]  the notice to waiting readers: '<token> 0' if that load has stored nothing, or
+--          '<token> <ms since 1970>' for the time until which that load is worth waiting for
+-- KEYS[4]  the value (string, see locks/cache/stored_value.py)
+-- KEYS[5]  the token of the reader that is loading it (string)
+-- KEYS[6]  the version of the entry (string); absent for an entry without versions
 -- ARGV[1]  the random token of the caller
 -- ARGV[2]  how long the load may take, ms
 -- ARGV[3]  the longest time for which a value of the entry can be fresh, ms
@@ -16,7 +18,9 @@
 --
 -- Returns  {'fresh', value}     another reader has loaded it meanwhile
 --          {'mine', version}    the caller loads it, then calls fill.lua with token and version
---          {'taken', value}     another reader is loading it; value is '' or an expired value
+--          {'taken', value, token, ended}
+--                               another reader is loading it; value is '' or an expired value, and
+--                               ended is '' or the token of a load whose readers should wait no more
 --
 -- Versions are random and are made only here. So a version that was deleted never comes back.
 
@@ -30,17 +34,17 @@ local clock = redis.call('TIME')
 local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
 
 local version = '-'
-if KEYS[5] then
-  version = text(KEYS[5])
+if KEYS[6] then
+  version = text(KEYS[6])
   if version and string.match(version, '^%x+$') then
-    redis.call('PEXPIRE', KEYS[5], ARGV[6])
+    redis.call('PEXPIRE', KEYS[6], ARGV[6])
   else
     version = ARGV[5]
-    redis.call('SET', KEYS[5], version, 'PX', ARGV[6])
+    redis.call('SET', KEYS[6], version, 'PX', ARGV[6])
   end
 end
 
-local value = text(KEYS[3])
+local value = text(KEYS[4])
 local left -- for how long it is still fresh, ms
 if value then
   local fresh_until, of = string.match(value, '^(%d+) (%S+)\n')
@@ -53,14 +57,16 @@ if value then
 end
 
 -- If the token is the caller's own, the answer to its first call was lost.
-local token = text(KEYS[4])
+local token = text(KEYS[5])
 if token and token ~= ARGV[1] then
   local may_be_served = left and left <= 0 and left > -tonumber(ARGV[4])
-  return {'taken', may_be_served and value or ''}
+  local noted, at = string.match(text(KEYS[3]) or '', '^(%x+) (%d+)$')
+  local has_ended = at == '0' or (noted == token and tonumber(at) <= now)
+  return {'taken', may_be_served and value or '', token, has_ended and noted or ''}
 end
 local needed = ARGV[8] == '1' and tonumber(redis.pcall('ZSCORE', KEYS[2], 'ms')) or 0
 local lease = math.max(ARGV[2], needed)
-redis.call('SET', KEYS[4], ARGV[1], 'PX', lease)
+redis.call('SET', KEYS[5], ARGV[1], 'PX', lease)
 
 -- From now on, the invalidations of other revisions find this one.
 if type(redis.pcall('ZREMRANGEBYSCORE', KEYS[1], '-inf', now)) ~= 'number' then

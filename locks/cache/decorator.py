@@ -1,0 +1,127 @@
+"""``@cached``, which declares a cache entry for an ordinary function."""
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from functools import wraps
+from typing import Any, ParamSpec, Protocol, TypeVar, cast
+
+from locks.cache import signed_pickle
+from locks.cache.argument_keys import ArgumentKeys, ArgumentTarget
+from locks.cache.definition import DEFAULT_LEASE, EntryDefinition, Serializer, definitions
+from locks.cache.invalidation import invalidate
+from locks.cache.invalidation_target import Target
+from locks.cache.read_through import read
+
+P = ParamSpec("P")
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+#: Seconds for which a reader waits for another reader's load.
+WAIT = 30
+
+
+class CachedFunction(Protocol[P, T_co]):
+    """A function under :func:`cached`, as type checkers see it."""
+
+    __name__: str
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
+
+    def __wrapped__(self, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
+
+    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> None: ...
+
+    def invalidate_all(self) -> None: ...
+
+    def on(self, /, **templates: object) -> Target: ...
+
+
+def cached(
+    *, ttl: float | timedelta, name: str | None = None, revision: int = 1
+) -> Callable[[Callable[P, T]], CachedFunction[P, T]]:
+    """Cache what a function returns, for each combination of its arguments.
+
+    The function gains ``invalidate(...)``, which takes the same arguments, ``invalidate_all()``,
+    and ``on(...)`` for a task's ``invalidates``.
+
+    :param ttl: seconds for which a value is kept, less up to a tenth at random
+    :param name: by default, the function's dotted path
+    :param revision: increase it when the form of the values changes
+    """
+    if not isinstance(ttl, int | float | timedelta):
+        raise TypeError(f"@cached needs seconds or a timedelta as its ttl, not {ttl!r}.")
+
+    def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
+        entry = _declare(function, name or _default_name(function), ttl, revision)
+        keys = entry.keys
+
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            key = keys.of_call(args, kwargs)
+            return read(entry, {key: {"args": args, "kwargs": kwargs}})[key]
+
+        vars(call).update(
+            invalidate=lambda *args, **kwargs: invalidate(keys.of_call(args, kwargs)),
+            invalidate_all=lambda: invalidate(keys.prefix),
+            on=lambda **templates: ArgumentTarget(keys, templates, entry.invalidated_by),
+        )
+        return cast("CachedFunction[P, T]", call)
+
+    return decorate
+
+
+class _FunctionEntry(EntryDefinition[Any]):
+    _keys_class = ArgumentKeys
+    is_function = True
+    keys: ArgumentKeys
+
+    def load_from_source(self, many: Sequence[Mapping[str, Any]]) -> Sequence[Any]:
+        return [self._load(*call["args"], **call["kwargs"]) for call in many]
+
+    def serialize(self, key: str, value: Any, _default: Serializer) -> tuple[Any, bytes]:
+        return value, signed_pickle.dumps(key, value)
+
+    def deserialize(self, key: str, body: bytes, _default: Serializer) -> Any:
+        return signed_pickle.loads(key, body)
+
+
+def _declare(
+    function: Callable[..., Any], name: str, ttl: float | timedelta, revision: int
+) -> _FunctionEntry:
+    tests = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
+    if any(test(function) for test in tests):
+        raise TypeError(f"@cached needs an ordinary function, but {name} is async or a generator.")
+    # A module that is reloaded declares its functions again.
+    earlier = definitions.get(name)
+    if earlier and earlier.is_function and earlier.source == _path_of(function):
+        del definitions[name]
+    return _FunctionEntry(
+        name,
+        key="{hash}",
+        load=function,
+        source=_path_of(function),
+        ttl=ttl,
+        negative=ttl,
+        wait=WAIT,
+        lease=DEFAULT_LEASE,
+        versioned=True,
+        revision=revision,
+        invalidated_by=earlier.invalidated_by if earlier else (),
+        in_transactions=True,
+        audit=False,
+    )
+
+
+def _default_name(function: Callable[..., Any]) -> str:
+    path = _path_of(function)
+    if "<" in path or inspect.ismethod(function):
+        raise TypeError(
+            f"@cached needs a name= for {path}, because other functions can have the same path. "
+            "A function at the top level of a module needs no name."
+        )
+    return path
+
+
+def _path_of(function: Callable[..., Any]) -> str:
+    return f"{function.__module__}.{getattr(function, '__qualname__', '<object>')}"
