@@ -2,6 +2,9 @@
 
 The audit should never find a difference. A difference means that some code changes the source
 without invalidating the value, or that an invalidation was lost for good.
+
+A value that differs is always deleted. The difference isn't reported if two loads differ from each
+other, or if the loader may need the context that ``SEKALI_MIDDLEWARE`` carries, such as a tenant.
 """
 
 import time
@@ -16,6 +19,8 @@ from locks.cache.errors import CacheUnavailable
 from locks.cache.metrics import shared_totals
 from locks.cache.read_through import read_fresh
 from locks.cache.server import CacheServer
+from sekali.conf import conf
+from sekali.database import is_outage
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
@@ -23,6 +28,8 @@ log = GuardedLogger(__name__)
 #: Seconds after which a different value is compared again. Between a commit and the delete
 #: that follows it, a difference is normal.
 GRACE = 1.0
+
+ADVICE = "If the loader depends on the request or on the time, declare the entry with audit=False."
 
 
 @dataclass(frozen=True)
@@ -38,6 +45,8 @@ class _Suspect:
     entry: EntryDefinition[Any]
     key: str
     raw: bytes
+    #: What the audit's first load has returned, serialized.
+    loaded: bytes
 
 
 class Comparison:
@@ -47,9 +56,10 @@ class Comparison:
     """
 
     def __init__(self) -> None:
-        #: ``compared`` and ``mismatched`` count values by the name of their cache entry.
+        #: These three count values by the name of their cache entry.
         self.compared: Counter[str] = Counter()
         self.mismatched: Counter[str] = Counter()
+        self.unverified: Counter[str] = Counter()
         #: The values that have differed once, for :meth:`delete_wrong_values`.
         self.suspects: list[_Suspect] = []
 
@@ -61,8 +71,8 @@ class Comparison:
         served = read_fresh(entry, keys, stale=True)
         truths = _load(entry, served)
         for (key, raw), truth in zip(served.items(), truths, strict=True):
-            if _differs(raw, truth):
-                self.suspects.append(_Suspect(entry, key, raw))
+            if _differs(_body(raw), truth):
+                self.suspects.append(_Suspect(entry, key, raw, truth))
         if served:
             self.compared[entry.name] += len(served)
             counters.add(entry.name, {"audited": len(served)})
@@ -73,8 +83,15 @@ class Comparison:
         :param skipped: the names of entries whose values are left alone
         """
         for key in sorted(set(CacheServer().random_keys(size))):
-            if (entry := definition_of(key)) and entry.name not in skipped:
+            entry = definition_of(key)
+            if entry is None or not entry.is_audited or entry.name in skipped:
+                continue
+            try:
                 self.compare(entry, [key])
+            except Exception as error:  # without a tenant, the loader's table may not even exist
+                if stops_comparison(error) or not conf.SEKALI_MIDDLEWARE:
+                    raise
+                self._count_unverified(entry)
         self.delete_wrong_values()
 
     def delete_wrong_values(self) -> None:
@@ -84,11 +101,31 @@ class Comparison:
             time.sleep(GRACE)
         for suspect in suspects:
             entry, key, raw = suspect.entry, suspect.key, suspect.raw
-            if _served(entry, key) == raw and _differs(raw, *_load(entry, [key])):
-                log.error("wrong_value_deleted", extra={"key": key})
+            if _served(entry, key) != raw:
+                continue
+            (truth,) = _load(entry, [key])
+            if _differs(_body(raw), truth):
+                if not _differs(suspect.loaded, truth):
+                    self._report(entry)
                 CacheServer().delete([key])
-                self.mismatched[entry.name] += 1
-                counters.add(entry.name, {"mismatched": 1})
+
+    def _report(self, entry: EntryDefinition[Any]) -> None:
+        if conf.SEKALI_MIDDLEWARE:
+            self._count_unverified(entry)
+            return
+        log.error("wrong_value_deleted", extra={"key": entry.key_pattern, "hint": ADVICE})
+        self.mismatched[entry.name] += 1
+        counters.add(entry.name, {"mismatched": 1})
+
+    def _count_unverified(self, entry: EntryDefinition[Any]) -> None:
+        self.unverified[entry.name] += 1
+        counters.add(entry.name, {"unverified": 1})
+        CacheServer().send_counts()  # for ``doctor``, even if this process ends now
+
+
+def stops_comparison(error: Exception) -> bool:
+    """Return whether the error is an outage, and so not specific to one value."""
+    return isinstance(error, CacheUnavailable) or is_outage(error)
 
 
 def audit(sample: int = 100) -> Audit:
@@ -96,7 +133,8 @@ def audit(sample: int = 100) -> Audit:
 
     :param sample: number of random keys from the cache server; not all hold cached values
     """
-    if not definitions:  # such a project may have no cache server to ask
+    # A project without entries may have no cache server to ask.
+    if not any(entry.is_audited for entry in definitions.values()):
         return Audit({}, {})
     comparison = Comparison()
     try:
@@ -132,15 +170,19 @@ def _served(entry: EntryDefinition[Any], key: str) -> bytes | None:
     return read_fresh(entry, [key], stale=True).get(key)
 
 
-def _load(entry: EntryDefinition[Any], keys: Iterable[str]) -> Sequence[Any]:
+def _load(entry: EntryDefinition[Any], keys: Iterable[str]) -> list[bytes]:
     many = [dimensions for key in keys if (dimensions := entry.keys.parsed(key)) is not None]
-    return entry.load_from_source(many)
+    return list(map(CacheServer().encoded, entry.load_from_source(many)))
 
 
-def _differs(raw: bytes, truth: Any) -> bool:
+def _body(raw: bytes) -> bytes:
+    return raw.partition(b"\n")[2]
+
+
+def _differs(body: bytes, truth: bytes) -> bool:
     server = CacheServer()
     try:
-        cached = server.decoded(raw.partition(b"\n")[2])
+        cached = server.decoded(body)
     except Exception:  # noqa: BLE001  (other code wrote it; a reader treats it as missing)
         return True
-    return bool(cached != server.decoded(server.encoded(truth)))
+    return bool(cached != server.decoded(truth))

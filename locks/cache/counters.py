@@ -32,6 +32,7 @@ Name = Literal[
     "reapplied",  # keys deleted again by invalidation_records.apply_due()
     "audited",  # cached values compared with the source
     "mismatched",  # cached values that were wrong; they were deleted
+    "unverified",  # audited values whose difference or error SEKALI_MIDDLEWARE might explain
 ]
 
 #: The minimum interval at which a process normally sends its counts, in seconds.
@@ -74,7 +75,12 @@ def add_load(entry: str, microseconds: int) -> None:
     """
     add(entry, {"load": 1, "load_us": microseconds})
     if microseconds > SLOW_LOAD_US:
-        _unsent.make_due()
+        make_due()
+
+
+def make_due() -> None:
+    """Send the counts with the next command."""
+    _unsent.make_due()
 
 
 def take_due() -> dict[str, int]:

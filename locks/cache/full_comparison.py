@@ -4,11 +4,9 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from locks.cache.consistency_audit import Comparison
+from locks.cache.consistency_audit import Comparison, stops_comparison
 from locks.cache.definition import EntryDefinition, definition_of
-from locks.cache.errors import CacheUnavailable
 from locks.cache.server import CacheServer
-from sekali.database import is_outage
 
 #: The most values that are loaded in a second, since the source also serves the site.
 RATE = 500
@@ -56,7 +54,7 @@ class FullComparison(Comparison):
         try:
             self.compare(entry, keys)
         except Exception as error:  # a loader may raise anything, such as DoesNotExist
-            if isinstance(error, CacheUnavailable) or is_outage(error):
+            if stops_comparison(error):
                 raise
             if len(keys) == 1:
                 self.errors[keys[0]] = f"{type(error).__name__}: {error}"

@@ -315,7 +315,9 @@ def _load(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
     return {key: value for key, (value, _) in _load_serialized(entry, server, wanted).items()}
 
 
-def _load_serialized(entry: Entry, server: CacheServer, wanted: Wanted) -> dict[str, tuple[Any, bytes]]:
+def _load_serialized(
+    entry: Entry, server: CacheServer, wanted: Wanted
+) -> dict[str, tuple[Any, bytes]]:
     started = time.perf_counter()
     outer = _own_loads.set((*_own_loads.get(), *wanted))
     try:
@@ -335,7 +337,9 @@ def _load_serialized(entry: Entry, server: CacheServer, wanted: Wanted) -> dict[
         raise
 
 
-def _decode_checked_into(found: Found, entry: Entry, server: CacheServer, key: str, raw: bytes) -> None:
+def _decode_checked_into(
+    found: Found, entry: Entry, server: CacheServer, key: str, raw: bytes
+) -> None:
     """Decode ``raw`` into ``found[key]``. Its version and age must have been checked."""
     value = stored_value.parse(raw, raw.partition(b"\n")[0].partition(b" ")[2])
     if value is not None:
@@ -351,9 +355,9 @@ def _decode_into(found: Found, entry: Entry, server: CacheServer, key: str, body
         found[key] = entry.deserialize(key, body, server)
     except Exception:  # other code may have written the value, and serializers raise anything
         if entry.is_function:  # usual after a deploy that has moved a class
-            log.info("cached_value_not_decodable", extra={"key": key})
+            log.info("cached_value_not_decodable", extra={"key": entry.key_pattern})
         else:
-            log.exception("cached_value_not_decodable", extra={"key": key})
+            log.exception("cached_value_not_decodable", extra={"key": entry.key_pattern})
         with suppress(CacheUnavailable):
             server.delete([key])
 

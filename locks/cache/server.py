@@ -135,7 +135,7 @@ class CacheServer:
             self._client, self._pool = _own_client(url), shared_pool(url, conf.CACHE_TIMEOUT)
         self._full_key: Callable[[str], str] = self._client.make_key
         self._breaker = breaker_for(url)
-        self._place = place_of(url)
+        self._url = url
 
     # --- values -------------------------------------------------------------------------
 
@@ -332,6 +332,11 @@ class CacheServer:
             name.decode(): int(amount) for name, amount in zip(flat[::2], flat[1::2], strict=True)
         }
 
+    def send_counts(self) -> None:
+        """Send this process's counters now, instead of along with a later command."""
+        counters.make_due()
+        self._call("PING")
+
     @property
     def breaker_is_open(self) -> bool:
         """Whether the circuit breaker is open, so that every call raises at once."""
@@ -364,7 +369,9 @@ class CacheServer:
             self._breaker.failed()
             counters.give_back(counts)
             reason = f"{type(error).__name__}: {error}"
-            log.warning("cache_unavailable", extra={"server": self._place, "reason": reason})
+            log.warning(
+                "cache_unavailable", extra={"server": place_of(self._url), "reason": reason}
+            )
             raise CacheUnavailable(str(error)) from error
         finally:
             budget.spend(time.monotonic() - began)
@@ -377,6 +384,8 @@ class CacheServer:
 
     def _answers(self, commands: list[Command], counts: Mapping[str, int]) -> list[Any]:
         """Send the commands and return their replies. ``counts`` go in the same round trip."""
+        if not counts:
+            return send_or_reconnect(self._pool, commands)
         name = self._full_key(_COUNTS)
         sent = [*commands, *(("HINCRBY", name, *count) for count in counts.items())]
         return send_or_reconnect(self._pool, sent)[: len(commands)]

@@ -9,7 +9,7 @@ from typing import Any
 from locks.cache import counters, in_transactions
 from locks.cache.definition import EntryDefinition
 from locks.cache.server import LoadRunning
-from locks.leases.lease_state import holds_any_lease
+from locks.leases.this_thread import holds_any_lease
 
 #: The first and the longest polling interval, in seconds.
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.005, 0.05

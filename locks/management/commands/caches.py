@@ -9,8 +9,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.db import DatabaseError
 
-from locks.cache import CacheEntry, entries, invalidation_records
-from locks.cache.consistency_audit import Comparison
+from locks.cache import invalidation_records
+from locks.cache.consistency_audit import ADVICE, Comparison
+from locks.cache.definition import EntryDefinition, definitions
 from locks.cache.errors import CacheUnavailable
 from locks.cache.full_comparison import RATE, FullComparison
 from locks.cache.metrics import process_totals, shared_totals
@@ -83,7 +84,11 @@ class Command(ReportCommand):
         if options["all"] and not options["compare"]:
             raise CommandError("--all needs --compare.")
         if options["compare"]:
-            self._compare(chosen, everything=options["all"])
+            if names := ", ".join(entry.name for entry in chosen if not entry.is_audited):
+                self._remark(f"Not compared, because of @cached or audit=False: {names}.")
+            self._compare(
+                [entry for entry in chosen if entry.is_audited], everything=options["all"]
+            )
         elif options["state"]:
             if options["markdown"]:
                 raise CommandError("--markdown is for the list of entries, not for --state.")
@@ -93,7 +98,7 @@ class Command(ReportCommand):
         else:
             self._table(_COLUMNS, [_cells(entry) for entry in chosen], options["markdown"])
 
-    def _compare(self, chosen: Sequence[CacheEntry[Any]], *, everything: bool) -> None:
+    def _compare(self, chosen: Sequence[EntryDefinition[Any]], *, everything: bool) -> None:
         try:
             if not chosen:  # with no entries, don't connect: there may be no cache server
                 found = Comparison()
@@ -109,10 +114,16 @@ class Command(ReportCommand):
         names = dict.fromkeys([*(entry.name for entry in chosen), *found.mismatched])
         rows = [(name, str(found.compared[name]), str(found.mismatched[name])) for name in names]
         self._table(("entry", "compared", "wrong"), rows)
+        if found.unverified:
+            self._remark(
+                f"Not verified: {', '.join(found.unverified)}. Their loaders failed or returned "
+                "other values, perhaps for lack of SEKALI_MIDDLEWARE. Differing values were deleted."
+            )
         problems = []
         if found.mismatched:
             problems.append(
-                "Wrong values were deleted. Find the change that does not invalidate them."
+                "Wrong values were deleted. Find the change that does not invalidate them. "
+                + ADVICE
             )
         if isinstance(found, FullComparison) and found.errors:
             key, reason = next(iter(found.errors.items()))
@@ -123,7 +134,7 @@ class Command(ReportCommand):
         if problems:
             raise CommandError(" ".join(problems))
 
-    def _compare_sample(self, chosen: Sequence[CacheEntry[Any]]) -> Comparison:
+    def _compare_sample(self, chosen: Sequence[EntryDefinition[Any]]) -> Comparison:
         found = Comparison()
         found.compare_sample(_SAMPLE)
         compared = sum(found.compared[entry.name] for entry in chosen)
@@ -133,7 +144,7 @@ class Command(ReportCommand):
         )
         return found
 
-    def _compare_all(self, chosen: Sequence[CacheEntry[Any]]) -> Comparison:
+    def _compare_all(self, chosen: Sequence[EntryDefinition[Any]]) -> Comparison:
         self._remark("Listing the cached values.")
         found = FullComparison(chosen)
         reported = 0
@@ -148,7 +159,7 @@ class Command(ReportCommand):
         """Write a note to stderr, uncoloured, so that stdout has only the table for programs."""
         self.stderr.write(text, style_func=str)
 
-    def _show_state(self, chosen: Sequence[CacheEntry[Any]], *, as_json: bool) -> None:
+    def _show_state(self, chosen: Sequence[EntryDefinition[Any]], *, as_json: bool) -> None:
         try:
             counts, answers = shared_totals(), True
         except CacheUnavailable:
@@ -192,9 +203,9 @@ class Command(ReportCommand):
             self.stdout.write(line)
 
 
-def _entries_named(names: Sequence[str]) -> list[CacheEntry[Any]]:
+def _entries_named(names: Sequence[str]) -> list[EntryDefinition[Any]]:
     """Return the cache entries with these names, or all entries if there are no names."""
-    known = {entry.name: entry for entry in entries()}
+    known = dict(sorted(definitions.items()))
     if unknown := [name for name in names if name not in known]:
         raise CommandError(f"{unknown[0]!r} is not a cache entry. Choose from: {', '.join(known)}.")
     return [known[name] for name in dict.fromkeys(names or known)]
@@ -204,10 +215,10 @@ def _counter_cells(name: str, counts: Mapping[str, int]) -> tuple[str, ...]:
     return name, *(str(counts.get(counter, 0)) for counter in _COUNTERS)
 
 
-def _details(entry: CacheEntry[Any]) -> dict[str, Any]:
+def _details(entry: EntryDefinition[Any]) -> dict[str, Any]:
     return {
         "name": entry.name,
-        "key": entry.keys.prefix + (f":{entry.key_template}" if entry.key_template else ""),
+        "key": entry.key_pattern,
         "dimensions": list(entry.keys.dimensions),
         "declared_in": entry.declared_in,
         "source": entry.source,
@@ -216,14 +227,14 @@ def _details(entry: CacheEntry[Any]) -> dict[str, Any]:
         "stale": entry.stale,
         "negative": entry.negative,
         "tolerates": entry.tolerates,
-        "versioned": bool(entry.version_key),
+        "versioned": entry.versioned,
         "invalidated_by": sorted(entry.invalidated_by),
         "fallback": entry.fallback,
         "hot": entry.hot is not None,
     }
 
 
-def _cells(entry: CacheEntry[Any]) -> tuple[str, ...]:
+def _cells(entry: EntryDefinition[Any]) -> tuple[str, ...]:
     fresh = f"{entry.ttl:g} s"
     if entry.negative:
         fresh += f"; missing values: {entry.negative:g} s"

@@ -13,7 +13,7 @@ from django.db.migrations.executor import MigrationExecutor
 from redis import ResponseError
 
 from locks.cache.entry import entries
-from locks.cache.server import CacheServer
+from locks.cache.metrics import shared_totals
 from locks.database import database_alias
 from locks.leases.backends.valkey.server import server_for
 from locks.sentinel import client_for, place_of
@@ -249,9 +249,17 @@ def check_queues() -> Iterator[Finding]:
 
 
 def check_cache() -> Iterator[Finding]:
-    """Check that the cache responds, and that ``ATOMIC_REQUESTS`` doesn't make views bypass it."""
-    if uses_redis():
-        CacheServer().totals()
+    """Check that the cache responds, and that its entries are verified and not bypassed."""
+    totals = shared_totals() if uses_redis() else {}
+    audited = (entry.name for entry in entries() if entry.is_audited)
+    if names := ", ".join(name for name in audited if totals.get(name, {}).get("unverified")):
+        yield Finding(
+            f"These cache entries are unverified: {names}. In the audit, which runs outside "
+            "SEKALI_MIDDLEWARE, their loaders have failed or returned other values.",
+            "If a loader depends on the tenant or the language, declare its entry with "
+            "audit=False. Otherwise, find the change that does not invalidate the entry.",
+            advice=True,
+        )
     names = ", ".join(entry.name for entry in entries() if not entry.in_transactions)
     if names and settings.DATABASES[database_alias()].get("ATOMIC_REQUESTS"):
         yield Finding(

@@ -2,7 +2,8 @@
 
 from collections import defaultdict
 
-from locks.cache import entries, invalidation_records
+from locks.cache import invalidation_records
+from locks.cache.definition import definitions
 from locks.cache.metrics import shared_totals
 from operations.diagnostics.exporter.sample import Sample, Samples, Summary
 from operations.observability import metrics
@@ -33,7 +34,7 @@ def values() -> Samples:
     :raises CacheUnavailable: the cache does not answer
     """
     counts = shared_totals()
-    for name in {entry.name for entry in entries()} | counts.keys():
+    for name in definitions.keys() | counts.keys():
         of_entry = defaultdict(int, counts.get(name, {}))
         for metric, (count, microseconds) in _SUMMARIES.items():
             yield Sample(metric, Summary(of_entry[count], of_entry[microseconds] / 1e6), (name,))
