@@ -117,7 +117,7 @@ class EntryDefinition(Generic[T]):
         self.declared_in = load.__module__
         self.is_audited = audit
         self.keys = self._keys_class(name, revision, key, load)
-        #: A key with placeholders, such as ``price@1:{sku}``. A real key may hold a secret.
+        # A key with placeholders, such as ``price@1:{sku}``. A real key may hold a secret.
         self.key_pattern = self.keys.prefix + (key and f":{key}")
         self.versioned = versioned
         #: The cache key that holds the entry's version, if it needs one. With ``key=""``, the only

@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from locks.cache import counters, in_tests, invalidation_records
+from locks.cache.definition import definitions
 from locks.cache.errors import CacheUnavailable
 from locks.cache.keys import name_of
 from locks.cache.server import CacheServer
@@ -40,14 +41,40 @@ def invalidate(*keys: str) -> None:
     if not (keys := tuple(key for key in keys if key not in applied)):
         return
     invalidation_records.record(keys)
-    transaction.on_commit(InvalidationHook(drop, keys), using=database_alias(), robust=True)
+    # All hooks of a transaction share this set.
+    of_functions: set[str] = next((hook.args[1] for hook in _hooks()), set())
+    of_functions.update(filter(_is_of_function, keys))
+    hook = InvalidationHook(_drop_at_commit, keys, of_functions)
+    transaction.on_commit(hook, using=database_alias(), robust=True)
     run_last_hook_first(connections[database_alias()])
+
+
+def _drop_at_commit(keys: Sequence[str], of_functions: set[str]) -> None:
+    # Delete the values of all cached functions first, in one step. Between two deletions, a reader
+    # could otherwise compute a new value from the old value of a function that the loader calls.
+    if of_functions.difference(keys):
+        drop_early(list(of_functions))
+    of_functions.clear()
+    drop(keys)
+
+
+def _is_of_function(key: str) -> bool:
+    entry = definitions.get(name_of(key))
+    return entry is not None and entry.is_function
+
+
+def _hooks() -> Iterator[InvalidationHook]:
+    hooks = (hook[1] for hook in commit_hooks(connections[database_alias()]))
+    return (
+        hook
+        for hook in hooks
+        if isinstance(hook, InvalidationHook) and hook.func is _drop_at_commit
+    )
 
 
 def pending_keys() -> set[str]:
     """Return the keys that will be deleted when the open transaction commits."""
-    hooks = (hook[1] for hook in commit_hooks(connections[database_alias()]))
-    keys = {key for hook in hooks if isinstance(hook, InvalidationHook) for key in hook.args[0]}
+    keys = {key for hook in _hooks() for key in hook.args[0]}
     return keys.union(_current.collected.keys()) if is_collecting() else keys
 
 

@@ -96,13 +96,19 @@ def _read(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
     counters.add(entry.name, {"read": 1, "read_us": _us_since(started), "hit": len(found)})
     if len(found) < len(wanted):
         missing = {key: wanted[key] for key in wanted if key not in found}
-        if _may_take_tokens(entry, missing):
-            found |= _load_or_wait(entry, server, missing, expired)
-        else:  # load without a token, so that no reader waits for values that won't be stored
-            counters.add(entry.name, {"miss": len(missing)})
-            with extra_slot():
-                found |= _load(entry, server, missing)
+        found |= _load_missing(entry, server, missing, expired)
     return found
+
+
+def _load_missing(
+    entry: Entry, server: CacheServer, missing: Wanted, expired: Mapping[str, StoredValue]
+) -> Found:
+    if _may_take_tokens(entry, missing):
+        return _load_or_wait(entry, server, missing, expired)
+    # Load without a token, so that no reader waits for values that won't be stored.
+    counters.add(entry.name, {"miss": len(missing)})
+    with extra_slot():
+        return _load(entry, server, missing)
 
 
 def _may_take_tokens(entry: Entry, missing: Wanted) -> bool:

@@ -13,5 +13,5 @@ if redis.call('GET', KEYS[1]) ~= ARGV[1] then
   return 0
 end
 redis.call('DEL', KEYS[1])
-redis.call('SET', KEYS[2], ARGV[1] .. ' 0', 'PX', 5000)
+redis.call('SET', KEYS[2], ARGV[1] .. ' 0', 'XX', 'KEEPTTL')
 return 1

@@ -3,7 +3,8 @@
 -- KEYS[1]  the revisions of the entry that may have values (zset)
 -- KEYS[2]  the time that slow loads of the entry need, ms (zset with the member "ms")
 -- KEYS[3]  the notice to waiting readers: '<token> 0' if that load has stored nothing, or
---          '<token> <ms since 1970>' for the time until which that load is worth waiting for
+--          '<token> <ms since 1970>' for the time until which that load is worth waiting for;
+--          a waiting reader creates it empty, so that other loads leave no key behind
 -- KEYS[4]  the value (string, see locks/cache/stored_value.py)
 -- KEYS[5]  the token of the reader that is loading it (string)
 -- KEYS[6]  the version of the entry (string); absent for an entry without versions
@@ -60,6 +61,9 @@ end
 local token = text(KEYS[5])
 if token and token ~= ARGV[1] then
   local may_be_served = left and left <= 0 and left > -tonumber(ARGV[4])
+  if redis.pcall('PEXPIRE', KEYS[3], 10000) == 0 then
+    redis.pcall('SET', KEYS[3], '', 'PX', 10000)
+  end
   local noted, at = string.match(text(KEYS[3]) or '', '^(%x+) (%d+)$')
   local has_ended = at == '0' or (noted == token and tonumber(at) <= now)
   return {'taken', may_be_served and value or '', token, has_ended and noted or ''}

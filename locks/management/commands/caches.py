@@ -117,7 +117,7 @@ class Command(ReportCommand):
         if found.unverified:
             self._remark(
                 f"Not verified: {', '.join(found.unverified)}. Their loaders failed or returned "
-                "other values, perhaps for lack of SEKALI_MIDDLEWARE. Differing values were deleted."
+                "other values, perhaps for lack of SEKALI_MIDDLEWARE. Those values were deleted."
             )
         problems = []
         if found.mismatched:
