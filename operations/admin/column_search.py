@@ -13,7 +13,12 @@ from django.db.models import Exists, OuterRef, Q, QuerySet
 from operations.bulk_actions.call_filter import CallFilter
 from operations.bulk_actions.letter_filter import with_error
 from operations.controls import kind_names
-from operations.controls.interrupted_calls import MARKS
+from operations.controls.interrupted_calls import (
+    LOST_LEASE,
+    MARKED_STATES,
+    MARKS,
+    repeated_after_lost_lease,
+)
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.diagnostics.figures.history import redacted
 from operations.models import Attempt
@@ -109,8 +114,11 @@ def _printed_states() -> dict[str, Q]:
     # A mark is a note such as "done after a lost attempt". Searching for one mark finds the calls
     # with any mark, since an operator must check them all for the same reason.
     is_marked = Q(STATES["done"], _has_attempt(Q(outcome__in=MARKS)))
+    is_repeated = Q(_has_attempt(repeated_after_lost_lease()), state__in=MARKED_STATES)
     return {state_label(state): condition for state, condition in STATES.items()} | {
         **{text: is_marked for mark in MARKS.values() for text in (mark, f"done {mark}")},
+        **{f"{state_label(state)} {LOST_LEASE}": is_repeated for state in MARKED_STATES},
+        LOST_LEASE: is_repeated,
         CANCELLING: Q(UNFINISHED, cancel_requested=True),
     }
 

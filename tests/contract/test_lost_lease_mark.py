@@ -1,0 +1,40 @@
+"""Operators see when ``LeaseLost`` has made a finished function run again."""
+
+import pytest
+
+from locks import LeaseLost, leased
+from operations.controls.interrupted_calls import LOST_LEASE
+from operations.dead_letters import finished
+from tests.contract import feature
+from tests.operations.admin.conftest import chief, staff
+from tests.operations.admin.test_operations import LIST
+from tests.operations.dead_letters.pages import read
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("new_defaults")]
+
+__all__ = ["chief", "staff"]
+
+
+@feature("Retries and dead letters")
+@pytest.mark.parametrize(
+    ("losses", "retries", "state"), [(0, 0, "done"), (1, 0, "dead"), (1, 1, "done"), (2, 1, "dead")]
+)
+def test_the_list_marks_a_call_that_ran_again(jobs, locks, chief, losses, retries, state):
+    runs, options = [], {"autoretry_for": (LeaseLost,), "max_retries": retries}
+
+    @jobs.declare(atomic=False, for_operation=options, for_task=options)
+    @leased("mail", ttl=30)
+    def mail():
+        runs.append("sent")
+        if len(runs) <= losses:
+            locks.flush()
+
+    row = jobs.attempt(jobs.call(mail))
+    if retries:
+        jobs.skip_wait()
+        row = jobs.attempt(row)
+    assert (row.state, len(runs)) == (state, 1 + retries)
+    assert (LOST_LEASE in read(chief, LIST)) == bool(retries)
+    assert (str(row.pk) in chief.get(LIST, {"q": f"{state} {LOST_LEASE}"}).text) == bool(retries)
+    if state == "dead":
+        assert "function had finished" in finished.described(row.letters.get())
