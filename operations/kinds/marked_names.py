@@ -15,7 +15,7 @@ from sekali.conf import conf
 from sekali.type_markers import is_marker, with_types
 
 _DATE = r"\d{4}-\d\d-\d\d"
-_TIME = r"\d\d:\d\d:\d\d(?:\.\d{6})?(?:[+-]\d\d:\d\d)?"
+_TIME = r"\d\d:\d\d:\d\d(?:\.\d{6})?(?:[+-]\d\d:\d\d(?!:\d\d))?"
 #: The text of each type, by the type's name in a marker.
 _TEXTS = {
     "uuid": r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}",

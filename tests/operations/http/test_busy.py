@@ -1,0 +1,206 @@
+"""``BusyMiddleware``. Django's groups stand for what a view writes."""
+
+import uuid
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.contrib.auth.models import Group
+from django.db import connection, transaction
+from django.http import HttpResponse
+from django.template import engines
+from django.template.response import SimpleTemplateResponse
+from django.test import AsyncClient, Client
+from django.urls import path
+from django.utils.decorators import method_decorator
+from django.utils.deprecation import MiddlewareMixin
+from django.views import View
+from rest_framework.decorators import api_view, permission_classes
+from rest_framework.views import exception_handler
+
+import operations as errors
+from locks import Lease, LeaseHeld, LeaseUnavailable
+from locks.cache import Overloaded
+from operations.api import idempotent
+from operations.http import error_handlers
+from operations.http.api_view import ApiView
+
+pytestmark = pytest.mark.slow
+
+BUSY = "operations.http.busy.BusyMiddleware"
+
+
+@pytest.fixture
+def send(database, new_defaults, settings):
+    settings.MIDDLEWARE = [BUSY]
+
+    def send(view, method="post", *, asgi=False, **headers):
+        settings.ROOT_URLCONF = (path("", view),)
+        client = (AsyncClient if asgi else Client)(raise_request_exception=False)
+        request = getattr(client, method)
+        headers["Idempotency-Key"] = str(uuid.uuid4())
+        body = {"content_type": "application/json"} if method == "post" else {}
+        return (async_to_sync(request) if asgi else request)("/", headers=headers, **body)
+
+    return send
+
+
+@pytest.fixture
+def atomic_requests(send, monkeypatch):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+
+
+def fail(error=None):
+    raise error or LeaseHeld("seat:private")
+
+
+def writing(then=fail):
+    def view(request):
+        Group.objects.create(name="written")
+        return then() or HttpResponse()
+
+    return view
+
+
+def outcome(response):
+    has_written = Group.objects.filter(name="written").exists()
+    return response.status_code, response.get("Retry-After"), has_written
+
+
+def in_drf(view, handler=exception_handler):
+    view = api_view(["POST"])(permission_classes([])(view))
+    view.cls.get_exception_handler = lambda _: handler
+    return view
+
+
+def in_class(view, base=View, decorators=()):
+    @method_decorator(decorators, name="dispatch")
+    class Page(base):
+        permission_classes = []
+
+        def post(self, request):
+            return view(request)
+
+    return Page.as_view()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("error", "status", "wait"),
+    [
+        (LeaseHeld("private"), 409, "1"),
+        (errors.KeyReused({"id": "private"}), 422, None),
+        (errors.QuotaUsedUp("private", 40), 429, "40"),
+        (errors.NotAccepting("private", True, 9), 503, "9"),
+        (errors.NotReady(6.2, "private"), 503, "7"),
+        (errors.NotReady(-1), 503, "1"),
+        (errors.DependencyError("private", retry_after=20), 503, "20"),
+        (errors.DatabaseUnavailable("private"), 503, "3"),
+        (LeaseUnavailable("private"), 503, "3"),
+        (Overloaded("private"), 503, "1"),
+    ],
+)
+def test_each_error_has_its_problem(send, atomic_requests, error, status, wait):
+    response = send(writing(lambda: fail(error)))
+    assert outcome(response) == (status, wait, False)
+    assert response["Content-Type"] == "application/problem+json"
+    assert response.json()["status"] == status
+    assert "private" not in response.text
+
+
+@pytest.mark.parametrize("wrap", [in_class, lambda view: in_class(view, ApiView)])
+def test_without_the_middleware_the_error_gives_500(send, settings, wrap):
+    settings.MIDDLEWARE = []
+    assert send(wrap(writing())).status_code == 500
+
+
+def test_a_bug_keeps_its_500(send):
+    assert send(writing(lambda: 1 / 0)).status_code == 500
+
+
+@pytest.mark.parametrize("asgi", [False, True])
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        transaction.atomic,
+        idempotent,
+        lambda view: in_drf(transaction.atomic(view)),
+        lambda view: idempotent(in_drf(view)),
+        lambda view: idempotent(in_drf(view, error_handlers.exception_handler)),
+        lambda view: in_class(view, decorators=transaction.atomic),
+    ],
+)
+def test_a_transaction_around_the_view_invites_a_repeat(send, wrap, asgi):
+    assert outcome(send(wrap(writing()), asgi=asgi)) == (409, "1", False)
+
+
+@pytest.mark.parametrize(
+    "view",
+    [
+        transaction.non_atomic_requests(writing()),
+        transaction.non_atomic_requests(writing(transaction.atomic(fail))),
+        in_class(writing(), ApiView),
+    ],
+)
+def test_work_that_may_stand_invites_no_repeat(send, atomic_requests, view):
+    response = send(view)
+    assert outcome(response) == (409, None, True)
+    assert "check the result" in response.text
+    assert "again" not in response.text
+
+
+def test_an_async_view_that_reads_invites_a_repeat(send):
+    async def view(request):
+        fail()
+
+    assert outcome(send(view, "get", asgi=True)) == (409, "1", False)
+
+
+def failing_page():
+    return SimpleTemplateResponse(engines["django"].from_string("{{ fail }}"), {"fail": fail})
+
+
+@pytest.mark.parametrize("asgi", [False, True])
+@pytest.mark.parametrize(
+    "view",
+    [
+        writing(lambda: transaction.on_commit(fail)),
+        writing(failing_page),
+        transaction.non_atomic_requests(idempotent(atomic=False)(writing())),
+    ],
+)
+def test_a_request_that_has_committed_keeps_its_500(send, atomic_requests, view, asgi):
+    assert outcome(send(view, asgi=asgi)) == (500, None, True)
+
+
+@pytest.mark.parametrize(
+    ("wrap", "expected"),
+    [
+        (transaction.atomic, (503, "1", False)),
+        (idempotent, (503, "1", False)),
+        (lambda view: in_class(transaction.atomic(view)), (503, None, False)),
+        (in_class, (500, None, True)),
+    ],
+)
+def test_a_lost_lease_gives_503_only_if_it_rolls_back(send, locks, wrap, expected):
+    def lose():
+        with Lease("seat", ttl=30):
+            locks.flush()
+
+    assert outcome(send(wrap(writing(lose)))) == expected
+
+
+def test_a_browser_gets_a_page(send, atomic_requests):
+    response = send(writing(), Accept="text/html,application/xml;q=0.9,*/*;q=0.8")
+    assert outcome(response) == (409, "1", False)
+    assert "<h1>Busy with other work</h1>" in response.text
+
+
+class OwnHandler(MiddlewareMixin):
+    def process_exception(self, *_):
+        return HttpResponse(status=423)
+
+
+def test_the_projects_handlers_come_first(send, settings):
+    assert send(in_drf(lambda _: fail(), lambda *_: HttpResponse(status=418))).status_code == 418
+    settings.MIDDLEWARE = [BUSY, f"{__name__}.OwnHandler"]
+    assert send(writing()).status_code == 423
