@@ -18,6 +18,7 @@ COMMITS = {
     "0.10.0": "f2ec4162",
     "0.11.0": "df199d44",
     "0.12.0": "a19d5326",
+    "0.13.0": "870d69b8",
 }
 OLDEST, *BETWEEN, PREVIOUS = COMMITS.values()
 #: Apps that were written for them.

@@ -22,10 +22,7 @@ PROJECT = Path(__file__).parent / "compared"
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of
 #: ``docs/upgrading.md``. What differs is written as "step: path", and matched as a pattern.
-DIFFERENCES = [
-    (start, r"ROWS: auditentry\.before$", "names the task in `before`")
-    for start in ("sekali_tasks cancel", "operation <scheduled_task> --run-now")
-]
+DIFFERENCES = []
 
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\b[0-9a-f]{32,}")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z]*")
