@@ -22,6 +22,7 @@ class OperationsApp(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
+        conf.defaults  # noqa: B018 - an unknown SEKALI_DEFAULTS stops the start
         for check in checks.ALL:
             register(check, checks.TAG)
         register(checks.check_deployed_database, checks.TAG, deploy=True)

@@ -420,6 +420,7 @@ def short_names() -> dict[str, Any]:
     A copied default would win over a ``SEKALI_DEFAULTS`` that the settings module assigns later.
     """
     variables = {each.attribute: each.read(environment) for each in environment.declared()}
+    del variables["SEKALI_DEFAULTS"]  # a copy would replace what the module has assigned earlier
     return {
         name: None if name in Defaults._fields and not variable.is_given else variable.value
         for name, variable in variables.items()

@@ -89,6 +89,7 @@ def _environment(
     sandbox = f"http://{HOST}:{ports['sandbox']}"
     env = {
         "LOG_FORMAT": "text",
+        "SEKALI_DEFAULTS": local.defaults(),
         "SECRET_KEY": local.secret("django"),
         "CORS_ORIGINS": "http://localhost:3000,http://127.0.0.1:3000",
         "FLOWER_BASIC_AUTH": f"admin:{local.secret('flower')[:16]}",

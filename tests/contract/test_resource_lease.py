@@ -105,6 +105,7 @@ def test_a_second_lease_with_the_name_of_the_jobs_resource_says_who_holds_it(job
 
 @feature(RESOURCE)
 @pytest.mark.parametrize("value", [UUID(int=7), Decimal("1.5"), date(2026, 1, 2)], ids=repr)
+@pytest.mark.old_defaults
 def test_a_name_that_differs_from_its_text_gets_one_warning(jobs, value, caplog, monkeypatch):
     monkeypatch.setattr(payload, "_warned_of_names", set())
 

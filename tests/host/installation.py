@@ -114,12 +114,12 @@ def install(python, *arguments):
 
 
 class Project:
-    """Runs a project's commands with none of the test run's settings, except its time-outs."""
+    """Runs a project's commands with only the time-outs and defaults of the test run."""
 
     def __init__(self, lab, python, path, database_url, **env):
         database = urlsplit(database_url)
         self.lab, self.python, self.path, self.started = lab, python, path, []
-        kept = ("PATH", "HOME", "TMPDIR", "COVERAGE_")
+        kept = ("PATH", "HOME", "TMPDIR", "COVERAGE_", "SEKALI_DEFAULTS")
         self.env = {
             **{name: value for name, value in os.environ.items() if name.startswith(kept)},
             "PYTHONHASHSEED": "0",  # sets have the same order in every process

@@ -20,6 +20,7 @@ from operations.diagnostics.doctor.examination import CHECKS, UNMIGRATED
 from operations.diagnostics.doctor.finding import RUNBOOK, Finding, merged
 from operations.diagnostics.notifications.rounds import notify_now
 from sekali.conf import conf
+from sekali.defaults import NEWEST, RELEASES
 from sekali.one_line import one_line
 
 
@@ -66,6 +67,11 @@ class Command(ReportCommand):
         for name, found in report.items():
             if not found:
                 self.stdout.write(f"{self.style.SUCCESS('ok')}       {name}")
+        if conf.defaults != RELEASES[NEWEST]:
+            self.stdout.write(
+                f'note     SEKALI_DEFAULTS = "{NEWEST}" turns on safer defaults. '
+                "Read docs/reference/defaults.md before you set it."
+            )
         for name, finding in findings:
             self._write(name, finding)
         if unmigrated:
