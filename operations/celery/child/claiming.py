@@ -91,14 +91,16 @@ def _attempt(
     try:
         _collect_logs(os.getpid())
         kind = declaration.stored_kind(delivery.task, ticket.kind)
-        has_row = attempt.execute(ticket.id, kind, None) is not DeliveryOutcome.UNKNOWN
+        outcome = attempt.execute(ticket.id, kind, None)
     except Claimed:
         return delivery.start
     except Exception as error:  # noqa: BLE001  (it is no failure of the task)
         return _left_undone(attempt, delivery, error)
     finally:
         running.delivered.reset(token)
-    return None if has_row else NotRun.NO_ROW
+    if outcome in (DeliveryOutcome.DEFERRED, DeliveryOutcome.BUSY) and delivery.outcome is None:
+        return NotRun.WAITS
+    return NotRun.NO_ROW if outcome is DeliveryOutcome.UNKNOWN else None
 
 
 def _left_undone(

@@ -61,6 +61,8 @@ class NotRun(enum.Enum):
     #: The database has failed before the task began, for longer than the call could wait.
     OUTAGE = enum.auto()
     NO_ROW = enum.auto()
+    #: The call must wait, as for a circuit breaker or a lease.
+    WAITS = enum.auto()
 
 
 @dataclass

@@ -119,6 +119,9 @@ class StoredRequest:
             writes.later(task.name, left.store, ticket, is_ending=True)
         elif left is NotRun.OUTAGE:
             requeueing.note_failed_claim(task.name, ticket)
+        elif left is NotRun.WAITS:
+            # Celery has sent ``task-started``, and only a retry takes that back in Flower.
+            self.send_event("task-retried", exception="NotReady()", traceback="")
         elif left is NotRun.NO_ROW:
             self._store(partial(missing_rows.store, task, self.message, ticket, is_sent=False))
         if isinstance(handover.outcome, tuple):
