@@ -8,5 +8,6 @@
 ``helper_threads``     keeps an unresponsive server from holding up other work
 ``wake_ups``           wakes workers for due calls that no worker is about to take
 ``dependency_pacing``  limits wake-ups while a dependency is down or recovering
+``trials``             sends the call that tries whether a dependency is back
 =====================  ==============================================================
 """

@@ -7,16 +7,15 @@ those calls, so the calls wait in the table instead.
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import NamedTuple
 
-from operations.dependencies import Dependency, registered
+from operations.dependencies import registered
+from operations.dispatch import trials
 from operations.kinds import Kind, registry
 from operations.kinds.rate import refilled
 from operations.states.messages import Envelope
-
-#: How many calls a second are sent while a half-open breaker waits for its first success.
-PROBE_RATE = 1.0
 
 
 class Allowance(NamedTuple):
@@ -27,9 +26,13 @@ class Allowance(NamedTuple):
 
 
 class DependencyPacing:
-    """Limits each operation's messages by the circuit breakers of its dependencies."""
+    """Limits each operation's messages by the circuit breakers of its dependencies.
 
-    def __init__(self) -> None:
+    :param send_trial: takes a task or operation and ``newest_first``; see ``trials.offers``
+    """
+
+    def __init__(self, send_trial: Callable[[Kind, bool], bool | None]) -> None:
+        self._send_trial = send_trial
         #: A token bucket for each dependency that has been limited.
         self._tokens: dict[str, float] = defaultdict(float)
         self._refilled_at: dict[str, float] = defaultdict(time.monotonic)
@@ -39,19 +42,21 @@ class DependencyPacing:
 
         Operations that are limited by the same dependencies share one allowance. Call
         :meth:`record_sent` before taking the next allowance, since two may have a dependency in
-        common.
+        common. A half-open breaker allows nothing, but its operations are offered for the trial.
         """
-        rates = self._rates_towards_dependencies_of(kinds)
+        needed = registered({name for kind in kinds for name in kind.dependencies})
+        breakers = {each.name: each.breaker_state() for each in needed}
         unlimited: list[str] = []
         limited: dict[tuple[str, ...], list[str]] = defaultdict(list)
         for kind in kinds:
             names = [dependency.name for dependency in registered(kind.dependencies)]
-            limiting = tuple(name for name in names if rates[name] is not None)
+            limiting = tuple(name for name in names if breakers[name].state != "closed")
+            self._offer_for_trials(kind, {name: breakers[name].state for name in limiting})
             (limited[limiting] if limiting else unlimited).append(kind.name)
         if unlimited:
             yield Allowance(unlimited, None)
         for limiting, kind_names in limited.items():
-            tokens = (self._refill(name, rates[name] or 0) for name in limiting)
+            tokens = (self._refill(name, breakers[name].rate) for name in limiting)
             yield Allowance(kind_names, min(tokens))
 
     def record_sent(self, envelopes: list[Envelope]) -> None:
@@ -68,24 +73,8 @@ class DependencyPacing:
         self._refilled_at[name] = now
         return int(self._tokens[name])
 
-    def _rates_towards_dependencies_of(self, kinds: list[Kind]) -> dict[str, float | None]:
-        dependencies = {
-            dependency.name: dependency
-            for kind in kinds
-            for dependency in registered(kind.dependencies)
-        }
-        return {name: _rate_towards(dependency) for name, dependency in dependencies.items()}
-
-
-def _rate_towards(dependency: Dependency) -> float | None:
-    """Return how many calls a second the dependency's breaker allows, or None for no limit."""
-    breaker = dependency.breaker_state()
-    match breaker.state:
-        case "open":
-            return 0
-        case "half-open":
-            return PROBE_RATE
-        case "recovering":
-            return breaker.rate
-        case _:
-            return None
+    def _offer_for_trials(self, kind: Kind, states: dict[str, str]) -> None:
+        if "open" not in states.values():
+            for name, state in states.items():
+                if state == "half-open":
+                    trials.offers[name, kind.name] = partial(self._send_trial, kind)

@@ -40,7 +40,8 @@ from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
 from operations.dispatch import duties, helper_threads, stranded_calls
 from operations.dispatch.presence import Presence
-from operations.dispatch.wake_ups import Waker
+from operations.dispatch.trials import Trials
+from operations.dispatch.wake_ups import OWN_BROKER, Waker
 from operations.housekeeping import ledger_totals
 from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry
@@ -74,8 +75,6 @@ EXPIRY_INTERVAL, TIDY_INTERVAL = 1.0, 10.0
 TASKS_INTERVAL = 60.0
 #: Seconds between two pings of the broker.
 PING_INTERVAL = 1.0
-#: The name under which ``helper_threads`` runs steps that need ``SEKALI_BROKER_URL``.
-_OWN_BROKER = "Sekali's broker"
 
 _NOTE_PING = """
 INSERT INTO operations_brokermark (id, number, server, confirmed_at)
@@ -97,6 +96,7 @@ class Dispatcher:
         self._errors_logged = partial(_errors_logged, broker, presence)
         self._dead_letter_recorder = broker and Recorder(broker)
         self._waker = broker and Waker(broker, self._errors_logged)
+        self._trials = Trials()
         self._agenda = Agenda()
         self._load_shedding = LoadShedding()
         self._scheduler = Scheduler()
@@ -209,6 +209,7 @@ class Dispatcher:
            message has not arrived or was dropped.
         5. Run the ``duties`` of higher layers, such as publishing the due calls of Celery tasks.
         6. Wake workers for due calls that no worker is about to take.
+        7. Send a trial call for each half-open circuit breaker.
 
         :returns: how many messages were sent
         :raises BrokerUnavailable: the broker does not answer; calls were rescued all the same
@@ -231,10 +232,13 @@ class Dispatcher:
         for seconds, duty in duties.load():
             self._every(seconds, duty)
         sent = 0
-        if self._broker:
-            sent = helper_threads.run(_OWN_BROKER, self._ping_and_wake) or 0
-        else:
-            self._ping()
+        try:
+            if self._broker:
+                sent = helper_threads.run(OWN_BROKER, self._ping_and_wake) or 0
+            else:
+                self._ping()
+        finally:  # a Celery task's trial doesn't need Sekali's broker
+            self._every(0, self._trials.send)
         if needs_redis():
             process_counts.add({(ROUNDS.name,): 1})
         return sent
@@ -250,7 +254,7 @@ class Dispatcher:
         with after_commit.collecting() as wake_ups:
             self._scheduler.tick()
         if wake_ups:
-            helper_threads.run(_OWN_BROKER, partial(after_commit.publish, *wake_ups))
+            helper_threads.run(OWN_BROKER, partial(after_commit.publish, *wake_ups))
 
     def _rescue(self) -> None:
         """Rescue the running calls whose claims have expired.
@@ -287,7 +291,7 @@ class Dispatcher:
 
     def _record_dead_letters(self) -> None:
         if self._dead_letter_recorder:
-            helper_threads.run(_OWN_BROKER, self._dead_letter_recorder.record_if_due)
+            helper_threads.run(OWN_BROKER, self._dead_letter_recorder.record_if_due)
 
     def _end_delays(self) -> None:
         rows = outbox.end_delays(conf.SEKALI_DISPATCH_BATCH)
@@ -319,7 +323,7 @@ class Dispatcher:
         for send in list(senders):
             send()
         if self._waker:
-            helper_threads.run(_OWN_BROKER, partial(self._waker.wake, only_limited=True))
+            helper_threads.run(OWN_BROKER, partial(self._waker.wake, only_limited=True))
 
     def _sweep(self) -> None:
         """Wake calls that still wait for a resource that is free, if this search is due.

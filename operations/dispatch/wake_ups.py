@@ -17,16 +17,20 @@ from datetime import datetime
 from operations.broker import Broker, lost_messages, wake_ups
 from operations.controls import kind_controls
 from operations.database import Row
+from operations.dispatch import helper_threads
 from operations.dispatch.dependency_pacing import DependencyPacing
 from operations.dispatch.helper_threads import with_progress
 from operations.kinds import Kind, registry
-from operations.states import batches, next_up, rate_turns, rates
+from operations.states import batches, next_up, outbox, rate_turns, rates
 from operations.states.first_due import Fronts, last_starts
 from operations.states.messages import Envelope
 from operations.states.outbox import Due
 from operations.states.rates import SHORTEST_PAUSE
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
+
+#: The name under which ``helper_threads`` runs steps that need ``SEKALI_BROKER_URL``.
+OWN_BROKER = "Sekali's broker"
 
 
 @dataclass
@@ -54,7 +58,7 @@ class Waker:
 
     def __init__(self, broker: Broker, guard: Callable[[], AbstractContextManager[None]]) -> None:
         self._broker, self._guard = broker, guard
-        self._pacing = DependencyPacing()
+        self._pacing = DependencyPacing(self._send_trial)
         self._fronts = Fronts()
         self._backlogs: dict[str, _Backlog] = {}
         self._moved_at: dict[str, float] = {}
@@ -107,6 +111,13 @@ class Waker:
                     count = self._wake(registry.get(name), min(count, left), name in moving)
                     sent, left = sent + count, left - count
         return sent
+
+    def _send_trial(self, kind: Kind, newest_first: bool) -> bool | None:
+        def send() -> bool:
+            marked = outbox.enqueue_trial(kind.name, newest_first)
+            return bool(marked) and self._broker.try_publish_all(marked)
+
+        return helper_threads.run(OWN_BROKER, send)
 
     def _has_moved(self, kind: Kind, due: Due, started_at: datetime | None) -> bool:
         """Return whether workers have taken a call of this operation since the last check.

@@ -224,13 +224,32 @@ def sweep(after: Row | None = None) -> Row | None:
 
 
 TENANT = "COALESCE(owner_id::text, '') || ':' || scope"
-_IS_WANTED = f"""{IS_WITHIN}
+IS_WANTED = f"""{IS_WITHIN}
     AND (%(besides)s::text[] IS NULL OR resource <> ALL(%(besides)s::text[]))
     AND (%(deployments)s::text[] IS NULL OR deployment IS NULL
         OR deployment = ANY(%(deployments)s::text[]))
     AND (%(paused_queues)s::text[] IS NULL OR queue IS NULL
         OR queue <> ALL(%(paused_queues)s::text[]))
     AND NOT (%(is_loop)s AND {rates.IS_PAUSED_LOOP})"""
+
+
+def wanted_parameters(
+    kind: Kind,
+    besides: Collection[str],
+    cutoff: Cutoff | None,
+    deployments: Collection[str] | None,
+    paused_queues: Collection[str],
+) -> dict[str, Any]:
+    """Return the parameters of ``IS_WANTED``. :func:`search` explains them."""
+    return {
+        "kind": kind.name,
+        "besides": array(besides) if besides else None,
+        "deployments": None if deployments is None else array(deployments),
+        "paused_queues": array(paused_queues) if paused_queues else None,
+        "is_loop": kind.name in map_calls.KINDS,
+        "cutoff": cutoff and cutoff.for_a_search(),
+    }
+
 
 _PAGES_READ = "pg_stat_get_xact_blocks_fetched('operations_unsent'::regclass)"
 
@@ -242,7 +261,7 @@ FROM (SELECT {_PAGES_READ} AS pages, {FUTILE_VISITS} AS visits) AS before LEFT J
     SELECT id, resource, seq, due_at, priority * -1 AS rank, {TENANT} AS tenant,
         {TENANT} <= %(served)s::text AS has_had_turn
     FROM operations_operation AS o
-    WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {_IS_WANTED}
+    WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {IS_WANTED}
     ORDER BY rank, tenant, seq LIMIT (SELECT %(size)s::int)
 ) AS first ON true
 """
@@ -253,7 +272,7 @@ _IN_TURN = f"""
 WITH RECURSIVE due AS NOT MATERIALIZED (
     SELECT id, resource, seq, priority * -1 AS rank, {TENANT} AS tenant
     FROM operations_operation AS o
-    WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {_IS_WANTED}
+    WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {IS_WANTED}
       AND priority * -1 = %(rank)s::int
 ), circle(id, resource, seq, rank, tenant) AS (
     SELECT NULL::uuid, NULL::text, NULL::bigint, NULL::int, %(served)s::text
@@ -309,12 +328,8 @@ def search(
     :param deployments: leave out the calls of any other deployment
     :param paused_queues: leave out the calls for these queues
     """
-    parameters = {"kind": kind.name, "size": size, "served": served.get(kind.name, "")}
-    parameters["besides"] = array(besides) if besides else None
-    parameters["deployments"] = None if deployments is None else array(deployments)
-    parameters["paused_queues"] = array(paused_queues) if paused_queues else None
-    parameters["is_loop"] = kind.name in map_calls.KINDS
-    parameters["cutoff"] = cutoff and cutoff.for_a_search()
+    parameters = wanted_parameters(kind, besides, cutoff, deployments, paused_queues)
+    parameters |= {"size": size, "served": served.get(kind.name, "")}
     wanted = 1 if is_deep else size
     first = fetch_all(_FIRST, {**parameters, "size": wanted}, prepared=True)
     rows = [row for row in first if row["id"]]
@@ -390,10 +405,8 @@ def choose(
         found = search(
             kind, page, seen, cutoff=cutoff, deployments=deployments, paused_queues=paused_queues
         )
-        admitted = {row["id"]: row for row in _admitted(found.rows, kind)}
-        throttled, left = rates.throttle(kind, admitted)
-        ready |= {id: row for id, row in admitted.items() if id not in throttled}
-        has_woken = any(envelope.kind == kind.name for envelope in wake(left))
+        more, has_woken = startable(found.rows, kind)
+        ready |= more
         # Locked calls can't be parked, so stop when a search returns the same ids again.
         ids = [row["id"] for row in found.rows]
         if len(ready) >= size or (found.is_complete and not has_woken) or ids == before:
@@ -402,6 +415,17 @@ def choose(
         if page >= PAGE:  # skip these resources now; a later ``choose()`` parks their other calls
             seen |= {row["resource"] for row in found.rows} - {""}
         page, before = max(page, min(4 * page, PAGE)), ids
+
+
+def startable(due: list[Row], kind: Kind) -> tuple[dict[uuid.UUID, Row], bool]:
+    """Park or throttle those of these due calls that must wait.
+
+    :returns: the calls that can start, by id, and whether further calls of ``kind`` were woken
+    """
+    admitted = {row["id"]: row for row in _admitted(due, kind)}
+    throttled, left = rates.throttle(kind, admitted)
+    has_woken = any(envelope.kind == kind.name for envelope in wake(left))
+    return {id: row for id, row in admitted.items() if id not in throttled}, has_woken
 
 
 #: Parks the calls in ``asking`` that must wait, and returns the calls that their resources admit. A

@@ -6,14 +6,14 @@ earlier release. Workers don't pull such a call. At its ``due_at``, the message 
 """
 
 import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from functools import partial
 from typing import NamedTuple
 
 from operations.database import Row, array, execute, fetch_all, finds, search
 from operations.kinds import Kind, registry
-from operations.states import claims, deployments, next_up
+from operations.states import claims, deployments, next_up, trial_calls
 from operations.states.deployments import IS_OURS
 from operations.states.messages import Envelope, messages
 from operations.states.next_up import TENANT
@@ -182,21 +182,24 @@ def enqueue_due(
     limit: int,
     *,
     paused_queues: Sequence[str] = (),
+    choice: Callable[..., next_up.SearchResult] | None = None,
     sendable: object = None,  # noqa: ARG001
     passing_over: object = (),  # noqa: ARG001
     counted: bool = False,  # noqa: ARG001
 ) -> list[Envelope]:
     """Mark up to ``limit`` calls that can start as sent, and return their messages in order.
 
-    Calls for ``paused_queues`` are left out. The other keyword arguments are deprecated and
-    ignored.
+    Calls for ``paused_queues`` are left out, and ``choice`` replaces ``next_up.choose()``. The
+    other keyword arguments are deprecated and ignored.
     """
     marked: list[Envelope] = []
     for name in kinds:
         kind = registry.get(name)
         room, stuck = _most_messages(kind, limit)
         closed = [*paused_queues, *stuck]
-        choose = partial(next_up.choose, deployments=deployments.served(), paused_queues=closed)
+        choose = partial(
+            choice or next_up.choose, deployments=deployments.served(), paused_queues=closed
+        )
         most = min(limit, len(marked) + room)
         wanted = most - len(marked)
         while len(marked) < most and (rows := choose(kind, wanted).rows):
@@ -214,6 +217,14 @@ def enqueue_due(
                 break
             wanted *= 4  # search further, past calls that the project's transactions have locked
     return marked
+
+
+def enqueue_trial(
+    kind: str, newest_first: bool, paused_queues: Sequence[str] = ()
+) -> list[Envelope]:
+    """Like :func:`enqueue_due`, for the one call that is to make a circuit breaker's trial."""
+    choice = partial(trial_calls.choose, newest_first=newest_first)
+    return enqueue_due([kind], 1, paused_queues=paused_queues, choice=choice)
 
 
 #: The call has gone unclaimed for 15 seconds since it was sent, so its queue may have no worker.

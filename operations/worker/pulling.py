@@ -91,14 +91,15 @@ class Turn:
         if named is None:
             return without_attempt(id, kind.name, DeliveryOutcome.UNKNOWN)
         candidates.has_news = True
-        if named["is_marked"]:
+        # Pulling would give each trial of a circuit breaker to the oldest call.
+        if named["is_marked"] or (named["is_due"] and self._breaker() == "half-open"):
             outcome = self.only(id, sent_at)
         else:
             if sent_at:
                 candidates.held_at = max(sent_at, candidates.held_at or sent_at)
             if named["is_due"]:
                 candidates.add(named)
-            outcome = _NOTHING if self._breaker() == "open" else self._next()
+            outcome = _NOTHING if self._breaker() in ("open", "half-open") else self._next()
             if outcome is _NOTHING:
                 why = DeliveryOutcome.BUSY if named["is_due"] else DeliveryOutcome.DUPLICATE
                 return without_attempt(id, kind.name, why, is_expected=True)
@@ -184,8 +185,10 @@ class Turn:
     def _breaker(self) -> str:
         """Return the circuit breaker state of the operation's least available dependency."""
         known = dependencies.registered(self._kind.dependencies)
-        found = {each.breaker_state().state for each in known} - {"closed"}
-        return "open" if "open" in found else next(iter(found), "closed")
+        found = {each.breaker_state().state for each in known}
+        return next(
+            (each for each in ("open", "half-open", "recovering") if each in found), "closed"
+        )
 
     def _wake(self, count: int) -> None:
         candidates = self._candidates
