@@ -15,6 +15,7 @@ with registering("operations"):
     from operations.admin.owner_quotas import OwnerQuotaAdmin
     from operations.admin.requests import RequestAdmin
     from operations.admin.schedules import ScheduleAdmin
+    from operations.admin.services import ServiceAdmin
     from operations.admin.stored_schedules import StoredScheduleAdmin
 
 __all__ = [
@@ -29,6 +30,7 @@ __all__ = [
     "QueueAdmin",
     "WorkerAdmin",
     "ScheduleAdmin",
+    "ServiceAdmin",
     "StoredScheduleAdmin",
     "OwnerQuotaAdmin",
     "ReplayRunAdmin",

@@ -14,11 +14,12 @@ from operations.observability.durations import local_text
 from sekali import celery_kinds, hidden_text
 from sekali.celery_kinds import QUEUE_CONTROL
 
-#: Maps the last word of an action to two phrases. The first completes "was not allowed to", and the
+#: Maps an action or its last word to two phrases. The first completes "was not allowed to", and the
 #: second reports a success.
 _VERBS = {
     "add": ("add {}", "added {}"),
     "adopt": ("adopt the calls of {}", "adopted the calls of {}"),
+    "breaker.close": ("close the circuit breaker of {}", "closed the circuit breaker of {}"),
     "cancel": ("cancel {}", "cancelled {}"),
     "change": ("change {}", "changed {}"),
     "check": ("mark {} as checked", "marked {} as checked"),
@@ -97,7 +98,7 @@ def sentence(entry: AuditEntry) -> str:
     entry = without_text(entry)
     who = entry.author_name.replace("command line: ", "At the command line, ", 1)
     subject = _OF_USER.get(entry.action, "") + _subject(entry)
-    if not (verbs := _VERBS.get(entry.action.rpartition(".")[2])):
+    if not (verbs := _VERBS.get(entry.action) or _VERBS.get(entry.action.rpartition(".")[2])):
         return f"{who} recorded {entry.action} for {subject}."
     if entry.reason.startswith("Refused: the permission ") and not (entry.before or entry.after):
         tried = "start a bulk action" if entry.action == "run.start" else verbs[0].format(subject)

@@ -20,7 +20,7 @@ _TABS = {
     "Calls": ["operation"],
     "Requests": ["requests"],
     "Dead letters": ["lettergroup", "deadletter"],
-    "Tasks": ["kindcontrol"],
+    "Tasks": ["kindcontrol", "service"],
     "Schedules": ["schedule"],
     "Queues and workers": ["queue", "worker"],
     "Audit log": ["auditentry", "replayrun"],

@@ -45,7 +45,7 @@ _LISTS = {
     "time limits": "worker",
     "hanging tasks": "worker",
     "schedules": "schedule",
-    "dependencies": "kindcontrol",
+    "dependencies": "service",
     "dead letters": "lettergroup",
     "replay runs": "replayrun",
     "unknown outcomes": "requests/unknown",

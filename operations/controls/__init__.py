@@ -23,6 +23,7 @@
 
 4. Operators decide:
 
+   - ``breakers`` closes a circuit breaker.
    - ``unknown_outcomes`` frees or checks a request that did not succeed.
    - ``audit`` records who decided what and why, and ``forced_releases`` adds released leases to it.
 

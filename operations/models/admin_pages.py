@@ -25,3 +25,9 @@ class Queue(BrokerMark):
     class Meta(PinnedModel.Meta):
         proxy = True
         default_permissions = ()
+
+
+class Service(BrokerMark):
+    class Meta(PinnedModel.Meta):
+        proxy = True
+        default_permissions = ()

@@ -31,6 +31,7 @@ PATIENCE: dict[str, float] = {
     "unknown kinds": 60,
     "unclaimed calls": 60,
     "unreported results": 60,
+    "dependencies": 60,
     "forgotten pauses": 0,
     "leases": 0,
 }

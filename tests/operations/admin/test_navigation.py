@@ -70,7 +70,8 @@ def one_in_each_state(kind=KIND, **payload):
 
 def test_seven_tabs_lead_to_every_page(chief):
     assert len(links(read(chief, LIST), "Sekali")) == 7
-    assert reachable(chief, "worker") == {*GUARDED, "overview", "operation", "queue", "worker"}
+    others = "overview", "operation", "queue", "worker", "service"
+    assert reachable(chief, "worker") == {*GUARDED, *others}
     index = read(chief, ADMIN)
     assert all(f">{name}</a>" in index for name in ("Calls", "Tasks", "Bulk actions"))
 

@@ -17,7 +17,7 @@ from django.core.management import CommandError, call_command
 from django.db.models import F
 from django.db.models.functions import Now
 
-from operations import operation, states
+from operations import Dependency, operation, states
 from operations.controls import workers
 from operations.diagnostics import receivers
 from operations.diagnostics.doctor import examination, examine
@@ -32,6 +32,7 @@ from tests.lab.nodes import add_node
 from tests.lab.receiver import receiver
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.dead_letters.dead import die, failure, succeed
+from tests.operations.dependencies import breaker_calls
 from tests.operations.states.steps import claim
 
 pytestmark = pytest.mark.slow
@@ -104,6 +105,25 @@ def test_a_problem_is_told_once_when_it_has_lasted_and_once_when_it_is_over(mail
     notify()
     assert [each.subject for each in mailoutbox[1:]] == [began.subject.replace(":", ": Resolved:")]
     assert not Notice.objects.exists()
+
+
+def test_an_open_breaker_is_told_after_a_minute_and_when_it_closes(locks, mailoutbox, monkeypatch):
+    monkeypatch.setattr("operations.dependencies.dependency._registered", {})
+    bank = Dependency("bank", connect_timeout=1, total_timeout=2, breaker=breaker_calls.PATIENT)
+    breaker_calls.fail(bank, 5)
+    dispatchers_round()
+    assert not mailoutbox
+    let_time_pass(60)
+    dispatchers_round()
+    with locks.client() as client:  # half-open is the same problem
+        client.hset("sekali:dependency:bank", "open_until", 1)
+    notify()
+    (began,) = mailoutbox
+    assert began.body.endswith("/admin/operations/service/")
+    assert breaker_calls.succeed(bank)
+    notify()
+    problem = "The circuit breaker of bank is open"
+    assert subjects(mailoutbox) == [problem, f"Resolved: {problem}"]
 
 
 def test_2000_failures_of_three_causes_give_three_messages(mail_task, mailoutbox):

@@ -29,6 +29,7 @@ QUERIES = {
         "action=run_again&state=dead",
     ],
     "deadletter/decide/": ["action=replay", "action=discard"],
+    "service/close/": ["name=supplier"],
     "replay-runs/preview": ["action=replay"],
 }
 #: Links that are followed for one route. Filters can be combined without end.

@@ -19,7 +19,7 @@ CLOSED = {
         f"/admin/{model}/<path:object_id>/change/"
         for model in (
             *("locks/leaserow", "operations/lettergroup", "operations/replayrun"),
-            *("operations/overview", "operations/queue", "operations/worker"),
+            *("operations/overview", "operations/queue", "operations/worker", "operations/service"),
         )
     ),
 }
