@@ -2,17 +2,31 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from django.db import connections
 
 from sekali.conf import conf
 
+#: Whether the code runs inside :func:`beside_transaction`.
+is_beside_transaction = ContextVar("beside_transaction", default=False)
+
 
 def database_alias() -> str:
     """Return the database's alias: ``settings.LOCKS_DATABASE``, or ``default``."""
     alias: str = conf.LOCKS_DATABASE
     return alias
+
+
+@contextmanager
+def beside_transaction() -> Iterator[None]:
+    """Allow leases in PostgreSQL inside a transaction, where they use :func:`own_connection`."""
+    token = is_beside_transaction.set(True)
+    try:
+        yield
+    finally:
+        is_beside_transaction.reset(token)
 
 
 @contextmanager

@@ -11,15 +11,30 @@ from contextlib import ExitStack, suppress
 from functools import cache, partial, wraps
 from typing import Any
 
-from django.db import Error
+from django.conf import settings
+from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from locks.transactions import after_invalidations, commit_hooks, has_failed
+from locks.transactions import after_invalidations, commit_hooks, has_failed, is_in_test_case
 
 #: A callback for a transaction's end. The argument says whether the transaction has committed.
 Ended = Callable[[bool], object]
 
 _ATTRIBUTE = "sekali_transaction"
+
+
+def is_ahead(db: Any) -> bool:
+    """Whether an ``atomic()`` block is open whose transaction this process may yet commit."""
+    if not db.in_atomic_block or db.closed_in_transaction or is_in_test_case(db):
+        return False
+    return getattr(db, "sekali_inherited_hooks", None) is not commit_hooks(db)
+
+
+def _note_inherited() -> None:
+    # The list of callbacks identifies the transaction, since Django replaces it at the end.
+    for db in connections.all(initialized_only=True) if settings.configured else ():
+        if db.in_atomic_block:
+            vars(db)["sekali_inherited_hooks"] = commit_hooks(db)
 
 
 def on_end(db: Any, callback: Ended, *, with_savepoint: bool = False) -> None:
@@ -105,6 +120,7 @@ def _notify(callbacks: Iterable[Ended], has_committed: bool) -> None:
 @cache
 def install() -> None:
     """Wrap the methods of Django's connections, once."""
+    os.register_at_fork(after_in_child=_note_inherited)
     _wrap("commit", _commit)
     _wrap("rollback", _rollback)
     _wrap("set_autocommit", _set_autocommit)

@@ -34,25 +34,14 @@ class InvalidationHook(partial[None]):
     """An ``on_commit()`` callback that deletes cached values. Its argument is their cache keys."""
 
 
-def run_last_hook_after_invalidations(connection: Any) -> None:
-    """Move the newest ``on_commit()`` callback so that it runs right after cache invalidations.
-
-    Without an :class:`InvalidationHook` in the transaction, the callback runs first.
-    """
-    run_last_hook_first(connection, after_invalidations(connection))
-
-
 def after_invalidations(connection: Any) -> int:
     """Return the position in :func:`commit_hooks` that follows the last cache invalidation."""
     hooks = enumerate(commit_hooks(connection), start=1)
     return max((n for n, hook in hooks if isinstance(hook[1], InvalidationHook)), default=0)
 
 
-def run_last_hook_first(connection: Any, after: int = 0) -> None:
-    """Move the newest ``on_commit()`` callback before the transaction's other callbacks.
-
-    :param after: how many callbacks stay ahead of the moved one
-    """
+def run_last_hook_first(connection: Any) -> None:
+    """Move the newest ``on_commit()`` callback before the transaction's other callbacks."""
     blocks, hooks = open_blocks(connection), commit_hooks(connection)
     of_test = sum(block._from_testcase for block in blocks)
     if of_test == len(blocks):
@@ -63,7 +52,7 @@ def run_last_hook_first(connection: Any, after: int = 0) -> None:
     if of_test:
         savepoint = connection.savepoint_ids[of_test - 1]
         first = next(n for n, hook in enumerate(hooks) if savepoint in hook[0])
-    hooks.insert(max(first, after), hooks.pop())
+    hooks.insert(first, hooks.pop())
 
 
 def open_blocks(connection: Any) -> list[Any]:

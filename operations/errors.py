@@ -52,6 +52,8 @@ class NotReady(Exception):
     # Whether the dependency's limit on concurrent use (its bulkhead) was reached. That is no sign
     # of an unhealthy service.
     waits_for_share = False
+    # Whether ``delay`` applies even if a task's ``retry()`` asks for a longer one.
+    ignores_backoff = False
 
     def __init__(self, delay: float | timedelta, why: str = "", *, dependency: str = "") -> None:
         super().__init__(delay, why)

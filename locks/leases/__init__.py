@@ -19,7 +19,8 @@
    - ``jobs`` describes the running attempt, and ``marks`` says whether ``@leased`` is on that
      attempt's own function. ``skipping`` decides whether a function may be skipped.
    - ``blocks`` lists the open blocks, and ``borrowing`` lets a block share a lease that is held.
-   - ``requests`` keeps a request's leases until its commit, through the protocol in ``keepers``.
+   - ``keepers`` keeps leases until a transaction ends, and ``requests`` does so for a keyed view.
+   - ``this_thread`` says whether the thread holds any lease.
    - ``early_release`` warns of a release before the commit.
 
 4. Tools for operators:

@@ -41,21 +41,6 @@ def from_resource(key: str, backend: Backend, *, wait: float, even_if_lost: bool
     return None
 
 
-def from_returned_function(key: str, backend: Backend, *, needs_fence: bool) -> Block | None:
-    """Begin a block that shares a lease that is kept until the attempt's commit.
-
-    A callback such as ``on_success`` runs after the ``@leased`` function has returned but before
-    the commit, and must not wait for its own attempt's lease.
-    """
-    job = jobs.current.get()
-    kept = job.kept_leases.get(key) if job and not job.entered else None
-    if kept is None or not kept.held or kept._backend is not backend:
-        return None
-    if needs_fence and not kept._state.fence:
-        return None
-    return blocks.begin(kept._state, is_shared=True)
-
-
 def add_fence(state: LeaseState) -> None:
     """Get a fence for a held lease that has none, by acquiring it again as the same owner."""
     with state.lock:

@@ -4,14 +4,14 @@ import inspect
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
-from functools import wraps
+from functools import partial, wraps
 from string import Formatter
 from typing import Any, Literal, TypeVar, overload
 
-from locks.leases import blocks, jobs, marks
+from locks.leases import jobs, keepers, marks
 from locks.leases.backends.interface import Backend
 from locks.leases.decorator_types import Raising, Skipping
-from locks.leases.errors import LeaseHeld
+from locks.leases.errors import LeaseHeld, LeaseUnavailable
 from locks.leases.lease import Lease
 from sekali import hidden_text, lazy
 from sekali.annotations import signature_of
@@ -29,8 +29,9 @@ def leased(
     wait: float | timedelta = 0,
     backend: Backend | str | None = None,
     fenced: bool = True,
-    if_held: Literal["raise"] = "raise",
+    if_held: Literal["raise", "wait"] | None = None,
     reentrant: bool = False,
+    until_commit: bool | None = None,
 ) -> Raising: ...
 @overload
 def leased(
@@ -42,6 +43,7 @@ def leased(
     fenced: bool = True,
     if_held: Literal["skip"],
     reentrant: bool = False,
+    until_commit: bool | None = None,
 ) -> Skipping: ...
 def leased(
     key: str,
@@ -50,8 +52,9 @@ def leased(
     wait: float | timedelta = 0,
     backend: Backend | str | None = None,
     fenced: bool = True,
-    if_held: Literal["raise", "skip"] = "raise",
+    if_held: Literal["raise", "skip", "wait"] | None = None,
     reentrant: bool = False,
+    until_commit: bool | None = None,
 ) -> Callable[..., Any]:
     """Hold a lease, and keep it renewed, while the function runs.
 
@@ -59,30 +62,38 @@ def leased(
     ``fence`` and ``check()``), and callers do not pass that argument. With Celery, put this
     decorator below the task's::
 
-        @app.task(autoretry_for=(LeaseHeld, LeaseUnavailable), retry_backoff=5)
+        @app.task
         @leased("report:{report_id}", ttl=30)
         def build_report(report_id: int, *, lease: Lease) -> None: ...
 
-    On the function of an operation, a durable task or a step, the lease also covers Sekali's
-    transaction. An operation's model arguments are reloaded under the lease. The key may be the
-    call's ``resource``, whose lease the function then shares. If a lost attempt at the same call
-    still holds the lease, the call waits and uses no retry.
+    An operation's model arguments are reloaded under the lease. The key may be the call's
+    ``resource``, whose lease the function then shares.
 
     A call raises :class:`LeaseHeld`, :class:`LeaseUnavailable`, or :class:`LeaseLost` if the
     function succeeded but the lease was lost meanwhile.
 
     :param key: may contain arguments of the function: ``"report:{report_id}"``
     :param ttl: as for :class:`Lease`, like the other parameters
-    :param if_held: with ``"skip"``, a call returns None while another owner holds the lease. A call
-        that has begun before waits instead, and a step raises :class:`LeaseHeld`
+    :param if_held: what happens while another owner holds the lease. ``"wait"`` defers a stored
+        call of the decorated task or operation, ``"skip"`` returns None, and ``"raise"`` raises
+        :class:`LeaseHeld`; None: as ``SEKALI_DEFAULTS`` says
     :param reentrant: share the lease of an enclosing block, so that a holder may call the function
     :raises ValueError: the TTL, the wait or ``if_held`` is not valid
     :raises TypeError: the key names an unknown argument, or the function is a generator or a
         coroutine, which would run after the lease has ended
     """
-    Lease("checks-the-options", ttl=ttl, wait=wait, backend=backend)
-    if if_held not in ("raise", "skip"):
-        raise ValueError(f"if_held must be 'raise' or 'skip', not {if_held!r}.")
+    new_lease = partial(
+        Lease,
+        ttl=ttl,
+        wait=wait,
+        backend=backend,
+        fenced=fenced,
+        reentrant=reentrant,
+        until_commit=until_commit,
+    )
+    new_lease("checks-the-options")
+    if if_held not in (None, "raise", "skip", "wait"):
+        raise ValueError(f"if_held must be 'wait', 'raise' or 'skip', not {if_held!r}.")
 
     def decorate(function: Callable[..., T]) -> Callable[..., T | None]:
         if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
@@ -108,9 +119,7 @@ def leased(
             bound = public_signature.bind(*args, **kwargs)
             bound.apply_defaults()
             full_key = key.format(**bound.arguments)
-            lease = Lease(
-                full_key, ttl=ttl, wait=wait, backend=backend, fenced=fenced, reentrant=reentrant
-            )
+            lease = new_lease(full_key)
             lease._function_name = function_name
             lease._shares_resource = True
             lease._needs_shared_fence = fenced and takes_lease
@@ -120,8 +129,8 @@ def leased(
                     stack.callback(job.leased_function_ended, run)
                 try:
                     held = _take(lease, run, stack)
-                except LeaseHeld as error:
-                    if if_held == "skip" and _skip(full_key, run, job, str(error)):
+                except (LeaseHeld, LeaseUnavailable) as error:
+                    if _skip_or_defer(error, if_held, full_key, run, job):
                         return None
                     raise
                 # A shared lease keeps the TTL with which it was first acquired.
@@ -152,11 +161,22 @@ def _job_running(wrapper: object) -> jobs.Job | None:
     return job if job and wrapper in marks.of(job.function) and wrapper not in job.entered else None
 
 
+def _skip_or_defer(
+    error: Exception, if_held: str | None, key: str, wrapper: object, job: jobs.Job | None
+) -> bool:
+    """Return whether the function is skipped, or raise an error that defers the call."""
+    if if_held == "skip" and isinstance(error, LeaseHeld):
+        return bool(_skip(key, wrapper, job, str(error)))
+    if job is not None and if_held != "raise":
+        job.wait_for_lease(error, is_asked=if_held == "wait")
+    return False
+
+
 def _take(lease: Lease, wrapper: object, stack: ExitStack) -> Lease:
     """Acquire the lease until ``stack`` ends, and return it.
 
     If ``wrapper`` decorates a function that Sekali calls in a transaction (a task, an operation or
-    a step), the lease is kept until that transaction ends.
+    a step), the lease is kept until that transaction ends, even without ``until_commit``.
     """
     job = jobs.current.get()
     if job is None:
@@ -166,27 +186,21 @@ def _take(lease: Lease, wrapper: object, stack: ExitStack) -> Lease:
     if wrapper in called_by_sekali and wrapper not in job.entered:
         job.entered.add(wrapper)
         stack.callback(job.entered.discard, wrapper)
-        if job.is_in_own_transaction:
-            return stack.enter_context(_kept(lease, job))
+        if job.is_in_own_transaction and (keeper := keepers.current()):
+            return stack.enter_context(_kept(lease, keeper))
     return stack.enter_context(lease)
 
 
 @contextmanager
-def _kept(lease: Lease, job: jobs.Job) -> Iterator[Lease]:
-    """Acquire the lease, which the attempt ``job`` releases after its commit or rollback."""
-    # Reuse a lease that the attempt already keeps. A decorator above ``@leased`` may call the
-    # function again, and the second call must not wait for the first call's lease.
-    kept: Lease | None = job.kept_leases.get(lease.key)
-    with ExitStack() as stack:
-        if kept is None or not (kept.held or kept.lost):
-            kept = job.kept_leases[lease.key] = lease.__enter__()
-            stack.callback(kept._end_block)
-        else:
-            stack.callback(blocks.end, blocks.begin(kept._state, is_shared=True))
-        yield kept
+def _kept(lease: Lease, keeper: keepers.Keeper) -> Iterator[Lease]:
+    lease.__enter__()
+    try:
+        yield lease
+    finally:
+        lease._leave_to(keeper)
     # Raise LeaseLost only after a real loss, and not if the function has released the lease itself.
-    if kept.lost:
-        kept.check()
+    if lease.lost:
+        lease.check()
 
 
 def _check_key(key: str, signature: inspect.Signature) -> None:

@@ -12,8 +12,8 @@ log = GuardedLogger(__name__)
 
 _REMEDY = (
     "The lease was released inside an open transaction, so its next holder may read rows that "
-    "this one is about to change. Take the lease outside transaction.atomic(), put @leased on the "
-    "job's own function, or guard the rows with fenced_update()."
+    "this one is about to change. Take the lease outside transaction.atomic(), pass "
+    "until_commit=True, or guard the rows with fenced_update()."
 )
 
 _warned_places: set[str] = set()

@@ -23,6 +23,9 @@ class LeaseUnavailable(LeaseError):
 class LeaseHeld(LeaseError):
     """Another owner still holds the lease after any wait."""
 
+    # Whether the caller itself is the holder, so that no wait would help.
+    is_own = False
+
 
 class LeaseLost(LeaseError):
     """The lease expired or was taken away before its holder had finished."""
@@ -33,3 +36,9 @@ class LeaseLost(LeaseError):
         self._is_in_transaction = any(
             db.connection and not db.autocommit for db in connections.all(initialized_only=True)
         )
+
+
+def held_by_caller(message: str) -> LeaseHeld:
+    error = LeaseHeld(message)
+    error.is_own = True
+    return error

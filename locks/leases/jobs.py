@@ -12,8 +12,6 @@ from typing import Any, Protocol
 class Job(Protocol):
     """One attempt at an operation or at a durable Celery task."""
 
-    #: The leases that the attempt releases when its open transaction has ended, by their keys.
-    kept_leases: dict[str, Any]
     #: The ``@leased`` wrappers of :attr:`function`, or of a step's function, that are running now.
     entered: set[object]
     #: The ``@leased`` wrappers that have called their function in this attempt.
@@ -32,6 +30,14 @@ class Job(Protocol):
         """The ``Lease`` that Sekali has acquired for the call's ``resource``, or None."""
 
     @property
+    def lends_resource(self) -> bool:
+        """Whether any block may share the resource's lease, since ``@leased`` has shared it.
+
+        A callback such as ``on_success`` runs after the function has returned but before the
+        commit, and must not wait for that function's lease.
+        """
+
+    @property
     def owner_prefix(self) -> str:
         """The hexadecimal digits that begin the owner token of each lease of this attempt."""
 
@@ -40,6 +46,12 @@ class Job(Protocol):
 
         Raise :class:`LeaseHeld` if this very attempt holds the lease for its ``resource``, since no
         wait would help.
+        """
+
+    def wait_for_lease(self, error: Exception, *, is_asked: bool) -> None:
+        """Raise an error that defers the call, if it should outwait ``error`` of its ``@leased``.
+
+        :param is_asked: whether the decorator has an explicit ``if_held="wait"``
         """
 
     def skip_or_wait(self, key: str, *, has_begun: bool) -> None:

@@ -1,39 +1,301 @@
-"""The interface through which a request keeps its leases until its transaction ends.
+"""Keeps a lease that its holder has left until the transactions around that holder have ended.
 
-:func:`locks.leases.requests.keyed_request` sets :data:`current`.
+The next holder would otherwise read rows that are about to change. A :class:`Keeper` stands for one
+transaction. An attempt and a request with an idempotency key make their own keeper, and any other
+transaction gets one with its first lease that has ``until_commit``.
 """
 
+import math
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import Any, Self
+
+from django.db import connections
+
+from locks import transaction_end
+from locks.database import beside_transaction
+from locks.leases.backends.interface import Claim
+from locks.leases.errors import LeaseLost, LeaseUnavailable
+from locks.leases.lease_state import LeaseState
+from locks.leases.renewal import is_still_held, keep_renewed, notice_losses, stop_renewing
+from locks.transactions import reopened
+from sekali import lazy
+from sekali.reporting import GuardedLogger
+
+log = GuardedLogger(__name__)
+release_from = lazy.function("locks.leases.release:release_from")
+
+_ATTRIBUTE = "sekali_leases"
 
 
-class Keeper(Protocol):
-    """Postpones the release of leases. Each ``state`` is a ``LeaseState``."""
+class Kept:
+    """A lease in its store, through all the acquisitions that one transaction makes of it."""
 
-    #: Whether the request's transaction is still open.
-    is_open: bool
+    def __init__(self, state: LeaseState) -> None:
+        self.state = state
+        #: Whether the project's code holds the lease now, and is yet to release it.
+        self.is_in_use = True
+        self.keepers: set[Keeper] = set()
 
-    def before_acquire(self, state: Any) -> None:
-        """Note that ``state`` is about to be acquired.
+    @staticmethod
+    def of(state: LeaseState) -> "Kept":
+        kept: Kept = state.kept or Kept(state)
+        state.kept = kept
+        return kept
 
-        If the request still keeps a lease on that key, give ``state`` the kept lease's owner token,
-        so that the store grants it.
-        """
-
-    def keep(self, backend: object, key: str, owner: str) -> bool | None:
-        """Postpone a lease's release, and return whether ``owner`` held the lease.
-
-        None means that the lease is not kept, so the caller must release it in the store.
-        """
-
-
-current: ContextVar[Keeper | None] = ContextVar("keeper", default=None)
+    def pass_to(self, state: LeaseState) -> None:
+        stop_renewing(self.state)
+        self.state.hand_over()
+        self.state, state.kept = state, self
 
 
-def open_keeper() -> Keeper | None:
-    """Return the object that keeps this request's leases until its transaction ends.
+#: The leases that this process keeps, by :func:`_place`.
+_kept: dict[tuple[int, str], Kept] = {}
+os.register_at_fork(after_in_child=_kept.clear)
 
-    Return None if there is no such object, or if that transaction has already ended.
+
+def _place(state: LeaseState) -> tuple[int, str]:
+    return id(state.backend), state.claim.key
+
+
+class Keeper:
+    """The leases of the transaction on ``db``.
+
+    Inside a ``with`` block, the keeper is :func:`current`. The block's code must call
+    :meth:`confirm` before the commit, and :meth:`close` after the transaction.
     """
-    keeper = current.get()
-    return keeper if keeper is not None and keeper.is_open else None
+
+    #: Whether the keeper also takes leases without ``until_commit``.
+    keeps_all = False
+
+    def __init__(self, db: Any) -> None:
+        self.db = db
+        self.is_open = True
+        #: The acquisitions that ``release(key, owner)`` can mean, by backend, key and owner.
+        self.taken: dict[tuple[int, str, str], LeaseState] = {}
+        #: The leases that must not be lost before the commit, and whether to ask their store.
+        self.needed: dict[Kept, bool] = {}
+        self._leases: set[Kept] = set()
+        self._pid = os.getpid()
+
+    def __enter__(self) -> Self:
+        self._token = _current.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _current.reset(self._token)
+
+    @property
+    def is_active(self) -> bool:
+        return self.is_open and self._pid == os.getpid()
+
+    def add(self, kept: Kept) -> None:
+        self._leases.add(kept)
+        kept.keepers.add(self)
+
+    def need(self, state: LeaseState, *, asks_store: bool = True) -> None:
+        """Forbid the commit if this lease is lost, unless a savepoint undoes the work before."""
+        kept = Kept.of(state)
+        if kept not in self.needed:
+            forget = self.needed.pop
+            transaction_end.on_end(self.db, lambda _: forget(kept, None), with_savepoint=True)
+        self.needed[kept] = asks_store or self.needed.get(kept, False)
+
+    def confirm(self) -> None:
+        """Raise :class:`LeaseLost` if the transaction must roll back. Call this method last."""
+        if not self.needed:
+            return
+        with beside_transaction():
+            notice_losses([kept.state for kept, asks_store in self.needed.items() if asks_store])
+        for kept in self.needed:
+            if kept.state.lost:
+                key, reason = kept.state.claim.key, kept.state.why_not_held()
+                raise LeaseLost(f"The lease on {key!r} ended before the commit: {reason}.")
+
+    def close(self) -> None:
+        self.is_open = False
+        self.release()
+
+    def release(self) -> None:
+        """Release the leases that neither another transaction nor the project's code holds."""
+        leases, self._leases = self._leases, set()
+        self.needed.clear()
+        free = []
+        # Stop all renewals first, so that none continues if a time limit interrupts a release.
+        for kept in leases:
+            kept.keepers.discard(self)
+            if kept.keepers:
+                continue
+            is_latest = _forget(kept)
+            if not kept.is_in_use:
+                stop_renewing(kept.state)
+                if is_latest:
+                    free.append(kept.state)
+        _release_all(free)
+
+
+def _forget(kept: Kept) -> bool:
+    """Remove a lease from ``_kept``. Return False if it was lost, and has been taken again."""
+    place = _place(kept.state)
+    return _kept.get(place) is kept and bool(_kept.pop(place, None))
+
+
+def _release_all(states: list[LeaseState]) -> None:
+    # After one failure, leave a store's leases to their TTL, instead of waiting for each.
+    unavailable: set[int] = set()
+    for state in states:
+        if state.released or id(state.backend) in unavailable:
+            continue
+        key = state.claim.key
+        try:
+            with state.lock, beside_transaction():
+                release_from(state.backend, key, state.claim.owner)
+                state.release()
+        except LeaseUnavailable as error:
+            unavailable.add(id(state.backend))
+            log.warning("lease_not_released", extra={"resource": key, "reason": str(error)})
+
+
+_current: ContextVar[Keeper | None] = ContextVar("keeper", default=None)
+
+
+def current() -> Keeper | None:
+    """Return the keeper of the attempt's or the keyed request's transaction, or None."""
+    keeper = _current.get()
+    return keeper if keeper and keeper.is_active else None
+
+
+def of_open_transactions() -> list[Keeper]:
+    """Return a keeper for each transaction of this thread that is going to end."""
+    found, own = [], current()
+    for db in connections.all(initialized_only=True):
+        # A request's keeper doesn't suffice, since an outer transaction may outlast the request.
+        if own and own.db is db and not own.keeps_all:
+            found.append(own)
+        elif transaction_end.is_ahead(db):
+            keeper = getattr(db, _ATTRIBUTE, None)
+            found.append(keeper if keeper and keeper.is_active else _watch(db))
+    return found
+
+
+def _watch(db: Any) -> Keeper:
+    keeper = Keeper(db)
+
+    def confirm() -> None:
+        with reopened(db):
+            keeper.confirm()
+
+    def end(_: bool) -> None:
+        setattr(db, _ATTRIBUTE, None)
+        keeper.close()
+
+    transaction_end.before_commit(db, confirm)
+    transaction_end.on_end(db, end)
+    setattr(db, _ATTRIBUTE, keeper)
+    return keeper
+
+
+def _keepers_for(state: LeaseState) -> set[Keeper]:
+    found = set(of_open_transactions() if state.until_commit else ())
+    if (keeper := state.keeper) and keeper.is_active and keeper.db.in_atomic_block:
+        found.add(keeper)
+    return found
+
+
+def hold(state: LeaseState, keepers: Iterable[Keeper]) -> None:
+    """Leave the renewal and the release of a lease to these keepers."""
+    kept = Kept.of(state)
+    _kept[_place(state)] = kept
+    for keeper in keepers:
+        keeper.add(kept)
+    kept.is_in_use = False
+    keep_renewed(state)
+
+
+def keep(state: LeaseState) -> bool:
+    """Postpone a release, or return False if the caller must release the lease in its store.
+
+    ``state`` then counts as released. The caller holds its lock.
+    """
+    keepers = _keepers_for(state)
+    is_taken_again = state.kept and state.kept.keepers and state.kept.is_in_use
+    if not (keepers or is_taken_again):
+        return False
+    is_held = is_still_held(state)
+    # With ``until_commit``, a loss forbids the commit even if the holder ignores that loss.
+    if is_held or state.until_commit:
+        for keeper in keepers:
+            keeper.need(state)
+    if is_held:
+        Kept.of(state).pass_to(copy := state.copy())
+        hold(copy, keepers)
+    return is_held
+
+
+def keep_by_owner(backend: object, key: str, owner: str) -> bool | None:
+    """Like :func:`keep`, for a lease that the open transaction has acquired.
+
+    Return whether ``owner`` held the lease, or None if the caller must release it in the store.
+    """
+    others = (getattr(db, _ATTRIBUTE, None) for db in connections.all(initialized_only=True))
+    for keeper in filter(None, (current(), *others)):
+        if state := keeper.taken.get((id(backend), key, owner)):
+            with state.lock:
+                return False if state.is_handed_over else keep(state) or None
+    return None
+
+
+@contextmanager
+def acquiring(state: LeaseState, *, has_named_owner: bool) -> Iterator[None]:
+    """Surround a request for a lease, so that a transaction gets a lease that it only keeps."""
+    if (own := current()) and own.keeps_all:
+        state.keeper = own
+    owner = state.claim.owner
+    kept = _kept.get(_place(state))
+    if kept and not kept.is_in_use and _is_in_transaction_of(kept):
+        with _taking_again(kept, state):
+            yield
+    else:
+        yield
+    if state.held:
+        keepers = _keepers_for(state) if has_named_owner else set()
+        for keeper in filter(None, {state.keeper, *keepers}):
+            for name in owner, state.claim.owner:
+                keeper.taken[*_place(state), name] = state
+
+
+def longest_wait(state: LeaseState, holder: str) -> float:
+    """Return how long ``state`` may wait for a release in the store, before it tries again.
+
+    Another coroutine or thread of the same transaction passes the lease on without such a release.
+    """
+    return 0.02 if state.keeper and (*_place(state), holder) in state.keeper.taken else math.inf
+
+
+def _is_in_transaction_of(kept: Kept) -> bool:
+    own = current()
+    databases = [*connections.all(initialized_only=True), own and own.db]
+    return any(keeper.db in databases for keeper in kept.keepers.copy())
+
+
+@contextmanager
+def _taking_again(kept: Kept, state: LeaseState) -> Iterator[None]:
+    """Lend ``state`` the kept lease's owner token, so that the store grants the request."""
+    before, claim = kept.state, state.claim
+    with before.lock:
+        if kept.is_in_use or not is_still_held(before):
+            yield
+            if before.lost and state.held:
+                _forget(kept)
+            return
+        state.claim = Claim(claim.key, before.claim.owner, claim.ttl)
+        try:
+            yield
+        finally:
+            if state.held:
+                kept.is_in_use = True
+                kept.pass_to(state)
+            else:
+                state.claim = claim

@@ -10,7 +10,9 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
+from decimal import Decimal
 from functools import partial
+from numbers import Real
 from typing import Any, NoReturn, Self
 
 from locks.leases import (
@@ -26,11 +28,12 @@ from locks.leases import (
 from locks.leases.backends.interface import Backend, Claim, Refused, Release
 from locks.leases.backends.selection import backend_for
 from locks.leases.blocks import Block
-from locks.leases.errors import LeaseError, LeaseHeld, LeaseLost, LeaseUnavailable
+from locks.leases.errors import LeaseError, LeaseHeld, LeaseLost, LeaseUnavailable, held_by_caller
 from locks.leases.lease_state import LeaseState
 from locks.leases.release import release_from
 from locks.leases.renewal import keep_renewed, renew, stop_renewing
 from locks.leases.retry import retry_once
+from sekali.conf import conf
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
@@ -49,8 +52,6 @@ class Lease:
                 lease.check()          # raises LeaseLost once the lease has ended
                 fenced_update(Report.objects.filter(pk=42), lease.fence, body=row.body)
 
-    Put the block around a transaction, and not inside it: the next holder must see the changes.
-
     In a coroutine, use ``async with``, which does not hold up the event loop.
 
     Threads may share one object. A thread that has called ``acquire()`` sees and releases only
@@ -61,12 +62,14 @@ class Lease:
     :param ttl: seconds or a timedelta, from a millisecond to a day
     :param owner: the token that identifies the holder; None: a random one
     :param backend: ``valkey``, ``postgres`` or an object; None: ``SEKALI_LOCKS_BACKEND``
-    :param wait: how many seconds ``acquire()`` waits for another holder
+    :param wait: how long ``acquire()`` waits for another holder
     :param fenced: whether the lease gets a fence; by default only without ``owner``, since such a
         caller has its own fence
     :param on_lost: called once for each loss, from the thread that notices it
     :param reentrant: a ``with`` block shares the lease of an enclosing block or of its call's
         ``resource``, instead of raising :class:`LeaseHeld`, and doesn't release it
+    :param until_commit: a lease that is released inside a transaction lasts until that transaction
+        ends; None: as ``SEKALI_DEFAULTS`` says
     :raises ValueError: the key, TTL, owner or wait is not valid
     """
 
@@ -81,8 +84,13 @@ class Lease:
         fenced: bool | None = None,
         on_lost: "Callable[[Lease], object] | None" = None,
         reentrant: bool = False,
+        until_commit: bool | None = None,
     ) -> None:
-        ttl, wait = (n.total_seconds() if isinstance(n, timedelta) else n for n in (ttl, wait))
+        ttl, wait = _seconds("ttl", ttl), _seconds("wait", wait)
+        if not hasattr(key, "encode"):
+            raise TypeError(f"A lease's key must be a string, not {type(key).__name__}.")
+        if until_commit not in (None, True, False):
+            raise TypeError(f"until_commit must be True or False, not {until_commit!r}.")
         if not 1 <= len(key.encode()) <= 512 or "\0" in key:
             raise ValueError("A lease's key must have 1 to 512 bytes, none of them NUL.")
         if not MIN_TTL <= ttl <= MAX_TTL:
@@ -99,6 +107,7 @@ class Lease:
         self._backend = backend_for(backend)
         self._on_lost = on_lost
         self._reentrant = reentrant
+        self._until_commit = until_commit
         # ``@leased`` sets this, so that a warning names the decorated function.
         self._function_name = ""
         # ``@leased`` overrides these two. It shares the lease of the call's ``resource`` even
@@ -133,6 +142,10 @@ class Lease:
         if self._tasks and side_thread.has_event_loop():
             return self._tasks.get(asyncio.current_task(), latest)
         return getattr(self._thread, "state", latest)
+
+    @property
+    def _lasts_until_commit(self) -> bool:
+        return conf.defaults.until_commit if self._until_commit is None else self._until_commit
 
     def _call_on_lost(self) -> None:
         if self._on_lost is not None:
@@ -192,6 +205,10 @@ class Lease:
             # must not share an owner token.
             self._reset()
         state = self._new_state()
+        state.until_commit = self._lasts_until_commit
+        if state.until_commit and blocks.current_runner().task:
+            # A coroutine doesn't see the connection on which its attempt's transaction is open.
+            state.keeper = keepers.current()
         # Give this thread a state of its own first. If acquire() then fails, the thread's release()
         # won't free another thread's lease.
         own = vars(self._thread).setdefault("state", state)
@@ -218,7 +235,8 @@ class Lease:
         try:
             while (refused := self._try(wait_left)) and wait_left > 0:
                 waited = True
-                self._backend.wait(self._state.claim, refused, wait_left)
+                seconds = min(wait_left, keepers.longest_wait(self._state, refused.holder))
+                self._backend.wait(self._state.claim, refused, seconds)
                 wait_left = self.wait - (boot_clock.now() - started)
                 if wait_left < MIN_TTL:
                     # try once more, which also takes this owner off the list of waiters
@@ -237,9 +255,11 @@ class Lease:
 
     def _try(self, wait: float) -> Refused | None:
         """Ask the store for the lease. Return None if it was granted, or else ``Refused``."""
+        with keepers.acquiring(self._state, has_named_owner=bool(self._named_owner)):
+            return self._request(wait)
+
+    def _request(self, wait: float) -> Refused | None:
         state = self._state
-        if keeper := keepers.open_keeper():
-            keeper.before_acquire(state)
         state.request()
         sent = boot_clock.now()
         answer = retry_once(
@@ -298,8 +318,7 @@ class Lease:
         with self._state.lock:
             if self._state is not self._latest or not self._state.may_be_stored:
                 return False
-            keeper = self._state.keeper
-            if keeper and keeper.keep(self._backend, self.key, self.owner):
+            if keepers.keep(self._state):
                 return True
             lost, in_time = self.lost, self.held
             try:
@@ -346,12 +365,12 @@ class Lease:
     def _borrow(self) -> Block | None:
         key, backend = self.key, self._backend
         block = borrowing.from_enclosing_block(key, backend) if self._reentrant else None
-        if block is None and self._shares_resource:
+        job = jobs.current.get()
+        is_lent = job and job.lends_resource and not self._named_owner
+        if block is None and (self._shares_resource or is_lent):
             block = borrowing.from_resource(
                 key, backend, wait=self.wait, even_if_lost=self._reentrant
             )
-        if block is None and not self._named_owner:
-            block = borrowing.from_returned_function(key, backend, needs_fence=self._fenced)
         return block
 
     def _share(self, block: Block) -> None:
@@ -378,7 +397,7 @@ class Lease:
         raise LeaseHeld(f"Another owner holds the lease on {self.key!r}.")
 
     def _held_by_this_thread(self) -> LeaseHeld:
-        return LeaseHeld(
+        return held_by_caller(
             f"The lease on {self.key!r} is held already, by an enclosing block in this thread. "
             "To share it, pass reentrant=True to the inner one."
         )
@@ -398,11 +417,24 @@ class Lease:
         if not is_shared:
             stop_renewing(state)
             self._release_or_log()
-            if not (state.is_fence_used or state.keeper):
+            is_decided = state.until_commit or self._until_commit is not None
+            if not (state.is_fence_used or state.keeper or state.kept or is_decided):
                 early_release.warn_if_in_transaction(self.key, self._function_name)
+        elif self._lasts_until_commit:
+            for keeper in keepers.of_open_transactions():
+                keeper.need(state)
         if error_type is None and state.lost:
             reason = state.why_not_held()
             raise LeaseLost(f"The lease on {self.key!r} ended before the work did: {reason}.")
+
+    def _leave_to(self, keeper: keepers.Keeper) -> None:
+        """End the innermost block, but stay held until the keeper's transaction has ended."""
+        state, block = self._state, self._innermost_block()
+        self._end_block()
+        keeper.need(state, asks_store=self._lasts_until_commit)
+        if block and not block.is_shared and state.may_be_stored:
+            others = keepers.of_open_transactions() if state.until_commit else []
+            keepers.hold(state, [keeper, *others])
 
     def _end_block(self) -> None:
         """Forget the caller's innermost ``with`` block of this object, without a release."""
@@ -472,6 +504,14 @@ class Lease:
 
     def __repr__(self) -> str:
         return f"<Lease {self.key!r} {self._state} owner={self.owner!r}>"
+
+
+def _seconds(option: str, time: float | timedelta) -> float:
+    if isinstance(time, timedelta):
+        return time.total_seconds()
+    if not isinstance(time, Real | Decimal):
+        raise TypeError(f"{option} must be a number of seconds or a timedelta, not {time!r}.")
+    return float(time) if isinstance(time, Decimal) else time
 
 
 def _new_owner(prefix: str) -> str:

@@ -4,10 +4,10 @@ import os
 import threading
 from collections.abc import Callable
 from enum import Enum
+from typing import Any
 
 from locks.leases import boot_clock, counters, this_thread
 from locks.leases.backends.interface import Backend, Claim, Refused
-from locks.leases.keepers import Keeper
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
@@ -49,8 +49,12 @@ class LeaseState:
         self.is_fence_used = False
         #: The store's last answer, if another owner had the lease.
         self.refusal: Refused | None = None
-        #: The request that postpones the release in the store until its transaction commits.
-        self.keeper: Keeper | None = None
+        #: Whether the transactions that are open at the release keep the lease.
+        self.until_commit = False
+        #: A ``keepers.Keeper`` that keeps the lease, whichever thread releases it.
+        self.keeper: Any = None
+        #: The lease's ``keepers.Kept``, once a transaction keeps or needs the lease.
+        self.kept: Any = None
         #: Whether another ``LeaseState`` has taken over the lease. This one counts as released.
         self.is_handed_over = False
         self._on_lost = on_lost

@@ -12,8 +12,8 @@ def release(key: str, owner: str, *, backend: Backend | str | None = None) -> bo
 
     Returns whether ``owner`` held it. Raises :class:`LeaseUnavailable`.
     """
-    store, keeper = backend_for(backend), keepers.open_keeper()
-    if keeper and (was_held := keeper.keep(store, key, owner)) is not None:
+    store = backend_for(backend)
+    if (was_held := keepers.keep_by_owner(store, key, owner)) is not None:
         return was_held
     found, repeated = release_from(store, key, owner)
     return found is Release.DONE or (found is Release.ABSENT and repeated)

@@ -1,7 +1,7 @@
 """Renewal of leases: on demand, and in the background while a ``with`` block runs."""
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 from django.db import connections
 
@@ -17,6 +17,8 @@ log = GuardedLogger(__name__)
 #: How many times per TTL the background thread renews a lease. After a failure, the thread tries
 #: four times as often.
 _RENEWALS_PER_TTL = 3
+#: How many leases :func:`notice_losses` asks about in one round trip.
+_BATCH = 200
 
 
 def renew(leases: Sequence[LeaseState]) -> None:
@@ -50,6 +52,26 @@ def is_still_held(lease: LeaseState) -> bool:
     return lease.held
 
 
+def notice_losses(leases: list[LeaseState]) -> None:
+    """Like :func:`is_still_held`, for many leases whose locks the caller doesn't hold."""
+    for group in _by_backend([lease for lease in leases if lease.held]):
+        with suppress(LeaseUnavailable):
+            for start in range(0, len(group), _BATCH):
+                with ExitStack() as locks:
+                    batch = group[start : start + _BATCH]
+                    for lease in batch:
+                        locks.enter_context(lease.lock)
+                    if held := [lease for lease in batch if lease.held]:
+                        renew(held)
+
+
+def _by_backend(leases: list[LeaseState]) -> list[list[LeaseState]]:
+    groups: dict[int, list[LeaseState]] = {}
+    for lease in leases:
+        groups.setdefault(id(lease.backend), []).append(lease)
+    return list(groups.values())
+
+
 def keep_renewed(lease: LeaseState) -> None:
     """Renew a lease in the background until it is lost, or :func:`stop_renewing` is called."""
     _thread.add(lease, lease.claim.ttl / _RENEWALS_PER_TTL)
@@ -64,11 +86,8 @@ def _renew_all(leases: list[LeaseState]) -> list[tuple[LeaseState, float | None]
 
     Returns for each lease in how many seconds it is due again, or None if it is lost.
     """
-    by_backend: dict[int, list[LeaseState]] = {}
-    for lease in leases:
-        by_backend.setdefault(id(lease.backend), []).append(lease)
     renewed: set[LeaseState] = set()
-    for group in by_backend.values():
+    for group in _by_backend(leases):
         # Skip a lease whose lock is taken: another thread renews or releases it.
         locked = [lease for lease in group if lease.lock.acquire(blocking=False)]
         try:

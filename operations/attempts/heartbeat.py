@@ -127,7 +127,7 @@ class Heartbeat:
         claim, lost = self.claim, self._replacing
         if lost is None or self.is_given_up:
             return
-        lease = Lease(lost.key, ttl=lost.ttl, owner=lost.owner)
+        lease = Lease(lost.key, ttl=lost.ttl, owner=lost.owner, until_commit=False)
         acquired = lease.acquire()
         log.warning("lease_requested_again", extra={"acquired": acquired})
         if acquired:

@@ -8,23 +8,20 @@ from typing import Any, Self
 
 from django.db import connections
 
-from locks.leases import jobs, marks
-from locks.leases.errors import LeaseHeld
+from locks.leases import jobs, keepers, marks
+from locks.leases.errors import held_by_caller
 from locks.leases.lease import Lease
-from locks.transactions import is_in_own_block, run_last_hook_after_invalidations
-from operations.attempts import unseen_commits
+from locks.transactions import is_in_own_block
+from operations.attempts import lease_waits, unseen_commits
 from operations.attempts.argument_rows import Snapshot, contains_row
 from operations.attempts.claim import Claim
-from operations.errors import NotReady
+from operations.attempts.release import logging_outage
 from operations.observability.redaction import redact, redact_key
 from sekali.conf import conf
 
 #: Extra seconds that a call waits for an earlier attempt's lease to expire, since the lease and the
 #: wait are measured by different clocks.
 MARGIN = 0.1
-#: The dict key under which ``kept_leases`` holds the lease on the call's ``resource``. The lease's
-#: real key won't do, since a ``@leased`` function that shares the lease may be using that entry.
-_OF_RESOURCE = ""
 
 
 class RunningJob:
@@ -36,7 +33,6 @@ class RunningJob:
 
     def __init__(self, claim: Claim) -> None:
         self.claim = claim
-        self.kept_leases = claim.kept_leases
         self.entered: set[object] = set()
         self.begun: set[object] = set()
 
@@ -60,6 +56,10 @@ class RunningJob:
         return self.claim.lease
 
     @property
+    def lends_resource(self) -> bool:
+        return self._has_shared_resource and self.claim.is_fenced and not self.entered
+
+    @property
     def owner_prefix(self) -> str:
         return f"{self._call_prefix}{self.claim.epoch % 16**6:06x}"
 
@@ -70,7 +70,7 @@ class RunningJob:
     def wait_if_own(self, key: str, holder: str, remaining: float) -> None:
         resource_lease = self.claim.lease
         if resource_lease is not None and holder == resource_lease.owner:
-            raise LeaseHeld(
+            raise held_by_caller(
                 f"This thread's call already holds the lease on {key!r} as its resource. With "
                 "reentrant=True, one thread at a time can share it."
             )
@@ -78,7 +78,18 @@ class RunningJob:
         # may still be running, on a worker that has only lost its database connection.
         if holder.startswith(self._call_prefix) and not holder.startswith(self.owner_prefix):
             why = f"An earlier attempt at this call still holds the lease on {key}."
-            raise NotReady(remaining + MARGIN, why)
+            error = lease_waits.pause(remaining + MARGIN, why)
+            error.waits_for_share = True  # a TTL above SEKALI_DEFER_LIMIT must make no dead letter
+            raise error
+
+    def wait_for_lease(self, error: Exception, *, is_asked: bool) -> None:
+        claim = self.claim
+        if lease_waits.should_wait(claim, error, is_asked=is_asked):
+            # A decorator above ``@leased`` may have called the function before, or run a step.
+            has_begun = marks.of(self.function)[0] in self.begun
+            has_new_effects = claim.effects_began and not claim.row.effects_began
+            claim.waits_for_lease = not (has_begun or has_new_effects)
+            raise lease_waits.wait_after(claim, error) from error
 
     def skip_or_wait(self, key: str, *, has_begun: bool) -> None:
         claim = self.claim
@@ -87,11 +98,12 @@ class RunningJob:
         # finishes another call's work.
         if has_begun or has_run or claim.kind.is_follow_up:
             why = f"Another owner holds the lease on {key}, and this call has begun its work."
-            raise NotReady(conf.SEKALI_PARK_DELAY, why)
+            raise lease_waits.pause(conf.SEKALI_PARK_DELAY, why)
         claim.details["skipped"] = redact(redact_key(key))
 
     def leased_function_began(self, wrapper: object, lease: Lease) -> None:
         self.begun.add(wrapper)
+        self.claim.waits_for_lease = False
         resource_lease = self.claim.lease
         if resource_lease is not None and lease.owner == resource_lease.owner:
             self._has_shared_resource = True
@@ -124,19 +136,15 @@ class RunningJob:
 
         The call's running row still keeps other calls away from the resource.
         """
-        claim = self.claim
-        if claim.lease is None:
+        if (lease := self.claim.lease) is None:
             return
-        claim.kept_leases[_OF_RESOURCE] = claim.lease
-        if claim.is_fenced:
+        # A base class or a middleware may have opened a transaction around the function, too.
+        if transactions := keepers.of_open_transactions():
+            keepers.hold(lease._state, transactions)
             return
-        # A base class or a middleware may have opened a transaction around the function.
-        for db in connections.all(initialized_only=True):
-            if is_in_own_block(db):
-                db.on_commit(self._release_resource_lease_after_commit)
-                run_last_hook_after_invalidations(db)
-                return
-        claim.release_kept_leases()
+        lease.stop_renewing()
+        with logging_outage("lease_not_released"):
+            lease.release()
 
     def invalidate_early(self) -> None:
         unseen_commits.invalidate_early(self.claim.kind, self.claim)

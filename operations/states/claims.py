@@ -27,6 +27,7 @@ from operations.states.shared_sql import (
     claim_parameters,
     invalidation_parameters,
 )
+from operations.states.unique_values import derived_key
 from sekali.conf import conf
 
 #: Two rules need locks, because no unique index can enforce them: an operator's limits, and keeping
@@ -206,6 +207,22 @@ def drop_unique_key(claim: ClaimedRow) -> bool:
         return True
     execute(CLOSE_UNIQUE_KEY, claim_parameters(claim))
     return False
+
+
+_RESTORE_UNIQUE_KEY = f"UPDATE operations_operation SET unique_key = %(key)s WHERE {CLAIM_IS_HELD}"
+
+
+def restore_unique_key(claim: ClaimedRow) -> None:
+    """Undo :func:`drop_unique_key` for a call whose function has not begun after all.
+
+    The call gets a derived key, since another call may have taken the value meanwhile.
+    """
+    key = claim.unique_key
+    if key is None or key == str(claim.id):
+        return
+    if not key.endswith(f"q{claim.id.hex}"):
+        key = derived_key(key, claim.id)
+    execute(_RESTORE_UNIQUE_KEY, claim_parameters(claim) | {"key": key})
 
 
 LOCK_NOTED_FOR = "interval '1 minute'"

@@ -17,8 +17,8 @@ from typing import Any
 
 from django.db import DatabaseError, InterfaceError, OperationalError, connections
 
-from locks.database import database_alias, own_connection
-from locks.leases import keepers, process_identity
+from locks.database import database_alias, is_beside_transaction, own_connection
+from locks.leases import process_identity
 from locks.leases.backends.interface import Claim, Granted, HeldLease, Refused, Release
 from locks.leases.errors import LeaseError, LeaseUnavailable
 from locks.leases.side_thread import off_event_loop
@@ -170,7 +170,7 @@ def _run(statement: str, parameters: Any = None) -> list[tuple[Any, ...]]:
 @contextmanager
 def _connection() -> Iterator[Any]:
     usual = connections[database_alias()]
-    if usual.in_atomic_block and keepers.current.get() is None:
+    if usual.in_atomic_block and not is_beside_transaction.get():
         raise LeaseError("A lease in Postgres cannot be used inside a transaction.")
     with own_connection() if usual.in_atomic_block else nullcontext(usual) as connection:
         try:

@@ -116,8 +116,8 @@ def test_an_outage_is_no_reason_to_skip():
 
 
 def test_if_held_is_checked():
-    with pytest.raises(ValueError, match="'raise' or 'skip', not 'wait'"):
-        leased("a", ttl=600, if_held="wait")
+    with pytest.raises(ValueError, match="'raise' or 'skip', not 'queue'"):
+        leased("a", ttl=600, if_held="queue")
 
 
 def test_a_projects_test_may_replace_the_taking_of_the_lease() -> None:

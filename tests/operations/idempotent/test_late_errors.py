@@ -6,7 +6,7 @@ from django.db import IntegrityError, OperationalError, connection, transaction
 from rest_framework.response import Response
 
 from locks import Lease, LeaseLost
-from locks.leases import requests as leases_of_requests
+from locks.leases.forced_release import force_release
 from operations.models import StoredResponse
 from tests.operations.idempotent.site import (
     Open,
@@ -78,11 +78,11 @@ def test_a_serialization_failure_reaches_the_handler(site):
     connection.close()
 
 
-def test_a_lost_lease_reaches_the_handler(site, either_mode, locks, monkeypatch):
+def test_a_lost_lease_reaches_the_handler(site, either_mode, locks):
     def handler(request):
         with Lease("seat", ttl=30):
             response = create(request)
-        monkeypatch.setattr(leases_of_requests, "is_still_held", lambda _: False)
+        force_release("seat", by="test", reason="It seemed stuck")
         return response
 
     site.serve(handler, attributes=HANDLING)

@@ -1,0 +1,72 @@
+"""Defers a call whose own ``@leased`` can't get its lease."""
+
+import random
+from dataclasses import replace
+
+from celery import current_task
+
+from locks.leases.errors import LeaseError, LeaseHeld, LeaseUnavailable
+from operations.attempts import endings
+from operations.attempts.claim import Claim
+from operations.errors import NotReady
+from operations.states import claims, rates
+from operations.states.ending_types import Defer
+from sekali.conf import conf
+
+#: The most seconds between two tries, since a release doesn't wake a deferred call.
+LONGEST_PAUSE = 30
+
+
+class WaitsForHolder(NotReady, LeaseHeld):
+    """Defers the call. A decorator or base class that catches ``LeaseHeld`` still catches it."""
+
+    def __str__(self) -> str:
+        return self.why
+
+
+class WaitsForServer(LeaseUnavailable, NotReady):
+    """Like :class:`WaitsForHolder`, for ``LeaseUnavailable``."""
+
+    answered = False
+
+    def __init__(self, delay: float, why: str = "") -> None:
+        NotReady.__init__(self, delay, why)
+
+    def __str__(self) -> str:
+        return self.why
+
+
+def pause(seconds: float, why: str, error_type: type[NotReady] = NotReady) -> NotReady:
+    """Return an error that defers the call for at most :data:`LONGEST_PAUSE`."""
+    error = error_type(min(seconds, LONGEST_PAUSE), why)
+    error.ignores_backoff = True
+    return error
+
+
+def should_wait(claim: Claim, error: Exception, *, is_asked: bool) -> bool:
+    """Return whether the call waits after this ``LeaseHeld`` or ``LeaseUnavailable``."""
+    kind = claim.kind
+    listed = getattr(current_task if kind.task else kind, "autoretry_for", ())
+    if type(error) in listed or LeaseError in listed or getattr(error, "is_own", False):
+        return False
+    # Waiting calls get the lease in any order, so older arguments could run last.
+    needs_order = kind.debounce and not kind.resource
+    return is_asked or (conf.defaults.if_held == "wait" and not needs_order)
+
+
+def wait_after(claim: Claim, error: Exception) -> NotReady:
+    """Return the error that defers the call. The pauses grow, and differ among a crowd of calls."""
+    seconds = min(max(conf.SEKALI_PARK_DELAY, endings.seconds_deferred(claim) / 4), LONGEST_PAUSE)
+    error_type = WaitsForHolder if isinstance(error, LeaseHeld) else WaitsForServer
+    return pause(seconds * random.uniform(0.5, 1), str(error), error_type)  # noqa: S311
+
+
+def undo_start(claim: Claim, ending: Defer) -> Defer:
+    """Let the call wait as one that has not begun. This function is safe to repeat.
+
+    Later calls still merge into such a call, and it can be cancelled and can expire.
+    """
+    claim.is_turned_away = True
+    claims.restore_unique_key(claim.row)
+    rates.refund(claim.row)
+    return replace(ending, began=False)

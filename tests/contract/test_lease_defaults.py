@@ -1,0 +1,230 @@
+"""With ``SEKALI_DEFAULTS``, a call waits for its lease, and its transaction keeps every lease."""
+
+import asyncio
+from datetime import timedelta
+from functools import wraps
+
+import pytest
+from django.db import transaction
+from django.utils import timezone
+
+from locks import Lease, LeaseError, LeaseHeld, LeaseUnavailable, leased
+from locks.leases.backends.valkey.backend import ValkeyBackend
+from operations import Handle, current_claim
+from operations.models import Operation
+from operations.states import rescue
+from tests.contract import feature
+from tests.contract.jobs import fresh
+from tests.contract.test_leases import COVERS, WAITS, before_commit, held  # noqa: F401
+from tests.lab.scripted.models import Counter
+from tests.locks.leases.test_keyed_request import block
+from tests.locks.leases.test_until_commit import take_away, unavailable
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("new_defaults")]
+HELD = "A call waits while its `@leased` is held"
+STEPS = {"atomic": False, "for_task": {"sekali": {"steps": True}}}
+
+
+def declare(jobs, if_held=None, retrying=(), **options):
+    own = {"autoretry_for": retrying}
+
+    @jobs.declare(
+        for_operation=own, for_task=own | {"retry_backoff": 600, "retry_jitter": False}, **options
+    )
+    @leased("outer", ttl=600, if_held=if_held)
+    @leased("a", ttl=600, if_held=if_held)
+    def build(name: str = "x"):
+        return "built"
+
+    return build
+
+
+def is_waiting(row):
+    return (row.state, row.attempts, row.history.count()) == ("pending", 0, 0)
+
+
+def is_due_soon(row):
+    return row.not_before <= timezone.now() + timedelta(seconds=30)
+
+
+def age(row, seconds):
+    since = timezone.now() - timedelta(seconds=seconds)
+    Operation.objects.filter(pk=row.pk).update(deferred_since=since)
+
+
+@pytest.mark.quick
+@feature(HELD)
+@pytest.mark.parametrize("atomic", [False, True])
+def test_a_call_waits_without_a_retry_and_a_direct_call_raises(jobs, atomic):
+    job = declare(jobs, atomic=atomic)
+    with Lease("a", ttl=600):
+        row = jobs.attempt(jobs.call(job))
+        with pytest.raises(LeaseHeld):
+            job()
+    assert is_waiting(row)
+    assert row.deferred_why == "Another owner holds the lease on 'a'."
+    jobs.skip_wait()
+    assert jobs.attempt(row).result == "built"
+
+
+DEBOUNCED = {"unique": "{name}", "debounce": 600}
+
+
+@feature(HELD)
+@pytest.mark.parametrize(
+    ("defaults", "options", "waits"),
+    [
+        ("", {}, False),
+        ("", {"if_held": "wait"}, True),
+        ("0.14", {"if_held": "raise"}, False),
+        ("0.14", {"retrying": (LeaseHeld,)}, False),
+        ("0.14", {"retrying": (LeaseError,), "if_held": "wait"}, False),
+        ("0.14", {"retrying": (LeaseUnavailable, Exception)}, True),
+        ("0.14", DEBOUNCED, False),
+        ("0.14", DEBOUNCED | {"if_held": "wait"}, True),
+        ("0.14", DEBOUNCED | {"resource": "other"}, True),
+    ],
+)
+def test_which_calls_wait(jobs, settings, defaults, options, waits):
+    settings.SEKALI_DEFAULTS = defaults
+    row = jobs.call(declare(jobs, **options))
+    if "debounce" in options:
+        jobs.skip_wait()
+    with Lease("a", ttl=600):
+        row = jobs.attempt(row)
+    errors = [attempt.error_type for attempt in row.history.all()]
+    assert (row.deferrals, errors) == ((1, []) if waits else (0, ["LeaseHeld"]))
+
+
+@feature(HELD)
+@pytest.mark.parametrize("if_held", [None, "skip", "raise"])
+def test_a_call_waits_for_the_lease_server(jobs, monkeypatch, if_held):
+    monkeypatch.setattr(ValkeyBackend, "acquire", unavailable)
+    assert is_waiting(jobs.attempt(jobs.call(declare(jobs, if_held)))) == (if_held != "raise")
+
+
+@feature(HELD)
+def test_a_waiting_call_has_not_begun(jobs):
+    job = declare(jobs, unique="{name}", rate="1/h")
+    row = jobs.call(job, "x")
+    with Lease("a", ttl=600):
+        for deferrals in 1, 2:
+            assert jobs.attempt(row).deferrals == deferrals  # the rate allows another start
+            assert jobs.call(job, "x").id == row.id
+            jobs.skip_wait()
+    Handle(row.id).cancel()
+    assert (fresh(row).state, fresh(row).started_at) == ("cancelled", None)
+
+
+@feature(HELD)
+def test_a_call_looks_every_30_seconds_until_the_limit(jobs):
+    row = jobs.call(declare(jobs, retrying=(Exception,)))
+    with Lease("a", ttl=600):
+        age(row, 3000)
+        assert is_due_soon(jobs.attempt(row))
+        jobs.skip_wait()
+        age(row, 7000)
+        assert jobs.attempt(row).history.get().error_type == "DeferredTooLong"
+
+
+@feature(WAITS)
+@pytest.mark.parametrize("defaults", ["", "0.14"])
+def test_a_call_looks_for_its_own_old_lease_every_30_seconds(jobs, settings, monkeypatch, defaults):
+    settings.SEKALI_DEFAULTS = defaults
+
+    @jobs.declare(atomic=False)
+    @leased("a", ttl=86_400)
+    def build():
+        rescue.rescue_claims_of("contract")
+
+    monkeypatch.setattr(Lease, "release", lambda _: False)
+    row = jobs.attempt(jobs.call(build))
+    age(row, 7000)
+    row = jobs.attempt(row)
+    assert (row.state, row.deferrals, is_due_soon(row)) == ("pending", 1, True)
+
+
+@feature(HELD)
+def test_a_decorator_still_catches_the_error(jobs):
+    def catching(function):
+        @wraps(function)
+        def run():
+            with pytest.raises(LeaseHeld) as caught:
+                function()
+            return str(caught.value)
+
+        return run
+
+    @jobs.declare()
+    @catching
+    @leased("a", ttl=600)
+    def work():
+        pass
+
+    with Lease("a", ttl=600):
+        assert jobs.attempt(jobs.call(work)).result == "Another owner holds the lease on 'a'."
+
+
+@feature(HELD)
+@pytest.mark.parametrize("name", ["a", "b"], ids=["held by itself", "in a helper"])
+def test_other_refusals_are_errors(jobs, name):
+    @jobs.declare()
+    @leased("a", ttl=600)
+    @leased("{name}", ttl=600)
+    def work(name: str):
+        leased("helper", ttl=600)(lambda: None)()
+
+    with Lease("helper", ttl=600):
+        assert jobs.attempt(jobs.call(work, name)).history.get().error_type == "LeaseHeld"
+
+
+def in_coroutines():
+    async def take():
+        async with Lease("a", ttl=600, wait=600):
+            await asyncio.sleep(0.02)
+
+    async def take_all():
+        await asyncio.gather(take(), take(), take())
+
+    asyncio.run(take_all())
+
+
+@feature(COVERS)
+@pytest.mark.parametrize("take", [block, in_coroutines])
+@pytest.mark.parametrize("in_step", [False, True])
+def test_a_helpers_lease_covers_the_commit(jobs, request, take, in_step):
+    seen, last = [], request.getfixturevalue("before_commit")
+
+    def write():
+        transaction.on_commit(lambda: seen.append(held()))
+        Counter.objects.create(name="a")
+        take()
+
+    @jobs.declare(**STEPS if in_step else {"atomic": True})
+    def work():
+        return current_claim().step("write", write) if in_step else write()
+
+    last.append(take_away)
+    row = jobs.attempt(jobs.call(work))
+    assert (is_waiting(row), Counter.objects.count()) == (True, 0)
+    last[:] = [lambda: seen.append(held())]
+    jobs.skip_wait()
+    assert (jobs.attempt(row).state, seen) == ("done", [["a"], []])
+
+
+@feature(COVERS)
+@pytest.mark.parametrize("jobs", ["operation"], indirect=True)
+@pytest.mark.parametrize("has_lease", [False, True])
+def test_only_a_lease_costs_a_separate_commit(jobs, request, has_lease):
+    seen = []
+    request.getfixturevalue("before_commit").append(
+        lambda: seen.append(transaction.get_connection().connection.info.transaction_status.name)
+    )
+
+    @jobs.declare(atomic=True)
+    def work():
+        Counter.objects.create(name="a")
+        return has_lease and block()
+
+    assert jobs.attempt(jobs.call(work)).state == "done"
+    assert seen == ["INTRANS" if has_lease else "IDLE"]

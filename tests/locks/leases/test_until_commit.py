@@ -1,0 +1,239 @@
+"""A lease that is left inside a transaction lasts until that transaction ends."""
+
+import os
+from contextlib import closing, nullcontext, suppress
+from datetime import timedelta
+
+import pytest
+from django.contrib.auth.models import Group
+from django.db import connection, connections, transaction
+
+from locks import Lease, LeaseError, LeaseHeld, LeaseLost, LeaseUnavailable, leased, release
+from locks.cache import invalidation
+from locks.leases.backends.valkey.backend import ValkeyBackend
+from locks.leases.held_leases import held_leases
+from locks.leases.this_thread import holds_any_lease
+from tests.lab.waiting import wait_until
+from tests.locks.leases.conftest import wake_the_renewal_thread
+from tests.locks.leases.test_keyed_request import (
+    block,
+    decorator,
+    elsewhere,
+    function,
+    held,
+    method,
+    request,
+)
+from tests.locks.test_transaction_end import FAILURES
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("locks", "new_defaults")]
+WAYS = [block, decorator, method, function]
+
+
+def take_away():
+    assert elsewhere(lambda: release("a", held_leases()[0].owner))
+
+
+def unavailable(*_, **__):
+    raise LeaseUnavailable("No response.", answered=True)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("take", WAYS)
+def test_it_can_be_taken_again_and_ends_before_the_callbacks(database, take, caplog):
+    seen = []
+    with transaction.atomic():
+        transaction.on_commit(lambda: seen.append(held()))
+        for way in take, *WAYS:
+            way()
+            assert held() == ["a"]
+        assert not elsewhere(Lease("a", ttl=600).acquire)
+    assert seen == [[]]
+    assert "lease_released_before_commit" not in caplog.text
+
+
+@pytest.mark.parametrize("defaults", ["", "0.14"])
+@pytest.mark.parametrize("keyword", [None, False, True])
+def test_the_keyword_wins_over_the_setting(database, settings, defaults, keyword):
+    take = leased("a", ttl=600, until_commit=keyword)(lambda: None)
+    settings.SEKALI_DEFAULTS = defaults
+    with transaction.atomic():
+        take()
+        assert bool(held()) == (bool(defaults) if keyword is None else keyword)
+
+
+@pytest.mark.parametrize("failure", FAILURES)
+def test_it_outlasts_a_savepoint_but_no_end_of_its_transaction(database, failure):
+    seen = []
+    with suppress(Exception), transaction.atomic():
+        with transaction.atomic():
+            block()
+            transaction.set_rollback(True)
+        seen += held()
+        FAILURES[failure]()
+    assert (seen, held()) == (["a"], [])
+
+
+def lose_after_the_block():
+    block()
+    take_away()
+
+
+def lose_and_take_again():
+    lose_after_the_block()
+    block()
+
+
+def ignore_the_loss():
+    with suppress(LeaseLost), Lease("a", ttl=600):
+        take_away()
+
+
+def lose_after_a_keyed_request():
+    with request():
+        block()
+    take_away()
+
+
+LOSSES = [lose_after_the_block, lose_and_take_again, ignore_the_loss, lose_after_a_keyed_request]
+
+
+@pytest.mark.parametrize("lose", LOSSES)
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_a_loss_rolls_back_unless_a_savepoint_has_undone_its_work(database, lose, is_undone):
+    seen, refusal = [], pytest.raises(LeaseLost, match="'a' ended before the commit")
+    with nullcontext() if is_undone else refusal, transaction.atomic():
+        Group.objects.create(name="a")
+        transaction.on_commit(lambda: seen.append("committed"))
+        with transaction.atomic():
+            lose()
+            transaction.set_rollback(is_undone)
+    assert (Group.objects.filter(name="a").count(), len(seen), held()) == (is_undone, is_undone, [])
+
+
+def test_the_loss_of_a_shared_lease_rolls_back_too(database):
+    with suppress(LeaseLost), Lease("a", ttl=600), transaction.atomic():
+        with Lease("a", ttl=600, reentrant=True):
+            Group.objects.create(name="a")
+        take_away()
+    assert not Group.objects.filter(name="a")
+
+
+def test_it_is_renewed(database, pass_time):
+    with transaction.atomic():
+        block()
+        for _ in range(2):
+            pass_time(400)
+            wake_the_renewal_thread()
+            assert wait_until(lambda: remaining() > 500)
+    assert held() == []
+
+
+def remaining():
+    (kept,) = connection.sekali_leases.needed
+    return kept.state.remaining()
+
+
+def test_a_lease_that_is_taken_again_is_the_holders_own(database):
+    lease = Lease("a", ttl=600)
+    with transaction.atomic():
+        block()
+        assert lease.acquire()
+        with pytest.raises(LeaseHeld):
+            block()
+    assert (held(), lease.release(), held()) == (["a"], True, [])
+
+
+def test_a_failed_try_to_take_it_again_does_not_release_it(database, monkeypatch):
+    with transaction.atomic():
+        block()
+        monkeypatch.setattr(ValkeyBackend, "acquire", unavailable)
+        with pytest.raises(LeaseUnavailable):
+            block()
+        assert held() == ["a"]
+    assert held() == []
+
+
+def test_in_an_outage_the_clock_decides_and_only_one_release_is_tried(
+    database, monkeypatch, caplog
+):
+    with transaction.atomic():
+        with Lease("a", ttl=600), Lease("b", ttl=600):
+            Group.objects.create(name="a")
+        monkeypatch.setattr(ValkeyBackend, "renew", unavailable)
+        monkeypatch.setattr(ValkeyBackend, "release", unavailable)
+    assert Group.objects.filter(name="a")
+    assert [record.msg for record in caplog.records].count("lease_not_released") == 1
+
+
+def test_cached_values_are_deleted_before_the_release(database, monkeypatch):
+    seen = []
+    monkeypatch.setattr(invalidation, "drop", lambda _: seen.append(held()))
+    with transaction.atomic():
+        block()
+        invalidation.invalidate("after")
+    assert seen == [["a"]]
+
+
+def test_it_lasts_until_the_transactions_of_all_databases_have_ended(database, monkeypatch):
+    monkeypatch.setitem(connections.settings, "second", connection.settings_dict)
+    connections["second"] = connections.create_connection("default")
+    with closing(connections["second"]), transaction.atomic("second"):
+        with transaction.atomic():
+            block()
+        assert held() == ["a"]
+    del connections["second"]
+    assert held() == []
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+def test_a_forked_child_neither_keeps_its_own_lease_nor_ends_its_parents(database):
+    with transaction.atomic():
+        block()
+        if not (child := os.fork()):
+            got_parents = True
+            try:
+                with Lease("b", ttl=600, fenced=False):
+                    got_parents = Lease("a", ttl=600, fenced=False).acquire()
+            finally:
+                os._exit(got_parents)
+        assert (os.waitpid(child, 0)[1], held()) == (0, ["a"])
+
+
+def test_a_test_case_keeps_nothing(db, django_capture_on_commit_callbacks):
+    with django_capture_on_commit_callbacks() as callbacks, transaction.atomic():
+        block()
+        assert held() == []
+    assert callbacks == []
+
+
+def test_a_lease_in_postgresql_works_only_in_the_transaction_of_a_key(database, settings):
+    settings.LOCKS_BACKEND = "postgres"
+    with transaction.atomic():
+        with pytest.raises(LeaseError, match="inside a transaction"):
+            block()
+        with request():
+            block()
+        assert held() == ["a"]
+    assert held() == []
+
+
+def test_a_kept_lease_counts_as_held_by_its_thread(database):
+    def look():
+        with transaction.atomic():
+            block()
+            seen = holds_any_lease(), elsewhere(holds_any_lease)
+        return *seen, holds_any_lease()
+
+    assert elsewhere(look) == (True, False, False)
+
+
+@pytest.mark.parametrize("make", [Lease, leased])
+@pytest.mark.parametrize(
+    ("option", "value"), [("ttl", "30"), ("ttl", None), ("wait", "5s"), ("until_commit", "no")]
+)
+def test_a_wrong_type_is_named(make, option, value):
+    times = {"ttl": timedelta(minutes=1), "wait": timedelta(seconds=2)}
+    make("a", **times)
+    with pytest.raises(TypeError, match=f"^{option} must be .*, not {value!r}"):
+        make("a", **times | {option: value})
