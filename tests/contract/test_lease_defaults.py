@@ -215,7 +215,8 @@ def test_a_helpers_lease_covers_the_commit(jobs, request, take, in_step):
 @feature(COVERS)
 @pytest.mark.parametrize("jobs", ["operation"], indirect=True)
 @pytest.mark.parametrize("has_lease", [False, True])
-def test_only_a_lease_costs_a_separate_commit(jobs, request, has_lease):
+def test_only_a_lease_costs_a_separate_commit(jobs, request, as_worker, has_lease):
+    as_worker()
     seen = []
     request.getfixturevalue("before_commit").append(
         lambda: seen.append(transaction.get_connection().connection.info.transaction_status.name)
