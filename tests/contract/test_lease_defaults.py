@@ -19,6 +19,7 @@ from tests.contract.test_leases import COVERS, WAITS, before_commit, held  # noq
 from tests.lab.scripted.models import Counter
 from tests.locks.leases.test_keyed_request import block
 from tests.locks.leases.test_until_commit import take_away, unavailable
+from tests.operations.attempts.conftest import as_worker  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("new_defaults")]
 HELD = "A call waits while its `@leased` is held"
@@ -118,7 +119,7 @@ def test_a_waiting_call_has_not_begun(jobs):
 
 @feature(HELD)
 def test_a_call_looks_every_30_seconds_until_the_limit(jobs):
-    row = jobs.call(declare(jobs, retrying=(Exception,)))
+    row = jobs.call(declare(jobs))
     with Lease("a", ttl=600):
         age(row, 3000)
         assert is_due_soon(jobs.attempt(row))
@@ -215,8 +216,8 @@ def test_a_helpers_lease_covers_the_commit(jobs, request, take, in_step):
 @feature(COVERS)
 @pytest.mark.parametrize("jobs", ["operation"], indirect=True)
 @pytest.mark.parametrize("has_lease", [False, True])
-def test_only_a_lease_costs_a_separate_commit(jobs, request, as_worker, has_lease):
-    as_worker()
+def test_only_a_lease_costs_a_separate_commit(jobs, request, has_lease):
+    request.getfixturevalue("as_worker")()
     seen = []
     request.getfixturevalue("before_commit").append(
         lambda: seen.append(transaction.get_connection().connection.info.transaction_status.name)
