@@ -34,7 +34,8 @@ nav:
       - guides/endpoints.md
       - guides/forms.md
       - guides/retries.md
-      - Webhooks: guides/webhooks.md
+      - Receive webhooks: guides/webhooks.md
+      - Send webhooks: guides/sending.md
       - Other services: guides/services.md
       - guides/leases.md
       - guides/merging.md

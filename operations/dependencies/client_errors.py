@@ -4,11 +4,13 @@ No client is imported. Their errors are read by the attributes in which they kee
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
 from billiard.exceptions import SoftTimeLimitExceeded
 
 from operations.errors import DependencyError, NotReady, Refused
+from sekali.retry_after import LONGEST, seconds_of
 
 #: How a request ended. ``rejected``: the service works, but has declined this request. ``bad``: the
 #: service has failed. ``none``: the error says nothing about the service.
@@ -23,6 +25,11 @@ _STATUS_PATHS = (
     ("status_code",),
     ("status",),  # aiohttp, urllib
     ("http_status",),  # Stripe
+)
+_HEADER_PATHS = (
+    ("response", "headers"),  # httpx, requests
+    ("response", "ResponseMetadata", "HTTPHeaders"),  # botocore
+    ("headers",),  # aiohttp, urllib, Stripe
 )
 #: AWS often reports throttling and time-outs with the status 400. Their codes contain one of the
 #: words, or are among the others.
@@ -60,6 +67,20 @@ def status_of(error: BaseException) -> int | None:
     """Return the status of the HTTP response that the error reports, if there was a response."""
     found = (read(error, *path) for path in _STATUS_PATHS)
     return next((each for each in found if isinstance(each, int) and 100 <= each < 600), None)
+
+
+def retry_after_of(error: BaseException | None) -> float:
+    """Return the seconds for which the error's response asks to wait, up to an hour, or 0."""
+    if isinstance(error, DependencyError):
+        if error.retry_after:
+            return min(error.retry_after, LONGEST)
+        error = error.__cause__
+    for path in _HEADER_PATHS:
+        with suppress(Exception):  # the error has no headers there
+            for name, value in read(error, *path).items():
+                if name.lower() == "retry-after":
+                    return seconds_of(str(value))
+    return 0
 
 
 def read(holder: Any, *path: str) -> Any:

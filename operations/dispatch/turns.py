@@ -30,7 +30,15 @@ _TICK = 0.25
 #: The options of a task or operation that affect dispatching. If two releases of a project differ
 #: in one of these, each needs its own dispatcher.
 _DEFINITION = attrgetter(
-    "name", "queue", "payload_revision", "cron", "every", "timezone", "rate", "rate_key"
+    "name",
+    "queue",
+    "payload_revision",
+    "cron",
+    "every",
+    "timezone",
+    "rate",
+    "rate_key",
+    "limited_by",
 )
 
 

@@ -177,6 +177,12 @@ BREAKER = _metric(
     "1 for the state of the circuit breaker: closed, open, half-open or recovering; else 0.",
     *("dependency", "state"),
 )
+HELD_VALUES = _metric(
+    "sekali_held_values",
+    "gauge",
+    "Values of the dependency's `per` with an open circuit breaker or a Retry-After.",
+    "dependency",
+)
 BUDGET = _metric(
     "sekali_retry_budget_left", "gauge", "Retries that the retry budget still allows.", "dependency"
 )

@@ -47,6 +47,8 @@ The modules follow the life of a call.
    - ``admission`` is the part of that rule for resources.
    - ``rates`` is the part for rates and for an operator's controls.
    - ``rate_turns`` shares a dependency's rate fairly.
+   - ``held_values`` holds calls after a ``Retry-After``, or behind the breaker of their value.
+   - ``value_trials`` releases the trial calls of those breakers.
    - ``map_calls`` applies a task's controls to its ``map()`` and ``chunks()``.
    - ``candidates`` lists what a worker process tries to claim next.
    - ``batch_candidates`` does that for an operation that takes batches.

@@ -112,6 +112,10 @@ HAS_NO_MESSAGE = """finished_at IS NULL AND sent_at IS NULL
 DEPLOYMENT = "COALESCE(deployment, '')"
 SET_ASIDE_AS = "CASE WHEN asleep THEN 'asleep' WHEN parked THEN 'parked' ELSE '' END"
 
+#: The call waits only for its ``rate_key``. ``RELEASED`` makes such a call ready again.
+IS_THROTTLED = """throttled AND finished_at IS NULL
+  AND (state = 'pending' AND sent_at IS NULL AND not_before <= statement_timestamp()) IS TRUE"""
+RELEASED = "throttled = NULL, asleep = false, due_at = statement_timestamp()"
 #: The room that a declared rate has for ``key``; see ``rates``, which also has the parameters.
 ROOM_OF_KEY = "operations_room(%(rate_of)s, key, %(taker)s, %(starts)s::int, %(period)s, false)"
 

@@ -10,8 +10,9 @@ CPU = "CPU ms"
 BUFFERS, ROWS = "buffers", "rows read"
 CLAIMS = "claim statements per job"
 STATEMENTS = "statements per second"
+RATE_USED = "% of the rate used"
 #: More is better of these. The targets of other units are upper bounds.
-_HIGHER_IS_BETTER = (RATE, "calls at once")
+_HIGHER_IS_BETTER = (RATE, RATE_USED, "calls at once")
 
 
 @dataclass(frozen=True)

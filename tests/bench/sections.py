@@ -14,7 +14,7 @@ from statistics import quantiles
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from tests.bench import footprint, large_tables
+from tests.bench import footprint, large_tables, providers
 from tests.bench.load import Request, send, send_orders
 from tests.bench.report import BUFFERS, CLAIMS, CPU, RATE, ROWS, STATEMENTS, Comparison
 from tests.bench.rounds import Case
@@ -777,6 +777,7 @@ SECTIONS = {
     "no-op": Section("Empty jobs", no_op, 130),
     "steps": Section("Steps and children", steps, 55),
     "timing": Section("Schedules and rates", timing, 60),
+    "providers": Section("A provider's rate, and endpoints that hang", providers.section, 540),
     "drain": Section("Short purchases", drain, 300),
     "durable": Section("Celery's tasks with `make_durable`", durable, 90),
     "bulk": Section("Bulk actions", bulk, 120),

@@ -156,6 +156,11 @@ STORM_OF_A_TASK = (
     ),
 )
 
+#: The retries at a customer's dead endpoint are no storm.
+_STORM = {RUNNING: "0+10x60", RETRIES: "0+5x60"}
+_HELD = 'sekali_held_values{dependency="gateway"}'
+DEAD_ENDPOINT = "SekaliRetryStorm", Case(_STORM | {_HELD: "0x60"}, _STORM | {_HELD: "1x60"})
+
 #: The same long waits in the histogram: for a worker, and for a pause or a rate.
 _LONG_WAITS = _histogram("sekali_queue_wait_seconds_bucket", slow="0+20x1500")
 WAITS_BY_DESIGN = [
@@ -243,7 +248,14 @@ def test_each_alert_fires_when_it_should_and_only_then(tmp_path: Path) -> None:
                 }
             ],
         }
-        for name, case in [*CASES.items(), *NOT_STUCK, STORM_OF_A_TASK, *WAITS_BY_DESIGN, *PROBLEMS]
+        for name, case in [
+            *CASES.items(),
+            *NOT_STUCK,
+            STORM_OF_A_TASK,
+            DEAD_ENDPOINT,
+            *WAITS_BY_DESIGN,
+            *PROBLEMS,
+        ]
         for fires in (True, False)
     ]
     files = []

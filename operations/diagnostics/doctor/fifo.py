@@ -12,7 +12,7 @@ from operations.database.index_order import fetch_in_index_order
 from operations.diagnostics.doctor.finding import Calls, Finding
 from operations.kinds import registry
 from operations.observability.durations import duration
-from operations.states import deployments
+from operations.states import deployments, held_values
 from operations.states.shared_sql import IS_READY, START_ORDER
 from sekali import celery_kinds
 
@@ -30,8 +30,9 @@ UNION ALL
 LIMIT 1
 """  # noqa: S608
 #: The call ``ahead`` has ended an attempt, and neither its rate key nor a pause holds it back.
+#: A customer's dead endpoint doesn't count either.
 _IS_RETRYING = f"""ahead.attempts > (ahead.state = 'running')::int
-AND ahead.throttled IS NOT TRUE AND NOT EXISTS (
+AND ahead.throttled IS NOT TRUE AND NOT {held_values.is_failing("ahead")} AND NOT EXISTS (
     SELECT FROM operations_kindcontrol
     WHERE paused AND kind IN (ahead.kind, '{celery_kinds.QUEUE_CONTROL}' || ahead.queue)
 )"""
@@ -65,7 +66,8 @@ def check_stalled_calls() -> Iterator[Finding]:
     """
     if not (kinds := registry.fifo()):
         return
-    for row in fetch_in_index_order(_STALLED, {"kinds": array(kinds), **deployments.parameters()}):
+    parameters = {**deployments.parameters(), **held_values.failing_parameters()}
+    for row in fetch_in_index_order(_STALLED, {"kinds": array(kinds), **parameters}):
         kind, count = row["kind"], row["resources"]
         remedy = "Fix the error of the retrying call, or cancel that call"
         yield Finding(

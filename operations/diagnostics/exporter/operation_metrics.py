@@ -7,8 +7,9 @@ from operations.bulk_actions import unfinished_runs
 from operations.choices import Category, Outcome
 from operations.controls.backlog import Group, Snapshot
 from operations.controls.backlog import count as count_backlog
+from operations.dependencies import registered
 from operations.diagnostics.exporter.sample import Distribution, Sample, Samples
-from operations.diagnostics.figures import kind_status
+from operations.diagnostics.figures import held_values, kind_status
 from operations.housekeeping import ledger_totals
 from operations.kinds import registry
 from operations.observability import metrics
@@ -66,6 +67,10 @@ def backlog() -> Samples:
         yield Sample(metrics.ACCEPTING, kind.accepting and not kind.shedding, labels)
         yield Sample(metrics.PAUSED, kind.paused, labels)
         yield Sample(metrics.LIMITED, bool(kind.rate or kind.max_running), labels)
+    for each in registered(sorted(dependency_names.declared())):
+        yield Sample(
+            metrics.HELD_VALUES, held_values.count(each.name) if each.per else 0, (each.name,)
+        )
     with sql_cursor() as cursor:
         cursor.execute(_DISPATCHER)
         (silent,) = cursor.fetchone() or (0.0,)

@@ -122,7 +122,8 @@ def list_kinds() -> list[KindStatus]:
 
 
 def _rate_of(kind: Kind) -> str:
-    return f"{kind.rate} for each key" if kind.rate and kind.rate_key else kind.rate
+    rate = f"{kind.rate} of {kind.limited_by}" if kind.limited_by else kind.rate
+    return kind.rate and (f"{rate} for each key" if kind.rate_key else rate)
 
 
 def _status(kind: _Known, groups: list[backlog.Group], stored: Row, found: PauseSet) -> KindStatus:

@@ -103,6 +103,7 @@ groups:
           ) > 0.2
           and on (dependency)
             sum by (dependency) (increase(sekali_attempts_total{outcome="retry", dependency!=""}[30m])) > 10
+          unless on (dependency) max_over_time(sekali_held_values[30m]) > 0
           or
           sum by (kind) (rate(sekali_attempts_total{outcome="retry", dependency="", category!=""}[30m]))
             / sum by (kind) (rate(sekali_attempts_total[30m])) > 0.2

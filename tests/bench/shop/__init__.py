@@ -18,6 +18,9 @@ BUSY_KINDS = 100
 QUEUES = [f"queue-{number}" for number in range(20)]
 #: The limit of the kind that has a rate.
 STARTS_PER_SECOND = 100
+PROVIDER_CALLS = 200
+#: Each endpoint gets an event every two seconds, and has three seconds to respond.
+ENDPOINTS, EVENT_INTERVAL, REQUEST_TIMEOUT = 20, 2, 3
 
 
 def tool():

@@ -143,6 +143,10 @@ def beside_backlog(function, *arguments):
     return getattr(backlog, function)(*arguments)
 
 
+def of_tool(function, *arguments):
+    return getattr(tool(), function)(*arguments)
+
+
 def work():
     tool().work()
 
