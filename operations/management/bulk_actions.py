@@ -3,13 +3,12 @@
 import argparse
 import json
 from dataclasses import replace
-from functools import reduce
-from operator import or_
+from functools import partial
 from typing import Any
 from uuid import UUID
 
 from django.core.management.base import BaseCommand, CommandError
-from django.db.models import Q, QuerySet
+from django.db.models import QuerySet
 from django.utils import timezone
 from django.utils.text import Truncator
 
@@ -26,7 +25,6 @@ from operations.bulk_actions.call_filter import Limits
 from operations.bulk_actions.letter_filter import LetterFilter
 from operations.bulk_actions.run_results import not_succeeded
 from operations.bulk_actions.runs import Pace
-from operations.celery.calls.message import operation_id_of, request_id_of
 from operations.celery.operators.backend_states import BackendStates
 from operations.celery.operators.describing import HOW_TO_KEEP, arguments_line
 from operations.choices import ENDED, BulkAction, RunAction, RunState, State
@@ -34,9 +32,17 @@ from operations.controls import kind_names
 from operations.controls.interrupted_calls import as_field, marks_of
 from operations.controls.operation_conditions import STATES
 from operations.kinds import registry
-from operations.management import finding, letter_runs, rate_option, run_output, selecting
+from operations.management import (
+    finding,
+    letter_runs,
+    pasted_ids,
+    rate_option,
+    run_output,
+    selecting,
+)
 from operations.management.author import author_of
 from operations.management.names import whole_name
+from operations.management.single_value import SingleValue
 from operations.models import Operation, ReplayRun
 from operations.observability.durations import local
 from operations.search import argument_values
@@ -56,26 +62,34 @@ _PACE = Pace()
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--id", action="append", metavar="TASK_ID", help="Only this task id. May be repeated.")
+    add_filter = partial(add, action=SingleValue)
+    add(
+        "--id",
+        action="append",
+        metavar="TASK_ID",
+        help="Only these task ids, separated by commas or blanks.",
+    )
     selecting.add_arguments(parser)
-    add("--state", help="Only this state of the admin's list, such as dead or retrying.")
-    add("--since", help="Accepted at this time or later, e.g. 2026-01-31.")
-    add("--until", help="Accepted before this time.")
+    add_filter("--state", help="Only this state of the admin's list, such as dead or retrying.")
+    add_filter("--since", help="Accepted at this time or later, e.g. 2026-01-31.")
+    add_filter("--until", help="Accepted before this time.")
     add("--operations", action="store_true", help="The pattern is for operations, not tasks.")
     add("--group-by", metavar="NAME", help="With waiting: count the values of this argument.")
     add("--results", action="store_true", help="With waiting: add the result backend's state.")
-    add("--cancelled-by", metavar="RUN", help="With run-again: the calls of this bulk cancel.")
+    add_filter(
+        "--cancelled-by", metavar="RUN", help="With run-again: the calls of this bulk cancel."
+    )
     add(
         "--rate",
         type=rate_option.per_second,
-        help=f"The highest rate, {rate_option.EXAMPLES} (default {_PACE.rate:g}).",
+        help=f"With run-again: the highest rate, {rate_option.EXAMPLES} (default {_PACE.rate:g}).",
     )
     add("--canary", type=int, help=f"Try this many before the rest (default {_PACE.canary}).")
     add("--failure-limit", type=float, help="Pause when more than this fraction fails.")
     add(
         "--wait",
         action=argparse.BooleanOptionalAction,
-        help="Wait for the end of the run. By default only cancel does.",
+        help="Wait for the end of the bulk action. By default only cancel does.",
     )
 
 
@@ -94,9 +108,10 @@ class BulkActions:
         if values["state"] is None and not self.is_again:
             values["state"] = "pending"
         ids = options["id"]  # call_command() may pass one id instead of a list
-        self.ids = [str(ids)] if isinstance(ids, str | UUID) else list(ids or ())
-        if ids is not None and not (self.ids and all(self.ids)):
+        texts = [str(id) for id in ([ids] if isinstance(ids, str | UUID) else ids or ())]
+        if ids is not None and not (texts and all(map(pasted_ids.split, texts))):
             raise CommandError("--id: Enter a value, or leave it out.")
+        self.ids = pasted_ids.calls_by_id(texts) if texts else {}
         #: Whether ``--cancelled-by`` was given without a task pattern or ``--operations``. The
         #: command then selects the calls of both tasks and operations.
         self.is_whole_cancel = bool(
@@ -136,7 +151,7 @@ class BulkActions:
     def _rows(self, *, or_mixed: bool = False) -> QuerySet[Operation]:
         rows = self.calls.rows() if self.kinds else Operation.objects.none()
         if self.ids:
-            rows = rows.filter(reduce(or_, map(_has_task_id, self.ids)))
+            rows = rows.filter(pk__in=[pk for calls in self.ids.values() for pk in calls])
         if self.calls.where:
             found = call_filter.find(rows, self.calls, Limits())
             return call_filter.with_ids(found.ids + found.mixed * or_mixed)
@@ -400,15 +415,15 @@ class BulkActions:
         return run.succeeded
 
     def _cancel_by_id(self) -> None:
-        rows = self._rows()
-        ids = list(rows.order_by("seq").values_list("pk", flat=True)[: self.limit])
+        ids = list(self._rows().order_by("seq").values_list("pk", flat=True))
         if not (reason := self.options["reason"]):
             raise CommandError("Give a --reason for the audit log.")
-        for task_id in self.ids if ids else ():
-            if not rows.filter(_has_task_id(task_id)).exists():
+        waiting = set(ids)
+        for task_id, calls in self.ids.items() if ids else ():
+            if waiting.isdisjoint(calls):
                 self.err.write(one_line(f"{task_id}: {_NOT_WAITING}"), str)
         self._write_cancelled(
-            interventions.apply("cancel", ids, author_of(self.options["by"]), reason)
+            interventions.apply("cancel", ids[: self.limit], author_of(self.options["by"]), reason)
         )
 
     def _write_cancelled(self, count: int) -> None:
@@ -418,11 +433,6 @@ class BulkActions:
         self.out.write(
             json.dumps({"cancelled": count}) if as_json else f"Cancelled calls: {count}."
         )
-
-
-def _has_task_id(task_id: str) -> Q:
-    chosen = Q(request_id=request_id_of(task_id), payload__celery__id=task_id)
-    return Q(pk=operation_id_of(task_id)) | chosen
 
 
 def _cell(column: str, value: Any) -> str:

@@ -9,6 +9,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from operations.bulk_actions.filter_fields import CallFields, InvalidFilter
 from operations.bulk_actions.run_preview import Preview
+from operations.management.single_value import SingleValue
 from operations.observability.durations import local
 from sekali.one_line import one_line
 
@@ -23,7 +24,9 @@ _ACTIONS: dict[str, dict[str, Any]] = {
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, field in CallFields.base_fields.items():
         parser.add_argument(
-            f"--{name.replace('_', '-')}", help=str(field.help_text), **_ACTIONS.get(name, {})
+            f"--{name.replace('_', '-')}",
+            help=str(field.help_text),
+            **_ACTIONS.get(name, {"action": SingleValue}),
         )
 
 

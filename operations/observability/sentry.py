@@ -1,11 +1,12 @@
 """Adds ids, grouping and redaction to what the project's Sentry client sends about calls.
 
 Sekali logs every error, and Sentry reports the error from that log record. Events of the project's
-own requests and tasks are left alone. This module works with sentry-sdk 2 and 3.
+own requests and tasks are left alone, except by :func:`skip_errors`. This module works with
+sentry-sdk 2 and 3.
 """
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from importlib import import_module
@@ -76,6 +77,25 @@ def leave_out() -> Iterator[None]:
 @contextmanager
 def take_in() -> Iterator[None]:
     with use_scope(_outside.get() or sentry_sdk.Scope.get_current_scope()):
+        yield
+
+
+@contextmanager
+def skip_errors(is_expected: Callable[[BaseException], bool]) -> Iterator[None]:
+    """Drop the event for an expected exception that leaves a Celery task in this block.
+
+    An exception that the task itself logs or captures is still reported.
+    """
+
+    def unless_expected(event: Any, exc_info: Any) -> Any:
+        errors = event.get("exception", {}).get("values", ())
+        is_from_celery = event.get("logger") == "celery.app.trace" or any(
+            (each.get("mechanism") or {}).get("type") == "celery" for each in errors
+        )
+        return None if is_from_celery and is_expected(exc_info[1]) else event
+
+    with sentry_sdk.new_scope() as scope:
+        scope.add_error_processor(unless_expected)
         yield
 
 

@@ -10,7 +10,7 @@ caller's span, because the attempt may come hours later and so long a trace woul
 
 import logging
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
@@ -110,11 +110,18 @@ def recorded_again() -> Iterator[None]:
         yield
 
 
+def unreported(is_expected: Callable[[BaseException], bool]) -> AbstractContextManager[None]:
+    """Return a context manager in which a Celery task's expected exceptions don't reach Sentry."""
+    return _in_each_sdk(lambda recorder: recorder.skip_errors(is_expected), [_SENTRY])
+
+
 @contextmanager
-def _in_each_sdk(block: Callable[[ModuleType], AbstractContextManager[None]]) -> Iterator[None]:
+def _in_each_sdk(
+    block: Callable[[ModuleType], AbstractContextManager[None]], sdks: Iterable[str] = _RECORDERS
+) -> Iterator[None]:
     begun: list[tuple[str, AbstractContextManager[None]]] = []
     try:
-        for sdk in filter(_is_active, _RECORDERS):
+        for sdk in filter(_is_active, sdks):
             with Guard(sdk):
                 recording = block(_recorder(sdk))
                 recording.__enter__()

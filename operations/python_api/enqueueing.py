@@ -22,6 +22,7 @@ from operations.kinds import Kind, payload
 from operations.kinds.cron import ambiguity
 from operations.kinds.option_checks import is_duration
 from operations.kinds.timetable import Timetable
+from operations.observability import used_keys
 from operations.python_api.handles import Handle, Handles
 from operations.schedules import stored
 from operations.states import acceptance
@@ -94,6 +95,7 @@ class Enqueuer(Generic[P, R]):
         submission = Submission(self.kind, **self._options)
         with _owner_checked():
             accepted = submission.accept(lambda: submission.read_arguments(args, kwargs))
+        used_keys.warn_if_unsuccessful(accepted.operation)
         return Handle(accepted.operation["id"], accepted.operation)
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:

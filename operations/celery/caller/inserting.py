@@ -13,6 +13,7 @@ from operations.celery.calls import publishing
 from operations.database import DatabaseUnavailable, fetch_one, is_outage, is_read_only
 from operations.errors import KeyReused
 from operations.kinds.payload import Input
+from operations.observability import used_keys
 from operations.states import acceptance, plain_calls
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
@@ -133,5 +134,7 @@ def _submit(call: OutgoingCall) -> None:
     if row["id"] == call.id:
         call.note_stored(row["created_at"], is_due=row.get("sent", False))
     else:
+        if call.has_own_key:
+            used_keys.warn_if_unsuccessful(row)
         earlier = fetch_one(_TASK_ID, {"id": row["id"]}) or {}
         call.task_id = str(earlier.get("id") or row["id"])

@@ -27,7 +27,7 @@ from operations.celery.operators.describing import Call
 from operations.celery.tasks import declaration
 from operations.choices import RunAction
 from operations.controls.users import find_user
-from operations.dead_letters import finished, groups, payload_edit
+from operations.dead_letters import finished, groups, newer_calls, payload_edit
 from operations.dead_letters.representation import (
     GroupRepresentation,
     LetterDetails,
@@ -41,9 +41,10 @@ from operations.kinds.serializer_fields import fields_of, shape_of
 from operations.kinds.value_fields import accepts, read_for, with_type
 from operations.kinds.value_reader import FROM_TEXT, Reader
 from operations.kinds.value_text import loaded, printed
-from operations.management import letter_runs, rate_option, selecting, typed_values
+from operations.management import letter_runs, pasted_ids, rate_option, selecting, typed_values
 from operations.management.author import add_author_arguments
 from operations.management.names import check_name, whole_name
+from operations.management.single_value import SingleValue
 from operations.models import DeadLetter
 from operations.observability.redaction import HIDDEN
 from sekali.one_line import one_line, quoted
@@ -206,6 +207,7 @@ class Command(ReportCommand):
         if not options["dry_run"]:
             self._start(RunAction.REPLAY, LetterFilter(id=(letter.pk,)), options, payload=payload)
             return
+        selecting.write_remarks(self, newer_calls.warnings(DeadLetter.objects.filter(pk=letter.pk)))
         found = _differences(letter, payload, options)
         if options["json"]:
             changes = {name: {"old": before, "new": after} for name, before, after in found}
@@ -246,12 +248,16 @@ def _add_filter(parser: argparse.ArgumentParser) -> None:
     for name, field in FilterForm.base_fields.items():
         if name != "id" and name not in CallFields.base_fields:
             # Escape "%", because argparse treats a help text as a format string.
-            parser.add_argument(f"--{name}", help=str(field.help_text).replace("%", "%%"))
+            parser.add_argument(
+                f"--{name}", action=SingleValue, help=str(field.help_text).replace("%", "%%")
+            )
     selecting.add_arguments(parser)
 
 
 def _filter(options: dict[str, Any], *, is_bulk_action: bool = False) -> LetterFilter:
-    given = {**options, "id": ",".join(map(str, options["id"])) or None}
+    # Keep a text without any id, so that the filter rejects it instead of selecting everything.
+    ids = [id for text in map(str, options["id"]) for id in pasted_ids.split(text) or [text]]
+    given = {**options, "id": ",".join(ids) or None}
     given["kind"] = given["kind"] and whole_name(given["kind"], is_bulk_action=is_bulk_action)
     given["group"] = given["group"] and _whole_signature(given["group"])
     names = (name for name in FilterForm.base_fields if given[name] is not None)

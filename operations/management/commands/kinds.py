@@ -24,6 +24,7 @@ from operations.kinds.fields import IntegerField, NumberField
 from operations.management import rate_option
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name, whole_name
+from operations.management.single_value import SingleValue
 from operations.models import KindControl
 from operations.observability.durations import duration
 from sekali.celery_kinds import QUEUE_CONTROL
@@ -59,9 +60,12 @@ class Command(ReportCommand):
         listing.add_argument("--json", action="store_true", help="Write JSON.")
         pause, resume = (self._add_change(actions, n, _HELP[n]) for n in ("pause", "resume"))
         for each in (pause, resume):
-            each.add_argument("--queue", default="", help="All that is routed to this queue.")
+            each.add_argument(
+                "--queue", action=SingleValue, default="", help="All that is routed to this queue."
+            )
             each.add_argument(
                 "--deployment",
+                action=SingleValue,
                 nargs="?",
                 const="",
                 metavar="NAME",

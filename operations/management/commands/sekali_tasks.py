@@ -8,7 +8,7 @@ import argparse
 import json
 from typing import Any
 
-from django.core.management.base import CommandError
+from django.core.management.base import CommandError, CommandParser
 from django.db import transaction
 
 from locks.management.base import ReportCommand
@@ -16,21 +16,9 @@ from operations.celery.caller import left_out
 from operations.celery.tasks import differences, discovery, durability
 from operations.controls import audit, workers
 from operations.management import bulk_actions, finding, handing_back, running, selecting
-from operations.management.author import add_author_arguments, author_of
+from operations.management.author import author_of
+from operations.management.task_actions import ACTIONS, BULK, ONLY_FOR, ShowHelp, add_options
 from operations.states import deployments
-
-_BULK = ("waiting", "cancel", "run-again")
-#: The actions that accept each option. Other actions reject it, since an ignored filter could make
-#: them act on the wrong calls.
-_ONLY_FOR = {
-    **dict.fromkeys(bulk_actions.FILTERS, _BULK),
-    "operations": (*_BULK, "find"),
-    **dict.fromkeys(("rate", "canary", "failure_limit", "cancelled_by"), ("run-again",)),
-    **dict.fromkeys(("set", "owner"), ("run",)),
-    "id": ("waiting", "cancel"),
-    **dict.fromkeys(("group_by", "results"), ("waiting",)),
-    "wait": ("cancel", "run-again"),
-}
 
 
 class Command(ReportCommand):
@@ -39,11 +27,14 @@ class Command(ReportCommand):
         "Or act on their calls. Without --reason, cancel, run-again and hand-back only count."
     )
 
+    def create_parser(self, prog_name: str, subcommand: str, **options: Any) -> CommandParser:
+        return super().create_parser(prog_name, subcommand, **options | {"add_help": False})
+
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         parser.add_argument(
             "action",
             nargs="?",
-            choices=[*_BULK, "run", "find", "adopt", "hand-back"],
+            choices=list(ACTIONS),
             help="List or cancel waiting calls, run ended ones again, make a call, find calls by "
             "an argument, take over those of another deployment, or leave delayed ones to Celery.",
         )
@@ -53,11 +44,15 @@ class Command(ReportCommand):
             help="For the task's name, such as 'billing.*'. With find: the value. With adopt: the "
             "deployment's name.",
         )
-        bulk_actions.add_arguments(parser)
-        running.add_arguments(parser)
-        finding.add_arguments(parser)
-        parser.add_argument("--json", action="store_true", help="Write JSON.")
-        add_author_arguments(parser, reason_required=False)
+        parser.add_argument(
+            "-h",
+            "--help",
+            action=ShowHelp,
+            nargs=0,
+            default=argparse.SUPPRESS,
+            help="Show this help. After an action, show only that action's options.",
+        )
+        add_options(parser)
         parser.set_defaults(reason=None)
         # Keep these abbreviations working for shell scripts. argparse would reject them as
         # ambiguous, because of --results and --cancelled-by.
@@ -69,7 +64,7 @@ class Command(ReportCommand):
         _check_options(options)
         if action and (why := left_out.why_no_database()):
             raise CommandError(f"No calls are stored, since {why}.")
-        if action in _BULK:
+        if action in BULK:
             self._in_bulk(options)
         elif action == "run":
             running.run(self, options)
@@ -137,7 +132,7 @@ def _check_options(options: dict[str, Any]) -> None:
     elif action in ("cancel", "run-again", "run", "hand-back") and not reason.strip():
         # An unset shell variable must not turn an action into its preview.
         raise CommandError("--reason is empty. Give a reason for the audit log.")
-    for name, actions in _ONLY_FOR.items():
+    for name, actions in ONLY_FOR.items():
         is_given = options[name] is not None and (options[name] is not False or name == "wait")
         if is_given and action not in actions:
             names = " or ".join(map(repr, actions))

@@ -1,0 +1,144 @@
+"""Pasted ids, repeated filters, used keys and outdated replays never fail without a word."""
+
+import io
+import json
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from operations import Handle, Refused, operation, testing
+from operations.dead_letters import newer_calls
+from operations.models import DeadLetter, Operation, ReplayRun
+from tests.operations.celery_tasks import declare
+from tests.operations.dead_letters.pages import read
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
+REPLAY = "dead_letters", "replay", "--all"
+CANCEL = "sekali_tasks", "cancel", "--reason=Mistake"
+
+
+def manage(*arguments):
+    call_command(*arguments, stdout=(out := io.StringIO()), stderr=out)
+    return out.getvalue()
+
+
+def set_seats(account: int, seats: int) -> None:
+    if seats == 0:
+        raise Refused("no_seats")
+    if seats == 5:
+        raise KeyError("plan")
+
+
+@pytest.fixture
+def push(durable_app):
+    return declare(durable_app, set_seats, name="shop.push", sekali={"resource": "crm:{account}"})
+
+
+@pytest.fixture
+def letter(push):
+    push.delay(1, 2)
+    push.delay(1, 5)
+    testing.drain()
+    return DeadLetter.objects.get().pk
+
+
+@pytest.mark.quick
+def test_every_preview_of_a_replay_names_the_newer_call(push, letter, admin_client):
+    push.delay(2, 50), push.delay(1, 0)
+    testing.drain()
+    assert "newer" not in manage(*REPLAY, "--dry-run")
+    newer = Handle(push.delay(1, 50).id)
+    testing.drain()
+    as_json = manage(*REPLAY, "--dry-run", "--json")
+    assert not json.loads(as_json)["skipped"]
+    for text in (
+        as_json,
+        manage(*REPLAY, "--dry-run"),
+        manage("sekali_tasks", "run-again", "shop.push", "--state=dead", "--where=account=1"),
+        manage("dead_letters", "edit", letter, "--set=seats=6", "--reason=Fix", "--dry-run"),
+        read(admin_client, "/admin/operations/deadletter/decide/?action=replay"),
+        read(admin_client, f"/admin/operations/deadletter/{letter}/edit/"),
+        manage(*REPLAY),
+    ):
+        assert f"shop.push {newer.id} after dead letter {letter}" in text
+
+
+def test_further_newer_calls_are_counted(push, letter, monkeypatch):
+    push.delay(1, 5), push.delay(1, 50), push.delay(1, 5)
+    testing.drain()
+    monkeypatch.setattr(newer_calls, "NAMED", 1)
+    assert f"dead letter {letter}, and 1 more." in manage(*REPLAY, "--dry-run")
+
+
+def test_a_search_for_newer_calls_that_times_out_says_so(letter, monkeypatch):
+    monkeypatch.setattr(newer_calls, "SEARCH_TIME", 200)
+    monkeypatch.setattr(newer_calls, "_NEWER", "SELECT pg_sleep(60) FROM ({letters}) AS a LIMIT %s")
+    assert "took too long" in manage(*REPLAY, "--dry-run")
+
+
+def test_bulk_actions_take_a_rate_as_the_option_spells_it(letter):
+    manage("dead_letters", "replay", f"{letter},\r\n{letter + 1} ", "--rate=120/m")
+    assert (run := ReplayRun.objects.get()).rate == 2
+    manage("replay_runs", "rate", run.pk, "--rate=5/s")
+    assert ReplayRun.objects.get().rate == 5
+    assert "1 match" in manage("sekali_tasks", "run-again", "*", "--state=dead", "--rate=5/s")
+
+
+@pytest.mark.parametrize(
+    ("seats", "state"), {0: "failed", 5: "dead", 7: "cancelled", 9: ""}.items()
+)
+def test_a_key_whose_call_did_not_succeed_warns(push, seats, state, caplog):
+    job = operation("crm.push")(set_seats).using(key="k")
+
+    def send():
+        return Handle(push.apply_async([1, seats], key="k").id), job.enqueue(1, seats)
+
+    assert (calls := send()) == send()
+    for call in calls if state == "cancelled" else ():
+        call.cancel()
+    testing.drain(skip_waits=True)
+    assert send() == calls
+    told = [(each.task, each.state) for each in caplog.records if "key_already" in each.message]
+    assert told == ([("shop.push", state), ("crm.push", state)] if state else [])
+
+
+@pytest.mark.parametrize("separator", [",", ", ", " ", "\r\n"])
+def test_pasted_ids_are_found_with_one_query(push, separator):
+    spared = push.delay(1, 1).id
+    ids = [push.delay(1, 1).id, push.apply_async([1, 1], task_id="mine").id, "missing"]
+    with CaptureQueriesContext(connection) as queries:
+        said = manage(*CANCEL, f"--id={separator.join(ids)}{separator}")
+    assert said == "missing: No such call is waiting.\nCancelled calls: 2.\n"
+    assert sum("'missing'" in each["sql"] for each in queries) == 1
+    assert Operation.objects.get(state="pending").task_id == spared
+
+
+def test_a_task_id_with_a_separator_is_not_split(push):
+    for id in ("order 7", "7"):
+        push.apply_async([1, 1], task_id=id)
+    manage(*CANCEL, "--id=order 7")
+    with pytest.raises(CommandError, match="No such call"):
+        manage(*CANCEL, "--id=order 7")
+    assert Operation.objects.get(state="pending").task_id == "7"
+
+
+def test_separators_alone_select_nothing(push):
+    with pytest.raises(CommandError, match="Enter a value"):
+        manage(*CANCEL, "*", "--id= ,")
+    with pytest.raises(CommandError, match="id: "):
+        manage("dead_letters", "replay", " ,", "--kind=shop.push")
+
+
+def test_a_filter_rejects_a_second_value(push):
+    for command, filters in {
+        "sekali_tasks run-again": "queue scope state since until cancelled-by",
+        "dead_letters replay": "queue kind group",
+        "kinds pause": "queue deployment",
+    }.items():
+        for name in filters.split():
+            with pytest.raises(CommandError, match=f"--{name}: Use this filter only once"):
+                manage(*command.split(), f"--{name}=1", f"--{name}=2")
+    push.delay(1, 1)
+    assert "calls: 1" in manage(*CANCEL, "*", "--queue=celery", "--queue=celery")

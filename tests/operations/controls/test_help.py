@@ -1,0 +1,33 @@
+"""The list of commands, and the help of each action of ``sekali_tasks``."""
+
+import re
+
+import pytest
+from django.core.management import call_command, get_commands
+
+
+def options_in_help(capsys, *action):
+    with pytest.raises(SystemExit, match="0"):
+        call_command("sekali_tasks", *action, "--help")
+    text = re.sub(r"\x1b\[[\d;]*m", "", capsys.readouterr().out)
+    return set(re.findall(r"(?m)^  --([\w-]+)", text))
+
+
+def test_sekali_lists_every_command_once(capsys):
+    call_command("sekali")
+    listed = re.findall(r"(?m)^  (\w+) +\w", capsys.readouterr().out)
+    own = [name for name, app in get_commands().items() if app in ("operations", "locks")]
+    assert sorted([*listed, "sekali"]) == sorted(own)
+
+
+def test_the_help_of_an_action_has_only_its_options(capsys):
+    assert options_in_help(capsys, "find") == {"operations", "limit", "before", "json"}
+    assert options_in_help(capsys, "adopt", "blue") == {"reason", "by", "json"}
+    assert options_in_help(capsys, "cancel") & {"id", "rate", "set"} == {"id"}
+    assert options_in_help(capsys) >= {"id", "rate", "set"}
+
+
+def test_an_option_may_precede_the_action_or_be_a_keyword(db, capsys):
+    call_command("sekali_tasks", "--json", "waiting", "--reason=unused")
+    call_command("sekali_tasks", action="waiting", json=True)
+    assert capsys.readouterr().out == "[]\n[]\n"
