@@ -41,6 +41,7 @@ from operations.states.messages import Envelope
 from sekali import celery_kinds, lazy
 from sekali.crashpoints import crash_point
 
+log = logs.get_logger(__name__)
 _publish_on_commit = lazy.function("operations.broker.after_commit:publish_on_commit")
 
 #: How many times to try storing a call. A try fails if the idempotency key's record is pruned
@@ -50,6 +51,7 @@ TRIES = 5
 #: and operation. A rejected request then costs two statements instead of three.
 REFUSAL_TTL = 1.0
 MAX_KEY_LENGTH = 255
+_UNSUCCESSFUL = {"cancelled": "was cancelled", "failed": "was refused", "dead": "is dead"}
 
 #: For each owner and operation whose call was just rejected, the monotonic time until which further
 #: calls skip the INSERT.
@@ -82,6 +84,22 @@ def check_key(key: object) -> None:
         raise InvalidKey(f"The key is too long. Send at most {MAX_KEY_LENGTH} characters.")
     if not re.fullmatch(r"[!-~]+", key):
         raise InvalidKey("The key may contain visible ASCII characters only, and no spaces.")
+
+
+def warn_if_unsuccessful(call: Mapping[str, Any]) -> None:
+    """Log ``key_already_used`` if the call that a key has led to will not run any more.
+
+    A REST client sees that state in its response, but code rarely looks at the call it gets back.
+    """
+    if ending := _UNSUCCESSFUL.get(call["state"]):
+        fields = {
+            "task": celery_kinds.task_name(call["kind"]),
+            "state": call["state"],
+            "call": str(call["id"]),
+            "reason": f"Nothing runs, because the call with this idempotency key {ending}. "
+            "Use a new key for a new call.",
+        }
+        log.warning("key_already_used", extra=fields)
 
 
 def check_scope(scope: object) -> None:

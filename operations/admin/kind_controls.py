@@ -63,6 +63,8 @@ class ControlForm(LateForm, _ControlForm):
         help_texts = {
             "accepting": "Clear to reject new calls. Their callers then get NotAccepting.",
             "paused": "Running calls finish; the others wait.",
+            "shed_until": "Load shedding rejects new calls until then.",
+            "shed_owners": "Load shedding rejects only these users' calls. Empty: everybody's.",
         }
 
     def clean(self) -> dict[str, Any]:

@@ -33,6 +33,10 @@ class QuotaForm(LateForm, _QuotaForm):
         fields = ("owner", "kind", *_LIMITS)
         field_classes = dict.fromkeys(_LIMITS, WholeNumber)
         widgets = dict.fromkeys(_LIMITS, forms.TextInput)
+        help_texts = {
+            "most_open": "Calls that have not ended. Empty: as SEKALI_OWNER_OPEN says.",
+            "most_a_day": "New calls within 24 hours. Empty: as SEKALI_OWNER_DAILY says.",
+        }
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

@@ -39,14 +39,14 @@ DECISIONS = {
     "free": Decision(
         FREE,
         "Free the key",
-        "The client's next repeat runs the view from its beginning. Whatever this request has "
+        "The client's next request runs the view from its beginning. Whatever this request has "
         "done stays, and may then happen twice. Its entry is deleted. This cannot be undone.",
         "The key is free.",
     ),
     "checked": Decision(
         CHECK,
         "Mark as checked",
-        "The request keeps its key, so its repeats get 409 with outcome_unknown and run nothing. "
+        "The request keeps its key, so duplicates get 409 with outcome_unknown and run nothing. "
         "It is no longer reported.",
         "The request is marked as checked.",
     ),

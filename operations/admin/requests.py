@@ -42,7 +42,7 @@ class RequestSearchForm(SearchForm):
     only = forms.ChoiceField(
         label="Show",
         required=False,
-        choices=[("", "All"), ("repeated", "Repeated"), ("unknown", "Unknown outcomes")],
+        choices=[("", "All"), ("repeated", "With duplicates"), ("unknown", "Unknown outcomes")],
     )
     since = Instant(required=False, widget=forms.TextInput(_TIME))
     until = PeriodEnd(required=False, widget=forms.TextInput(_TIME))
@@ -239,7 +239,7 @@ def _facts(entry: Entry) -> dict[str, Any]:
         "Scope": row.scope,
         "Arrived": local_text(row.created_at),
         "Took": row.ended_at and duration((row.ended_at - row.created_at).total_seconds()),
-        "Repeats": repeats,
+        "Duplicates": repeats,
         "Checked": row.checked_at and local_text(row.checked_at),
         "Kept until": local_text(row.expires_at),
         "Id": row.public_id,

@@ -211,12 +211,12 @@ class FilterForm(CallFields):
     category = forms.ChoiceField(
         choices=_CATEGORIES, required=False, help_text="Only this category of failure."
     )
-    kind = KindName(max_length=100, required=False, help_text="Only this kind.")
+    kind = KindName(max_length=100, required=False, help_text="Only this task or operation.")
     dependency = forms.CharField(
         max_length=100, required=False, help_text="Only failures of this dependency."
     )
     owner = forms.CharField(
-        max_length=150, required=False, help_text="Only operations of the user with this name."
+        max_length=150, required=False, help_text="Only calls of the user with this name."
     )
     since = Instant(
         required=False, help_text="Arrived at this time or later, e.g. 2026-01-31T08:00Z."
@@ -231,7 +231,7 @@ class FilterForm(CallFields):
         help_text="Only errors whose type and message contain this text.",
     )
     group = forms.CharField(
-        max_length=64, required=False, help_text="Only the group with this signature."
+        max_length=64, required=False, help_text="Only the cause with this signature."
     )
     canvas = forms.CharField(
         max_length=255, required=False, help_text="Only the calls with this root id."

@@ -186,8 +186,8 @@ def check_limits(*, rate: float | None, max_running: int | None) -> None:
     # "not (a <= x <= b)" also rejects NaN, which "x < a or x > b" would accept.
     if rate is not None and not MIN_RATE <= rate <= MAX_RATE:
         raise ValueError(
-            f"The rate must be at least {MIN_RATE} and at most {MAX_RATE} operations a second. "
-            "To start none, pause the kind."
+            f"The rate must be at least {MIN_RATE} and at most {MAX_RATE} attempts a second. "
+            "To start none, pause the task."
         )
     if max_running is not None and not MIN_RUNNING <= max_running <= MAX_RUNNING:
         raise ValueError(

@@ -66,7 +66,7 @@ def matching(patterns: Iterable[str]) -> list[str]:
             names += [each for each in worker_tasks.kinds() if kind_names.fits(each, of_task)]
         if not names:
             labels = [kind_names.label(kind.name) for kind in registry.kinds()]
-            raise Invalid("kinds", f"No kind matches {pattern!r}.{_guess(pattern, labels)}")
+            raise Invalid("kinds", f"No task matches {pattern!r}.{_guess(pattern, labels)}")
         found += names
     return list(dict.fromkeys(found))
 
@@ -213,7 +213,7 @@ def _named_by(patterns: Collection[str]) -> list[str]:
 
 def _chosen(kinds: Collection[str], queue: str, reason: str, held: Iterable[str] = ()) -> list[str]:
     if bool(kinds) == bool(queue):
-        raise Invalid("queue" if queue else "kinds", "Name either kinds or a queue.")
+        raise Invalid("queue" if queue else "kinds", "Name either tasks or a queue.")
     if not reason.strip():
         raise Invalid("reason", "A decision needs a reason.")
     if kinds:

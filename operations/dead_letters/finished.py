@@ -9,8 +9,11 @@ from django.db.models import Count, Q, QuerySet
 from django.template.defaultfilters import pluralize
 
 from operations.choices import LetterState, LinksSent
-from operations.dead_letters import newer_calls, retried_arguments
+from operations.dead_letters import retried_arguments
 from operations.models import DeadLetter
+from sekali import lazy
+
+of_newer_calls = lazy.function("operations.dead_letters.newer_calls:warnings")
 
 #: The most dead letters whose ids one warning lists.
 NAMED = 20
@@ -92,7 +95,7 @@ def before_replay(letters: QuerySet[DeadLetter]) -> tuple[int, list[str]]:
         )
     if changed := list(retried_arguments.letters_among(letters)):
         warnings.append(_RETRIED.format(_named(letters.filter(pk__in=changed), len(changed))))
-    return sum(counts.values()), warnings + newer_calls.warnings(letters)
+    return sum(counts.values()), warnings + of_newer_calls(letters)
 
 
 def before_discard(letters: QuerySet[DeadLetter]) -> list[str]:

@@ -22,11 +22,17 @@ from operations.kinds import Kind, payload
 from operations.kinds.cron import ambiguity
 from operations.kinds.option_checks import is_duration
 from operations.kinds.timetable import Timetable
-from operations.observability import used_keys
 from operations.python_api.handles import Handle, Handles
 from operations.schedules import stored
 from operations.states import acceptance
-from operations.submission import Submission, check_key, check_scope, key_text, owner_id
+from operations.submission import (
+    Submission,
+    check_key,
+    check_scope,
+    key_text,
+    owner_id,
+    warn_if_unsuccessful,
+)
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -95,7 +101,7 @@ class Enqueuer(Generic[P, R]):
         submission = Submission(self.kind, **self._options)
         with _owner_checked():
             accepted = submission.accept(lambda: submission.read_arguments(args, kwargs))
-        used_keys.warn_if_unsuccessful(accepted.operation)
+        warn_if_unsuccessful(accepted.operation)
         return Handle(accepted.operation["id"], accepted.operation)
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:

@@ -20,7 +20,7 @@ from operations.celery.calls import arguments, codec
 from operations.celery.canvas import status_text
 from operations.celery.tasks import declaration
 from operations.choices import LetterState, RunAction
-from operations.dead_letters import access, effects, newer_calls, payload_edit
+from operations.dead_letters import access, effects, finished, payload_edit
 from operations.dead_letters.skip_reasons import CannotReplay
 from operations.kinds import Payload, drf
 from operations.kinds.compensation import COMPENSATION_SUFFIX
@@ -72,7 +72,7 @@ def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
         effects=effects.described(found.operation) if effects.are_unknown(found.operation) else "",
         shown=_digest(payload) if payload is not None else "",
         prospects=status_text.after_replay(one_letter(letter).letters()),
-        warnings=newer_calls.warnings(one_letter(letter).letters()),
+        warnings=finished.of_newer_calls(one_letter(letter).letters()),
         shown_name=SHOWN,
     )
 

@@ -13,8 +13,8 @@ from operations.celery.calls import publishing
 from operations.database import DatabaseUnavailable, fetch_one, is_outage, is_read_only
 from operations.errors import KeyReused
 from operations.kinds.payload import Input
-from operations.observability import used_keys
 from operations.states import acceptance, plain_calls
+from operations.submission import warn_if_unsuccessful
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
@@ -135,6 +135,6 @@ def _submit(call: OutgoingCall) -> None:
         call.note_stored(row["created_at"], is_due=row.get("sent", False))
     else:
         if call.has_own_key:
-            used_keys.warn_if_unsuccessful(row)
+            warn_if_unsuccessful(row)
         earlier = fetch_one(_TASK_ID, {"id": row["id"]}) or {}
         call.task_id = str(earlier.get("id") or row["id"])

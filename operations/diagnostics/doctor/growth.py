@@ -75,7 +75,7 @@ def _advice(text: str) -> Finding:
     return Finding(
         text,
         "To keep less, set retention= and dead_letter_retention= in make_durable(), retention= on "
-        "a kind, or SEKALI_OPERATION_RETENTION.",
+        "a task, or SEKALI_OPERATION_RETENTION.",
         "table-size",
         advice=True,
     )

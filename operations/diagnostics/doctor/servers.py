@@ -186,7 +186,7 @@ def check_broker() -> Iterator[Finding]:
             f"When it is full, the broker evicts keys that expire (maxmemory-policy {policy})"
             + (f": {', '.join(at_risk)}." if at_risk else ".")
             + " Messages do not expire.",
-            "No operation is lost that way. Keep its memory from filling up, or set "
+            "No call is lost that way. Keep its memory from filling up, or set "
             "maxmemory-policy noeviction.",
             advice=True,
         )

@@ -83,7 +83,7 @@ def fed_by_beat(kinds: Collection[KindStatus]) -> Iterator[str]:
         if entry.enabled and celery_kinds.of_task(entry.task) in paused:
             kind = registry.find(celery_kinds.of_task(entry.task))
             yield f"Beat calls {entry.task} ({entry.name}, {entry.schedule}). " + (
-                "Since the task is unique, its ticks join the call that waits."
+                "Since the task is unique, its ticks merge into the call that waits."
                 if kind and kind.unique
                 else "Its ticks pile up during the pause, and all run afterwards, unless the task "
                 "has unique or its calls have expires."

@@ -69,10 +69,8 @@ class Command(ReportCommand):
         )
         show = actions.add_parser("show", help="Show one with its payload and its history.")
         show.add_argument("id", type=int)
-        replay = actions.add_parser("replay", help="Run the operations again.")
-        discard = actions.add_parser(
-            "discard", help="Cancel the operations, and run the compensation of kinds with one."
-        )
+        replay = actions.add_parser("replay", help="Run the calls again.")
+        discard = actions.add_parser("discard", help="Cancel the calls, and run any compensations.")
         for deciding in (replay, discard):
             _add_filter(deciding)
             deciding.add_argument("--all", action="store_true", help="All open dead letters.")
@@ -97,7 +95,7 @@ class Command(ReportCommand):
                 f"(default {_PACE.failure_limit}).",
             )
         replay.add_argument("--force", action="store_true", help="Replay outdated ones, too.")
-        edit = actions.add_parser("edit", help="Run one operation again with another payload.")
+        edit = actions.add_parser("edit", help="Run one call again with another payload.")
         edit.add_argument("id", type=int)
         edit.add_argument(
             "--set",
@@ -128,7 +126,7 @@ class Command(ReportCommand):
             changing.add_argument(
                 "--wait",
                 action="store_true",
-                help="Wait and show progress. Exit with 3 if the run pauses or has failures.",
+                help="Show progress to the end. Exit with 3 after a pause or failures.",
             )
         for every in (causes, listing, show, replay, discard, edit, settle):
             every.add_argument("--json", action="store_true", help="Write JSON.")

@@ -23,7 +23,7 @@ from sekali import discovery
 
 
 class Command(BaseCommand):
-    help = "Send due operations to the broker and rescue lost ones. Several dispatchers may run."
+    help = "Send due calls to the broker and rescue lost ones. Several dispatchers may run."
     requires_system_checks = TAGS
 
     def handle(self, *_: Any, **__: Any) -> None:

@@ -25,7 +25,7 @@ from sekali.one_line import one_line
 
 
 class Command(ReportCommand):
-    help = "Check servers, workers and operations, and suggest fixes. Exit with 1 on a problem."
+    help = "Check servers, workers and calls, and suggest fixes. Exit with 1 on a problem."
     requires_system_checks: Any = []  # doctor reports failed system checks as findings
 
     def add_arguments(self, parser: ArgumentParser) -> None:

@@ -43,20 +43,20 @@ _OPTIONS = {
     "reason": "--reason",
 }
 _HELP = {
-    "pause": "Stop starting operations. Running ones finish; new operations wait.",
+    "pause": "Stop starting calls. Running calls finish, and new ones wait.",
     "resume": "End the pause that was made with the same names, at its --resume-rate. If there is "
-    "none, free the named kinds from every pause.",
-    "accept": "Accept new operations again.",
-    "refuse": "Refuse new operations. Repeated requests still get their response.",
+    "none, free the named tasks from every pause.",
+    "accept": "Accept new calls again.",
+    "refuse": "Reject new calls. Duplicate requests still get their response.",
 }
 
 
 class Command(ReportCommand):
-    help = "Show the kinds of operation, and pause, limit or refuse them at once."
+    help = "List the tasks and operations, and pause, limit or reject their calls."
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
-        listing = actions.add_parser("list", help="Show every kind, its controls and its backlog.")
+        listing = actions.add_parser("list", help="Show every task, its controls and its backlog.")
         listing.add_argument("--json", action="store_true", help="Write JSON.")
         pause, resume = (self._add_change(actions, n, _HELP[n]) for n in ("pause", "resume"))
         for each in (pause, resume):
@@ -97,13 +97,15 @@ class Command(ReportCommand):
             "--max-running",
             type=_or_none(IntegerField().run_validation),
             default=...,
-            help="Run at most this many operations at once.",
+            help="Run at most this many calls at once.",
         )
 
     def _add_change(self, actions: Any, name: str, text: str) -> argparse.ArgumentParser:
         parser: argparse.ArgumentParser = actions.add_parser(name, help=text)
-        parser.add_argument("kinds", nargs="*", metavar="kind", help="A name, or a pattern with *.")
-        parser.add_argument("--all", action="store_true", help="All kinds that are not critical.")
+        parser.add_argument("kinds", nargs="*", metavar="TASK", help="A name, or a pattern with *.")
+        parser.add_argument(
+            "--all", action="store_true", help="All tasks and operations that are not critical."
+        )
         add_author_arguments(parser, reason_required=True)
         parser.add_argument("--json", action="store_true", help="Write JSON.")
         return parser

@@ -43,15 +43,15 @@ from operations.search import request_search
 from sekali.one_line import one_line, quoted
 
 _ACTIONS = {
-    "run_again": "Enqueue a failed, cancelled or expired operation again, as a new one.",
-    "run_now": "Make a scheduled, retrying or sleeping operation due now.",
+    "run_again": "Run a refused, cancelled or expired call again, as a new one.",
+    "run_now": "Make a scheduled, retrying or sleeping call due now.",
     "cancel": "Cancel it, or ask it to stop at its next step.",
     "terminate": "Cancel it, and have its worker stop the running attempt at once.",
 }
 
 
 class Command(ReportCommand):
-    help = "Show everything that happened to an operation, or act on it."
+    help = "Show everything that happened to a call, or act on it."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("operation", help="its id, task id, idempotency key or X-Request-ID")

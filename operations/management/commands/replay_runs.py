@@ -23,25 +23,25 @@ from operations.management.run_output import (
 from operations.models import ReplayRun
 
 _HELP = {
-    "pause": "Pause a run.",
-    "resume": "Resume a run. Earlier failures no longer count towards its limit.",
-    "rate": "Change the rate of a run.",
-    "cancel": "Cancel a run. Within the first seconds this undoes the whole decision.",
+    "pause": "Pause a bulk action.",
+    "resume": "Resume a bulk action. Earlier failures no longer count towards its limit.",
+    "rate": "Change the rate of a bulk action.",
+    "cancel": "Cancel a bulk action. Within the first seconds this undoes the whole decision.",
 }
 
 
 class Command(ReportCommand):
-    help = "Show replay runs, and control them. dead_letters and sekali_tasks start them."
+    help = "Show bulk actions, and control them. dead_letters and sekali_tasks start them."
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
-        listing = actions.add_parser("list", help="List the latest hundred runs.")
-        show = actions.add_parser("show", help="Show the progress of a run.")
+        listing = actions.add_parser("list", help="List the latest hundred bulk actions.")
+        show = actions.add_parser("show", help="Show the progress of a bulk action.")
         show.add_argument("run", type=int)
         show.add_argument(
             "--wait",
             action="store_true",
-            help="Wait and show progress. Exit with 3 if the run pauses or has failures.",
+            help="Show progress to the end. Exit with 3 after a pause or failures.",
         )
         for action, text in _HELP.items():
             control = actions.add_parser(action, help=text)

@@ -1,4 +1,4 @@
-"""``manage.py sekali [COMMAND]``: lists the commands, or runs one whose name the project also uses."""
+"""``manage.py sekali [COMMAND]``: lists Sekali's commands, or runs one of them."""
 
 import argparse
 from pathlib import Path

@@ -33,7 +33,7 @@ LIMIT = 100
 _DECISIONS = {
     "free": (
         FREE,
-        "Free the key of an unknown outcome, so that a repeat runs the view.",
+        "Free the key of an unknown outcome, so that a duplicate request runs the view.",
         "The key is free. The client's next repeat runs the view.",
     ),
     "checked": (

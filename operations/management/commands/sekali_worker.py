@@ -51,7 +51,7 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         add = parser.add_argument
         add("-c", "--concurrency", type=int, help="Processes. Default: one per CPU.")
-        add("--threads", type=int, help="Operations at once in each process, for jobs that wait.")
+        add("--threads", type=int, help="Calls at once in each process, for operations that wait.")
         add(
             "--connections",
             type=int,

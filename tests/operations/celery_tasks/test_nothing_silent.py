@@ -65,6 +65,15 @@ def test_every_preview_of_a_replay_names_the_newer_call(push, letter, admin_clie
         assert f"shop.push {newer.id} after dead letter {letter}" in text
 
 
+def test_the_admin_uses_the_words_of_the_manual_and_json_keeps_its_own(push, letter, admin_client):
+    page = read(admin_client, "/admin/operations/deadletter/decide/?action=replay")
+    assert "<dt>Dead letter</dt>" in page
+    manage("kinds", "pause", "shop.push", "--reason=Deploy")
+    id = Handle(push.delay(2, 1).id).id
+    assert "its task is paused" in read(admin_client, f"/admin/operations/operation/{id}/change/")
+    assert "its kind is paused" in manage("operation", id, "--json")
+
+
 def test_further_newer_calls_are_counted(push, letter, monkeypatch):
     push.delay(1, 5), push.delay(1, 50), push.delay(1, 5)
     testing.drain()
@@ -80,7 +89,8 @@ def test_a_search_for_newer_calls_that_times_out_says_so(letter, monkeypatch):
 
 def test_bulk_actions_take_a_rate_as_the_option_spells_it(letter):
     manage("dead_letters", "replay", f"{letter},\r\n{letter + 1} ", "--rate=120/m")
-    assert (run := ReplayRun.objects.get()).rate == 2
+    run = ReplayRun.objects.get()
+    assert run.rate == 2
     manage("replay_runs", "rate", run.pk, "--rate=5/s")
     assert ReplayRun.objects.get().rate == 5
     assert "1 match" in manage("sekali_tasks", "run-again", "*", "--state=dead", "--rate=5/s")
@@ -95,7 +105,8 @@ def test_a_key_whose_call_did_not_succeed_warns(push, seats, state, caplog):
     def send():
         return Handle(push.apply_async([1, seats], key="k").id), job.enqueue(1, seats)
 
-    assert (calls := send()) == send()
+    calls = send()
+    assert calls == send()
     for call in calls if state == "cancelled" else ():
         call.cancel()
     testing.drain(skip_waits=True)
@@ -126,7 +137,7 @@ def test_a_task_id_with_a_separator_is_not_split(push):
 
 def test_separators_alone_select_nothing(push):
     with pytest.raises(CommandError, match="Enter a value"):
-        manage(*CANCEL, "*", "--id= ,")
+        manage(*CANCEL, "--id= ,")
     with pytest.raises(CommandError, match="id: "):
         manage("dead_letters", "replay", " ,", "--kind=shop.push")
 
@@ -141,4 +152,4 @@ def test_a_filter_rejects_a_second_value(push):
             with pytest.raises(CommandError, match=f"--{name}: Use this filter only once"):
                 manage(*command.split(), f"--{name}=1", f"--{name}=2")
     push.delay(1, 1)
-    assert "calls: 1" in manage(*CANCEL, "*", "--queue=celery", "--queue=celery")
+    assert "calls: 1" in manage("sekali_tasks", "waiting", "--queue=celery", "--queue=celery")

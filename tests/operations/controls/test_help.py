@@ -3,7 +3,9 @@
 import re
 
 import pytest
-from django.core.management import call_command, get_commands
+from django.core.management import call_command, find_commands
+
+from deploy.local import TREE
 
 
 def options_in_help(capsys, *action):
@@ -16,7 +18,7 @@ def options_in_help(capsys, *action):
 def test_sekali_lists_every_command_once(capsys):
     call_command("sekali")
     listed = re.findall(r"(?m)^  (\w+) +\w", capsys.readouterr().out)
-    own = [name for name, app in get_commands().items() if app in ("operations", "locks")]
+    own = find_commands(f"{TREE}/operations/management") + find_commands(f"{TREE}/locks/management")
     assert sorted([*listed, "sekali"]) == sorted(own)
 
 
