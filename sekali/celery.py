@@ -12,7 +12,7 @@ from celery.loaders.base import BaseLoader
 from celery.utils.imports import instantiate
 from django.apps import apps
 
-from sekali.celery_settings import configuration
+from sekali.celery_settings import configuration, name_prefix
 from sekali.conf import conf
 
 __all__ = ["app", "make_app"]
@@ -23,6 +23,10 @@ class Loader(BaseLoader):  # type: ignore[misc]
         return configuration()
 
     def import_default_modules(self) -> Any:
+        # Queues without a prefix may hold messages of the project's tasks, even if the project has
+        # since moved to a Celery application of its own.
+        if not name_prefix():
+            self.app._include_project_tasks()
         _call("operations.worker.startup:prepare_program", self.app)
         with instantiate("operations.worker.logging_setup:kept"):
             modules = super().import_default_modules()
@@ -38,15 +42,23 @@ class Application(Celery):  # type: ignore[misc]
     which Celery prefers to any setting.
     """
 
+    #: Whether the project sends its tasks through this application.
     has_project_tasks = False
+    #: Whether this application's workers run the project's tasks.
+    runs_project_tasks = False
     backend_cls: str | None = "disabled"
 
     def adopt_project(self) -> None:
         """Become the project's current Celery application, and run the project's tasks too."""
-        self.has_project_tasks, self.backend_cls = True, None
+        self.has_project_tasks = True
         self.set_current()
         self.set_default()
-        self.autodiscover_tasks(lambda: [config.name for config in apps.get_app_configs()])
+        self._include_project_tasks()
+
+    def _include_project_tasks(self) -> None:
+        if not self.runs_project_tasks:
+            self.runs_project_tasks, self.backend_cls = True, None
+            self.autodiscover_tasks(lambda: [config.name for config in apps.get_app_configs()])
 
     def set_current(self) -> None:
         if self.has_project_tasks:

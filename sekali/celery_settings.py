@@ -13,8 +13,8 @@ from sekali.redis_urls import completed, uses_tls
 def name_prefix() -> str:
     """Return the prefix that separates Sekali's queues, keys and channels from the project's.
 
-    The prefix is empty if the project runs its own tasks in Sekali's Celery application. There is
-    no second application then, and the broker may hold messages under the plain names.
+    The prefix is empty if the project runs its own tasks in Sekali's Celery application. The same
+    holds if the project once did, because the broker may hold messages under the plain names.
     """
     return "" if hasattr(settings, "WORKER_BUILTIN_TASKS") else "sekali."
 

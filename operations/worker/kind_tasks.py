@@ -286,5 +286,5 @@ def remove_other_tasks(app: Celery) -> None:
         app.Task.Request = PlainRequest
     for name, task in list(app.tasks.items()):
         is_allowed = conf.WORKER_BUILTIN_TASKS or not name.startswith("celery.")
-        if not (isinstance(task, KindTask) or (is_allowed and app.has_project_tasks)):
+        if not (isinstance(task, KindTask) or (is_allowed and app.runs_project_tasks)):
             app.tasks.unregister(name)

@@ -12,6 +12,7 @@ from tests.inventory.shop_tasks import EVENT, SYNC, Customer, add_role
 from tests.lab.accepting import operator
 from tests.lab.crash import Crash
 from tests.lab.suites import in_ci_on
+from tests.lab.waiting import wait_until
 from tests.purchases.market import settle_down
 from tests.purchases.test_webhook import SECRET, an_event, signed
 
@@ -110,3 +111,25 @@ tasks.restock.delay("pen", 5)
 """
     stack.manage("shell", "-c", code)
     assert Operation.objects.get().queue == "restocking"
+
+
+def test_messages_of_plain_tasks_from_before_the_switch_still_run(stack):
+    stack.env["EXTRA_APPS"] += ",tests.lab.own_tasks"
+    stack.env["WORKER_BUILTIN_TASKS"] = "1"
+    code = """
+from locks.tasks import audit_caches
+from operations.tasks import prune_task
+from tests.lab.own_tasks.tasks import begin, say
+audit_caches.delay(), prune_task.delay(), begin.delay()
+(say.si("old") | say.si("end of the old chain")).delay()
+"""
+    stack.manage("shell", "-c", code)
+    stack.env["SHOP_TASKS"] = "1"
+    worker = add_role(stack, "worker")
+    wait_until(
+        lambda: worker.output().count("task_finished") == 5 or "task_unknown" in worker.output()
+    )
+    assert "task_unknown" not in worker.output()
+    assert "end of the old chain" in worker.output()
+    # The calls that such a task makes belong to the shop's new application.
+    assert Operation.objects.filter(kind="celery:own.say", queue="celery").exists()
