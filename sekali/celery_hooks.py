@@ -62,7 +62,7 @@ CELERY_WORKER = (
     *_names("celery.result:AsyncResult.", "_maybe_set_cache forget"),
     *_names("celery.worker.consumer:Consumer.", "update_strategies on_unknown_task"),
     *_names("celery.worker.consumer:Consumer.", "create_task_handler"),
-    *_names("celery.worker.request:Request.", "on_failure on_timeout cancel reject"),
+    *_names("celery.worker.request:Request.", "on_accepted on_failure on_timeout cancel reject"),
     *_names("celery.worker.request:Request.", "_already_revoked _announce_revoked maybe_expire"),
     *_names("celery.worker.request:Request.", "_already_cancelled _announce_cancelled"),
     *_names("celery.worker.request:Request.", "send_event execute_using_pool _request_dict"),

@@ -19,7 +19,7 @@ messages harmless.
 import enum
 import json
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import NamedTuple
 
@@ -187,17 +187,33 @@ def insert_missing(
     return bool(execute(_INSERT_MISSING, call | as_json | times | {"is_sent": is_sent}))
 
 
+#: Selects the calls to publish, without the arguments of large calls unless ``whole`` is set.
+#: The payload's limit is the lower one, because ``pg_column_size`` is the size after compression.
 _TO_PUBLISH = f"""
-SELECT id, kind, payload, epoch, sent_at, deployment, queue, {IS_REPLAY} AS is_replay, {NOTE}
+SELECT id, kind, epoch, sent_at, deployment, queue, {IS_REPLAY} AS is_replay, is_whole,
+    CASE WHEN is_whole THEN payload END AS payload, CASE WHEN is_whole THEN note END AS note
 FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS given (id, place)
-JOIN operations_operation AS o USING (id)
+JOIN operations_operation AS o USING (id), LATERAL (SELECT {NOTE} OFFSET 0) AS latest, LATERAL (
+    SELECT %(whole)s OR (
+        pg_column_size(payload) <= 2000 AND COALESCE(octet_length(note), 0) <= 20000
+    ) AS is_whole
+) AS size
 WHERE ({HAS_MESSAGE}) IS TRUE ORDER BY place
 """
 
 
-def read_for_publishing(ids: Sequence[uuid.UUID]) -> list[Row]:
-    """Return the rows of the calls that are still marked as sent, in the order of ``ids``."""
-    return fetch_all(_TO_PUBLISH, {"ids": ids}, indexed=True) if ids else []
+def read_for_publishing(ids: Sequence[uuid.UUID]) -> Iterator[Row]:
+    """Yield the rows of the calls that are still marked as sent, in the order of ``ids``.
+
+    Large calls are read one at a time, so that they are never all in memory.
+    """
+    if not ids:
+        return
+    for row in fetch_all(_TO_PUBLISH, {"ids": ids, "whole": len(ids) == 1}, indexed=True):
+        if row["is_whole"]:
+            yield row
+        else:
+            yield from read_for_publishing([row["id"]])
 
 
 _SET_QUEUE = f"UPDATE operations_operation SET queue = %(queue)s WHERE {_among_ids(HAS_MESSAGE)}"

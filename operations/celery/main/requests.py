@@ -158,6 +158,17 @@ class StoredRequest:
         finally:
             self._request_dict, self.time_limits = own
 
+    def on_accepted(self, *args: Any, **options: Any) -> Any:
+        self._forget_timer()
+        return self._celery.on_accepted(*args, **options)
+
+    def _forget_timer(self) -> None:
+        """Break the cycle between a request with an ``eta`` and its timer, which Celery 5.7 makes.
+
+        The cycle would keep the arguments in memory until a full garbage collection.
+        """
+        self._eta_timer_entry = None
+
     def send_event(self, type: str, **fields: Any) -> None:
         if not (self._has_started and type == "task-started"):
             self._celery.send_event(type, **fields)
@@ -249,6 +260,7 @@ class StoredRequest:
         return self._celery.maybe_expire()
 
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
+        self._forget_timer()
         is_news = (
             not self.ticket or self._store(partial(_cancel, self.ticket, expired)) is not False
         )
