@@ -225,7 +225,7 @@ SELECT merged.*, search.*, {unique_values.TRANSACTION_COLUMNS},
     THEN {_TRY_LOCK} END AS has_lock
 FROM (
     SELECT array_agg(id) AS seen, array_agg(id) FILTER (WHERE fits) AS fitting,
-        array_agg(xmin::text) AS writers,
+        array_agg(xmin::text) FILTER (WHERE fits) AS writers,
         bool_or(unique_key = {_VALUE}) AS is_taken, {_IS_ADMITTED} AS is_admitted
     FROM same
 ) AS search LEFT JOIN merged ON true
@@ -266,9 +266,11 @@ def _for_both_calls(request: str) -> str:
     )), '{{sekali,is_merged}}', 'true')"""
 
 
-#: Whether the waiting call's queue, expiry, result and time limits suit the new call too. Without
-#: ``debounce``, the waiting call keeps its message.
-_SERVES_CALL = f"""o.queue IS NOT DISTINCT FROM %(queue)s::text AND (NOT {_IS_TASK} OR (
+#: Whether the waiting call's priority, queue, expiry, result and time limits suit the new call
+#: too. Without ``debounce``, the waiting call keeps its message. All ``fifo`` calls have the
+#: priority 0.
+_SERVES_CALL = f"""(o.priority >= %(priority)s OR NOT %(by_priority)s)
+AND o.queue IS NOT DISTINCT FROM %(queue)s::text AND (NOT {_IS_TASK} OR (
     ({_ITS_EXPIRES} IS NULL OR {_OWN_EXPIRES} IS NOT NULL)
     AND (%(ignores_result)s OR NOT {_IGNORES_RESULT})
     AND COALESCE(o.payload #> '{{celery,timelimit}}', '[null, null]') = %(time_limits)s::jsonb
@@ -454,6 +456,7 @@ def _accept_unique(parameters: Row, value: str) -> Row | None:
     """Merge a call with a waiting one, or else insert it. ``unique_values`` explains the locks."""
     parameters |= {"value": value, **_celery_parameters(parameters)}
     parameters["unique_key"] = unique_values.derived_key(value, parameters["id"])
+    parameters["by_priority"] = conf.SEKALI_UNIQUE_BY_PRIORITY
     turns = unique_values.Turns(value)
     while True:
         parameters |= turns.parameters()

@@ -19,14 +19,15 @@ from datetime import datetime
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from operations.database import Row
+from operations.database import Row, fetch_all
+from sekali.conf import conf
 
 #: The total seconds that one transaction waits for other transactions to release the locks of
 #: ``unique`` values, however many calls it makes.
 PATIENCE = 1.0
 #: Waiting for a transaction that has since committed doesn't count towards ``PATIENCE``. Otherwise,
 #: in a burst of short transactions, each caller at the back would store an extra call. These
-#: seconds limit all of a transaction's waits together.
+#: seconds limit all of a transaction's waits together, unless ``SEKALI_MERGE_LONG_BURSTS`` is set.
 LONGEST_WAIT = 5.0
 #: For this last fraction of ``PATIENCE``, a caller tries the ``unique`` value's second advisory
 #: lock instead of the first. Callers that wait for the same long transaction then merge their calls
@@ -68,6 +69,12 @@ def calls_with(value: str, columns: str = "id") -> str:
     ) AS found"""
 
 
+def count_waiting(kind: str, value: str | None) -> int:
+    """Return how many calls of a task or operation wait with this ``unique`` value."""
+    rows = fetch_all(calls_with("%(value)s::text", "state"), {"kind": kind, "value": value})
+    return sum(row["state"] == "pending" for row in rows)
+
+
 def try_lock(value: str, number: str = "1") -> str:
     """Return SQL that tries, without waiting, to take the advisory lock of a ``unique`` value.
 
@@ -77,10 +84,14 @@ def try_lock(value: str, number: str = "1") -> str:
     return f"pg_try_advisory_xact_lock(hashtextextended({value}, {number}))"
 
 
+#: SQL to run before Sekali shortens ``lock_timeout`` for a transaction. The wait for a ``unique``
+#: value then still follows the project's own ``lock_timeout``.
+KEEP_PATIENCE = "SELECT set_config('sekali.lock_timeout', current_setting('lock_timeout'), true)"
 #: SQL that selects the current transaction's start time and its ``lock_timeout`` in seconds, for
 #: :meth:`Turns.note`.
-TRANSACTION_COLUMNS = """transaction_timestamp() AS began,
-    extract(epoch FROM current_setting('lock_timeout')::interval)::float8 AS lock_timeout"""
+TRANSACTION_COLUMNS = """transaction_timestamp() AS began, extract(epoch FROM COALESCE(
+    NULLIF(current_setting('sekali.lock_timeout', true), ''), current_setting('lock_timeout')
+)::interval)::float8 AS lock_timeout"""
 
 
 @dataclass
@@ -134,7 +145,10 @@ class Turns:
 
     def wait(self) -> bool:
         """Sleep before the next try. Return False instead if the time is used up."""
-        limit = min(PATIENCE + self._used.excused, LONGEST_WAIT, self._lock_timeout)
+        patience = min(PATIENCE, self._lock_timeout)
+        limit = patience + self._used.excused
+        if not conf.SEKALI_MERGE_LONG_BURSTS:
+            limit = min(limit, LONGEST_WAIT, self._lock_timeout)
         if (left := limit - self._used.waited) <= 0:
             return False
         time.sleep(pause := min(0.004 * self._tries, 0.05, left))
@@ -142,5 +156,5 @@ class Turns:
         waited = max(pause, self._since - before)  # a test may have frozen the clock
         self._used.waited += waited
         self._unchanged_for += waited
-        self.lock = 2 if left - waited <= _SECOND_LOCK_FOR * min(PATIENCE, limit) else 1
+        self.lock = 2 if left - waited <= _SECOND_LOCK_FOR * patience else 1
         return True

@@ -13,13 +13,14 @@ from operations.celery.caller import database
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.tasks import durability
 from operations.database import execute
+from operations.states.unique_values import KEEP_PATIENCE
 from sekali.error_causes import causes_of
 
 #: Limits how long the separate connection waits for a lock. Other calls hold a lock for
 #: milliseconds, but the caller's transaction cannot release one while it waits here, and PostgreSQL
 #: cannot detect that deadlock. The foreign key to the owner is checked at once, and not at the
 #: commit.
-_LIMITS = "SET LOCAL lock_timeout = '250ms'; SET CONSTRAINTS ALL IMMEDIATE"
+_LIMITS = f"{KEEP_PATIENCE}; SET LOCAL lock_timeout = '250ms'; SET CONSTRAINTS ALL IMMEDIATE"
 
 _is_suspended = ContextVar("separate_calls_suspended", default=False)
 

@@ -13,6 +13,7 @@ from django.db import OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from operations import operation
+from operations.celery.caller import non_transactional
 from operations.models import Operation
 from operations.states import acceptance, unique_values
 from operations.testing import drain
@@ -159,3 +160,34 @@ def test_a_caller_waits_anew_for_each_short_transaction(monkeypatch, options, lo
                     break
         goes_on.release()
         assert len({first.id, caller.result().id}) == calls
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("new_defaults")
+@pytest.mark.parametrize("options", [{"expires": 3600}, {"debounce": 60}])
+def test_with_the_new_defaults_a_long_burst_makes_one_call(monkeypatch, options):
+    test_a_caller_waits_anew_for_each_short_transaction(
+        monkeypatch, options, longest_wait=1, calls=1
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("defaults", ["0.13", "0.14"])
+@pytest.mark.parametrize("block", [transaction.atomic, non_transactional.without_waiting])
+@pytest.mark.parametrize(("lock_timeout", "seconds"), [("0", 1), ("500ms", 0.5)])
+def test_only_the_projects_lock_timeout_shortens_the_wait(
+    monkeypatch, settings, defaults, block, lock_timeout, seconds
+):
+    settings.SEKALI_DEFAULTS = defaults
+    job, pauses = declare(debounce=60), []
+    monkeypatch.setattr(unique_values, "PATIENCE", 1)
+    monkeypatch.setattr(unique_values, "time", Mock(monotonic=lambda: 0, sleep=pauses.append))
+
+    def request():
+        sql(f"SET lock_timeout = '{lock_timeout}'")
+        with block():
+            return job.enqueue(1)
+
+    with transaction.atomic():
+        assert job.enqueue(1).id != elsewhere(request).id
+    assert 0.75 * seconds < sum(pauses) <= seconds

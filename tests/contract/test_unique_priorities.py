@@ -1,0 +1,34 @@
+"""A ``unique`` call meets a waiting call of another priority."""
+
+import pytest
+
+from operations.celery.calls import addresses
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("defaults", "options", "merges"),
+    [
+        pytest.param("0.14", {}, False, marks=pytest.mark.quick),
+        ("0.14", {"expires": 600}, False),
+        ("0.14", {"debounce": 60}, True),
+        ("0.14", {"resource": "index", "order": "fifo"}, True),
+        ("0.13", {}, True),
+    ],
+)
+def test_an_urgent_call_does_not_merge_into_the_backlog(jobs, settings, defaults, options, merges):
+    settings.SEKALI_DEFAULTS = defaults
+    is_reversed = jobs.is_task and addresses.urls_of(jobs.app)[0].startswith("redis")
+    low, high = (9, 1) if is_reversed else (1, 9)
+
+    @jobs.declare(unique="{product}", **options)
+    def index(product: int) -> None: ...
+
+    def call(product, priority):
+        return jobs.call(index, product, using={"priority": priority})
+
+    waiting, urgent = call(1, low), call(1, high)
+    assert (urgent == waiting) == merges
+    assert call(1, high) == urgent
+    assert call(2, high) == call(2, low)
