@@ -19,12 +19,13 @@ from operations.bulk_actions.interventions import NotPossible
 from operations.choices import State
 from operations.controls import audit, kind_names
 from operations.controls.audit import Author
+from operations.database import Row
 from operations.errors import BadPayload, NotAccepting, NotReady
 from operations.kinds import UnknownKind, drf, registry
 from operations.kinds.payload import Input
 from operations.models import AuditEntry, Operation
 from operations.schedules.stored import repetition_of
-from operations.states import plain_calls
+from operations.states import plain_calls, unique_values
 from operations.submission import Submission
 from sekali import celery_kinds, task_ids
 from sekali.celery_kinds import CELERY_PREFIX
@@ -67,9 +68,16 @@ def successor(operation: Operation) -> str:
 
 
 def predecessor(operation: Operation) -> str:
-    """Return the id of the call that was run again to create this call, or ``""``."""
-    entry = AuditEntry.objects.filter(action=REPEAT, subject=f"operation:{operation.pk}").first()
+    """Return the id of the call that was run again to create this call, or ``""``.
+
+    If the copies of several debounced calls have merged, that is the newest of those calls.
+    """
+    entry = _latest_repeat(operation.pk)
     return str(entry.before["operation"]) if entry and entry.before else ""
+
+
+def _latest_repeat(id: uuid.UUID) -> AuditEntry | None:
+    return AuditEntry.objects.filter(action=REPEAT, subject=f"operation:{id}").order_by("pk").last()
 
 
 def obstacle(operation: Operation, *, successes: bool = False) -> str:
@@ -138,6 +146,7 @@ def run_all_again(
     successors = {subjects[subject]: new for subject, new in links}
     outcomes: list[uuid.UUID | Exception] = []
     entries: list[dict[str, Any]] = []
+    copies: dict[uuid.UUID, Row] = {}
     new_ids = _repeat_plain_calls(
         old
         for id in ids
@@ -145,7 +154,7 @@ def run_all_again(
     )
     for id in ids:
         try:
-            new = new_ids.get(id) or _repeat(olds.get(id), successors.get(id), successes)
+            new = new_ids.get(id) or _repeat(olds.get(id), successors.get(id), successes, copies)
         except (OperationalError, InterfaceError):
             raise
         except Exception as error:  # noqa: BLE001  (one that always fails must not stop the others)
@@ -154,7 +163,12 @@ def run_all_again(
         outcomes.append(new)
         entries += [
             {"action": RUN_AGAIN, "subject": f"operation:{id}", "after": {"operation": str(new)}},
-            {"action": REPEAT, "subject": f"operation:{new}", "before": {"operation": str(id)}},
+            {
+                "action": REPEAT,
+                "subject": f"operation:{new}",
+                "before": {"operation": str(id)},
+                "after": copies.get(new),
+            },
         ]
     audit.record_all(author, entries, reason=reason)
     return outcomes
@@ -181,14 +195,21 @@ def _repeat_plain_calls(olds: Iterable[Operation]) -> dict[uuid.UUID, uuid.UUID]
 
 
 @transaction.atomic
-def _repeat(old: Operation | None, successor: str | None, successes: bool) -> uuid.UUID:
+def _repeat(
+    old: Operation | None, successor: str | None, successes: bool, copies: dict[uuid.UUID, Row]
+) -> uuid.UUID:
+    """Enqueue a copy of one call, and return the id of the call that now has its arguments.
+
+    :param copies: receives each debounced copy's ``version`` and its original's ``seq``, for the
+        audit log
+    """
     if old is None:
         raise NotPossible("It has been pruned.")
     if why := _obstacle(old, successor, successes):
         raise NotPossible(why, REPEATED if successor else why)
     try:
         submission = _submission(old)
-        new: uuid.UUID = submission.accept(lambda: None).operation["id"]
+        row = submission.accept(lambda: None).operation
     except NotAccepting as error:
         raise NotPossible(str(error)) from error
     except (BadPayload, NotReady, TypeError, drf.ValidationError) as error:
@@ -196,12 +217,32 @@ def _repeat(old: Operation | None, successor: str | None, successes: bool) -> uu
         raise NotPossible(
             "Its arguments no longer fit the code, or name a row that has been deleted."
         ) from error
-    if new != submission.id:
+    new: uuid.UUID = row["id"]
+    if new != submission.id and not _has_replaced_older_copy(submission, old, row, copies):
         # The new call was merged into a waiting one. Raising rolls that back, which matters with
         # ``debounce``, where the old arguments have just replaced newer ones.
         why = "has the same unique value, and is still waiting."
         raise NotPossible(f"Operation {new} {why}", f"Another operation {why}")
+    if submission.kind.debounce:
+        copies[new] = {"debounced": {"seq": old.seq, "version": row["version"]}}
     return new
+
+
+def _has_replaced_older_copy(
+    submission: Submission, old: Operation, merged: Row, copies: dict[uuid.UUID, Row]
+) -> bool:
+    """Return whether ``debounce`` has replaced only the arguments of an older call's copy.
+
+    Each merge raises the ``version``, which shows whether a new call had merged into that copy.
+    """
+    if not submission.kind.debounce:
+        return False
+    noted = copies.get(merged["id"]) or getattr(_latest_repeat(merged["id"]), "after", None)
+    copy = (noted or {}).get("debounced")
+    if not (copy and copy["seq"] < old.seq and copy["version"] + 1 == merged["version"]):
+        return False
+    # A new call may also wait beside the copy, and ``debounce`` has then changed both.
+    return unique_values.count_waiting(submission.kind.name, submission.unique_key()) == 1
 
 
 def _submission(old: Operation) -> Submission:

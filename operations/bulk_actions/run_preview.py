@@ -17,6 +17,7 @@ from operations.controls.operation_conditions import time_of
 from operations.dead_letters import effects, finished
 from operations.models import Operation
 from operations.search.filter_remarks import without_counts
+from operations.states.steps import WITH_EFFECTS
 from sekali import celery_kinds
 
 #: The most dead letters or calls that a preview counts by default.
@@ -63,7 +64,8 @@ class Preview:
     examined: int = 0
     skipped: dict[str, int] = field(default_factory=dict)
     held: dict[str, int] = field(default_factory=dict)
-    #: Notes for the operator about calls that the filter by argument leaves out.
+    #: Notes for the operator about calls that the filter by argument leaves out, or whose steps
+    #: would repeat.
     remarks: list[str] = field(default_factory=list)
 
     #: For an action on calls, the ``seq`` of each counted call, in ascending order.
@@ -177,6 +179,7 @@ def preview(
     in_chords = sum(item.is_in_chord for item in counted)
     if isinstance(planned, RunAgain):
         found.in_chords = in_chords
+        found.remarks += _about_finished_steps(counted)
         erased = planned.rows().filter(run_again.IS_ERASED)
         found.erased = erased.values("pk")[: limits.rows].count()
         found.dead = count_dead(calls, limits) if calls.state in ("", State.FAILED) else 0
@@ -219,6 +222,20 @@ def _take_calls(
         taken = [item for item in taken if not item.surprise]
     found.examples = list(call_filter.with_ids([item.id for item in taken[:NAMED]]).order_by("seq"))
     return taken
+
+
+def _about_finished_steps(items: list[Item]) -> list[str]:
+    """Return a remark that counts the calls whose finished steps would repeat, if there are any.
+
+    A new call can't take over those steps, because a compensation may have undone them.
+    """
+    calls = call_filter.with_ids([item.id for item in items])
+    count = calls.filter(steps__type__in=WITH_EFFECTS).values("pk").distinct().count()
+    remark = (
+        f"{count:,} {'call has' if count == 1 else 'calls have'} finished steps. Those steps run "
+        "again with new idempotency keys, so a payment or an email can happen twice."
+    )
+    return [remark] if count else []
 
 
 def _tally(values: Iterable[str]) -> dict[str, int]:

@@ -378,6 +378,7 @@ def _actions(operation: Operation, hidden: Filter) -> Iterator[Event]:
         details = {"by": entry.author_name, "reason": entry.reason}
         details |= (entry.before or {}) | (entry.after or {})
         details.pop("kind", None)  # the whole history is about this task
+        details.pop("debounced", None)  # only ``run_again`` reads this
         if "signal" in details:
             details["signal"] = hidden.name(details["signal"])
         yield Event(entry.at, f"{what} requested", details, entry)

@@ -1,14 +1,22 @@
 """Undoing a bulk cancel doesn't wait for calls that their start time or a rate holds back."""
 
 from datetime import timedelta
+from io import StringIO
+from types import SimpleNamespace
 
 import pytest
+from django.core.management import call_command
+from django.db import transaction
 from django.db.models.functions import Now
 
-from operations import operation, states, testing
+from operations import current_claim, operation, states, testing
+from operations.bulk_actions.interventions import NotPossible
+from operations.bulk_actions.run_again import predecessor, run_all_again
 from operations.models import KindControl, Operation, ReplayRun
-from operations.states import outbox
+from operations.states import outbox, unique_values
 from operations.states.ending_types import Done
+from tests.lab.accepting import operator
+from tests.operations.attempts.running import elsewhere
 from tests.operations.celery_tasks.test_bulk_actions import FAST, command, export, ran, task
 from tests.operations.celery_tasks.test_decisions import ADMIN, cancel_all
 from tests.operations.dead_letters.dead import advance
@@ -114,3 +122,84 @@ def test_an_undo_runs_an_expired_call_and_its_preview_says_so(export, ran, admin
     advance(run_again(f"--cancelled-by={cancel}"))
     testing.drain()
     assert ran == [1]
+
+
+@pytest.fixture(params=["task", "operation"])
+def prices(request, task):
+    """Three cancelled calls with one debounced value. The first two were waiting for a retry."""
+    sent, options = [], {"unique": "{product}", "debounce": 90}
+
+    def push(product: int, price: int) -> None:
+        sent.append(price)
+
+    is_task = request.param == "task"
+    call = (
+        task("push", options)(push).delay
+        if is_task
+        else operation("depot.push", **options)(push).enqueue
+    )
+    for price in (10, 20, 30):
+        Operation.objects.update(unique_key=None)  # as a claim does
+        call(7, price)
+    cancel = cancel_all(*[] if is_task else ["--operations"])
+    ids = list(Operation.objects.order_by("seq").values_list("pk", flat=True))
+    return SimpleNamespace(call=call, sent=sent, cancel=cancel, ids=ids)
+
+
+def repeat(*ids):
+    return run_all_again(ids, operator(), "Undo", successes=False)
+
+
+def test_an_undo_keeps_the_newest_debounced_arguments(prices):
+    run = advance(run_again(f"--cancelled-by={prices.cancel}"), 3)
+    assert counts(run) == (0, 0, 3)
+    assert predecessor(Operation.objects.get(state="pending")) == str(prices.ids[-1])
+    testing.drain(skip_waits=True)
+    assert prices.sent == [30]
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (0, 2, 1), (2, 1, 0)])
+def test_the_newest_arguments_also_win_across_batches(prices, order):
+    for place in order:
+        repeat(prices.ids[place])
+    testing.drain(skip_waits=True)
+    assert prices.sent == [30]
+
+
+@pytest.mark.parametrize(
+    ("when", "sent"), [("before", [40]), ("after", [40]), ("beside", [10, 40])]
+)
+def test_a_copy_never_replaces_the_arguments_of_a_new_call(prices, monkeypatch, when, sent):
+    monkeypatch.setattr(unique_values, "PATIENCE", 0.02)
+    if when == "before":
+        prices.call(7, 40)
+    with transaction.atomic():
+        repeat(prices.ids[0])
+        if when == "beside":
+            elsewhere(lambda: prices.call(7, 40))
+    if when == "after":
+        prices.call(7, 40)
+    assert [type(outcome) for outcome in repeat(*prices.ids[1:])] == [NotPossible] * 2
+    testing.drain(skip_waits=True)
+    assert prices.sent == sent
+
+
+@pytest.mark.parametrize("steps", [0, 2])
+def test_an_undo_counts_the_calls_whose_steps_repeat(task, admin_client, steps):
+    @task("fulfil", {"steps": True})
+    def fulfil(steps):
+        for number in range(steps):
+            current_claim().call(f"charge-{number}", str)
+        raise fulfil.retry(countdown=600)
+
+    fulfil.delay(steps)
+    fulfil.delay(0)
+    testing.drain()
+    cancel = cancel_all()
+    testing.drain()
+    page = read(admin_client, f"{ADMIN}/operation/bulk/?action=run_again&cancelled_by={cancel}")
+    preview = command("run-again", f"--cancelled-by={cancel}")
+    said = StringIO()
+    call_command("sekali_tasks", "run-again", f"--cancelled-by={cancel}", *FAST, stderr=said)
+    for text in (page, preview, said.getvalue()):
+        assert ("1 call has finished steps" in text) == ("finished steps" in text) == bool(steps)
