@@ -107,6 +107,7 @@ MOVED = {
     "operations.exporter": "operations.diagnostics.exporter",
     "operations.handles": "operations.python_api.handles",
     "operations.history": "operations.diagnostics.figures.history",
+    "operations.idempotency.encryption": "operations.kinds.encryption",
     "operations.refused_servers": "operations.diagnostics.checks.refused_servers",
     "operations.selection": "operations.bulk_actions",
     "operations.states.copies": "operations.states.neutralizing",

@@ -21,6 +21,7 @@ from operations.admin.time_axis import TimeAxis
 from operations.choices import Outcome, State
 from operations.diagnostics.figures import history
 from operations.diagnostics.figures.event_text import as_texts
+from operations.kinds import step_secrets
 from operations.kinds.hidden import Filter
 from operations.models import Attempt, Operation, Step
 from operations.observability.durations import duration
@@ -261,6 +262,8 @@ def _without_tag(value: dict[str, Any]) -> Any:
     Real decoding would import classes and run queries. Private attributes are left out, because
     types such as ``SecretStr`` keep their value there.
     """
+    if step_secrets.is_encrypted(value):
+        return "(encrypted)"
     tag = next(iter(value), "")
     if not tag.startswith("$"):
         return value

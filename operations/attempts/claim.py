@@ -25,7 +25,7 @@ from operations.attempts.fence import FencedClaim, StoreStep
 from operations.database import persistently
 from operations.dependencies.calling_attempt import CallingAttempt
 from operations.errors import BadResult, Cancelled, ClaimLost
-from operations.kinds import invocation
+from operations.kinds import invocation, step_secrets
 from operations.kinds.timetable import TICK
 from operations.python_api.enqueueing import insert_many
 from operations.python_api.handles import Handle
@@ -43,6 +43,7 @@ MAX_CHILDREN = 100_000
 MAX_WAIT = timedelta(days=36_500)
 #: Seconds for which ``check_cancelled()`` may hold up the shared event loop.
 CHECK_PATIENCE = 0.05
+_REPLAY_REPEATS = " A replay repeats the step's request, with the same idempotency key."
 
 
 class Claim(FencedClaim):
@@ -51,7 +52,7 @@ class Claim(FencedClaim):
     With ``atomic=False`` a handler can split its work into named steps::
 
         claim.step("reserve", reserve, order_id)
-        label = claim.call("label", lambda key: courier.create(order_id, idempotency_key=key))
+        label = claim.call("label", lambda key: courier.create(order_id, idempotency_key=key).id)
         claim.sleep("cool-off", timedelta(hours=1))
 
     After a wait, retry or crash, the handler runs again from its first line. A finished step then
@@ -83,7 +84,7 @@ class Claim(FencedClaim):
 
             with self._noting_errors(name), self._transaction(name, checkpoint):
                 with in_step(function):
-                    result = _stored(function(*args, **kwargs))
+                    result = self._stored(function(*args, **kwargs))
                 crash_point("step.ran")
             crash_point("step.committed")
         return cast("T", self._leave(name, function))
@@ -135,7 +136,7 @@ class Claim(FencedClaim):
             result = steps.read_signal(self.id, name)
             with self._noting_errors(name):
                 if result is None and poll is not None and (value := poll()) is not None:
-                    result = _stored(value)
+                    result = self._stored(value)
             if result is None and not step.is_due:
                 shown = {"detail": invocation.encode_result(detail)}
                 self._interrupt(Suspended(step, shown, _seconds(poll_every) if poll else None))
@@ -166,7 +167,7 @@ class Claim(FencedClaim):
         if not is_finished:
             if steps.has_unfinished_children(step):
                 self._interrupt(Suspended(step, {"total": step.result, "dead": 0}))
-            self._store(name, "children", result=_stored(step.result))
+            self._store(name, "children", result=self._stored(step.result))
             self._stop_if_cancelled()  # cancelling this call may have ended its children
         self._leave(name)
         return [Handle(row["id"], row) for row in steps.children(step)]
@@ -303,6 +304,12 @@ class Claim(FencedClaim):
             persistently(lambda: steps.forget(self.row, rows), patience=conf.SEKALI_CLAIM_TTL)
             self._errors.is_retried = True
 
+    def raise_bad_result(self) -> None:
+        # Raise the error again if ``call()`` could not store its result. A retry would repeat a
+        # request that has succeeded, and then fail in the same way.
+        if isinstance(self._interruption, BadResult):
+            raise self._interruption
+
     def forget_interruption(self) -> None:
         # Drop a step's pending interruption. Celery has already reported how the task ended, so the
         # interruption must not change the outcome.
@@ -418,7 +425,7 @@ class Claim(FencedClaim):
         # must not catch that error and run a fallback.
         with self._ending_on_error():
             crash_point("step.ran")
-            self._store(name, "call", result=_stored(result))
+            self._store(name, "call", result=self._stored(result, _REPLAY_REPEATS))
         crash_point("step.committed")
         return self._leave(name, function)
 
@@ -527,6 +534,18 @@ class Claim(FencedClaim):
         with self._ending_on_error():
             return invocation.load_step(self._steps[name].result, function)
 
+    def _stored(self, result: Any, consequence: str = "") -> str:
+        """Return the text to store for a result, or raise ``BadResult`` with ``consequence``."""
+        try:
+            text = steps.serialize(result)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise BadResult(
+                f"The result of the step cannot be stored: {error} Instead of this "
+                f"{type(result).__name__}, return only what you need, such as an id, "
+                f"response.json() or None.{consequence}"
+            ) from error
+        return step_secrets.protect(text, self.kind.name)
+
     def _store(self, name: str, type: str, **columns: Any) -> Checkpoint:
         def store() -> tuple[Checkpoint, bool]:
             self.reporter.flush()
@@ -563,7 +582,7 @@ class Claim(FencedClaim):
         if len(children) > MAX_CHILDREN:
             raise BadResult(f"claim.map() can create {MAX_CHILDREN} children.")
         with self._transaction(name):
-            step = self._store(name, "children", finished=False, result=_stored(len(children)))
+            step = self._store(name, "children", finished=False, result=self._stored(len(children)))
             self._stop_if_cancelled()
             insert_many(
                 operation.kind,
@@ -587,13 +606,6 @@ class Claim(FencedClaim):
 
 def _used_twice(name: str) -> ValueError:
     return ValueError(f"The step name {name!r} is used twice. Give each step its own name.")
-
-
-def _stored(result: Any) -> str:
-    try:
-        return steps.serialize(result)
-    except (TypeError, ValueError, RecursionError) as error:
-        raise BadResult(f"The result of the step cannot be stored: {error}") from error
 
 
 def _seconds(duration: timedelta | float | datetime) -> float:

@@ -5,6 +5,7 @@ from typing import Any
 
 from operations.database import fetch_all
 from operations.housekeeping.personal_text import ERASED
+from operations.kinds import step_secrets
 from operations.models.stored_response import PUBLIC_ID
 from operations.states import dependency_names, removal
 from sekali import hidden_text
@@ -199,8 +200,13 @@ def count(owner: int) -> dict[str, int]:
 
 
 def export(owner: int) -> list[dict[str, Any]]:
-    """Return a user's calls, oldest first."""
-    return fetch_all(_EXPORT, {"owner": owner})
+    """Return a user's calls, oldest first, without the steps' results that hold credentials."""
+    calls = fetch_all(_EXPORT, {"owner": owner})
+    for call in calls:
+        for name, result in (call["steps"] or {}).items():
+            if step_secrets.has_credentials(result):
+                call["steps"][name] = "(omitted)"
+    return calls
 
 
 def export_requests(owner: int) -> list[dict[str, Any]]:

@@ -3,9 +3,10 @@
 The tables and their columns come from the models, so a new one is searched without a change here.
 """
 
+import json
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,9 +14,11 @@ import psycopg
 from django.apps import apps
 from django.db import connections, models, transaction
 
+from operations.errors import BadPayload
 from operations.housekeeping.own_structure import data_in_column
 from operations.housekeeping.personal_text import PersonalText
-from operations.models import Operation
+from operations.kinds import step_secrets
+from operations.models import Operation, Step
 from sekali.routing import home_of
 
 Table = type[models.Model]
@@ -28,7 +31,7 @@ _IMPERSONAL = {
 }
 #: A row with one of these words is always checked in Python. It may have the text in Base64, which
 #: ``ILIKE`` can't find.
-_HINTS = ["%opaque%", "%base64%"]
+_HINTS = ["%opaque%", "%base64%", f"%{step_secrets.ENCRYPTED}%"]
 
 
 @dataclass(frozen=True)
@@ -95,11 +98,21 @@ def _search_table(table: Table, text: PersonalText) -> Iterator[Hit]:
         cursor.connection.execute("SET LOCAL statement_timeout = 0", prepare=False)
         for pk, call_id, *values in cursor.execute(sql, [*patterns, _HINTS]):
             row = dict(zip(names, values, strict=True))
+            if table is Step:
+                row["result"] = _readable(row["result"])
             data = {name: data_in_column(model, name, value) for name, value in row.items()}
             distinct = frozenset(name for name in row if text.is_distinctly_in(row[name]))
             if distinct or text.is_part_of(list(data.values())):
                 found = frozenset(name for name, value in data.items() if text.is_in(value))
                 yield Hit(table, pk, found | distinct, call_id)
+
+
+def _readable(result: str) -> str:
+    """Return a step's result as JSON text, decrypted if its ``SECRET_KEY`` is still known."""
+    if step_secrets.ENCRYPTED in result:
+        with suppress(BadPayload):
+            return json.dumps(step_secrets.decrypted(json.loads(result)), ensure_ascii=False)
+    return result
 
 
 def _as_text(field: Any) -> str:

@@ -10,7 +10,7 @@
   submission's id, and ``form_tokens`` tells for which visitor a CSRF token or key was rendered.
   ``view_calls`` numbers the views that handle one form.
 - ``form_protection`` decides whether a form can be protected, and reports the view otherwise.
-- ``first_click`` stores a ``form_result``, using ``encryption``. The result includes the changes
+- ``first_click`` stores an encrypted ``form_result``. The result includes the changes
   that ``form_session`` and ``form_messages`` find. ``request_end`` tells when Django has finished
   the request.
 - ``second_click`` lets a duplicate form wait for the first request. ``form_pages`` renders a notice

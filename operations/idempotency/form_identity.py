@@ -19,7 +19,7 @@ from operations.kinds import seals
 from operations.models import StoredResponse
 
 if TYPE_CHECKING:
-    from operations.idempotency.encryption import Cipher
+    from operations.kinds.encryption import Cipher
 
 
 class Visitor(NamedTuple):

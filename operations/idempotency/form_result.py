@@ -19,7 +19,7 @@ from operations.models import StoredResponse
 from sekali import lazy
 
 if TYPE_CHECKING:
-    from operations.idempotency.encryption import Cipher
+    from operations.kinds.encryption import Cipher
 
 #: The JSON form of django-csp's ``NONCE`` constant, which a response's policy may contain.
 _CSP_NONCE = {"django-csp": "nonce"}
@@ -27,13 +27,13 @@ _CSP_NONCE = {"django-csp": "nonce"}
 
 def cipher_for(key: str, fingerprint: str) -> "Cipher":
     """Return the cipher for the result of a form with this key or token, and this content."""
-    return _cipher_class()(f"{key} {fingerprint}")
+    return _cipher_class()(f"form result {key} {fingerprint}")
 
 
 @cache
 def _cipher_class() -> type["Cipher"]:
     """Import ``Cipher`` on first use, so that only forms load the large ``cryptography``."""
-    return resolve_name("operations.idempotency.encryption:Cipher")  # type: ignore[no-any-return]
+    return resolve_name("operations.kinds.encryption:Cipher")  # type: ignore[no-any-return]
 
 
 class Before:

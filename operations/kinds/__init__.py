@@ -14,6 +14,8 @@ Each task or operation is a :class:`Kind`.
 ``invocation``         calls the handler and encodes its result
 ``encoding``           Python values as JSON
 ``records``            instances of classes, across changes of their code
+``step_secrets``       credentials in a step's result
+``encryption``         encrypts such results, and the responses of forms
 ``unknown_fields``     fields and keys that only a newer release knows
 ``conversion``         values that are slightly off their annotation
 ``serializer_fields``  reads the fields of a serializer

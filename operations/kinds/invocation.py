@@ -7,7 +7,7 @@ from typing import Any
 from django.db.models import Model
 
 from operations.errors import BadPayload, BadResult, NotReady
-from operations.kinds import drf, encoding, payload, registry
+from operations.kinds import drf, encoding, payload, registry, step_secrets
 from operations.kinds.hidden import Filter
 from operations.kinds.kind import Kind
 from operations.kinds.records import UnknownField
@@ -38,7 +38,7 @@ def load(kind: Kind, row: Any) -> Any:
 def load_step(data: Any, function: Any = None) -> Any:
     """Decode a step's stored result or a signal's value. Raises the errors of :func:`load`."""
     try:
-        return encoding.decode(data, lambda: result_hint(function))
+        return encoding.decode(step_secrets.decrypted(data), lambda: result_hint(function))
     except UnknownField as error:
         raise _left_to_a_newer_worker(str(error)) from error
 

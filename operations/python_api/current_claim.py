@@ -62,7 +62,7 @@ def current_claim() -> CurrentClaim:
         def fulfil(order_id):
             claim = current_claim()
             claim.step("reserve", reserve, order_id)
-            claim.call("charge", lambda key: gateway.charge(order_id, idempotency_key=key))
+            claim.call("charge", lambda key: gateway.charge(order_id, idempotency_key=key).id)
 
     The object has four methods of :class:`Claim`. Any task may use ``progress()`` and
     ``check_cancelled()``, which do nothing if its call is not stored. ``step()`` and ``call()``

@@ -96,6 +96,7 @@ def _longer_delay_for_service(task: Any, given: dict[str, Any]) -> float | None:
 
 def _check_retry_with_steps(run: Run, given: dict[str, Any]) -> None:
     """Allow only a retry that continues this call, to which the stored steps belong."""
+    run.claim.raise_bad_result()
     task, args, kwargs = run.task, given.get("args"), given.get("kwargs")
     has_other_args = args is not None and list(args) != list(task.request.args)
     if has_other_args or (kwargs is not None and kwargs != task.request.kwargs):

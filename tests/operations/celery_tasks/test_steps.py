@@ -251,3 +251,28 @@ def test_results_and_caught_errors_are_erased_with_the_arguments(task, keeps):
         assert Step.objects.filter(result__contains="Ada").count() == 2
         task_payloads.erase_arguments({Operation.objects.get().pk: {}})
     assert list(Step.objects.values_list("name", "result")) == [("copy", "null")]
+
+
+@pytest.mark.parametrize("wraps_error", [False, True])
+def test_a_request_whose_result_cannot_be_stored_is_not_retried(task, wraps_error):
+    keys = []
+
+    def post(key):
+        keys.append(key)
+        if len(keys) == 1:
+            raise ConnectionError
+        return iter([])
+
+    def announce(self):
+        try:
+            current_claim().call("post", post)
+        except BadResult as error:
+            if wraps_error:
+                raise OSError from error
+            raise
+
+    task(announce, autoretry_for=(Exception,), max_retries=5).delay()
+    message = error_of_only_call()
+    assert len(keys) == 2
+    assert "such as an id" in message
+    assert "A replay repeats" in message

@@ -1,4 +1,4 @@
-"""Encrypts a form's stored response. Import this module lazily, since ``cryptography`` is large."""
+"""Encrypts data for storage. Import this module lazily, since ``cryptography`` is large."""
 
 import os
 import zlib
@@ -17,13 +17,13 @@ _LONG = 1500
 
 
 class Cipher:
-    """Encrypts with AES-GCM, under a key derived from ``SECRET_KEY`` and the submitted form.
+    """Encrypts with AES-GCM, under a key derived from ``SECRET_KEY`` and a purpose.
 
-    :param submission: the form's token or key, and the hash of its content
+    :param purpose: says what the data is. Decrypting needs the same text
     """
 
-    def __init__(self, submission: str) -> None:
-        self._submission = submission
+    def __init__(self, purpose: str) -> None:
+        self._purpose = purpose
 
     def encrypt(self, data: bytes) -> bytes:
         packed = _COMPRESSED + zlib.compress(data, 1) if len(data) > _LONG else _PLAIN + data
@@ -42,4 +42,4 @@ class Cipher:
         return None
 
     def _with(self, secret: Any) -> AESGCM:
-        return AESGCM(bytes.fromhex(seals.keyed_hash(f"form result {self._submission}", secret)))
+        return AESGCM(bytes.fromhex(seals.keyed_hash(self._purpose, secret)))

@@ -1,0 +1,107 @@
+"""Finds credentials in a step's result, and encrypts such a result.
+
+Many SDKs return objects that refer to their client, and so to its API key. The key can't be left
+out, because the restored object needs it for further requests.
+"""
+
+import json
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+
+from operations.errors import BadPayload
+from operations.observability import logs, secret_patterns
+from sekali import lazy
+from sekali.conf import conf
+
+log = logs.get_logger(__name__)
+
+#: The member that holds the ciphertext.
+ENCRYPTED = "encrypted_result"
+#: Releases before 0.14.0 read this as an object with an unknown field, and so leave the call to a
+#: newer worker.
+_ENVELOPE = {"$object": ["builtins:object", {}], "given": [ENCRYPTED]}
+#: Matches the names of tokens that only mark a position in a list.
+_CURSOR = re.compile(r"(?i)(?:next|page|continuation|sync)[_-]?token\Z")
+_PURPOSE = "step result"
+
+_cipher = lazy.function("operations.kinds.encryption:Cipher")
+
+
+def protect(text: str, kind: str) -> str:
+    """Return what to store for a step's JSON: the same text, or its encrypted form.
+
+    :param kind: the task or operation, for the warning without ``SEKALI_ENCRYPT_STEPS``
+    """
+    if '"$object"' not in text or not has_credentials(json.loads(text)):
+        return text
+    if not conf.SEKALI_ENCRYPT_STEPS:
+        _warn_once(kind)
+        return text
+    encrypted = _cipher(_PURPOSE).encrypt(text.encode())
+    return json.dumps(_ENVELOPE | {ENCRYPTED: b64encode(encrypted).decode()})
+
+
+def is_encrypted(data: Any) -> bool:
+    return isinstance(data, dict) and "$object" in data and ENCRYPTED in data
+
+
+def decrypted(data: Any) -> Any:
+    """Return a stored result's JSON data, decrypting it if necessary.
+
+    :raises BadPayload: neither ``SECRET_KEY`` nor a fallback has encrypted the result
+    """
+    if not is_encrypted(data):
+        return data
+    text = _cipher(_PURPOSE).decrypt(b64decode(data[ENCRYPTED]))
+    if text is None:
+        raise BadPayload(
+            "A step's result was encrypted with another SECRET_KEY. Add that key to "
+            "SECRET_KEY_FALLBACKS, and replay the call."
+        )
+    return json.loads(text)
+
+
+def has_credentials(data: Any) -> bool:
+    """Return whether a stored result is encrypted, or has an object that holds a credential.
+
+    Data outside any object doesn't count, because the step's author sees what that data contains.
+    No class is imported, so this also works for a result whose class no longer exists.
+    """
+    waiting = [(data, False)]
+    while waiting:
+        value, is_in_object = waiting.pop()
+        for name, member in _members(value):
+            if is_in_object and _is_credential(name, member):
+                return True
+            waiting.append((member, is_in_object or name == "$object"))
+    return is_encrypted(data)
+
+
+def _members(value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the parts of JSON data with their names. A list's items have an empty name."""
+    match value:
+        case dict():
+            yield from value.items()
+        case [str() as name, member] if ":" not in name:  # a header, but not a class's path
+            yield name, member
+        case list():
+            yield from (("", item) for item in value)
+
+
+def _is_credential(name: str, value: Any) -> bool:
+    if isinstance(value, int | float) or _CURSOR.search(name):  # such as ``total_tokens``
+        return False
+    # Pydantic's ``SecretStr`` keeps its content in ``_secret_value``.
+    return secret_patterns.is_secret(name[-100:].removesuffix("_value"), value)
+
+
+@cache
+def _warn_once(kind: str) -> None:
+    reason = (
+        "A step has returned an object with credentials, such as an API key, which are now stored "
+        "in plain text. Return only an id, or set SEKALI_ENCRYPT_STEPS. Then rotate the key."
+    )
+    log.warning("step_stores_credentials", extra={"task": kind, "reason": reason})

@@ -1,0 +1,129 @@
+"""A step returns an object that refers to its client, and so to an API key."""
+
+import json
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, SecretStr
+
+from operations import NotReady, current_claim
+from operations.housekeeping import personal_data, text_search
+from operations.housekeeping.personal_text import PersonalText
+from operations.kinds import encoding, step_secrets
+from operations.kinds.records import UnknownField
+from operations.models import DeadLetter, Step
+from operations.testing import drain
+from tests.contract.jobs import fresh
+from tests.contract.test_steps import with_steps
+
+pytestmark = pytest.mark.slow
+KEY = "not-a-real-key"
+
+
+class Object:
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+
+
+@dataclass
+class Record:
+    content: Any
+    api_key: str | None = None
+
+
+class Model(BaseModel):
+    content: Any
+
+
+CLIENT = Object(api_key=KEY)
+
+
+@pytest.fixture
+def bill(jobs):
+    """A job that waits once after its step, and then checks that it still has the key."""
+    step_secrets._warn_once.cache_clear()
+
+    @with_steps(jobs)
+    def bill():
+        keys = []
+        invoice = current_claim().call(
+            "invoice", lambda key: keys.append(key) or Object(to="zoe@example.com", _client=CLIENT)
+        )
+        current_claim().step("total", lambda: 5)
+        if keys:
+            raise NotReady(500)
+        assert invoice._client.api_key == KEY
+
+    return bill
+
+
+@pytest.mark.parametrize(
+    ("result", "is_encrypted"),
+    [
+        ([Object(_client=CLIENT)], True),
+        (Record(CLIENT), True),
+        (Model(content=CLIENT), True),
+        (Record(Record(1, api_key=KEY)), True),
+        (Model(content=SecretStr(KEY)), True),
+        (Object(headers=OrderedDict(Authorization=KEY)), True),
+        (Object(auth=("ann", KEY)), True),
+        (Record("password"), False),
+        (Object(next_page_token="abc", total_tokens=7), False),
+        ({"token": KEY, "record": Record(1)}, False),
+        ({"$object": 1, step_secrets.ENCRYPTED: "text"}, False),
+    ],
+)
+@pytest.mark.usefixtures("new_defaults")
+def test_which_results_are_encrypted(result, is_encrypted):
+    text = encoding.to_text(result, 10_000)
+    stored = step_secrets.protect(text, "bill")
+    assert KEY not in stored if is_encrypted else stored == text
+    assert step_secrets.decrypted(json.loads(stored)) == json.loads(text)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("encrypts", [True, False])
+def test_the_key_is_encrypted_or_else_reported_once(jobs, bill, settings, caplog, encrypts):
+    settings.SEKALI_DEFAULTS = "0.14" if encrypts else "0.13"
+    calls = [jobs.call(bill), jobs.call(bill)]
+    drain()
+    assert Step.objects.filter(result__contains=KEY).exists() != encrypts
+    assert [each.msg for each in caplog.records].count("step_stores_credentials") == (not encrypts)
+    settings.SEKALI_ENCRYPT_STEPS = not encrypts
+    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "new", [settings.SECRET_KEY]
+    drain(skip_waits=True)
+    assert [fresh(call).state for call in calls] == ["done", "done"]
+
+
+def test_a_lost_secret_key_makes_a_dead_letter(jobs, bill, settings):
+    settings.SEKALI_ENCRYPT_STEPS = True
+    jobs.call(bill)
+    drain()
+    settings.SECRET_KEY = "another-made-up-value"
+    drain(skip_waits=True)
+    assert "SECRET_KEY_FALLBACKS" in DeadLetter.objects.get().message
+    assert text_search.search(PersonalText(["zoe@example.com"])) == []
+
+
+@pytest.mark.usefixtures("new_defaults")
+def test_a_reader_that_cannot_decrypt_sees_an_unknown_field():
+    stored = step_secrets.protect(encoding.to_text(CLIENT, 1000), "bill")
+    with pytest.raises(UnknownField):
+        encoding.decode(json.loads(stored))
+
+
+@pytest.mark.parametrize("encrypts", [True, False])
+def test_the_export_omits_the_result_and_an_erasure_finds_it(
+    jobs, bill, settings, admin_user, admin_client, encrypts
+):
+    settings.SEKALI_ENCRYPT_STEPS = encrypts
+    call = jobs.call(bill, using={"owner": admin_user})
+    drain()
+    (exported,) = personal_data.export(admin_user.pk)
+    assert exported["steps"] == {"invoice": "(omitted)", "total": 5}
+    (hit,) = text_search.search(PersonalText(["zoe@example.com"]))
+    assert (hit.call, hit.columns) == (call.pk, {"result"})
+    page = admin_client.get(f"/admin/operations/operation/{call.pk}/change/").text
+    assert ("(encrypted)" in page, KEY in page) == (encrypts, False)
