@@ -64,6 +64,7 @@ def test_every_command_works(stack: Stack) -> None:
     letter, run = dead_letter(), start()
     replay_runs.pause(run.pk, operator(), "for this test")
     given = {
+        "SERVICE": "supplier",
         "KIND": "scripted.local",
         "OPERATION": str(letter.operation_id),
         "KEY": "forgotten",
