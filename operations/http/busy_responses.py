@@ -39,7 +39,7 @@ class _Refusal(NamedTuple):
 
 def _refusal_for(error: Exception) -> _Refusal | None:
     match error:
-        case LeaseHeld():
+        case LeaseHeld(is_own=False):
             why = "Other work on the same data is in progress."
             return _Refusal(409, "resource_busy", why, RETRY_AFTER_OVERLOAD)
         case KeyReused():

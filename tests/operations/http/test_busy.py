@@ -117,6 +117,14 @@ def test_a_bug_keeps_its_500(send):
     assert send(writing(lambda: 1 / 0)).status_code == 500
 
 
+def test_a_view_that_blocks_itself_keeps_its_500(send, locks):
+    def nest():
+        with Lease("seat", ttl=30), Lease("seat", ttl=30):
+            pass
+
+    assert send(writing(nest)).status_code == 500
+
+
 @pytest.mark.parametrize("asgi", [False, True])
 @pytest.mark.parametrize(
     "wrap",
