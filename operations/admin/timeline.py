@@ -201,7 +201,7 @@ def _pending(operation: Operation, rows: list[Row], now: datetime) -> Iterator[R
     is_delayed = operation.not_before > now
     details = {
         "until": operation.not_before if is_delayed else None,
-        "deferrals": operation.deferrals or None,
+        "times_deferred": operation.deferrals or None,
         "why": history.deferred_why(operation),
     }
     label, tone = ("Delayed", "waiting") if is_delayed else ("Queued", "queued")
