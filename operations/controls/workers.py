@@ -70,7 +70,7 @@ class Task:
 class Worker:
     """A ``celery worker``, a ``sekali_worker``, ``manage.py dispatch`` or beat.
 
-    :param queues: the queues that it consumes now; none while it starts, reconnects or stops
+    :param queues: the queues that it consumes now; none while it starts, reconnects, hangs or stops
     :param parts: the names of its processes, if it is a ``sekali_worker`` on threads
     :param seen_at: None if the worker is known only from its claims
     :param is_lost: the worker holds claims that nobody renews

@@ -31,6 +31,9 @@ from operations.observability import liveness, process_counts
 from operations.states import heartbeats
 from sekali.conf import conf
 
+#: Seconds after which a worker whose event loop stands still no longer counts as a consumer.
+STALLED_AFTER = 60.0
+
 
 class Membership(bootsteps.StartStopStep):
     requires = ("operations.celery.main.upkeep:Upkeep",)
@@ -72,12 +75,24 @@ class Membership(bootsteps.StartStopStep):
         self._listed.close()
 
     def _offer(self, worker: Any) -> Offer:
-        # Report no queues until the worker has connected, and while it reconnects or shuts down.
+        # Report no queues until the worker has connected, and while it reconnects, hangs or stops.
         is_consuming = worker.consumer.connection and not self._is_stopping
-        consumer = is_consuming and worker.consumer.task_consumer
+        consumer = is_consuming and not _is_stalled(worker) and worker.consumer.task_consumer
         queues = list(consumer.queues) if consumer else []
         capacity = getattr(worker, "max_concurrency", None) or worker.pool.num_processes
         return Offer([queue.name for queue in queues], _name_of(worker.pool), capacity)
+
+
+def _is_stalled(worker: Any) -> bool:
+    """Return whether the worker's event loop has stood still for ``STALLED_AFTER``.
+
+    Celery sets no socket timeout, so the loop can wait forever for a Redis server that has vanished.
+    The solo pool is exempt, because its tasks run in the loop.
+    """
+    looped_at: float | None = vars(worker.consumer).get("sekali_looped_at")
+    if looped_at is None or _name_of(worker.pool) == "solo":
+        return False
+    return time.monotonic() - looped_at > STALLED_AFTER
 
 
 def _send_last_counts(**_: Any) -> None:
@@ -105,7 +120,7 @@ def _start_native_thread(target: Callable[[], None]) -> None:
 
 
 class SignOfLife(bootsteps.StartStopStep):
-    """Touches ``SEKALI_ALIVE_PATH`` from the event loop, once the worker has begun to consume.
+    """Notes that the event loop runs, and touches ``SEKALI_ALIVE_PATH``, once the worker consumes.
 
     The loop also stands still while the worker reconnects or runs a task on the solo pool. A
     restart would help in neither case, so a thread touches the file then.
@@ -115,14 +130,18 @@ class SignOfLife(bootsteps.StartStopStep):
 
     def __init__(self, parent: Any, **options: Any) -> None:
         super().__init__(parent, **options)
-        self.enabled = settings.configured and bool(conf.SEKALI_ALIVE_PATH)
+        self.enabled = settings.configured
         self._timer: Any = None
 
     def start(self, parent: Any) -> None:
-        if self._timer is None:
+        if self._timer is None and conf.SEKALI_ALIVE_PATH:
             threading.Thread(target=self._stand_in, args=[parent], daemon=True).start()
+        self._show_life(parent)
+        self._timer = parent.timer.call_repeatedly(liveness.INTERVAL, self._show_life, (parent,))
+
+    def _show_life(self, consumer: Any) -> None:
+        consumer.sekali_looped_at = time.monotonic()
         liveness.show_life()
-        self._timer = parent.timer.call_repeatedly(liveness.INTERVAL, liveness.show_life)
 
     def stop(self, _parent: Any) -> None:
         if self._timer is not None:

@@ -51,9 +51,13 @@ def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
     waiting = {each.name for each in queues.delays(running) if each.role == Role.CELERY_WORKER}
     usual = {kind.queue for kind in registry.kinds() if kind.runs_on_celery_worker}
     needed = sorted(waiting | usual) if waiting else []
+    action = f"Start one: {workers.command_for(Role.CELERY_WORKER, *needed)}"
+    listed = [each.name for each in running if each.role == Role.CELERY_WORKER and each.seen_at]
+    if listed:
+        action = f"{listed[0]} consumes no queue. Unless it is starting or stopping, restart it."
     yield Finding(
         "No Celery worker is running, or none has reached the broker.",
-        f"Start one: {workers.command_for(Role.CELERY_WORKER, *needed)}",
+        action,
         "no-worker",
         advice=is_scaled_down and not waiting,
         subject=Role.CELERY_WORKER,

@@ -10,6 +10,7 @@ from django.db.models.functions import Now
 from redis import Redis
 
 from operations.controls import workers
+from operations.diagnostics.doctor.fleet import check_workers
 from operations.models import BrokerMark, Heartbeat, KindControl, Node, Operation
 from operations.models.node import BeatEntry, Notice
 from tests.lab.proxy import Proxy
@@ -49,6 +50,20 @@ def test_behind_pgbouncer_another_worker_takes_over_from_a_killed_one(site, app,
     delayed = app.tasks["echo"].apply_async([1], countdown=0.5)
     wait_until(lambda: state_of(delayed) == "done")
     wait_until(alive.exists)
+
+
+def test_doctor_reports_a_worker_whose_event_loop_hangs(site, app, tmp_path):
+    site.env["UNBLOCK"] = str(unblock := tmp_path / "unblock")
+    site.worker(f"-c 1 -P prefork -n stuck@h --include {__package__}.blocked_loop")
+
+    def is_reported():
+        return any("stuck@h consumes no queue" in each.action for each in check_workers())
+
+    wait_until(Node.objects.filter(queues=["celery"]).exists)
+    result = app.tasks["echo"].delay(1)
+    wait_until(is_reported)
+    unblock.touch()
+    wait_until(lambda: state_of(result) == "done" and not is_reported())
 
 
 def test_an_idle_worker_that_does_not_dispatch_sends_at_most_a_statement_a_second(site, database):
