@@ -114,14 +114,15 @@ WITH same AS MATERIALIZED (
             'UTF8')), 'hex') || 'p', encode(sha256(convert_to(%(value)s::text, 'UTF8')), 'hex') ||
             'r')
     ) AS keys (low, high), LATERAL (
-        SELECT id, seq, xmin, unique_key, (o.queue IS NOT DISTINCT FROM %(queue)s::text AND (NOT
-            starts_with(o.kind, 'celery:') OR (
-            ((o.payload #>> '{celery,expires}') IS NULL OR %(celery_expires)s::text IS NOT NULL)
-              AND (%(ignores_result)s OR NOT (o.payload #> '{celery,ignore_result}' = 'true') IS
-                  TRUE)
-              AND COALESCE(o.payload #> '{celery,timelimit}', '[null, null]') =
-                  %(time_limits)s::jsonb
-        ))) IS TRUE AS fits FROM operations_operation AS o
+        SELECT id, seq, xmin, unique_key, ((o.priority >= %(priority)s OR NOT %(by_priority)s)
+              AND o.queue IS NOT DISTINCT FROM %(queue)s::text AND (NOT starts_with(o.kind,
+                  'celery:') OR (
+                ((o.payload #>> '{celery,expires}') IS NULL OR %(celery_expires)s::text IS NOT NULL)
+                  AND (%(ignores_result)s OR NOT (o.payload #> '{celery,ignore_result}' = 'true') IS
+                      TRUE)
+                  AND COALESCE(o.payload #> '{celery,timelimit}', '[null, null]') =
+                      %(time_limits)s::jsonb
+            ))) IS TRUE AS fits FROM operations_operation AS o
         WHERE kind = %(kind)s AND unique_key BETWEEN low AND high AND unique_key IS NOT NULL AND
             state NOT IN ('done', 'failed', 'dead', 'cancelled')
         ORDER BY unique_key
@@ -157,15 +158,16 @@ WITH same AS MATERIALIZED (
           (o.expires_at < COALESCE(deadline, 'infinity')) IS TRUE
     ORDER BY seq + 0 LIMIT 1 FOR KEY SHARE OF o SKIP LOCKED
 )
-SELECT merged.*, search.*, transaction_timestamp() AS began,
-extract(epoch FROM current_setting('lock_timeout')::interval)::float8 AS lock_timeout,
+SELECT merged.*, search.*, transaction_timestamp() AS began, extract(epoch FROM COALESCE(
+    NULLIF(current_setting('sekali.lock_timeout', true), ''), current_setting('lock_timeout')
+)::interval)::float8 AS lock_timeout,
 current_setting('transaction_isolation') = 'read committed' AS sees_commits,
 CASE WHEN merged.id IS NULL AND (fitting IS NULL OR %(lock)s > 1)
       AND transaction_timestamp() IS DISTINCT FROM %(no_lock_in)s::timestamptz
     THEN pg_try_advisory_xact_lock(hashtextextended(%(value)s::text, %(lock)s)) END AS has_lock
 FROM (
     SELECT array_agg(id) AS seen, array_agg(id) FILTER (WHERE fits) AS fitting,
-    array_agg(xmin::text) AS writers,
+    array_agg(xmin::text) FILTER (WHERE fits) AS writers,
     bool_or(unique_key = %(value)s::text) AS is_taken, (NOT %(can_be_refused)s OR NOT EXISTS (SELECT
         FROM
         operations_kindcontrol WHERE kind = %(kind)s AND (NOT accepting OR (
@@ -289,15 +291,16 @@ WITH same AS MATERIALIZED (
         o.finished_at, o.version, o.waiting, o.progress, o.cancel_requested, o.sent_at IS NOT NULL
         AS sent, left_resource
 )
-SELECT merged.*, search.*, transaction_timestamp() AS began,
-extract(epoch FROM current_setting('lock_timeout')::interval)::float8 AS lock_timeout,
+SELECT merged.*, search.*, transaction_timestamp() AS began, extract(epoch FROM COALESCE(
+    NULLIF(current_setting('sekali.lock_timeout', true), ''), current_setting('lock_timeout')
+)::interval)::float8 AS lock_timeout,
 current_setting('transaction_isolation') = 'read committed' AS sees_commits,
 CASE WHEN merged.id IS NULL AND (fitting IS NULL OR %(lock)s > 1)
       AND transaction_timestamp() IS DISTINCT FROM %(no_lock_in)s::timestamptz
     THEN pg_try_advisory_xact_lock(hashtextextended(%(value)s::text, %(lock)s)) END AS has_lock
 FROM (
     SELECT array_agg(id) AS seen, array_agg(id) FILTER (WHERE fits) AS fitting,
-    array_agg(xmin::text) AS writers,
+    array_agg(xmin::text) FILTER (WHERE fits) AS writers,
     bool_or(unique_key = %(value)s::text) AS is_taken, (NOT %(can_be_refused)s OR NOT EXISTS (SELECT
         FROM
         operations_kindcontrol WHERE kind = %(kind)s AND (NOT accepting OR (

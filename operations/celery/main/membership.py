@@ -86,7 +86,7 @@ class Membership(bootsteps.StartStopStep):
 def _is_stalled(worker: Any) -> bool:
     """Return whether the worker's event loop has stood still for ``STALLED_AFTER``.
 
-    Celery sets no socket timeout, so the loop can wait forever for a Redis server that has vanished.
+    Celery sets no socket timeout, so the loop can wait forever for a frozen Redis server.
     The solo pool is exempt, because its tasks run in the loop.
     """
     looped_at: float | None = vars(worker.consumer).get("sekali_looped_at")
