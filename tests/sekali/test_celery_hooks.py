@@ -21,6 +21,7 @@ HOOKS = (*CELERY_WORKER, *SEKALI_WORKER)
 #: The page also names these. They are not Celery's, or exist only on objects that are made later.
 NOT_CHECKED = {"__init__", "_decorated", "_orig_run", "authkey", "executor", "groups"}
 NOT_CHECKED |= {"_waiting", "lock", "loop", "outbound_buffer", "run", "task_events"}
+NOT_CHECKED |= {"_eta_timer_entry"}  # only assigned, and missing in Celery 5.6
 
 
 def last_name(hook):
