@@ -1,15 +1,21 @@
-"""The cached inventories, products and pages of products."""
+"""The cached inventories, products and pages of products, and the number of verified reviews."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from inventory.models import Product
+from inventory.models import Product, Review
 from inventory.product_pages import ProductPagination, load_page
 from inventory.user_inventory import read_inventory
-from locks.cache import CacheEntry
+from locks.cache import CacheEntry, cached
 from operations.database import persistently
 
 Representation = dict[str, Any]
+
+
+@cached(ttl=300)
+def verified_reviews() -> int:
+    """Return the number of reviews whose authors own the product."""
+    return Review.objects.filter(verified=True).count()
 
 
 def _load_inventory(owner: int) -> Representation:

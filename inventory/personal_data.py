@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from inventory.caches import INVENTORY
+from inventory.caches import INVENTORY, verified_reviews
 from inventory.models import OwnedItem, Review, Source
 
 
@@ -11,6 +11,7 @@ def erase(owner: int) -> None:
     Review.objects.filter(owner=owner).delete()
     OwnedItem.objects.filter(owner=owner, source=Source.SUPPLIER).delete()
     INVENTORY.invalidate(owner=owner)
+    verified_reviews.invalidate()
 
 
 def export(owner: int) -> list[dict[str, Any]]:

@@ -16,6 +16,7 @@ from django.views.decorators.http import require_http_methods, require_safe
 from rest_framework.request import Request
 from rest_framework.response import Response
 
+from inventory.caches import verified_reviews
 from inventory.forms import ReviewForm
 from inventory.models import Product, Review
 from inventory.operations import verify_review
@@ -61,7 +62,8 @@ def page(request: HttpRequest) -> HttpResponse:
 @require_safe
 def reviews(request: HttpRequest) -> HttpResponse:
     latest = Review.objects.filter(owner=_visitor()).order_by("-created_at")[:10]
-    return render(request, "purchases/reviews.html", {"reviews": latest})
+    context = {"reviews": latest, "verified": verified_reviews()}
+    return render(request, "purchases/reviews.html", context)
 
 
 @require_http_methods(["GET", "HEAD", "POST"])

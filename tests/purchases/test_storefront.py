@@ -5,10 +5,11 @@ from unittest import mock
 import pytest
 from django.test import Client
 
-from inventory.models import Product, Review
+from inventory import personal_data
+from inventory.models import OwnedItem, Product, Review, Source
 from operations import NotAccepting, QuotaUsedUp
 from operations.models import ApiToken, Operation
-from operations.testing import resend_requests
+from operations.testing import drain, resend_requests
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache_server")]
 
@@ -67,6 +68,16 @@ def test_a_review_that_is_sent_twice_is_saved_and_verified_once(send_review):
     assert resent == ["POST /shop/reviews/new"]
     assert (page.count("Thank you"), page.count("&lt;b&gt;Good")) == (1, 1)
     assert Operation.objects.get().payload == {"review_id": str(Review.objects.get().pk)}
+
+
+def test_the_cached_number_of_verified_reviews_follows_verification_and_erasure(send_review):
+    assert send_review().context["verified"] == 0
+    owner = Review.objects.get().owner_id
+    OwnedItem.objects.create(owner_id=owner, sku="pen", quantity=1, source=Source.SUPPLIER)
+    drain()
+    assert "1 verified review." in Client().get("/shop/reviews").text
+    personal_data.erase(owner)
+    assert Client().get("/shop/reviews").context["verified"] == 0
 
 
 def test_a_review_that_is_refused_leaves_no_row(send_review, settings):
