@@ -45,11 +45,8 @@ def send_or_reconnect(pool: redis.ConnectionPool, commands: Sequence[Command]) -
 
 
 def _send(pool: redis.ConnectionPool, commands: Sequence[Command]) -> list[Any]:
-    pipeline = redis.client.Pipeline(pool, {}, transaction=False, shard_hint=None)
-    for command in commands:
-        pipeline.execute_command(*command)  # type: ignore[no-untyped-call]
     try:
-        replies: list[Any] = pipeline.execute(raise_on_error=False)
+        replies = _replies(pool, commands)
         for reply in replies:
             if isinstance(reply, ReadOnlyError):
                 raise reply
@@ -59,3 +56,13 @@ def _send(pool: redis.ConnectionPool, commands: Sequence[Command]) -> list[Any]:
         pool.disconnect(inuse_connections=False)
         raise
     return replies
+
+
+def _replies(pool: Any, commands: Sequence[Command]) -> list[Any]:
+    # A cache hit takes the shorter way that Sekali's own pools offer.
+    if len(commands) == 1 and commands[0][0] == "MGET" and hasattr(pool, "call"):
+        return [pool.call(commands[0])]
+    pipeline = redis.client.Pipeline(pool, {}, transaction=False, shard_hint=None)
+    for command in commands:
+        pipeline.execute_command(*command)  # type: ignore[no-untyped-call]
+    return pipeline.execute(raise_on_error=False)

@@ -25,6 +25,9 @@ from locks.sentinel import MasterPool, pool_for
 #: The most connections of one process to one URL, besides those for blocking commands.
 CONNECTIONS = 50
 
+#: The arguments of a pool's ``get_connection()``. redis-py 5.3 has deprecated the command's name.
+_LENDING = ("MGET",) if redis.VERSION[:2] < (5, 3) else ()
+
 _connect_timeout = ContextVar("connect_timeout", default=1.0)
 _pools: dict[str, redis.ConnectionPool] = {}
 _turns: "WeakKeyDictionary[redis.ConnectionPool, _Turns]" = WeakKeyDictionary()
@@ -69,9 +72,17 @@ class _Turns:
         #: ``__del__``, where a pipeline returns its connection.
         self.free: SimpleQueue[None] = SimpleQueue()
         self.answered_at = 0.0
+        #: Idle connections that ``call()`` has not returned to the pool. They hold no permit.
+        self.kept: list[Any] = []
         # Use at most half of the pool, since the project's own code may need connections too.
         for _ in range(max(1, min(CONNECTIONS, pool.max_connections // 2))):
             self.free.put(None)
+
+    def take_kept(self) -> Any:
+        try:
+            return self.kept.pop()
+        except IndexError:
+            return None
 
     def wait(self, timeout: float) -> None:
         """Take a permit, and keep waiting for one as long as the server answers other threads.
@@ -88,6 +99,10 @@ class _Turns:
                     raise redis.TimeoutError("Timeout waiting for a free connection") from None
 
 
+def _turns_of(pool: redis.ConnectionPool) -> _Turns:
+    return _turns.get(pool) or _turns.setdefault(pool, _Turns(pool))
+
+
 class _WaitingPool:
     """A proxy for a pool, which makes a thread wait for a permit before it gets a connection."""
 
@@ -96,9 +111,11 @@ class _WaitingPool:
 
     def get_connection(self, *args: Any, **options: Any) -> Any:
         pool = self._find()
-        turns = _turns.get(pool) or _turns.setdefault(pool, _Turns(pool))
+        turns = _turns_of(pool)
         turns.wait(self._timeout)
         try:
+            if kept := turns.take_kept():
+                pool.release(kept)
             connection: Any = pool.get_connection(*args, **options)
             connection.sekali_turns = turns
         except BaseException:
@@ -136,6 +153,50 @@ class _TimedPool(_WaitingPool):
         connection = lend(*args, **options)
         connection.socket_timeout = self._timeout
         return connection
+
+    def call(self, command: tuple[Any, ...]) -> Any:
+        """Run a command that is safe to repeat, and return its reply or its ``ResponseError``.
+
+        The connection is kept for the next call, because borrowing and returning it costs more CPU
+        than a command does. The server may close a kept connection, so retry after an error.
+        """
+        pool = self._find()
+        turns, connection, is_kept = _turns_of(pool), None, False
+        turns.wait(self._timeout)
+        try:
+            _connect_timeout.set(self._connect_timeout)
+            connection = turns.take_kept() or pool.get_connection(*_LENDING)
+            connection.socket_timeout = self._timeout
+            reply = _reply_to(command, connection)
+            turns.answered_at = time.monotonic()
+            # A sentinels' pool must get the connection back, to drop it after a failover.
+            is_kept = not isinstance(pool, MasterPool)
+            return reply
+        finally:
+            try:
+                if is_kept:
+                    turns.kept.append(connection)
+                elif connection:
+                    pool.release(connection)
+            finally:
+                turns.free.put(None)
+
+    def disconnect(self, inuse_connections: bool = True) -> None:
+        pool = self._find()
+        while kept := _turns_of(pool).take_kept():
+            pool.release(kept)
+        pool.disconnect(inuse_connections)
+
+
+def _reply_to(command: tuple[Any, ...], connection: Any) -> Any:
+    try:
+        connection.send_command(*command)
+        return connection.read_response()
+    except redis.ResponseError as error:
+        return error
+    except BaseException:
+        connection.disconnect()  # a time limit may have expired between sending and reading
+        raise
 
 
 def _pool_at(url: str) -> redis.ConnectionPool:

@@ -88,7 +88,8 @@ def take_due() -> dict[str, int]:
 
     The caller sends the counts, and passes them to :func:`give_back` if sending fails.
     """
-    return _by_field(_unsent.take_due())
+    taken = _unsent.take_due()
+    return _by_field(taken) if taken else {}
 
 
 def give_back(taken: Mapping[str, int]) -> None:

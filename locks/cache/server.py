@@ -49,6 +49,8 @@ from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
 
+#: What begins every key, unless ``SEKALI_CACHE_ALIAS`` names a cache with a prefix of its own.
+_OWN_PREFIX = "sekali:1:"
 _LOADS = "loads"
 _COUNTS = "cache-counts"
 #: An extended time limit for loads expires after this many seconds, so that one slow period doesn't
@@ -119,6 +121,7 @@ class CacheServer:
 
     def __init__(self) -> None:
         self.stores_nothing = is_in_memory(conf.CACHE_URL)
+        self._full_key: Callable[[str], str] = _OWN_PREFIX.__add__
         if self.stores_nothing:
             url = conf.CACHE_URL
             self._client = _own_client(url)  # nothing is stored, but its serializer is still used
@@ -126,6 +129,7 @@ class CacheServer:
             location = cast("Any", settings.CACHES)[alias]["LOCATION"]
             url = location if isinstance(location, str) else location[0]
             self._client = cast("Any", caches[alias]).client
+            self._full_key = self._client.make_key
             pool = self._client.get_client(write=True).connection_pool
             self._pool = in_turns(pool, conf.CACHE_TIMEOUT)
         else:
@@ -133,7 +137,6 @@ class CacheServer:
             # timeouts with the project's.
             url = conf.CACHE_URL
             self._client, self._pool = _own_client(url), shared_pool(url, conf.CACHE_TIMEOUT)
-        self._full_key: Callable[[str], str] = self._client.make_key
         self._breaker = breaker_for(url)
         self._url = url
 
@@ -394,7 +397,7 @@ class CacheServer:
 @cache
 def _own_client(url: str) -> Any:
     options = {"SERIALIZER": "django_redis.serializers.json.JSONSerializer"}
-    return RedisCache(url, {"KEY_PREFIX": "sekali", "OPTIONS": options}).client
+    return RedisCache(url, {"OPTIONS": options}).client
 
 
 def _ms(seconds: float) -> int:

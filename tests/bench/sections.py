@@ -514,6 +514,24 @@ def enqueue(side, options):
     ]
 
 
+def cache_hits(side, options):
+    """Only the reader's CPU counts. Each of the three makes one round trip."""
+    one, cases, comparisons = side("sekali"), {}, []
+    readers = {"`@cached`": "cached", "`get_or_set()`": "django", "`CacheEntry`": "entry"}
+
+    def measure(reader, items, count, side):
+        return {CPU: 1000 * side.call("cache_hits", reader, items, _size(options, count))}
+
+    for size, items, count, targets in ("small", 1, 5000, (1.4, 1.0)), ("large", 1000, 300, ()):
+        for name, reader in readers.items():
+            cases[f"{name}, {size}"] = Case(one, partial(measure, reader, items, count))
+        comparisons += [
+            Comparison(f"{name}, {size}", f"`get_or_set()`, {size}", *targets, unit=CPU)
+            for name in ("`@cached`", "`CacheEntry`")
+        ]
+    return cases, comparisons
+
+
 def steps(side, options):
     children, workflows = _size(options, 3000), _drain(options, "steps", 600)
 
@@ -773,6 +791,7 @@ SECTIONS = {
     "accept": Section("Requests", accept, 75),
     "latency": Section("Latency at half load", latency, 75),
     "enqueue": Section("Enqueueing", enqueue, 55),
+    "cache": Section("A cache hit, beside django-redis", cache_hits, 30),
     "locking": Section("Purchases that lock a resource", locking, 45),
     "no-op": Section("Empty jobs", no_op, 130),
     "steps": Section("Steps and children", steps, 55),

@@ -147,6 +147,12 @@ def of_tool(function, *arguments):
     return getattr(tool(), function)(*arguments)
 
 
+def cache_hits(reader, items, count):
+    from tests.bench.shop.cache_hits import measure
+
+    return measure(reader, items, count)
+
+
 def work():
     tool().work()
 
