@@ -162,6 +162,11 @@ def for_viewers(kind_name: str, stored: dict[str, Any]) -> Any:
     return Filter(registry.find(kind_name), stored).payload()
 
 
+def cache_tenant(kind: Kind) -> str | None:
+    """Return the current tenant of the cached functions in ``invalidates=``, if there are any."""
+    return next(filter(None, (target.current_tenant() for target in kind.invalidates)), None)
+
+
 def invalidated_keys(kind: Kind, claim: Any) -> list[str]:
     """Return the cache keys that ``invalidates=`` declares for this call or batch.
 
@@ -177,7 +182,7 @@ def invalidated_keys(kind: Kind, claim: Any) -> list[str]:
             if not (kind.task or target.fields <= values.keys()):
                 continue  # the key needs an optional field that the call left out
             try:
-                keys.append(target.key(values))
+                keys.append(target.key_for(claim.cache_tenant, values))
             except ValueError as error:
                 if (skipped := (target.entry, str(error))) not in claim.skipped_entries:
                     claim.skipped_entries.add(skipped)
