@@ -1,0 +1,143 @@
+"""A project with a circuit breaker does no worse than the same project without one."""
+
+import threading
+from collections import Counter
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import psycopg
+import pytest
+
+from tests.lab.waiting import PATIENCE, wait_until
+
+pytestmark = pytest.mark.slow
+
+SETTINGS = """
+SEKALI_DEFAULTS = "0.14"
+SEKALI_RETRY_BACKOFF = [0.1, 0.1]
+ROOT_URLCONF, ALLOWED_HOSTS = "shop.outages", ["testserver"]
+"""
+#: Five calls have no retries, and a few may use theirs up before the breaker opens.
+MOST_DEAD = 8
+
+
+class Service(BaseHTTPRequestHandler):
+    def do_GET(self):
+        _, side, caller, record = self.path.split("/")
+        self.server.requests.append((side, caller))
+        with suppress(OSError):
+            if self.server.mode == "hangs":
+                self.rfile.read()  # until the client gives up
+            self.send_response(503 if self.server.mode != "up" or record == "broken" else 200)
+            self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def service():
+    with ThreadingHTTPServer(("127.0.0.1", 0), Service) as server:
+        server.mode, server.requests = "up", []
+        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
+        thread.start()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+@pytest.fixture
+def shop(service, new_shop):
+    env = {"SERVICE_PORT": str(service.server_port), "SERVICE_TIMEOUT": "60", "COOLDOWN": "5"}
+    shop = new_shop("durable", no_proxy="127.0.0.1", **env)
+    shop.project.append("mysite/settings.py", SETTINGS)
+    shop.project.append("shop/operations.py", "import shop.outages")
+    return shop
+
+
+def start_workers(shop):
+    shop.project.start("manage.py sekali_worker -c 2")
+    shop.worker("-c 2")
+
+
+def run(shop, expression):
+    return shop.evaluate("shop.outages", expression)
+
+
+def count(shop, name, *states):
+    query = "SELECT count(*) FROM operations_operation WHERE kind ~ %s AND state = ANY(%s)"
+    with psycopg.connect(shop.database) as session:
+        return session.execute(query, [name, list(states)]).fetchone()[0]
+
+
+def wait_for_end(shop, name):
+    wait_until(lambda: not count(shop, name, "pending", "running"), every=0.5)
+
+
+def dead(shop):
+    return {side: count(shop, side, "dead") for side in ("plain", "guarded")}
+
+
+def compare_in_outage(shop, service):
+    start_workers(shop)
+    run(shop, "call('healthy', retrying=20, operation=20)")
+    wait_for_end(shop, "plain")
+    run(shop, "call('healthy', once=5)")
+    assert run(shop, "visit('healthy')") == {"plain": ["fallback"], "guarded": ["fallback"]}
+    wait_for_end(shop, "once")
+    assert dead(shop)["guarded"] <= MOST_DEAD < dead(shop)["plain"]
+    with psycopg.connect(shop.database) as session:
+        blamed = "SELECT DISTINCT dependency FROM operations_deadletter WHERE kind ~ 'guarded'"
+        assert session.execute(blamed).fetchall() == [("crm",)]
+    requests = Counter(service.requests)
+    assert requests["guarded", "waits"] <= requests["plain", "waits"] / 5
+    assert requests["guarded", "once"] == 5
+    return requests
+
+
+def test_the_service_is_down_and_recovers(shop, service):
+    service.mode = "down"
+    compare_in_outage(shop, service)
+    service.mode = "up"
+    wait_until(lambda: count(shop, "guarded", "done"), every=0.5)
+    run(shop, "call('healthy', once=10)")
+    assert run(shop, "visit('healthy')") == {"plain": ["ok"], "guarded": ["ok"]}
+    wait_for_end(shop, "plain|guarded")
+    assert dead(shop)["guarded"] <= MOST_DEAD
+    assert count(shop, "guarded.once", "done") == 10
+
+
+@pytest.mark.release
+def test_the_service_hangs(shop, service):
+    service.mode, shop.env["SERVICE_TIMEOUT"] = "hangs", "0.4"
+    requests = compare_in_outage(shop, service)
+    assert requests["guarded", "view"] < requests["plain", "view"]
+
+
+@pytest.mark.release
+def test_the_service_fails_for_a_few_records(shop, service):
+    start_workers(shop)
+    run(shop, "call('broken', retrying=2, operation=2, once=2)")
+    wait_until(lambda: run(shop, "CRM.status().state") == "open", every=1)
+    run(shop, "call('healthy', retrying=5, operation=5)")
+    wait_until(lambda: count(shop, "guarded", "done") == 10, every=0.5)
+    assert run(shop, "visit('broken')") == {"plain": ["fallback"], "guarded": ["fallback"]}
+    run(shop, "call('healthy', once=5)")
+    assert run(shop, "visit('healthy')") == {"plain": ["ok"], "guarded": ["ok"]}
+    wait_for_end(shop, "plain|once")
+    assert count(shop, "guarded", "done") == count(shop, "plain", "done") == 15
+    assert dead(shop)["guarded"] <= dead(shop)["plain"] == 6
+
+
+@pytest.mark.release
+def test_without_the_setting_an_open_breaker_bypasses_the_fallback(shop):
+    shop.project.append("mysite/settings.py", "SEKALI_DEFAULTS = '0.13'")
+    pages = run(shop, "[visit('broken'), visit('broken')][1]")
+    assert pages["plain"] == ["fallback"]
+    assert "500" in pages["guarded"]
+
+
+def test_flower_shows_no_waiting_call_as_started(shop):
+    shop.env["COOLDOWN"] = "600"
+    shop.worker("-c 1 -E")
+    assert run(shop, f"states_of_waiting_calls({PATIENCE / 2})") == ["RETRY", "RETRY"]
