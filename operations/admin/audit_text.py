@@ -20,6 +20,7 @@ _VERBS = {
     "add": ("add {}", "added {}"),
     "adopt": ("adopt the calls of {}", "adopted the calls of {}"),
     "breaker.close": ("close the circuit breaker of {}", "closed the circuit breaker of {}"),
+    "breaker.release": ("release held calls of {}", "released held calls of {}"),
     "cancel": ("cancel {}", "cancelled {}"),
     "change": ("change {}", "changed {}"),
     "check": ("mark {} as checked", "marked {} as checked"),

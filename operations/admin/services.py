@@ -1,5 +1,6 @@
 """The page Services, which lists the circuit breakers, and the page that closes one."""
 
+import re
 from datetime import timedelta
 from typing import Any
 
@@ -19,7 +20,7 @@ from operations.admin.reason_field import ReasonField
 from operations.controls import breakers, kind_names
 from operations.dead_letters import access
 from operations.dependencies import DependencyStatus, SharedStateUnavailable
-from operations.diagnostics.figures import kind_status
+from operations.diagnostics.figures import held_values, kind_status
 from operations.models import Service
 
 
@@ -41,22 +42,38 @@ class ServiceAdmin(PageAdmin):
         statuses.sort(key=lambda each: not breakers.is_open(each))
         backlogs = {each.kind: each.pending for each in kind_status.list_kinds()}
         rows = [_row(status, backlogs) for status in statuses]
-        return show(request, self.admin_site, "services", "Services", rows=rows, error=error)
+        return show(
+            request,
+            self.admin_site,
+            "services",
+            "Services",
+            rows=rows,
+            limited=held_values.services(),
+            error=error,
+        )
 
     def close_page(self, request: HttpRequest) -> HttpResponse:
-        name = request.GET.get("name", "")
+        """Close a service's breaker, or with the parameter ``hold``, release one of its values."""
+        name, hold = request.GET.get("name", ""), request.GET.get("hold")
+        if hold is not None and not re.fullmatch("[0-9]{1,18}", hold):
+            raise Http404("No such value is held.")
         if not (found := dependencies.registered([name])):
             raise Http404("No such dependency is declared.")
         subject, back = breakers.subject_of(name), reverse("admin:operations_service_changelist")
         if request.method == "POST":
-            access.require(request.user, access.CONTROL, breakers.CLOSE, subject)
+            access.require(
+                request.user, access.CONTROL, breakers.RELEASE if hold else breakers.CLOSE, subject
+            )
         elif not request.user.has_perm(access.CONTROL):
             raise PermissionDenied
         form = CloseForm(request.POST if request.method == "POST" else None)
         if form.is_valid():
             try:
-                reason = form.cleaned_data["reason"]
-                messages.info(request, breakers.close(found[0], author_of(request), reason))
+                author, reason = author_of(request), form.cleaned_data["reason"]
+                if hold:
+                    messages.info(request, breakers.release(name, int(hold), author, reason))
+                else:
+                    messages.info(request, breakers.close(found[0], author, reason))
             except SharedStateUnavailable:
                 messages.error(request, f"The circuit breaker of {name} may still be open.")
             return redirect(back if self.has_view_permission(request) else "admin:index")
@@ -64,10 +81,11 @@ class ServiceAdmin(PageAdmin):
             request,
             self.admin_site,
             "close_breaker",
-            f"Close the breaker of {name}",
+            f"Release held calls of {name}" if hold else f"Close the breaker of {name}",
             parents=[(back, "Services")],
             back=back,
             form=form,
+            hold=hold,
             decisions=decisions(subject),
         )
 

@@ -1,12 +1,15 @@
 """What operators see of circuit breakers, and how they close one."""
 
+from django.db import transaction
+
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.dependencies import Dependency, DependencyStatus
 from operations.kinds import registry
+from operations.states import held_values
 
-#: The action in the audit log.
-CLOSE = "breaker.close"
+#: The actions in the audit log.
+CLOSE, RELEASE = "breaker.close", "breaker.release"
 UNSHARED = (
     "The lease server does not respond{}. It holds the shared state of the circuit "
     "breakers. Until it responds, each process uses a breaker of its own."
@@ -34,9 +37,26 @@ def close(dependency: Dependency, author: Author, reason: str) -> str:
     :raises SharedStateUnavailable: the breaker may still be open
     :raises ValueError: the reason is empty
     """
+    if dependency.per:
+        return f"{dependency.name} has a circuit breaker for each value. Release a value instead."
     name, status = dependency.name, dependency.status()
     if not is_open(status):
         return f"The circuit breaker of {name} is not open. Nothing was changed."
     audit.record(author, CLOSE, subject_of(name), reason=reason, before={"state": status.state})
     dependency.close_breaker()
     return f"Closed the circuit breaker of {name}. Its waiting calls start gradually."
+
+
+def release(name: str, which: int | str, author: Author, reason: str) -> str:
+    """Release a held value, and return a sentence that says what has happened.
+
+    The audit entry omits the value, because nothing can be erased from that log.
+
+    :param which: see ``held_values.release``
+    :raises ValueError: the reason is empty
+    """
+    with transaction.atomic():
+        if (id := held_values.release(name, which)) is None:
+            return f"{name} does not hold these calls. Nothing was changed."
+        audit.record(author, RELEASE, subject_of(name), reason=reason, before={"hold": id})
+    return f"Released the held calls of {name}."

@@ -58,7 +58,9 @@ def failing_parameters() -> dict[str, str]:
 def _with_check(change: str) -> str:
     """Return a statement that changes a value, and has the dispatcher check its waiting calls."""
     return f"""
-WITH changed AS ({change} RETURNING key, held_at = statement_timestamp() AS is_new), checked AS (
+WITH changed AS (
+    {change} RETURNING id, key, held_at = statement_timestamp() AS is_new
+), checked AS (
     UPDATE operations_throttledkey SET due_at = statement_timestamp() WHERE id = ANY(ARRAY(
         SELECT id FROM operations_throttledkey
         WHERE kind = ANY(%(kinds)s::text[]) AND key = (SELECT key FROM changed)
@@ -66,7 +68,7 @@ WITH changed AS ({change} RETURNING key, held_at = statement_timestamp() AS is_n
         ORDER BY id FOR UPDATE
     ))
 )
-SELECT is_new FROM changed
+SELECT id, is_new FROM changed
 """
 
 
@@ -102,7 +104,7 @@ UPDATE operations_heldvalue AS held SET trial_until = NULL, offered_until = NULL
 WHERE {_IS_OWN} AND {_WAS_TRIAL}""")
 _RELEASE = _with_check(f"""
 UPDATE operations_heldvalue AS held SET {_CLOSED}, retry_at = NULL
-WHERE id = %(id)s AND kind = %(rate_of)s AND {IS_HELD}""")
+WHERE (id = %(id)s OR key = %(key)s) AND kind = %(rate_of)s AND {IS_HELD}""")
 
 
 def _parameters(dependency: str) -> dict[str, object]:
@@ -134,6 +136,12 @@ def record(kind: Kind, call: ClaimedRow, responses: Responses) -> None:
         execute(_END_TRIAL if responses.last == "none" else _CLOSE, parameters, prepared=True)
 
 
-def release(dependency: str, id: int) -> bool:
-    """End a value's ``Retry-After`` and close its breaker. Return whether the value was held."""
-    return bool(execute(_RELEASE, _parameters(dependency) | {"id": id}))
+def release(dependency: str, which: int | str) -> int | None:
+    """End a value's ``Retry-After`` and close its breaker.
+
+    :param which: the id of the value's row, or the value as a string
+    :returns: that id, or None if the value was not held
+    """
+    given = {"id": None, "key": None} | {"key" if isinstance(which, str) else "id": which}
+    row = fetch_one(_RELEASE, {**_parameters(dependency), **given})
+    return row["id"] if row else None

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
 
-from django.utils import timezone
+from django.template.defaultfilters import pluralize
 
 from operations.database import Row, array, fetch_all
 from operations.kinds import Kind, dependency_limits, registry
@@ -22,7 +22,8 @@ MOST = 100
 
 #: The rows of a dependency. Those that a deploy has left by adding or removing ``per`` don't count.
 _HELD = f"""
-SELECT id, key, held_at, GREATEST(retry_at, trial_at) AS ends_at,
+SELECT id, key, held_at,
+    GREATEST(0, date_part('epoch', GREATEST(retry_at, trial_at) - statement_timestamp())) AS wait,
     (retry_at > GREATEST(trial_at, statement_timestamp())) IS TRUE AS is_asked
 FROM operations_heldvalue AS held
 WHERE kind = %(rate_of)s AND (key <> '') = %(has_per)s AND {IS_HELD}"""
@@ -56,8 +57,8 @@ class Hold:
     """A held value, or a dependency without ``per`` that has sent a ``Retry-After``.
 
     :param value: as a viewer may see it; empty without ``per``
-    :param reason: ``open`` for a circuit breaker, or ``Retry-After``
-    :param until: the next trial, or the end of the ``Retry-After``
+    :param reason: ``open breaker`` or ``Retry-After``
+    :param wait: seconds until the next trial, or the end of the ``Retry-After``
     :param first_call: the oldest open call
     """
 
@@ -65,9 +66,35 @@ class Hold:
     value: str
     reason: str
     since: datetime
-    until: datetime
+    wait: float
     waiting: int
     first_call: uuid.UUID | None
+
+
+@dataclass(frozen=True)
+class LimitedService:
+    """A dependency with ``rate`` or ``per``. ``held`` also counts the holds that are not listed."""
+
+    name: str
+    rate: str
+    per: str
+    held: int
+    holds: list[Hold]
+
+    @property
+    def summary(self) -> str:
+        words = [f"rate {self.rate}"] if self.rate else []
+        if self.per:
+            words.append(f"per {self.per}, {self.held:,} value{pluralize(self.held)} held")
+        rest = f", of which the {MOST} with the most calls are listed" if self.held > MOST else ""
+        return " ".join(words) + rest
+
+
+def services() -> list[LimitedService]:
+    return [
+        LimitedService(name, rate, per, held := count(name), _holds(name) if held else [])
+        for name, (rate, per) in sorted(dependency_limits.declared.items())
+    ]
 
 
 def _parameters(dependency: str) -> Row:
@@ -81,7 +108,7 @@ def count(dependency: str) -> int:
     return int(fetch_all(query, _parameters(dependency))[0]["count"])
 
 
-def holds(dependency: str) -> list[Hold]:
+def _holds(dependency: str) -> list[Hold]:
     """Return the held values for which the most calls wait."""
     kinds = array(kind.name for kind in registry.limited_by(dependency))
     rows = fetch_all(_WITH_CALLS, _parameters(dependency) | {"kinds": kinds}, indexed=True)
@@ -90,9 +117,9 @@ def holds(dependency: str) -> list[Hold]:
         Hold(
             row["id"],
             row["key"] and _value_of(calls.get(row["call"])),
-            "Retry-After" if row["is_asked"] else "open",
+            "Retry-After" if row["is_asked"] else "open breaker",
             row["held_at"],
-            row["ends_at"],
+            row["wait"],
             row["waiting"],
             row["call"],
         )
@@ -115,7 +142,6 @@ def why_held(call: Operation, kind: Kind) -> Iterator[str]:
     for row in fetch_all(f"{_HELD} AND key = %(key)s", parameters):
         who = f"{kind.limited_by} for {_value_of(call)!r}" if kind.has_per else kind.limited_by
         if row["is_asked"]:
-            wait = max(0, row["ends_at"].timestamp() - timezone.now().timestamp())
-            yield f"the Retry-After of {who} lasts for another {duration(wait)}"
+            yield f"the Retry-After of {who} lasts for another {duration(row['wait'])}"
         else:
             yield f"the circuit breaker of {who} is open"

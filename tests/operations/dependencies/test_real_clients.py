@@ -15,6 +15,7 @@ import pytest
 
 from operations import NotReady
 from operations.dependencies import calling, hanging
+from operations.dependencies.client_errors import retry_after_of
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.waiting import PATIENCE
 from tests.operations.dependencies.breaker_calls import PATIENT, succeed
@@ -37,6 +38,7 @@ class Service(BaseHTTPRequestHandler):
         body = json.dumps({"__type": code, "error": {"code": code, "message": "No."}}).encode()
         self.send_response(int(status))
         self.send_header("Content-Length", str(len(body)))
+        self.send_header("Retry-After", "120")
         self.end_headers()
         self.wfile.write(body)
 
@@ -154,6 +156,11 @@ def test_only_an_outage_opens_the_breaker(locks, make, service, send, response, 
         error_of(dependency, send, f"{service}/{response}")
     assert [call["result"] for call in attempt.calls] == [result]
     assert succeed(dependency) is (result == "rejected")
+
+
+@pytest.mark.parametrize("send", HANDLERS)
+def test_retry_after_is_read_from_the_error(locks, make, service, send):
+    assert retry_after_of(error_of(make(), send, f"{service}/429/No")) == 120
 
 
 @pytest.mark.parametrize("send", HANDLERS)

@@ -1,0 +1,123 @@
+"""Operators see and release the held values of a dependency, and are not alarmed by them."""
+
+import json
+from datetime import timedelta
+
+import pytest
+from django.contrib.auth.models import Permission, User
+from django.core.management import CommandError, call_command
+from django.db.models.functions import Now
+
+from operations.diagnostics.exporter import operation_metrics
+from operations.diagnostics.figures import waiting
+from operations.models import AuditEntry, HeldValue, Operation
+from operations.observability import metrics
+from tests.contract.jobs import Operations
+from tests.lab.closed_port import CLOSED_PORT
+from tests.lab.limited_service import service
+from tests.operations.dead_letters.pages import read
+from tests.operations.fleet.test_held_calls import findings
+
+__all__ = ["service"]
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "broker", "locks")]
+JOBS, PAGE = Operations(), "/admin/operations/service/"
+IN_ORDER = {"resource": "{account}", "order": "fifo", "for_operation": {"retry_backoff": [900]}}
+
+
+@pytest.fixture
+def admin_client(database, client):
+    """Unlike that of pytest-django, this one leaves commits real."""
+    client.force_login(User.objects.create_superuser("operator"))
+    return client
+
+
+def release_page():
+    return f"{PAGE}close/?name=crm&hold={HeldValue.objects.get().pk}"
+
+
+def listing(capsys, *options):
+    capsys.readouterr()
+    call_command("dependencies", *options)
+    return capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("options", "count"), [({}, 3), (IN_ORDER, 4)])
+def test_held_values_are_listed_with_their_waiting_calls(
+    service, admin_client, capsys, options, count
+):
+    service.held(JOBS, waiting=3, account="<ann>", **options).enqueue("bob")
+    page = admin_client.get(PAGE).text
+    assert "<strong>&lt;ann&gt;</strong>" in page
+    assert f'"Waiting calls">{count} (' in page
+    assert f"'<ann>', open breaker, {count} waiting" in listing(capsys)
+    (hold,) = json.loads(listing(capsys, "--json"))["limits"][0]["holds"]
+    assert (hold["value"], hold["waiting"]) == ("<ann>", count)
+    reasons = waiting.reasons(Operation.objects.get(pk=hold["first_call"]))
+    assert reasons[0].text == "the circuit breaker of crm for '<ann>' is open"
+
+
+def test_an_operator_releases_a_value_while_redis_is_down(service, admin_client, settings):
+    service.retry_after = "3600"
+    service.held(JOBS, waiting=2, account="wilhelmina")
+    service.responses.clear()
+    settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+    assert "Release" in read(admin_client, PAGE)
+    for message in ("Released", "Nothing was changed"):
+        assert message in admin_client.post(release_page(), {"reason": "Back"}, follow=True).text
+    assert len(service.work()) == 2
+    (entry,) = AuditEntry.objects.filter(action="breaker.release").values()
+    assert "wilhelmina" not in str(entry)
+    for wrong in ("x", "", "9" * 30, "²"):
+        assert admin_client.get(f"{PAGE}close/?name=crm&hold={wrong}").status_code == 404
+
+
+@pytest.mark.parametrize("by_value", [True, False])
+def test_the_command_releases_one_value(service, by_value):
+    service.responses["bob"] = 503
+    service.send(service.held(JOBS, waiting=2), "bob", "bob")
+    service.work()
+    service.responses.clear()
+    with pytest.raises(CommandError, match="Give a value"):
+        call_command("dependencies", "release", "crm", "--reason=Back")
+    which = "ann" if by_value else f"--hold={HeldValue.objects.get(key='ann').pk}"
+    call_command("dependencies", "release", "crm", which, "--reason=Back")
+    assert service.work() == ["ann"] * 2
+
+
+def test_the_retry_after_of_a_whole_service_is_listed_and_released(service, capsys):
+    service.declare(rate="9/s")
+    service.responses["ann"], service.retry_after = 429, "900"
+    service.send(service.job(JOBS), "ann", "bob")
+    assert "all calls, Retry-After, 1 waiting" in listing(capsys)
+    call_command("dependencies", "release", "crm", "--reason=More quota")
+    assert service.work() == ["ann", "bob"]
+
+
+@pytest.mark.parametrize("calls", [0, 1])
+@pytest.mark.parametrize("personal", [["account"], []])
+def test_a_viewer_neither_reads_nor_releases_a_value(service, client, settings, personal, calls):
+    settings.SEKALI_HIDE_TEXT = not personal
+    service.held(JOBS, waiting=calls, account="wilhelmina", personal=personal)
+    viewer = User.objects.create(username="viewer", is_staff=True)
+    viewer.user_permissions.set(Permission.objects.filter(codename="view_operation"))
+    client.force_login(viewer)
+    page = read(client, PAGE)
+    assert "open breaker" in page
+    assert "wilhelmina" not in page
+    assert client.post(release_page(), {"reason": "Back"}).status_code == 403
+
+
+def test_a_dead_endpoint_is_only_a_note(service):
+    service.held(JOBS, waiting=2, **IN_ORDER)
+    behind = Operation.objects.filter(attempts=0)
+    behind.update(not_before=Now() - timedelta(hours=2), parked=True, throttled=None)
+    (note,) = findings("held values")
+    assert note.advice
+    assert not note.subject
+    checks = ("operations", "stalled calls")
+    assert [findings(check) for check in checks] == [[], []]
+    samples = [each for each in operation_metrics.backlog() if each.metric is metrics.HELD_VALUES]
+    assert [(each.labels, each.value) for each in samples] == [(("crm",), 1)]
+    HeldValue.objects.all().delete()
+    assert all(findings(check) for check in checks)
