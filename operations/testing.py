@@ -11,6 +11,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 from unittest import mock
@@ -21,6 +22,8 @@ from django.test import TestCase
 from locks.transactions import commit_hooks, open_blocks
 from operations import schedules
 from operations.attempts import Claim, DeliveryOutcome
+from operations.attempts.caught_errors import all_behind
+from operations.attempts.endings import AnyEnding, Decided
 from operations.attempts.executor import Executor
 from operations.attempts.paths import Paths
 from operations.attempts.session import Session, settling
@@ -32,10 +35,12 @@ from operations.kinds import invocation, registry
 from operations.models import Operation, StoredSchedule
 from operations.python_api.handles import Handle
 from operations.states import expiry, rescue, simulation, steps
-from operations.states.ending_types import Done
+from operations.states.ending_types import Dead, Done, Retry
 from sekali import lazy
+from sekali.conf import conf
+from sekali.error_causes import causes_of
 
-__all__ = ["drain", "enqueued", "resend_requests", "scheduled", "tick"]
+__all__ = ["drain", "enqueued", "resend_requests", "scheduled", "stored_calls", "tick"]
 
 T = TypeVar("T")
 
@@ -133,6 +138,16 @@ def tick(name: str) -> Handle[Any] | None:
     return None if id is None else Handle(id)
 
 
+@contextmanager
+def stored_calls() -> Iterator[None]:
+    """In this block, Celery calls are stored despite eager mode or the ``memory://`` broker.
+
+    Run them with :func:`drain`, inside the block.
+    """
+    with lazy.function("operations.celery.eager.stored_in_tests:storing")():
+        yield
+
+
 def drain(
     *,
     skip_waits: bool = False,
@@ -140,11 +155,11 @@ def drain(
     crash: bool = False,
     once: bool = False,
     max_rounds: int = 1_000,
+    raise_errors: bool | None = None,
 ) -> None:
     """Run every due call, and the calls that those enqueue, through the worker's own code.
 
-    An exception in a handler is not raised here. It leads to a retry or a dead letter, as in a
-    worker. Rates and ``batch_wait`` do not apply; ``expires`` does, and includes skipped time.
+    Rates and ``batch_wait`` do not apply; ``expires`` does, and includes skipped time.
 
     :param skip_waits: when nothing is due, skip backoff, deferrals, ``run_after``, ``debounce`` and
         ``sleep``. A ``wait_for`` polls once more, and goes on waiting for its signal
@@ -153,11 +168,13 @@ def drain(
         crashes count against no limit and need no wait
     :param once: run one round only, and leave new calls pending
     :param max_rounds: the most rounds; each runs all calls due at its start
+    :param raise_errors: at the end, raise the exception of the first new dead letter, or an
+        operation's unexpected error that awaits a retry. ``SEKALI_DEFAULTS`` sets the default
     :raises AssertionError: with ``crash``, a handler takes another path in a later attempt
     :raises RuntimeError: there is still work after ``max_rounds``
     """
     _store_calls_on_commit()
-    crashed = _Crashes() if crash else None
+    run = _Run(_Crashes() if crash else None)
     with (
         mock.patch.multiple(Broker, publish=mock.DEFAULT, wake=mock.DEFAULT),
         # Disable circuit breakers. They follow the real clock, and would stay open for later tests.
@@ -171,21 +188,54 @@ def drain(
         if skip_waits:
             steps.wake(_waiting_for("signal"))
         for _ in range(max_rounds):
-            if _run_due(crashed):
+            if _run_due(run):
                 if once:
-                    return
+                    break
             elif skip_waits and simulation.skip_ahead():
                 continue
             # Look once more, since a wait may have ended by itself just before skip_ahead().
-            elif skip_waits and _run_due(crashed):
+            elif skip_waits and _run_due(run):
                 if once:
-                    return
+                    break
             elif not (time_out and steps.skip_waits(_waiting_for("signal"))):
-                return
-    raise RuntimeError(
-        f"Operations are still due after {max_rounds} rounds. Does one enqueue or defer itself "
-        "forever? If not, raise max_rounds."
-    )
+                break
+        else:
+            raise RuntimeError(
+                f"Operations are still due after {max_rounds} rounds. Does one enqueue or defer "
+                "itself forever? If not, raise max_rounds."
+            )
+    run.report(raise_errors=conf.defaults.raise_errors if raise_errors is None else raise_errors)
+
+
+@dataclass
+class _Run:
+    """What has happened in one call of :func:`drain`."""
+
+    crashed: "_Crashes | None"
+    has_attempts: bool = False
+    #: By the id of each broken call: its error and that error's causes, each with its traceback.
+    #: The end of an attempt removes the tracebacks from the errors.
+    errors: dict[uuid.UUID, list[tuple[BaseException, Any]]] = field(default_factory=dict)
+
+    def note(self, claim: Claim, ending: AnyEnding, error: BaseException | None) -> None:
+        self.has_attempts = True
+        for item in claim.row.items:
+            self.errors.pop(item.id, None)  # only a call's latest attempt counts
+        match ending:
+            case Dead(failure) | Retry(failure, is_unexpected=True):
+                if error is None:  # the handler has not run
+                    error = RuntimeError(f"{claim.kind.name} has failed: {failure.message}")
+                chain = causes_of(error, behind=all_behind)
+                self.errors[claim.id] = [(each, each.__traceback__) for each in chain]
+
+    def report(self, *, raise_errors: bool) -> None:
+        if not self.has_attempts and "operations.celery" in sys.modules:
+            lazy.function("operations.celery.eager.stored_in_tests:warn_unless_stored")()
+        if raise_errors and self.errors:
+            chain = next(iter(self.errors.values()))
+            for error, trace in chain:
+                BaseException.with_traceback(error, trace)
+            raise chain[0][0]
 
 
 class _Crashes:
@@ -200,7 +250,7 @@ def _waiting_for(type: str) -> list[uuid.UUID]:
     return list(Operation.objects.filter(waiting__type=type).values_list("id", flat=True))
 
 
-def _run_due(crashed: _Crashes | None) -> bool:
+def _run_due(run: _Run) -> bool:
     while expiry.expire() == expiry.BATCH:
         pass
     steps.wake_parents()
@@ -208,7 +258,7 @@ def _run_due(crashed: _Crashes | None) -> bool:
     names = [kind.name for kind in registry.kinds()]
     batch_kinds = [kind.name for kind in registry.kinds() if kind.batch]
     outcomes = {
-        _attempt(row["id"], row["kind"], crashed)
+        _attempt(row["id"], row["kind"], run)
         for row in simulation.send_due(names, batch_kinds)
         # Skip a call whose row has changed, since it has already run in an earlier call's batch.
         if row["kind"] not in batch_kinds or Operation.objects.filter(**row).exists()
@@ -216,13 +266,11 @@ def _run_due(crashed: _Crashes | None) -> bool:
     return bool(outcomes - {DeliveryOutcome.BUSY})
 
 
-def _attempt(id: uuid.UUID, kind: str, crashed: _Crashes | None) -> DeliveryOutcome:
+def _attempt(id: uuid.UUID, kind: str, run: _Run) -> DeliveryOutcome:
     process = f"test/{id}"
     while True:
         try:
-            return _TestExecutor(process, _TestSession(crashed)).execute(
-                id, registry.get(kind), None
-            )
+            return _TestExecutor(process, run).execute(id, registry.get(kind), None)
         except _Crash:
             rescue.return_claims_of(process)
             simulation.send_again(id)
@@ -323,6 +371,23 @@ class _TestSession(Session):
 class _TestExecutor(Executor):
     session: _TestSession
     limited = False
+
+    def __init__(self, process: str, run: _Run) -> None:
+        super().__init__(process, _TestSession(run.crashed))
+        self._run = run
+        self._error: BaseException | None = None
+
+    def _call_handler(self, claim: Claim) -> AnyEnding:
+        try:
+            return super()._call_handler(claim)
+        except BaseException as error:
+            self._error = error.error if isinstance(error, Decided) else error
+            raise
+
+    def settle(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
+        ending = super().settle(claim, ending)
+        self._run.note(claim, ending, self._error)
+        return ending
 
     def park(self, *_: Any) -> DeliveryOutcome:
         return DeliveryOutcome.BUSY

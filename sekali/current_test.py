@@ -13,6 +13,11 @@ from typing import Generic, NamedTuple, TypeVar
 
 T = TypeVar("T")
 
+#: The advice in each error about a feature that needs a stored call.
+STORE_IN_TESTS = (
+    "In a test, make the call inside operations.testing.stored_calls(), and run it with drain()."
+)
+
 
 class RunningTest(NamedTuple):
     """One run of a test, including its own set-up and clean-up. Compare two with ``==``."""

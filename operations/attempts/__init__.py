@@ -12,7 +12,7 @@ To *settle* is to store the attempt's outcome.
 2. The handler runs:
 
    - ``claim`` gives the handler its steps, waits and children. ``progress`` publishes the handler's
-     progress, and ``stored_log`` keeps its log records.
+     progress, and ``stored_log`` keeps its log records. ``step_rules`` also serves eager calls.
    - ``caught_errors`` raises a step's caught error again in later attempts, and ``paths`` lets a
      test notice a later attempt that enters different steps.
    - ``event_loop`` runs an ``async def`` handler, and ``awaiting`` lets it await steps.

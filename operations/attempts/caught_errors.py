@@ -75,7 +75,7 @@ class CaughtErrors:
 
         The errors and their frames form reference cycles, and an idle worker collects no garbage.
         """
-        for error in causes_of(*more, *self.raised, *self._not_the_handlers, behind=_all_behind):
+        for error in causes_of(*more, *self.raised, *self._not_the_handlers, behind=all_behind):
             # Assigning ``__traceback__`` would fail if the error is a frozen dataclass.
             BaseException.with_traceback(error, None)
 
@@ -108,5 +108,5 @@ def _members(error: BaseException) -> Errors:
     return error.exceptions if isinstance(error, BaseExceptionGroup) else ()
 
 
-def _all_behind(error: BaseException) -> Errors:
+def all_behind(error: BaseException) -> Errors:
     return [error.__cause__, error.__context__, *_members(error)]

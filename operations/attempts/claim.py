@@ -5,7 +5,6 @@ ends the attempt even if the handler catches it.
 """
 
 import asyncio
-import hashlib
 import inspect
 import math
 import time
@@ -22,6 +21,7 @@ from operations.attempts import event_loop, soft_time_limit
 from operations.attempts.awaiting import Awaiting, Completed, Errand
 from operations.attempts.caught_errors import CaughtErrors
 from operations.attempts.fence import FencedClaim, StoreStep
+from operations.attempts.step_rules import key_of_step, stored_result, used_twice
 from operations.database import persistently
 from operations.dependencies.calling_attempt import CallingAttempt
 from operations.errors import BadResult, Cancelled, ClaimLost
@@ -377,7 +377,7 @@ class Claim(FencedClaim):
     async def _awaited(self, name: str, function: Completed | None = None) -> AsyncIterator[None]:
         steps.check_name(name)
         if name in self._awaiting.open:
-            raise _used_twice(name)
+            raise used_twice(name)
         was_cancelled = name in self._awaiting.cancelled
         try:
             async with self._awaiting.step(name, function):
@@ -418,7 +418,7 @@ class Claim(FencedClaim):
             if not self.effects_began:
                 persistently(lambda: fence(self.row))
                 self.effects_began = True
-        return f"{self.id}:{hashlib.sha256(name.encode()).hexdigest()[:24]}"
+        return key_of_step(self.id, name)
 
     def _end_call(self, name: str, function: Any, result: Any) -> Any:
         # The request has succeeded, so an error in storing its result ends the attempt. The handler
@@ -435,7 +435,7 @@ class Claim(FencedClaim):
         steps.check_name(name)
         step = self._steps.get(name)
         if name in self._used_names or (step and step.type != type):
-            raise _used_twice(name)
+            raise used_twice(name)
         self.path.append(name)
         if not self.kind.retry_failed_steps:
             self._errors.raise_stored(name, self._steps)
@@ -535,15 +535,7 @@ class Claim(FencedClaim):
             return invocation.load_step(self._steps[name].result, function)
 
     def _stored(self, result: Any, consequence: str = "") -> str:
-        """Return the text to store for a result, or raise ``BadResult`` with ``consequence``."""
-        try:
-            text = steps.serialize(result)
-        except (TypeError, ValueError, RecursionError) as error:
-            raise BadResult(
-                f"The result of the step cannot be stored: {error} Instead of this "
-                f"{type(result).__name__}, return only what you need, such as an id, "
-                f"response.json() or None.{consequence}"
-            ) from error
+        text = stored_result(result, consequence)
         return step_secrets.protect(text, self.kind.name)
 
     def _store(self, name: str, type: str, **columns: Any) -> Checkpoint:
@@ -602,10 +594,6 @@ class Claim(FencedClaim):
     def _interrupt(self, interruption: BaseException) -> NoReturn:
         self._interruption = interruption
         raise interruption
-
-
-def _used_twice(name: str) -> ValueError:
-    return ValueError(f"The step name {name!r} is used twice. Give each step its own name.")
 
 
 def _seconds(duration: timedelta | float | datetime) -> float:

@@ -22,7 +22,8 @@ step.
 
 All four share ``tasks``, which is about a task's definition, and ``calls``, which is about one call
 of it. ``canvas`` adds chains, groups and chords, and ``beat`` records beat's entries. ``endpoint``
-serves a ``SubmitView``, and ``operators`` serves the admin and the commands.
+serves a ``SubmitView``, and ``operators`` serves the admin and the commands. ``eager`` is for
+calls that run in their caller, without a row.
 
 The :class:`Kind` of such a task has ``runs_on_celery_worker`` set. With :class:`DurableTask` alone,
 calls are stored in the same way, and ``sekali_worker`` runs them. ``durable_task`` has the code

@@ -11,7 +11,7 @@ from celery import Celery, signals
 
 from operations.celery import checks
 from operations.celery.beat import on_beat_init
-from operations.celery.caller import call_path, groups, hooks, left_out, revoking
+from operations.celery.caller import call_path, groups, hooks, ignored_options, left_out, revoking
 from operations.celery.calls import addresses
 from operations.celery.canvas import chords
 from operations.celery.tasks import declaration, discovery, durability, other_applications
@@ -216,6 +216,7 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
     if task is not None and task.name in left_out.LOOPS and "task" in (kwargs or ()):
         # For ``map()`` and ``starmap()``, decide by the task that the loop calls.
         task = discovery.find(app, kwargs["task"]["task"])
+        ignored_options.warn_of_loop(task)
     if task is None:
         return "this project does not define the task"
     if not groups.once(_is_selected, task):
@@ -223,7 +224,7 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
     # Check ``task_always_eager`` only for a direct ``send_task()``. A call with ``task_type`` comes
     # from ``apply_async()``, which has already checked that setting.
     if not options.get("task_type") and app.conf.task_always_eager:
-        return "task_always_eager is set"
+        return left_out.IS_EAGER
     given = options.get("connection") or getattr(options.get("producer"), "connection", None)
     if given and groups.once(_is_other_broker, app, given):
         return "it goes to another broker"

@@ -1,18 +1,19 @@
 """Defines :func:`current_claim`, with few imports because web processes load it with tasks."""
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import ParamSpec, TypeVar
 
 from locks.leases import jobs
 from operations.kinds import task
+from sekali.current_test import STORE_IN_TESTS
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 _NOT_STORED = (
     "Steps need a stored call, but this task is called directly, eagerly or by a message that "
-    "Sekali has not stored. Call it with delay(). In a test, switch task_always_eager off, and "
-    "run the call with operations.testing.drain()."
+    f"Sekali has not stored. Call it with delay(). {STORE_IN_TESTS}"
 )
 _ONLY_FOR_OPERATIONS = frozenset(
     {"sleep", "wait_for", "map", "fenced", "finish", "refuse"}
@@ -55,6 +56,14 @@ class CurrentClaim:
         raise AttributeError(message)
 
 
+#: While an eager call with steps runs, this holds a function that returns the call's claim.
+eager_claim: ContextVar[Callable[[], CurrentClaim | None]] = ContextVar("eager_claim")
+
+
+def claim_of_eager_call() -> CurrentClaim | None:
+    return eager_claim.get(lambda: None)()
+
+
 def current_claim() -> CurrentClaim:
     """Return the steps, progress and cancellation of the Celery task or operation that is running::
 
@@ -66,8 +75,10 @@ def current_claim() -> CurrentClaim:
 
     The object has four methods of :class:`Claim`. Any task may use ``progress()`` and
     ``check_cancelled()``, which do nothing if its call is not stored. ``step()`` and ``call()``
-    raise ``RuntimeError`` unless the task declares ``steps`` and its call is stored.
+    raise ``RuntimeError`` unless the task declares ``steps`` and its call is stored or eager.
     """
+    if eager := claim_of_eager_call():
+        return eager
     job = jobs.current.get()
     claim: CurrentClaim = CurrentClaim(_NOT_STORED) if job is None else task.claim_of(job)
     return claim

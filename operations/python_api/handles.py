@@ -17,9 +17,10 @@ from operations.database.own_writes import IS_UNCOMMITTED
 from operations.database.stale_reads import confirming_absence
 from operations.errors import OperationFailed, OperationNotFound
 from operations.kinds import invocation, registry
-from operations.states import cancellation, steps, task_results
+from operations.states import cancellation, deployments, steps, task_results
 from sekali import task_ids
 from sekali.celery_kinds import is_task
+from sekali.current_test import STORE_IN_TESTS
 from sekali.type_markers import with_types
 
 R = TypeVar("R")
@@ -133,7 +134,9 @@ class Handle(Generic[R]):
         if row is None and self._sought is not None and self._locate():
             row = self._read()
         if row is None:
-            raise OperationNotFound(f"There is no operation {self.id}.")
+            is_eager = any(app.conf.task_always_eager for app in list(deployments.applications))
+            advice = f" Eager calls are not stored. {STORE_IN_TESTS}" if is_eager else ""
+            raise OperationNotFound(f"There is no operation {self.id}.{advice}")
         self._row, self._sought = row, None
 
     def wait(self, timeout: float | timedelta | None = None) -> R:

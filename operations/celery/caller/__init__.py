@@ -8,7 +8,8 @@ task. Start with ``call_path``, which leads from ``delay()`` to the row and the 
    - ``hooks`` wraps the methods of Celery and Django that have no extension point.
    - ``on_commit`` makes the call of a ``delay_on_commit()`` just before the commit, and
      ``admitting`` decides earlier whether that call is rejected.
-   - ``left_out`` says which calls stay with Celery.
+   - ``left_out`` says which calls stay with Celery, and ``ignored_options`` warns of the options
+     that need a stored call.
 
 2. Celery builds the message:
 

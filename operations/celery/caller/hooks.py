@@ -14,12 +14,14 @@ from celery.backends.asynchronous import AsyncBackendMixin
 from celery.backends.base import Backend, SyncBackendMixin
 from celery.contrib.django.task import DjangoTask
 from celery.result import AsyncResult
+from django.apps import apps
 
 from locks import transaction_end
 from locks.transactions import commit_hooks, reopened
 from operations.celery.caller import (
     call_path,
     groups,
+    ignored_options,
     left_out,
     on_commit,
     results,
@@ -28,6 +30,10 @@ from operations.celery.caller import (
 )
 from operations.celery.calls import publishing, report, running
 from operations.celery.tasks import outcomes
+from sekali import lazy
+from sekali.conf import conf
+
+_apply_with_options = lazy.function("operations.celery.eager.applying:apply")
 
 
 @cache
@@ -128,9 +134,21 @@ def _update_state(original: Callable[[], Any], task: Any, args: Any, options: An
     return original()
 
 
-def _apply_eagerly(original: Callable[[], Any], task: Any, _args: Any, options: Any) -> Any:
+def _apply_eagerly(original: Callable[[], Any], task: Any, args: Any, options: Any) -> Any:
     left_out.report_ignored_key(task, call_path.take_own_options(dict(options)))
-    return original()
+    given = dict(zip(("args", "kwargs"), args, strict=False)) | options
+    if task.name in left_out.LOOPS and "task" in (given.get("kwargs") or ()):
+        ignored_options.warn_of_loop(task.app.tasks.get(given["kwargs"]["task"]["task"]))
+    names = ignored_options.in_use(task)
+    if names and apps.models_ready and conf.SEKALI_EAGER_OPTIONS:
+        result = _apply_with_options(original, task, given)
+    else:
+        ignored_options.warn_of_eager_call(task, names)
+        result = original()
+    ignored_options.warn_of_outcome(
+        task, getattr(result, "result", None), is_retry=bool(given.get("retries"))
+    )
+    return result
 
 
 def _delay_on_commit(original: Callable[[], Any], task: Any, args: Any, kwargs: Any) -> None:

@@ -1,5 +1,6 @@
 """Decides and reports when a durable task's call is not stored, but left to plain Celery."""
 
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -12,14 +13,21 @@ from operations.celery.calls import addresses
 from operations.celery.tasks import durability
 from operations.database import DatabaseUnavailable, execute, persistently
 from operations.observability import logs
+from sekali.conf import conf
+from sekali.current_test import STORE_IN_TESTS, current_test
 
 log = logs.get_logger(__name__)
 
 #: Celery's built-in tasks that call another task in a loop, and the methods that send them.
 LOOPS = {"celery.map": "map()", "celery.starmap": "starmap() or chunks()"}
 
+#: The reasons for not storing a call that ``testing.stored_calls()`` removes.
+IS_EAGER, _HAS_MEMORY_BROKER = "task_always_eager is set", "its broker is memory://"
+
 is_accounted_for: ContextVar[bool] = ContextVar("is_accounted_for", default=False)
 _migrated: set[str] = set()
+#: True inside ``testing.stored_calls()``, where ``drain()`` runs the calls without a broker.
+accepts_memory_broker = False
 
 #: Returns a row if Sekali's tables are migrated. It also finds the table outside the search path,
 #: which the caller may have changed.
@@ -31,20 +39,29 @@ SELECT FROM pg_attribute WHERE attname = 'canvas' AND attrelid IN (
 """
 
 
+def why_not_stored(app: Any, *, on_celery_worker: bool) -> str:
+    """Return why ``delay()`` stores no call in this process, including eager mode, or ""."""
+    if app.conf.task_always_eager:
+        return IS_EAGER
+    return why_without_store(app) if on_celery_worker else why_no_database()
+
+
 def why_without_store(app: Any) -> str:
     """Return why this process cannot store the application's calls, or "" if it can."""
-    if addresses.urls_of(app)[0].startswith("memory:"):
-        return "its broker is memory://"
+    if addresses.urls_of(app)[0].startswith("memory:") and not accepts_memory_broker:
+        return _HAS_MEMORY_BROKER
     if why := why_no_database():
         return why
-    # Detect a test that may not use the database. Django's test cases and pytest-django forbid
-    # queries by replacing these methods of the connection.
+    return "this test has no access to the database" if are_queries_forbidden() else ""
+
+
+def are_queries_forbidden() -> bool:
+    """Return whether a test is running that may not use the database."""
+    # Django's test cases and pytest-django replace these methods of the connection.
     database = connections[DEFAULT_DB_ALIAS]
     methods = database.ensure_connection, database.cursor
     places = {getattr(method, "__module__", "").partition(".")[0] for method in methods}
-    if "pytest_django" in places or type(database.cursor).__name__ == "_DatabaseFailure":
-        return "this test has no access to the database"
-    return ""
+    return "pytest_django" in places or type(database.cursor).__name__ == "_DatabaseFailure"
 
 
 def why_no_database() -> str:
@@ -91,14 +108,26 @@ def require_tables() -> None:
 
 def refuse_key(name: str, own: Mapping[str, Any], why: str) -> None:
     if own.get("key") is not None:
-        raise ValueError(f"This call of {name} cannot have a key, since {why}.")
+        advice = f" {STORE_IN_TESTS}" if why in (IS_EAGER, _HAS_MEMORY_BROKER) else ""
+        raise ValueError(f"This call of {name} cannot have a key, since {why}.{advice}")
 
 
 def report_ignored_key(task: Any, own: Mapping[str, Any]) -> None:
     """Warn that an eager call of a durable task runs even if its key has been used."""
     if own.get("key") is not None and durability.is_durable(task):
-        reason = "An eager call is not stored. Test keys with operations.testing.drain()."
-        log.warning("task_key_ignored", extra={"task": task.name, "reason": reason})
+        reason = f"An eager call of {task.name} ignores its key. {STORE_IN_TESTS}"
+        warn("task_key_ignored", reason, task=task.name)
+
+
+def warn(event: str, text: str, **fields: str) -> None:
+    """Log a warning. In a test, issue a ``RuntimeWarning`` instead, because pytest hides the log.
+
+    That needs ``SEKALI_EAGER_OPTIONS``, since an existing suite may treat warnings as errors.
+    """
+    if current_test() and conf.SEKALI_EAGER_OPTIONS:
+        warnings.warn(text, RuntimeWarning, stacklevel=2)
+    else:
+        log.warning(event, extra={**fields, "reason": text})
 
 
 def report(name: str, why: str) -> None:

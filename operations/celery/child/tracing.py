@@ -8,8 +8,7 @@ import inspect
 import json
 from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import cache, wraps
-from types import MethodType
+from functools import cache
 from typing import Any
 
 from celery import states
@@ -43,13 +42,13 @@ from operations.celery.child.run_endings import ending_of_run, reported_failure
 from operations.celery.child.task_claim import Abandoned
 from operations.celery.tasks import autoretry, outcomes, unawaited
 from operations.celery.tasks.durability import options_of
+from operations.celery.tasks.wrapping import wrap_run
 from operations.dependencies import calling_attempt
 from operations.errors import Cancelled, ClaimLost
 from operations.observability.redaction import redact
 from operations.observability.stored_text import MESSAGE_LIMIT
 from operations.states import task_payloads
 from operations.states.ending_types import Done
-from sekali.annotations import signature_of
 from sekali.database import refuses_commit
 from sekali.stored_call import StoredCall
 
@@ -149,8 +148,8 @@ def _tracer(task: Any, hostname: str | None) -> Any:
     """Build a tracer. With ``track_started``, it stores ``hostname`` in each result."""
     if options_of(task).get("atomic") and not hasattr(task.run, "commits"):
         task.run = _committing(task, task.run)
-    elif _must_invalidate(task) and not hasattr(task.run, "invalidates"):
-        task.run = _invalidating(task, task.run)
+    elif _must_invalidate(task):
+        wrap_run(task, "invalidates", _run_and_invalidate)
     # Look up ``build_tracer`` in its module at each call, because Sentry replaces it there.
     return trace.build_tracer(task.name, task, hostname=hostname, app=task.app, Info=_on_error)
 
@@ -170,25 +169,13 @@ def _must_invalidate(task: Any) -> bool:
     )
 
 
-def _invalidating(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap the function to delete the task's cache entries before Celery sends a link or result.
-
-    The wrapper keeps the function's signature, and a method stays a method, because a base class
-    may inspect ``run``.
-    """
-    if inspect.ismethod(function):
-        return MethodType(_invalidating(task, function.__func__), function.__self__)
-
-    @wraps(function)
-    def run(*args: Any, **kwargs: Any) -> Any:
-        try:
-            return function(*args, **kwargs)
-        finally:
-            if (this := current.get()) and this.task.name == task.name:
-                invalidate_early(this.claim.kind, this.claim)
-
-    vars(run).update(invalidates=True, __signature__=signature_of(function))
-    return run
+def _run_and_invalidate(task: Any, function: Callable[[], Any]) -> Any:
+    """Run the function, and delete its cache entries before Celery sends a link or result."""
+    try:
+        return function()
+    finally:
+        if (this := current.get()) and this.task.name == task.name:
+            invalidate_early(this.claim.kind, this.claim)
 
 
 def _on_error(state: str, error: BaseException) -> Any:

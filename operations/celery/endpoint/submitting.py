@@ -21,6 +21,7 @@ from operations.kinds.serializer_fields import shape_of
 from operations.states.acceptance import Accepted
 from operations.submission import Submission
 from sekali.conf import conf
+from sekali.current_test import STORE_IN_TESTS
 
 #: The task's parameter that gets the versions from a request's ``If-Match`` or
 #: ``expected_version``.
@@ -80,17 +81,12 @@ class TaskEndpoint:
 
     def why_not_stored(self) -> str:
         """Return why the settings of this process keep it from storing the calls, if they do."""
-        app = self.task.app
-        if app.conf.task_always_eager:
-            why = "task_always_eager is set"
-        elif durability.runs_on_celery_worker(self.task):
-            why = left_out.why_without_store(app)
-        else:
-            why = left_out.why_no_database()
+        on_celery_worker = durability.runs_on_celery_worker(self.task)
+        why = left_out.why_not_stored(self.task.app, on_celery_worker=on_celery_worker)
         return why and (
             f"The calls of {self.task.name} are not stored, since {why}. A repeated request "
             "would run the task again, so the view refuses all requests. Use PostgreSQL and a "
-            "real broker's URL without eager mode, and in tests, operations.testing.drain()."
+            f"real broker's URL without eager mode. {STORE_IN_TESTS}"
         )
 
     def submission(self, **fields: Any) -> "TaskSubmission":

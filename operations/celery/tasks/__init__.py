@@ -7,4 +7,5 @@ A module belongs here if it reads or applies that definition.
 - What follows from that: ``outcomes`` and ``unawaited`` watch the task's function, and
   ``autoretry`` retries a failed commit. ``renewal`` gives an old call the task's present limits and
   route. ``differences`` says what durability changes for the task.
+- ``wrapping`` puts code around the task's function.
 """

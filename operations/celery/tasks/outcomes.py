@@ -20,6 +20,7 @@ from operations.celery.calls import hiding
 from operations.celery.calls.running import Run, current, run_of
 from operations.celery.tasks.durability import has_steps
 from operations.errors import DependencyError, NotReady, Refused
+from operations.python_api.current_claim import claim_of_eager_call
 
 _RETRY_PARAMETERS = ("args", "kwargs", "exc", "throw", "eta", "countdown", "max_retries")
 #: The arguments with which ``retry()`` repeats the same call. Any other argument changes the call.
@@ -33,9 +34,9 @@ def retry(original: partial[Any], task: Any, args: Any, options: Any) -> Any:
     an ordinary retry if ``retry()`` changes the call, or if ``autoretry_for`` names them.
     """
     run = run_of(task.request.id)
-    if run is None:
-        return _retry_unstored(original, task.request)
     given = dict(zip(_RETRY_PARAMETERS, args, strict=False)) | options
+    if run is None:
+        return _retry_unstored(original, task, given)
     error, throws = given.get("exc"), given.get("throw", True)
     if has_steps(task):
         _check_retry_with_steps(run, given)
@@ -63,12 +64,15 @@ def retry(original: partial[Any], task: Any, args: Any, options: Any) -> Any:
         run.is_in_retry = run.goes_on_after_retry = False
 
 
-def _retry_unstored(original: Callable[[], Any], request: Any) -> Any:
+def _retry_unstored(original: Callable[[], Any], task: Any, given: dict[str, Any]) -> Any:
     """Let Celery retry a task that is not running as a stored call.
 
     If a durable task has called this task directly or eagerly, Celery sends no message. The
     ``Retry`` is then noted on the durable task's attempt.
     """
+    if claim_of_eager_call():
+        _check_same_call(task, given)
+    request = task.request
     try:
         return original()
     except Retry as raised:
@@ -97,7 +101,15 @@ def _longer_delay_for_service(task: Any, given: dict[str, Any]) -> float | None:
 def _check_retry_with_steps(run: Run, given: dict[str, Any]) -> None:
     """Allow only a retry that continues this call, to which the stored steps belong."""
     run.claim.raise_bad_result()
-    task, args, kwargs = run.task, given.get("args"), given.get("kwargs")
+    _check_same_call(run.task, given)
+    if run.will_run_again:
+        # The task has caught its first ``Retry``. Raise one again without sending anything, since a
+        # second retry would become another call.
+        raise Retry(exc=given.get("exc"), when=run.delay)
+
+
+def _check_same_call(task: Any, given: dict[str, Any]) -> None:
+    args, kwargs = given.get("args"), given.get("kwargs")
     has_other_args = args is not None and list(args) != list(task.request.args)
     if has_other_args or (kwargs is not None and kwargs != task.request.kwargs):
         raise RuntimeError(
@@ -109,10 +121,6 @@ def _check_retry_with_steps(run: Run, given: dict[str, Any]) -> None:
             f"The task {task.name} has steps, so it cannot use retry(throw=False): that makes "
             "another call, which would repeat them. Use 'raise self.retry()'."
         )
-    if run.will_run_again:
-        # The task has caught its first ``Retry``. Raise one again without sending anything, since a
-        # second retry would become another call.
-        raise Retry(exc=given.get("exc"), when=run.delay)
 
 
 def handle_error(original: Callable[[], Any], info: Any, args: Any, _options: Any) -> Any:

@@ -1,0 +1,144 @@
+"""Gives an eager call the options ``atomic``, ``invalidates`` and ``steps``.
+
+The transaction surrounds the task's function and not ``apply()``, as on a worker. So each retry
+rolls back, and the writes of handlers such as ``on_failure()`` stay.
+"""
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+from celery.exceptions import Ignore
+from django.db import Error, transaction
+
+from locks.cache.invalidation import drop_early, invalidate
+from locks.leases import jobs
+from locks.transactions import rollback_requests
+from operations.celery.caller import ignored_options, left_out
+from operations.celery.calls import arguments
+from operations.celery.eager.steps import EagerClaim, History
+from operations.celery.tasks import declaration
+from operations.celery.tasks.wrapping import wrap_run
+from operations.observability import logs
+from operations.submission import owner_id
+from sekali.current_test import current_test
+from sekali.type_markers import without_markers
+
+log = logs.get_logger(__name__)
+
+_current: ContextVar["_Attempt | None"] = ContextVar("eager_attempt", default=None)
+
+
+def apply(original: Callable[[], Any], task: Any, given: dict[str, Any]) -> Any:
+    """Call ``Task.apply()`` with the options that can be honoured, and warn of the others.
+
+    :param given: the arguments of ``apply()``, by name
+    """
+    task = task.app.tasks[task.name]  # the instance that Celery will run
+    options = ignored_options.in_use(task)
+    honoured = options & _possible_options(task)
+    ignored_options.warn_of_eager_call(task, options - honoured)
+    if not honoured:
+        return original()
+    wrap_run(task, "applies_eagerly", _run)
+    attempt = _Attempt(task, honoured, given)
+    # Celery makes an eager retry from inside the ``apply()`` of the previous attempt.
+    earlier = _current.get()
+    if earlier and earlier.task is task and given.get("retries"):
+        attempt.history, attempt.given = earlier.history, earlier.given | given
+    token = _current.set(attempt)
+    try:
+        return original()
+    finally:
+        _current.reset(token)
+        # Invalidate again, since handlers such as ``on_failure()`` may write too. If the task has
+        # broken its caller's transaction, nothing will commit, and only the first error matters.
+        with suppress(Error):
+            attempt.invalidate()
+
+
+def _possible_options(task: Any) -> set[str]:
+    if inspect.iscoroutinefunction(arguments.function_of(task)):
+        return set()  # the library that awaits the function must recognize it
+    # In production, a caller that runs again would repeat the steps with other idempotency keys.
+    # So a stored call can't use them through ``apply()``, not even in a test.
+    has_steps = task.app.conf.task_always_eager or (current_test() and not jobs.current.get())
+    return {"atomic", "invalidates", *(["steps"] if has_steps else [])}
+
+
+def _run(task: Any, function: Callable[[], Any]) -> Any:
+    attempt = _current.get()
+    if attempt and attempt.task is task and not attempt.has_begun:
+        return attempt.run(function)
+    return function()  # a direct call, or a stored one
+
+
+@dataclass
+class _Attempt:
+    task: Any
+    options: set[str]
+    given: dict[str, Any]
+    history: History = field(default_factory=History)
+    keys: list[str] = field(default_factory=list)
+    has_begun: bool = False
+
+    def run(self, function: Callable[[], Any]) -> Any:
+        self.has_begun = True
+        # A base class's ``__call__()`` may have added a request without an id.
+        id = next(each.id for each in reversed(self.task.request_stack.stack) if each.id)
+        if "invalidates" in self.options:
+            self.keys = list(self._keys(id))
+        try:
+            if "steps" in self.options:
+                return EagerClaim(self.task, id, self.history, self._transaction).run(function)
+            return self._run_atomically(function) if "atomic" in self.options else function()
+        finally:
+            if self.keys:
+                drop_early(self.keys)  # before Celery runs the task's links
+
+    def _run_atomically(self, function: Callable[[], Any]) -> Any:
+        with self._transaction():
+            try:
+                return function()
+            except Ignore as error:  # no failure, so the writes stay
+                ignored = error
+        raise ignored
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        if left_out.are_queries_forbidden():
+            yield
+            return
+        db = transaction.get_connection()
+        with transaction.atomic(), rollback_requests(db) as requests:
+            self.invalidate()  # first, so that the task reads its own writes instead of the cache
+            yield
+            # Fail as ``drain()`` does, instead of silently losing the writes after a caught error.
+            if "steps" in self.options or requests[-1:] != [True]:
+                db.validate_no_broken_transaction()
+
+    def invalidate(self) -> None:
+        if not self.keys:
+            return
+        drop_early(self.keys)  # a test may never commit
+        can_record = not (left_out.why_no_database() or left_out.are_queries_forbidden())
+        if can_record and not transaction.get_connection().needs_rollback:
+            invalidate(*self.keys)
+
+    def _keys(self, id: str) -> Iterator[str]:
+        task, given = self.task, self.given
+        kind = declaration.kind_of(task)
+        assert kind is not None
+        named = declaration.named_arguments(
+            task, given.get("args") or (), given.get("kwargs") or {}
+        )
+        values = kind.with_own_fields(without_markers(named), id, owner_id(given.get("owner")))
+        for target in kind.invalidates:
+            try:
+                yield target.key(values)
+            except ValueError as error:
+                fields = {"task": kind.name, "entry": target.entry, "reason": str(error)}
+                log.warning("invalidation_skipped", extra=fields)

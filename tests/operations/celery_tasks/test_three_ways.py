@@ -1,0 +1,40 @@
+"""A task leaves the same rows and cached values eagerly, with ``drain()`` and on a worker."""
+
+import json
+
+import pytest
+
+from tests.operations.celery_tasks.conftest import SITE
+
+pytestmark = pytest.mark.slow
+
+MODULE = f"{SITE}.three_ways"
+
+
+def run(site, way, **env):
+    site.run("-c", f"from {MODULE} import main; main({way!r})", **env)
+    return json.loads((site.path / f"{way}.json").read_text())
+
+
+def differing(one, other):
+    return {n for n in one if any(one[n][part] != other[n][part] for part in ("rows", "cached"))}
+
+
+def test_all_ways_agree_unless_the_eager_call_warns(site):
+    site.env["SEKALI_DEFAULTS"] = "0.14"
+    in_memory = {"SEKALI_CACHE_URL": "memory://", "SEKALI_LOCKS_URL": "memory://"}
+    eager, drained = run(site, "eager", **in_memory), run(site, "drain", **in_memory)
+    control = run(site, "eager", **in_memory, SEKALI_DEFAULTS="0.13")
+    site.start(f"-m celery -A {MODULE} worker -l INFO -c 1 --without-mingle", ready="ready.")
+    real = run(site, "worker")
+
+    # A caught database error loses the writes everywhere, but only a test reports that.
+    swallowed = [way.pop("atomic.swallows")["rows"] for way in (eager, drained, real, control)]
+    assert swallowed[:3] == [["0 TransactionManagementError"]] * 2 + [[]]
+    assert drained == real
+    warned = {name for name in eager if eager[name]["warned"]}
+    assert warned == {"unique", "atomic.waits", "plain.waits", "retries_refusal"}
+    assert {name: (eager[name], real[name]) for name in differing(eager, real) - warned} == {}
+    assert real["atomic.fails"]["cached"] == ["0 KeyError"]
+    assert (real["forgets"]["rows"], real["forgets"]["cached"]) == (["0 row"], [])
+    assert differing(control, real) > {"atomic.fails", "plain.returns", "steps.retries"}
