@@ -79,10 +79,10 @@ class _FunctionEntry(EntryDefinition[Any]):
     def load_from_source(self, many: Sequence[Mapping[str, Any]]) -> Sequence[Any]:
         return [self._load(*call["args"], **call["kwargs"]) for call in many]
 
-    def serialize(self, key: str, value: Any, _default: Serializer) -> tuple[Any, bytes]:
+    def to_stored(self, key: str, value: Any, _default: Serializer) -> tuple[Any, bytes]:
         return value, signed_pickle.dumps(key, value)
 
-    def deserialize(self, key: str, body: bytes, _default: Serializer) -> Any:
+    def from_stored(self, key: str, body: bytes, _default: Serializer) -> Any:
         return signed_pickle.loads(key, body)
 
 

@@ -136,7 +136,7 @@ class EntryDefinition(Generic[T]):
             return self._load_many(many)
         return [self._load(**dimensions) for dimensions in many]
 
-    def serialize(self, _key: str, value: Any, default: Serializer, /) -> tuple[Any, bytes]:
+    def to_stored(self, _key: str, value: Any, default: Serializer, /) -> tuple[Any, bytes]:
         # Return the value as a reader gets it, and as the cache stores it.
         body = default.encoded(value)
         returned = default.decoded(body)
@@ -149,7 +149,7 @@ class EntryDefinition(Generic[T]):
                 )
         return returned, body
 
-    def deserialize(self, _key: str, body: bytes, default: Serializer, /) -> Any:
+    def from_stored(self, _key: str, body: bytes, default: Serializer, /) -> Any:
         return default.decoded(body)
 
     def warn_once(self, event: str, reason: str) -> None:

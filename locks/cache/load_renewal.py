@@ -12,6 +12,8 @@ from typing import Any
 from locks.cache.definition import EntryDefinition
 from locks.cache.server import CacheServer
 
+#: Seconds between renewals. A token outlasts several that fail.
+INTERVAL = 1
 #: A loader may hang. Readers stop waiting for a load that is this many seconds old.
 AWAITED = 60
 #: After this many seconds, the token expires, so that another reader can store the value.
@@ -27,7 +29,7 @@ def renewing(
     ended, began = threading.Event(), time.monotonic()
 
     def renew() -> None:
-        while not ended.wait(entry.lease / 3) and (age := time.monotonic() - began) < RENEWED:
+        while not ended.wait(INTERVAL) and (age := time.monotonic() - began) < RENEWED:
             keep(entry.lease, AWAITED - age)
 
     thread = threading.Thread(target=renew, name="sekali-cache-load", daemon=True)

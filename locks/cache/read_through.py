@@ -337,7 +337,7 @@ def _load_serialized(
     counters.add_load(entry.name, _us_since(started))
     loaded = dict(zip(wanted, values, strict=True))
     try:
-        return {key: entry.serialize(key, value, server) for key, value in loaded.items()}
+        return {key: entry.to_stored(key, value, server) for key, value in loaded.items()}
     except Exception as error:
         error.add_note(f"The cache can't store the value of {entry.name!r}.")
         raise
@@ -358,7 +358,7 @@ def _decode_into(found: Found, entry: Entry, server: CacheServer, key: str, body
     A value that can't be decoded is deleted from the cache, and counts as missing.
     """
     try:
-        found[key] = entry.deserialize(key, body, server)
+        found[key] = entry.from_stored(key, body, server)
     except Exception:  # other code may have written the value, and serializers raise anything
         if entry.is_function:  # usual after a deploy that has moved a class
             log.info("cached_value_not_decodable", extra={"key": entry.key_pattern})

@@ -19,6 +19,10 @@ ALLOWED_HOSTS = ["*"]
 TASKS = {"default": {"BACKEND": "operations.django_tasks.Backend"}}
 SEKALI_REDIS_URL = "redis://localhost:6379/0"
 SEKALI_UNDO_TIME = 0.1
+CACHES = {"default": {
+    "BACKEND": "django.core.cache.backends.locmem.LocMemCache",
+    "KEY_FUNCTION": "django_tenants.cache.make_key",
+}}
 """
 FILES = {
     "clients/__init__.py": "",
@@ -153,6 +157,46 @@ for name in "ab":
 NOTES = """
 async child child-hook code code-hook edited refused replayed rest rest-hook resumed step task
 """
+RENAMING = """
+import os, signal
+from locks.cache import cached
+
+@cached(ttl=900)
+def name_of(pk):
+    return Customer.objects.get(pk=pk).name
+
+@operation(atomic=False, invalidates=[name_of.on(pk="{pk}")])
+def rename(pk: int, name: str):
+    if Customer.objects.get(pk=pk).name == name:  # a second attempt must not invalidate
+        signal.pause()
+    Customer.objects.filter(pk=pk).update(name=name)
+    if name == "killed":
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+RENAMES = """
+import time
+from django_tenants.utils import schema_context
+from shop.operations import name_of, rename
+
+def names():
+    return [schema_context(tenant)(name_of)(1) for tenant in "ab"]
+
+for tenant in "ab":
+    with schema_context(tenant):
+        Customer.objects.create(pk=1, name=tenant)
+print(*names())
+with schema_context("b"):
+    Customer.objects.update(name="reloaded")
+with schema_context("a"):
+    rename.enqueue(1, "renamed").wait(120)
+print(*names())
+with schema_context("a"):
+    rename.enqueue(1, "killed")
+deadline = time.monotonic() + 120
+while names()[1] == "b" and time.monotonic() < deadline:
+    time.sleep(0.1)
+print(*names())
+"""
 
 
 def install(lab, directory, tenants, settings=""):
@@ -189,6 +233,16 @@ def test_each_tenant_gets_its_own_rows(migrated, postgres, broker, limit_set_cal
     with migrated as project:
         project.append("mysite/settings.py", f"TENANT_LIMIT_SET_CALLS = {limit_set_calls}")
         expect_own_rows(project)
+
+
+def test_a_cached_value_is_invalidated_for_its_tenant_and_after_a_kill_for_all(
+    migrated, postgres, broker
+):
+    postgres.create("tenants", "tenants_migrated")
+    with migrated as project:
+        project.append("shop/operations.py", RENAMING)
+        project.start("manage.py sekali_worker --concurrency 1", ready="ready")
+        assert project.shell(RENAMES).splitlines() == ["a b", "renamed b", "killed reloaded"]
 
 
 @pytest.mark.release

@@ -37,6 +37,16 @@ def test_all_parts_use_one_connection(database, spare, settings):
         assert observer.info()["total_connections_received"] == before + 1
 
 
+def test_a_cache_read_replaces_a_kept_connection_that_the_server_has_closed(spare, settings):
+    server = spare("closing")
+    settings.CACHE_ALIAS, settings.CACHE_URL = "", server.url
+    with server.client() as observer:
+        for _ in range(2):
+            for _ in range(2 * CONNECTIONS):
+                assert CacheServer().read(["a@1"]) == ([None], b"-")
+            assert observer.client_kill_filter(_type="normal", skipme=True) == 1
+
+
 def test_a_connection_has_the_time_out_of_its_present_user(spare):
     url = spare("shared").url
     patient, hasty = shared_client(url, LONG), shared_client(url, 0.2, LONG)

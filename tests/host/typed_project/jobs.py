@@ -7,7 +7,7 @@ from celery import Celery, shared_task
 
 import sekali
 from locks import Lease, LeaseHeld, LeaseLost, LeaseUnavailable, leased
-from locks.cache import CacheEntry
+from locks.cache import CacheEntry, cached
 from operations import Dependency, DependencyError, Refused, current_claim, operation
 from operations.celery import make_durable, task_options
 
@@ -17,6 +17,11 @@ make_durable(app, keep_arguments=timedelta(days=7))
 
 def load_stock(sku: str) -> int:
     return len(sku)
+
+
+@cached(ttl=60)
+def price(sku: str, currency: str = "EUR") -> int:
+    return len(sku + currency)
 
 
 STOCK = CacheEntry("stock", key="{sku}", load=load_stock, ttl=600, tolerates=600, source="Product")
@@ -71,6 +76,9 @@ def call_them() -> None:
     assert_type(poll_feed(7), int | None)
     assert_type(add_points.using(key="order-4711").enqueue(7, points=50).result, int | None)
     assert_type(STOCK.get(sku="pen"), int | None)
+    assert_type(price("pen"), int)
+    price.invalidate("pen", currency="CHF")
+    task_options(invalidates=[price.on(sku="{sku}")])
     count_stock.delay(sku=sekali.__version__)
     ship.apply_async((7,), countdown=5)
     remind.delay(7)

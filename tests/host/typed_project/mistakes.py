@@ -1,6 +1,6 @@
 """Planted errors. A comment names the rule by which pyright must report its line."""
 
-from jobs import add_points, count_stock, poll_feed, refresh_stock, remind
+from jobs import add_points, count_stock, poll_feed, price, refresh_stock, remind
 from views import Orders, StrictOrders, webhook
 
 from operations.api import idempotent
@@ -15,6 +15,8 @@ count_stock.delay()  # reportCallIssue
 refresh_stock.delay(7)  # reportArgumentType
 remind.delay("7")  # reportArgumentType
 poll_feed("7")  # reportArgumentType
+price(7)  # reportArgumentType
+price.invalidate()  # reportCallIssue
 add_points.enqueue(7, points="many")  # reportArgumentType
 
 idempotent(requierd=True)  # reportCallIssue

@@ -6,11 +6,13 @@ import pytest
 from pytest_django import DjangoDbBlocker, Settings
 
 from locks.cache import consistency_audit
+from locks.cache.definition import definitions
 from locks.models import InvalidationRecord
 from tests.lab.proxy import Proxy
 from tests.lab.scripted.models import Counter
 from tests.lab.services import ValkeyServer
 from tests.locks.cache.cached_counter import CachedCounter
+from tests.locks.cache.cached_function import CounterFunction
 from tests.locks.cache.proxied_cache import proxied_cache
 
 
@@ -42,3 +44,22 @@ def hasty_audit(monkeypatch: pytest.MonkeyPatch) -> None:
 def cached(source: None, wire: Proxy) -> CachedCounter:
     """A counter in the database, and its cache entry."""
     return CachedCounter()
+
+
+@pytest.fixture
+def own_entries():
+    """Forgets the cached functions and entries that the test declares."""
+    before = set(definitions)
+    yield
+    for name in definitions.keys() - before:
+        del definitions[name]
+
+
+@pytest.fixture
+def counter(source, cache_server, own_entries, monkeypatch):
+    """A cached function of the counter "a", whose tokens outlast any stall of the machine."""
+    for name in "decorator.WAIT", "decorator.DEFAULT_LEASE", "storing.COMMIT_WITHIN":
+        monkeypatch.setattr(f"locks.cache.{name}", 500)
+    counter = CounterFunction()
+    counter.put()
+    return counter

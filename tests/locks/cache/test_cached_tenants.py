@@ -1,0 +1,69 @@
+"""``@cached`` in a project with tenants. ``tests/docs/test_tenants.py`` has django-tenants."""
+
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+import pytest
+
+from operations import operation
+from operations.testing import drain
+from tests.locks.cache.cached_function import events
+
+pytestmark = pytest.mark.slow
+
+TENANT = ContextVar("tenant")
+SHARED = {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}
+SEPARATE = SHARED | {"KEY_FUNCTION": lambda key, *_: f"{TENANT.get()}:{key}"}
+
+
+@contextmanager
+def tenant(name):
+    token = TENANT.set(name)
+    try:
+        yield
+    finally:
+        TENANT.reset(token)
+
+
+class Tenant:
+    def scope(self):
+        return TENANT.get()
+
+    capture = scope
+
+    def around(self, _claim, captured):
+        return tenant(captured)
+
+
+def read_both(counter):
+    return [tenant(name)(counter.get)() for name in ("red", "blue")]
+
+
+@pytest.mark.parametrize(("backend", "loads", "warnings"), [(SEPARATE, 2, 0), (SHARED, 1, 1)])
+def test_tenants_are_separate_or_one_warning_says_so(
+    counter, settings, caplog, backend, loads, warnings
+):
+    settings.CACHES, settings.SEKALI_MIDDLEWARE = {"default": backend}, [f"{__name__}.Tenant"]
+    assert read_both(counter) == read_both(counter)
+    assert len(counter.loads) == loads
+    assert len(events(caplog, "tenants_share_cached_values")) == warnings
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize("is_known", [True, False])
+def test_a_call_invalidates_for_its_tenant_or_else_for_all(
+    database, counter, own_kinds, settings, atomic, is_known
+):
+    settings.CACHES = {"default": SEPARATE}
+    settings.SEKALI_MIDDLEWARE = [f"{__name__}.Tenant"] if is_known else []
+
+    @operation("write", atomic=atomic, invalidates=[counter.get.on(name="{name}")])
+    def write(name: str) -> None:
+        with tenant("red"):
+            counter.put(name, 2)
+
+    read_both(counter)
+    with tenant("red"):
+        write.enqueue("a")
+    drain()
+    assert read_both(counter) == [2, 1 if is_known else 2]
