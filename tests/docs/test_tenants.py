@@ -160,12 +160,12 @@ async child child-hook code code-hook edited refused replayed rest rest-hook res
 RENAMING = """
 import os, signal
 from locks.cache import cached
+from shop.models import Customer
 
 @cached(ttl=900)
 def name_of(pk):
     return Customer.objects.get(pk=pk).name
 
-@operation(atomic=False, invalidates=[name_of.on(pk="{pk}")])
 def rename(pk: int, name: str):
     if Customer.objects.get(pk=pk).name == name:  # a second attempt must not invalidate
         signal.pause()
@@ -173,10 +173,30 @@ def rename(pk: int, name: str):
     if name == "killed":
         os.kill(os.getpid(), signal.SIGKILL)
 """
+AS_OPERATION = """
+start = operation(atomic=False, invalidates=[name_of.on(pk="{pk}")])(rename).enqueue
+"""
+SET_UP = """
+import os, django
+os.environ["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+django.setup()
+"""
+AS_TASK = """
+from celery import Celery
+from django.conf import settings
+from operations import Handle
+from operations.celery import make_durable
+
+app = Celery("renaming", broker=settings.SEKALI_REDIS_URL)
+make_durable(app)
+task = app.task(sekali={"invalidates": [name_of.on(pk="{pk}")]})(rename)
+
+def start(*args):
+    return Handle(task.delay(*args).id)
+"""
 RENAMES = """
 import time
 from django_tenants.utils import schema_context
-from shop.operations import name_of, rename
 
 def names():
     return [schema_context(tenant)(name_of)(1) for tenant in "ab"]
@@ -188,10 +208,10 @@ print(*names())
 with schema_context("b"):
     Customer.objects.update(name="reloaded")
 with schema_context("a"):
-    rename.enqueue(1, "renamed").wait(120)
+    start(1, "renamed").wait(120)
 print(*names())
 with schema_context("a"):
-    rename.enqueue(1, "killed")
+    start(1, "killed")
 deadline = time.monotonic() + 120
 while names()[1] == "b" and time.monotonic() < deadline:
     time.sleep(0.1)
@@ -235,14 +255,33 @@ def test_each_tenant_gets_its_own_rows(migrated, postgres, broker, limit_set_cal
         expect_own_rows(project)
 
 
+@pytest.mark.parametrize(
+    ("module", "code", "worker"),
+    [
+        pytest.param(
+            "shop.operations",
+            RENAMING + AS_OPERATION,
+            "manage.py sekali_worker -c 1",
+            id="operation",
+            marks=pytest.mark.release,
+        ),
+        pytest.param(
+            "renaming",
+            SET_UP + RENAMING + AS_TASK,
+            "-m celery -A renaming worker -c 1 -l info --without-mingle",
+            id="task",
+        ),
+    ],
+)
 def test_a_cached_value_is_invalidated_for_its_tenant_and_after_a_kill_for_all(
-    migrated, postgres, broker
+    migrated, postgres, broker, module, code, worker
 ):
     postgres.create("tenants", "tenants_migrated")
     with migrated as project:
-        project.append("shop/operations.py", RENAMING)
-        project.start("manage.py sekali_worker --concurrency 1", ready="ready")
-        assert project.shell(RENAMES).splitlines() == ["a b", "renamed b", "killed reloaded"]
+        project.append(module.replace(".", "/") + ".py", code)
+        project.start(worker, ready="ready")
+        printed = project.shell(f"from {module} import name_of, start{RENAMES}")
+        assert printed.splitlines() == ["a b", "renamed b", "killed reloaded"]
 
 
 @pytest.mark.release
