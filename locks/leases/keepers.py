@@ -254,12 +254,14 @@ def acquiring(state: LeaseState, *, has_named_owner: bool) -> Iterator[None]:
         state.keeper = own
     owner = state.claim.owner
     kept = _kept.get(_place(state))
-    if kept and not kept.is_in_use and _is_in_transaction_of(kept):
+    if kept and kept.state.held and not kept.is_in_use and _is_in_transaction_of(kept):
         with _taking_again(kept, state):
             yield
     else:
         yield
     if state.held:
+        if kept and kept.state.lost:
+            _forget(kept)  # its release could end the new lease, which may have the same owner
         keepers = _keepers_for(state) if has_named_owner else set()
         for keeper in filter(None, {state.keeper, *keepers}):
             for name in owner, state.claim.owner:
@@ -287,8 +289,6 @@ def _taking_again(kept: Kept, state: LeaseState) -> Iterator[None]:
     with before.lock:
         if kept.is_in_use or not is_still_held(before):
             yield
-            if before.lost and state.held:
-                _forget(kept)
             return
         state.claim = Claim(claim.key, before.claim.owner, claim.ttl)
         try:
