@@ -32,7 +32,7 @@ from operations.celery.child import reporting
 from operations.celery.tasks import declaration, outcomes
 from operations.celery.tasks.durability import has_steps, is_durable, options_of
 from operations.database import DatabaseUnavailable, persistently
-from operations.errors import BadResult, Refused
+from operations.errors import BadResult
 from operations.kinds import invocation
 from operations.observability import logs, redaction, tracebacks
 from operations.observability.stored_text import TRACEBACK_LIMIT, text_of
@@ -131,7 +131,7 @@ def _failed(run: Run) -> Decided:
     is_expected = isinstance(cause, tuple(throws) if isinstance(throws, list | set) else throws)
     if is_expected:
         return Decided(cause, is_expected=True, payload=_erased(run))
-    if isinstance(cause, Refused) and not outcomes.is_retried_by_name(run.task, type(cause)):
+    if outcomes.refuses(run, cause):
         return Decided(cause, is_expected=True)
     # Compare types, because Celery may have copied the exception.
     gave_up = type(cause) is type(run.gave_up_with)

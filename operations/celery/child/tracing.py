@@ -7,6 +7,7 @@ Celery.
 import inspect
 import json
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any
@@ -20,6 +21,7 @@ from django.db import Error, transaction
 from locks.leases.marks import ends_with_lease
 from locks.transactions import commit_hooks
 from operations.attempts.claim import Claim
+from operations.attempts.endings import deferral
 from operations.attempts.running_job import RunningJob
 from operations.attempts.unseen_commits import invalidate_early
 from operations.celery.caller.hooks import install_for_attempts
@@ -44,11 +46,13 @@ from operations.celery.tasks import autoretry, outcomes, unawaited
 from operations.celery.tasks.durability import options_of
 from operations.celery.tasks.wrapping import wrap_run
 from operations.dependencies import calling_attempt
-from operations.errors import Cancelled, ClaimLost
+from operations.errors import Cancelled, ClaimLost, NotReady
+from operations.observability import traces
 from operations.observability.redaction import redact
 from operations.observability.stored_text import MESSAGE_LIMIT
 from operations.states import task_payloads
-from operations.states.ending_types import Done
+from operations.states.ending_types import Defer, Done
+from sekali.conf import conf
 from sekali.database import refuses_commit
 from sekali.stored_call import StoredCall
 
@@ -117,7 +121,7 @@ def trace_task(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | N
         build = _kept_tracer if is_in_worker() else _tracer
         tracer = build(this.task, this.request.get("hostname"))
     try:
-        with this.entered():
+        with this.entered(), _skipping_expected_errors(this):
             outcome = tracer(this.request["id"], args, kwargs, this.request)
     except Abandoned:
         raise ClaimLost(this.claim.id) from None
@@ -142,6 +146,17 @@ def trace_task(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | N
     if this.is_lost:
         raise ClaimLost(this.claim.id)
     return None if isinstance(outcome, Exception) else outcome.retval
+
+
+def _skipping_expected_errors(this: Run) -> AbstractContextManager[None]:
+    """Keep Sentry from reporting a ``NotReady`` or ``Refused`` that makes no dead letter."""
+
+    def is_expected(error: BaseException) -> bool:
+        if isinstance(error, NotReady) and outcomes.defers(this, error):
+            return isinstance(deferral(this.claim, error, began=True), Defer)
+        return outcomes.refuses(this, error)
+
+    return traces.unreported(is_expected) if conf.SEKALI_SENTRY_SKIP_EXPECTED else nullcontext()
 
 
 def _tracer(task: Any, hostname: str | None) -> Any:

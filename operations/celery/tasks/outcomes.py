@@ -129,12 +129,8 @@ def handle_error(original: Callable[[], Any], info: Any, args: Any, _options: An
     As a failure, it would call ``link_error`` and fail the task's chord.
     """
     error = info.retval
-    if isinstance(error, NotReady):
-        task, request = args[:2]
-        run = run_of(request.id)
-        has_own_rule = is_retried_by_name(task, type(error))
-        if run and not (has_own_rule or error is run.gave_up_with) and _may_wait(run, error):
-            info.state, info.retval = states.RETRY, _wait(run, error)
+    if isinstance(error, NotReady) and (run := run_of(args[1].id)) and defers(run, error):
+        info.state, info.retval = states.RETRY, _wait(run, error)
     if info.state == states.FAILURE and (run := run_of(args[1].id)) and run.first_error is None:
         run.first_error = error
     return original()
@@ -174,7 +170,15 @@ def waits_for_dependencies(run: Run) -> bool:
     return bool(retries or run.claim.kind.dependencies) and not is_retried_by_name(task, NotReady)
 
 
-def _may_wait(run: Run, error: NotReady) -> bool:
+def refuses(run: Run, error: BaseException) -> bool:
+    """Return whether the task's exception is a ``Refused`` that refuses its call."""
+    return isinstance(error, Refused) and not is_retried_by_name(run.task, type(error))
+
+
+def defers(run: Run, error: NotReady) -> bool:
+    """Return whether a ``NotReady`` that has left the task defers its call."""
+    if is_retried_by_name(run.task, type(error)) or error is run.gave_up_with:
+        return False
     return not error.is_imposed or waits_for_dependencies(run)
 
 

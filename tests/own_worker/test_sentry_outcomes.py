@@ -1,0 +1,68 @@
+"""Sentry hears of the exceptions that make a dead letter, and not of waits and refusals."""
+
+import pytest
+
+from tests.lab.receiver import receiver
+from tests.lab.waiting import wait_until
+
+# Sentry patches Celery before the worker is imported.
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cold_starts")]
+
+TASKS = """
+import sentry_sdk
+from celery import shared_task
+from operations import NotReady, Refused
+
+waited = set()
+
+def end(how):
+    if how == "captured":
+        sentry_sdk.capture_exception(Refused(how))
+    elif how == "bug":
+        raise ValueError(how)
+    elif how in ("refused", "gave_up"):
+        raise Refused(how)
+    elif how == "too_long" or how not in waited:
+        waited.add(how)
+        raise NotReady(1.5, how)
+
+@shared_task
+def plain_end(how):
+    end(how)
+
+@shared_task(sekali={"atomic": True}, autoretry_for=(Exception,))
+def atomic_end(how):
+    end(how)
+
+@shared_task(autoretry_for=(Refused,), max_retries=0)
+def retried_end(how):
+    end(how)
+
+def call_each_end():
+    for how in ("waits", "refused", "captured", "bug", "too_long"):
+        plain_end.delay(how)
+    atomic_end.delay("refused")
+    retried_end.delay("gave_up")
+"""
+ALWAYS = ["bug", "captured", "gave_up", "too_long"]
+EXPECTED = ["refused", "refused", "too_long", "waits"]
+
+
+@pytest.mark.parametrize(("defaults", "reported"), [("0.14", ALWAYS), ("", ALWAYS + EXPECTED)])
+def test_sentry_gets_no_event_for_a_wait_or_a_refusal(new_shop, lab, defaults, reported):
+    with receiver(lab.port()) as sentry:
+        shop = new_shop("durable", ADD_ONS="sentry", SENTRY_DSN=sentry.env["SENTRY_DSN"])
+        shop.env |= {"SEKALI_DEFAULTS": defaults, "SEKALI_DEFER_LIMIT": "1"}
+        shop.project.append("shop/tasks.py", TASKS)
+        worker = shop.worker("-P solo")
+        shop.evaluate("shop.tasks", "call_each_end()")
+        shop.wait_until_settled()
+        wait_until(lambda: len(errors(sentry)) >= len(reported))
+        worker.terminate()
+    assert sorted(errors(sentry)) == sorted(reported)
+
+
+def errors(sentry):
+    events = [each for each in sentry.sentry_items("event") if "exception" in each]
+    texts = [each["exception"]["values"][-1]["value"] for each in events]
+    return [how for text in texts for how in {*ALWAYS, *EXPECTED} if how in text]
