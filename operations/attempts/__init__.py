@@ -17,7 +17,7 @@ To *settle* is to store the attempt's outcome.
      test notice a later attempt that enters different steps.
    - ``event_loop`` runs an ``async def`` handler, and ``awaiting`` lets it await steps.
    - ``running_job`` shows the attempt to the project's own leases, and ``argument_rows`` finds the
-     model instances among the call's arguments.
+     model instances among the call's arguments. ``lease_waits`` defers a call for its lease.
 
 3. The handler may be interrupted:
 

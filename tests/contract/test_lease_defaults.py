@@ -119,7 +119,7 @@ def test_a_waiting_call_has_not_begun(jobs):
 
 @feature(HELD)
 def test_a_call_looks_every_30_seconds_until_the_limit(jobs):
-    row = jobs.call(declare(jobs))
+    row = jobs.call(declare(jobs, retrying=(Exception,)))
     with Lease("a", ttl=600):
         age(row, 3000)
         assert is_due_soon(jobs.attempt(row))

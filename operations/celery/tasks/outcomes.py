@@ -184,7 +184,7 @@ def defers(run: Run, error: NotReady) -> bool:
 
 def _wait(run: Run, cause: NotReady, at_least: float = 0) -> Any:
     """Defer the running call after ``NotReady``, and return a ``Retry`` exception for Celery."""
-    delay = max(cause.delay, at_least)
+    delay = cause.delay if cause.ignores_backoff else max(cause.delay, at_least)
     run.wait = NotReady(delay, cause.why, dependency=cause.dependency)
     run.wait.is_imposed, run.wait.waits_for_share = cause.is_imposed, cause.waits_for_share
     return Retry(exc=cause, when=delay)
