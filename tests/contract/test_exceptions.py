@@ -162,6 +162,7 @@ def test_attempts_and_letters_have_the_category_and_dependency_of_their_error(jo
     [{"dependencies": ["courier"]}, retrying(DependencyError), {}],
     ids=["declared", "retrying", "neither"],
 )
+@pytest.mark.old_defaults
 def test_an_open_breaker_makes_a_call_wait_if_it_may_start_again(jobs, courier, options):
     @jobs.declare(**options)
     def label():
