@@ -10,9 +10,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
-from decimal import Decimal
 from functools import partial
-from numbers import Real
 from typing import Any, NoReturn, Self
 
 from locks.leases import (
@@ -33,6 +31,7 @@ from locks.leases.lease_state import LeaseState
 from locks.leases.release import release_from
 from locks.leases.renewal import keep_renewed, renew, stop_renewing
 from locks.leases.retry import retry_once
+from sekali import times
 from sekali.conf import conf
 from sekali.reporting import GuardedLogger
 
@@ -86,7 +85,7 @@ class Lease:
         reentrant: bool = False,
         until_commit: bool | None = None,
     ) -> None:
-        ttl, wait = _seconds("ttl", ttl), _seconds("wait", wait)
+        ttl, wait = times.seconds(ttl, "ttl"), times.seconds(wait, "wait")
         if not hasattr(key, "encode"):
             raise TypeError(f"A lease's key must be a string, not {type(key).__name__}.")
         if until_commit not in (None, True, False):
@@ -504,14 +503,6 @@ class Lease:
 
     def __repr__(self) -> str:
         return f"<Lease {self.key!r} {self._state} owner={self.owner!r}>"
-
-
-def _seconds(option: str, time: float | timedelta) -> float:
-    if isinstance(time, timedelta):
-        return time.total_seconds()
-    if not isinstance(time, Real | Decimal):
-        raise TypeError(f"{option} must be a number of seconds or a timedelta, not {time!r}.")
-    return float(time) if isinstance(time, Decimal) else time
 
 
 def _new_owner(prefix: str) -> str:

@@ -3,8 +3,6 @@
 import random
 from dataclasses import replace
 
-from celery import current_task
-
 from locks.leases.errors import LeaseError, LeaseHeld, LeaseUnavailable
 from operations.attempts import endings
 from operations.attempts.claim import Claim
@@ -46,7 +44,7 @@ def pause(seconds: float, why: str, error_type: type[NotReady] = NotReady) -> No
 def should_wait(claim: Claim, error: Exception, *, is_asked: bool) -> bool:
     """Return whether the call waits after this ``LeaseHeld`` or ``LeaseUnavailable``."""
     kind = claim.kind
-    listed = getattr(current_task if kind.task else kind, "autoretry_for", ())
+    listed = kind.task.autoretry_for() if kind.task else kind.autoretry_for
     if type(error) in listed or LeaseError in listed or getattr(error, "is_own", False):
         return False
     # Waiting calls get the lease in any order, so older arguments could run last.

@@ -1,19 +1,15 @@
 """Checks the types of the options of a dependency and of its policies."""
 
 from collections.abc import Collection, Iterable
-from datetime import timedelta
 from numbers import Number
 from typing import Any, cast
+
+from sekali.times import seconds
 
 
 def check(value: object, expected: Any, option: str, in_words: str) -> None:
     if not isinstance(value, expected):
         raise TypeError(f"{option} must be {in_words}, not {value!r}.")
-
-
-def seconds(value: float | timedelta, option: str) -> float:
-    check(value, Number | timedelta, option, "a number of seconds or a timedelta")
-    return value.total_seconds() if isinstance(value, timedelta) else value
 
 
 def exception_classes(given: Any, option: str) -> tuple[type[Exception], ...]:

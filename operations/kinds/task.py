@@ -25,6 +25,8 @@ class Task:
     has_steps: bool
     #: Returns the task's ``max_retries``, lazily because a property must not run at start-up.
     max_retries: Callable[[], Any]
+    #: Returns the task's ``autoretry_for``, likewise.
+    autoretry_for: Callable[[], Any] = tuple
     #: The task's function with the project's decorators, but without wrappers that libraries add
     #: for their options.
     function: object = None

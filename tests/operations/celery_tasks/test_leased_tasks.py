@@ -48,3 +48,23 @@ def test_a_chain_goes_on_after_a_skip_and_an_unstored_retry_is_not_skipped(eithe
         drain()
         assert isinstance(poll.apply(retries=1).result, LeaseHeld)
     assert seen == [None]
+
+
+def test_a_waiting_call_keeps_its_chain_and_calls_no_on_failure(either_app, locks, new_defaults):
+    seen = []
+
+    @either_app.task(shared=False, sekali={"atomic": True}, on_failure=lambda *_: seen.append(0))
+    @leased("a", ttl=600, fenced=False)
+    def poll():
+        return "polled"
+
+    @either_app.task(shared=False)
+    def report(value):
+        seen.append(value)
+
+    with Lease("a", ttl=600, fenced=False):
+        (poll.s() | report.s()).delay()
+        drain(once=True)
+        assert seen == []
+    drain(skip_waits=True)
+    assert (seen, held_leases()) == (["polled"], [])
