@@ -74,6 +74,7 @@ def no_warnings(caplog):
     yield
     logged = [each.getMessage() for each in caplog.get_records("call") if each.levelno > 20]
     expected = "circuit_breaker_changed|Connection refused"  # by Celery's own broker
+    expected += "|cached_value_changed"  # JSON turns the price into text
     assert [line for line in logged if not re.search(expected, line)] == []
 
 @pytest.mark.parametrize("price", [

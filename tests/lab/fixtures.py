@@ -15,6 +15,7 @@ from pytest_django import DjangoDbBlocker
 from deploy.local.server_account import server_account
 from locks.cache.breaker import _breakers
 from operations.observability import process_counts
+from sekali.defaults import RELEASES
 from tests.lab import plugin
 from tests.lab.fork_server import hash_passwords_quickly
 from tests.lab.pgbouncer import PoolerServer, pgbouncer
@@ -321,3 +322,6 @@ def either_defaults(request):
     """``new_defaults``, in the release suite's repeat of a test. See ``suites``."""
     if getattr(request, "param", None) == "new_defaults":
         request.getfixturevalue("new_defaults")
+        # These tests inspect the dead letters that drain() leaves.
+        quiet = RELEASES["0.14"]._replace(raise_errors=False)
+        request.getfixturevalue("monkeypatch").setitem(RELEASES, "0.14", quiet)
