@@ -7,6 +7,12 @@ from tests.operations.celery_tasks.conftest import _own_applications, durable_ap
 __all__ = ["_own_applications", "durable_app", "site"]
 
 
+@pytest.fixture(autouse=True)
+def _no_dependencies(monkeypatch):
+    """A breaker that an earlier test has left open would cause a notification."""
+    monkeypatch.setattr("operations.dependencies.dependency._registered", {})
+
+
 @pytest.fixture
 def mail_task(durable_app, database, monkeypatch):
     """The only task of a project that has ``make_durable()`` and no operations."""

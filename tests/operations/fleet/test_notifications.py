@@ -107,8 +107,7 @@ def test_a_problem_is_told_once_when_it_has_lasted_and_once_when_it_is_over(mail
     assert not Notice.objects.exists()
 
 
-def test_an_open_breaker_is_told_after_a_minute_and_when_it_closes(locks, mailoutbox, monkeypatch):
-    monkeypatch.setattr("operations.dependencies.dependency._registered", {})
+def test_an_open_breaker_is_told_after_a_minute_and_when_it_closes(locks, mailoutbox):
     bank = Dependency("bank", connect_timeout=1, total_timeout=2, breaker=breaker_calls.PATIENT)
     breaker_calls.fail(bank, 5)
     dispatchers_round()
