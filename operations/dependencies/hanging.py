@@ -17,7 +17,9 @@ from operations.errors import DependencyError, NotReady
 
 #: A service hangs if a request fails without a response after about this many seconds.
 SLOW = 1.0
-_EMPTY_VALUES = {each.__name__: each for each in (type(None), bool, int, float, dict, list, tuple)}
+_EMPTY_VALUES: dict[str, type] = {
+    each.__name__: each for each in (type(None), bool, int, float, dict, list, tuple)
+}
 
 
 class _Blank(str):
@@ -83,9 +85,9 @@ def _name_of(error_type: type) -> str:
     return f"{error_type.__module__}.{error_type.__qualname__}"
 
 
-def _class_named(name: str, failures: Sequence[type[Exception]]) -> type[Exception]:
+def _class_named(name: str, failures: Sequence[type[Exception]]) -> type:
     """Search the subclasses of the listed errors, so that a name from Redis imports nothing."""
-    left = [DependencyError, *failures]
+    left: list[type] = [DependencyError, *failures]
     while left:
         if _name_of(found := left.pop()) == name:
             return found
@@ -94,7 +96,7 @@ def _class_named(name: str, failures: Sequence[type[Exception]]) -> type[Excepti
 
 
 @cache
-def _with_not_ready(failure: type[Exception]) -> type[Exception]:
+def _with_not_ready(failure: type) -> type[Exception]:
     members: dict[str, Any] = {
         "__module__": __name__,
         "__str__": Exception.__str__,
