@@ -15,6 +15,7 @@ from operations.kinds import encoding, step_secrets
 from operations.kinds.records import UnknownField
 from operations.models import DeadLetter, Step
 from operations.testing import drain
+from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.contract.test_steps import with_steps
 
@@ -85,6 +86,7 @@ def test_which_results_are_encrypted(result, is_encrypted):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("encrypts", [True, False])
+@feature("`steps`")
 def test_the_key_is_encrypted_or_else_reported_once(jobs, bill, settings, caplog, encrypts):
     settings.SEKALI_DEFAULTS = "0.14" if encrypts else "0.13"
     calls = [jobs.call(bill), jobs.call(bill)]
@@ -97,6 +99,7 @@ def test_the_key_is_encrypted_or_else_reported_once(jobs, bill, settings, caplog
     assert [fresh(call).state for call in calls] == ["done", "done"]
 
 
+@feature("`steps`")
 def test_a_lost_secret_key_makes_a_dead_letter(jobs, bill, settings):
     settings.SEKALI_ENCRYPT_STEPS = True
     jobs.call(bill)
@@ -115,6 +118,7 @@ def test_a_reader_that_cannot_decrypt_sees_an_unknown_field():
 
 
 @pytest.mark.parametrize("encrypts", [True, False])
+@feature("`steps`")
 def test_the_export_omits_the_result_and_an_erasure_finds_it(
     jobs, bill, settings, admin_user, admin_client, encrypts
 ):

@@ -3,6 +3,7 @@
 import pytest
 
 from operations.celery.calls import addresses
+from tests.contract import feature
 
 pytestmark = pytest.mark.slow
 
@@ -17,6 +18,7 @@ pytestmark = pytest.mark.slow
         ("0.13", {}, True),
     ],
 )
+@feature("`unique`, `debounce` and `max_delay`")
 def test_an_urgent_call_does_not_merge_into_the_backlog(jobs, settings, defaults, options, merges):
     settings.SEKALI_DEFAULTS = defaults
     is_reversed = jobs.is_task and addresses.urls_of(jobs.app)[0].startswith("redis")
