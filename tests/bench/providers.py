@@ -51,7 +51,7 @@ def _serving(side, respond):
         try:
             with side.workers():
                 side.call("of_tool", "ping")
-                _wait(lambda: side.tally.stat().st_size)
+                side.wait_for_jobs(1)
                 yield
         finally:
             server.shutdown()

@@ -9,7 +9,7 @@ import httpx
 from celery import signals
 
 from tests.bench.shop import ENDPOINTS, EVENT_INTERVAL, PROVIDER_CALLS, REQUEST_TIMEOUT, TOOL
-from tests.bench.tools.celery import JOBS, app, work
+from tests.bench.tools.celery import app, send, work
 
 _client = cache(lambda: httpx.Client(timeout=REQUEST_TIMEOUT, trust_env=False))
 signals.task_failure.connect(lambda **_: work.count_job(), weak=False)
@@ -43,7 +43,7 @@ _task("resource", resource="endpoint:{endpoint}")
 
 
 def ping():
-    JOBS["noop"].delay(0)
+    send("noop", 0)
 
 
 def call_provider():
