@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from operations.controls import worker_tasks
-from operations.database import agenda, array, execute, fetch_all
+from operations.database import Row, agenda, array, execute, fetch_all
 from operations.database.index_order import fetch_in_index_order
 from operations.dependencies import registered
 from operations.kinds import Kind, registry
@@ -154,16 +154,8 @@ def parameters() -> dict[str, Any]:
     kinds = list(registry.kinds())
     controls = fetch_all(_CONTROLS, {})
     held_ago = {row["kind"]: row["held_ago"] for row in controls if row["held_ago"] is not None}
-    limited = {row["kind"] for row in controls if row["is_limited"]}
-    limited |= {kind.name for kind in kinds if kind.rate and not kind.rate_key}
-    at_limit = {name for name, seconds in held_ago.items() if seconds < LIMIT_LASTS} & limited
-    held_kinds = {
-        **dict.fromkeys([*at_limit, *rates.held(kinds)], "limit"),
-        **dict.fromkeys(_held_by_dependencies(kinds), "dependency"),
-        **{row["kind"]: "paused" for row in controls if row["paused"]},
-    }
     by_kind = {
-        "held_kinds": held_kinds,
+        "held_kinds": _reasons(kinds, controls, held_ago),
         "held_ago": held_ago,
         "concurrencies": {kind.name: kind.concurrency for kind in kinds if kind.concurrency > 1},
         "batch_waits": {kind.name: kind.batch_wait for kind in kinds if kind.batch_wait},
@@ -182,6 +174,18 @@ def parameters() -> dict[str, Any]:
         "blockable_kinds": array(registry.blockable()),
         "fifo_kinds": array(registry.fifo()),
         **deployments.parameters(),
+    }
+
+
+def _reasons(kinds: list[Kind], controls: list[Row], held_ago: dict[str, float]) -> dict[str, str]:
+    """Return the tasks and operations that are held as a whole, each with its reason."""
+    limited = {row["kind"] for row in controls if row["is_limited"]}
+    limited |= {kind.name for kind in kinds if kind.rate and not kind.rate_key}
+    at_limit = {name for name, seconds in held_ago.items() if seconds < LIMIT_LASTS} & limited
+    return {
+        **dict.fromkeys([*at_limit, *rates.held(kinds)], "limit"),
+        **dict.fromkeys(_held_by_dependencies(kinds), "dependency"),
+        **{row["kind"]: "paused" for row in controls if row["paused"]},
     }
 
 

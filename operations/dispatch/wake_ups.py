@@ -50,6 +50,19 @@ class _Backlog:
     held_at: datetime | None = None
 
 
+@dataclass
+class _Round:
+    """What one round has read about the operations with due calls, by their names."""
+
+    due: dict[str, Due]
+    #: The seconds for which a pause or a limit holds an operation back.
+    held: dict[str, float]
+    #: The operations that have a rate or another limit.
+    limited: set[str]
+    #: The operations of which workers have taken a call since the last round.
+    moving: set[str]
+
+
 class Waker:
     """Sends the dispatcher's wake-ups, and tracks each operation's backlog over time.
 
@@ -78,39 +91,43 @@ class Waker:
         kinds = [kind for kind in pulled if kind.name in due]
         if not kinds:
             return 0
-        # Read when attempts last started only if operations share a queue. Only then can the
-        # wake-ups of one operation be crowded out while it has due calls.
-        starts = last_starts() if len({kind.queue for kind in kinds}) < len(kinds) else {}
+        starts = _starts_in_shared_queues(kinds)
         held, controls = rates.held(kinds), kind_controls.held_kinds()
         limited = {kind.name for kind in kinds if kind.rate or kind.name in controls}
         kinds = [kind for kind in kinds if kind.name in limited or not only_limited]
         moving = {k.name for k in kinds if self._has_moved(k, due[k.name], starts.get(k.name))}
         _wait_for_turns(kinds, held)
-        sent = 0
-        for names, allowed in self._pacing.allowances(kinds):
-            left = conf.SEKALI_DISPATCH_BATCH if allowed is None else allowed
-            # Shuffle the operations for fairness, since the wake-ups that may be sent now may not
-            # suffice for all of them.
-            for name in with_progress(random.sample(names, len(names))):
-                backlog = self._backlogs[name]
-                if name in held or allowed is not None:
-                    backlog.held_at = due[name].seen_at
-                # Forget the last wake-up, since workers drop wake-ups while a limit holds the
-                # operation back.
-                if name in held:
-                    backlog.sent_at, backlog.delay = -math.inf, 0
-                if name in limited:
-                    self._plan(backlog, held.get(name))
-                if name in held or left <= 0:
-                    continue
-                # Send only a few wake-ups, since a woken worker wakes further workers. Workers
-                # don't do that while a dependency recovers, so then send as many as the dependency
-                # allows.
-                count = left if allowed is not None else 1 if name in limited else wake_ups.most()
-                with self._guard():
-                    count = self._wake(registry.get(name), min(count, left), name in moving)
-                    sent, left = sent + count, left - count
-        return sent
+        seen = _Round(due, held, limited, moving)
+        allowances = self._pacing.allowances(kinds)
+        return sum(self._wake_together(names, allowed, seen) for names, allowed in allowances)
+
+    def _wake_together(self, names: list[str], allowed: int | None, seen: _Round) -> int:
+        """Send wake-ups for operations that share a dependency's allowance. Returns how many."""
+        left = most = conf.SEKALI_DISPATCH_BATCH if allowed is None else allowed
+        # Shuffle the operations for fairness, since the wake-ups that may be sent now may not
+        # suffice for all of them.
+        for name in with_progress(random.sample(names, len(names))):
+            self._note_limits(name, seen, is_paced=allowed is not None)
+            if name in seen.held or left <= 0:
+                continue
+            # Send only a few wake-ups, since a woken worker wakes further workers. Workers don't
+            # do that while a dependency recovers, so then send as many as the dependency allows.
+            count = left if allowed is not None else 1 if name in seen.limited else wake_ups.most()
+            with self._guard():
+                left -= self._wake(registry.get(name), min(count, left), name in seen.moving)
+        return most - left
+
+    def _note_limits(self, name: str, seen: _Round, *, is_paced: bool) -> None:
+        """Record what holds an operation back, and plan the next check of its limit."""
+        backlog = self._backlogs[name]
+        if name in seen.held or is_paced:
+            backlog.held_at = seen.due[name].seen_at
+        # Forget the last wake-up, since workers drop wake-ups while a limit holds the operation
+        # back.
+        if name in seen.held:
+            backlog.sent_at, backlog.delay = -math.inf, 0
+        if name in seen.limited:
+            self._plan(backlog, seen.held.get(name))
 
     def _send_trial(self, kind: Kind, newest_first: bool) -> bool | None:
         def send() -> bool:
@@ -172,6 +189,14 @@ class Waker:
             last = backlog.delay if now >= backlog.sent_at + backlog.delay else 0
             backlog.sent_at, backlog.delay = now, lost_messages.next_delay(last)
         return len(envelopes)
+
+
+def _starts_in_shared_queues(kinds: list[Kind]) -> dict[str, datetime]:
+    """Return when attempts last started, but only if operations share a queue.
+
+    Only then can the wake-ups of one operation be crowded out while it has due calls.
+    """
+    return last_starts() if len({kind.queue for kind in kinds}) < len(kinds) else {}
 
 
 def _wait_for_turns(kinds: list[Kind], held: dict[str, float]) -> None:

@@ -127,6 +127,18 @@ class BulkActions:
         A pattern that matches no task selects operations, except in ``cancel`` and in ``waiting``
         without a filter. Shell scripts from the time when those knew only tasks rely on that.
         """
+        tasks, operations = self._matching_pattern(state)
+        self.fits_only_operations = bool(operations and not tasks)
+        has_filter = any(self.options[name] is not None for name in (*FILTERS, "group_by"))
+        may_fall_back = self.is_again or (self.options["action"] == "waiting" and has_filter)
+        takes_operations = self.options["operations"] or self.is_whole_cancel
+        self.spared_kinds = operations if tasks and not takes_operations else []
+        if self.options["operations"] or (may_fall_back and self.options["pattern"] and not tasks):
+            return operations
+        return tasks + operations if self.is_whole_cancel else tasks
+
+    def _matching_pattern(self, state: str | None) -> tuple[list[str], list[str]]:
+        """Return the tasks and the operations whose names match the pattern."""
         names = {kind.name for kind in registry.kinds()}
         if not self.is_again or state == State.DEAD:  # calls may have outlived their task's code
             stored = Operation.objects.filter(STATES["dead" if state == State.DEAD else "pending"])
@@ -138,15 +150,7 @@ class BulkActions:
             pattern = whole_name(pattern, is_bulk_action=self.options["action"] != "waiting")
         tasks = [name for name in names if kind_names.fits(name, celery_kinds.of_task(pattern))]
         others = [name for name in names if not celery_kinds.is_task(name)]
-        operations = [name for name in others if kind_names.fits(name, pattern)]
-        self.fits_only_operations = bool(operations and not tasks)
-        has_filter = any(self.options[name] is not None for name in (*FILTERS, "group_by"))
-        may_fall_back = self.is_again or (self.options["action"] == "waiting" and has_filter)
-        takes_operations = self.options["operations"] or self.is_whole_cancel
-        self.spared_kinds = operations if tasks and not takes_operations else []
-        if self.options["operations"] or (may_fall_back and self.options["pattern"] and not tasks):
-            return operations
-        return tasks + operations if self.is_whole_cancel else tasks
+        return tasks, [name for name in others if kind_names.fits(name, pattern)]
 
     def _rows(self, *, or_mixed: bool = False) -> QuerySet[Operation]:
         rows = self.calls.rows() if self.kinds else Operation.objects.none()

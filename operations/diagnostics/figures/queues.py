@@ -118,31 +118,39 @@ def statuses(
     for worker in running:
         if worker.role == Role.CELERY_WORKER and not worker.is_foreign:
             places |= {(worker.role, name) for name in worker.queues}
-    found = []
-    for place in places:
-        role, name = place
-        serving = [worker for worker in running if worker.serves(role, name)]
-        names = {worker.name for worker in serving} | _unlisted(role, ended[place])
-        kinds = {group.kind for group in waiting[place] if group.startable}
-        if role == Role.SEKALI_WORKER:
-            kinds |= {kind.name for kind in registry.pulled_kinds() if kind.queue == name}
-        queue = Queue(
-            name,
-            role,
-            waiting=sum(group.number for group in waiting[place]),
-            startable=sum(group.startable for group in waiting[place]),
-            held=backlog.held(waiting[place]),
-            oldest=max((group.due_for for group in waiting[place]), default=0.0),
-            worker_wait=max((group.waited for group in waiting[place]), default=0.0),
-            running=sum(row["number"] for row in busy[place]),
-            rate=sum(row["rate"] for row in ended[place]),
-            workers=tuple(sorted(names)),
-            capacity=sum(worker.capacity for worker in serving),
-            kinds=frozenset(kinds),
-        )
-        if name:
-            found.append(queue)
-    return sorted(found, key=lambda each: (not each.is_unserved, each.name, each.role))
+    found = [_status(at, running, waiting[at], busy[at], ended[at]) for at in places]
+    named = [queue for queue in found if queue.name]
+    return sorted(named, key=lambda each: (not each.is_unserved, each.name, each.role))
+
+
+def _status(
+    place: tuple[Node.Role, str],
+    running: list[Worker],
+    waiting: list[backlog.Group],
+    busy: list[Row],
+    ended: list[Row],
+) -> Queue:
+    """Sum up one queue's waiting calls, running calls and recent attempts."""
+    role, name = place
+    serving = [worker for worker in running if worker.serves(role, name)]
+    names = {worker.name for worker in serving} | _unlisted(role, ended)
+    kinds = {group.kind for group in waiting if group.startable}
+    if role == Role.SEKALI_WORKER:
+        kinds |= {kind.name for kind in registry.pulled_kinds() if kind.queue == name}
+    return Queue(
+        name,
+        role,
+        waiting=sum(group.number for group in waiting),
+        startable=sum(group.startable for group in waiting),
+        held=backlog.held(waiting),
+        oldest=max((group.due_for for group in waiting), default=0.0),
+        worker_wait=max((group.waited for group in waiting), default=0.0),
+        running=sum(row["number"] for row in busy),
+        rate=sum(row["rate"] for row in ended),
+        workers=tuple(sorted(names)),
+        capacity=sum(worker.capacity for worker in serving),
+        kinds=frozenset(kinds),
+    )
 
 
 def scheduled() -> Counter[tuple[Node.Role, str]]:
