@@ -1,4 +1,4 @@
-"""The README's application and operation, and the app that the example shop's page adds."""
+"""The README's application, the first operation, and the app that the example shop's page adds."""
 
 import os
 import re
@@ -30,12 +30,12 @@ def test_the_application_in_the_readme_is_the_one_that_the_guides_run_on():
     assert in_readme == in_guide != []
 
 
-def test_the_readme_names_the_worker_before_it_declares_an_operation():
-    assert "`python manage.py sekali_worker`" in read("../README").partition("\n@operation")[0]
+def test_the_manual_names_the_worker_before_it_declares_an_operation():
+    assert "`python manage.py sekali_worker`" in read("choosing").partition("\n@operation")[0]
 
 
 @isolate_apps("inventory")
-def test_the_operation_in_the_readme_works(db, monkeypatch):
+def test_the_first_operation_in_the_manual_works(db, monkeypatch):
     class Customer(models.Model):  # noqa: DJ008
         points = models.IntegerField(default=0)
 
@@ -46,7 +46,7 @@ def test_the_operation_in_the_readme_works(db, monkeypatch):
         editor.create_model(Customer)
     Customer.objects.create(pk=7)
     monkeypatch.setitem(sys.modules, "shop.models", SimpleNamespace(Customer=Customer))
-    code, call = (code for _, _, code in blocks(read("../README")) if "add_points" in code)
+    code, call = (code for _, _, code in blocks(read("choosing")) if "add_points" in code)
     enqueue = call.splitlines(keepends=True)[-1]
     exec(code + enqueue * 10, {"__name__": "shop"})  # noqa: S102
     testing.drain(crash=True)
