@@ -20,7 +20,9 @@ from operations.celery.calls import hiding
 from operations.celery.calls.running import Run, current, run_of
 from operations.celery.tasks.durability import has_steps
 from operations.errors import DependencyError, NotReady, Refused
-from operations.python_api.current_claim import claim_of_eager_call
+from sekali import lazy
+
+_claim_of_eager_call = lazy.function("operations.python_api.current_claim:claim_of_eager_call")
 
 _RETRY_PARAMETERS = ("args", "kwargs", "exc", "throw", "eta", "countdown", "max_retries")
 #: The arguments with which ``retry()`` repeats the same call. Any other argument changes the call.
@@ -70,7 +72,7 @@ def _retry_unstored(original: Callable[[], Any], task: Any, given: dict[str, Any
     If a durable task has called this task directly or eagerly, Celery sends no message. The
     ``Retry`` is then noted on the durable task's attempt.
     """
-    if claim_of_eager_call():
+    if _claim_of_eager_call():
         _check_same_call(task, given)
     request = task.request
     try:

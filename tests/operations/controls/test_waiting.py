@@ -17,6 +17,7 @@ from operations.models import Operation
 from operations.observability.running_workers import announce
 from operations.states import unknown_kinds
 from operations.states.ending_types import Defer
+from operations.templatetags.sekali_admin import reworded
 from tests.lab.accepting import accept, operator
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.states.steps import claim
@@ -45,7 +46,7 @@ def why(id: uuid.UUID) -> list[str]:
         page = client.get(f"/admin/operations/operation/{id}/change/").text
     assert len(queries) < 30
     assert page.count("It waits: ") == len(reasons)
-    for reason in reasons:
+    for reason in map(reworded, reasons):
         assert f"It waits: {reason.partition(': id ')[0]}" in page.partition("Timeline")[0]
     return reasons
 
