@@ -9,6 +9,7 @@ borrow a connection.
 import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, partial
 from queue import Empty, SimpleQueue
@@ -79,10 +80,13 @@ class _Turns:
             self.free.put(None)
 
     def take_kept(self) -> Any:
-        try:
-            return self.kept.pop()
-        except IndexError:
-            return None
+        with suppress(IndexError):
+            while True:
+                # uWSGI forks without Python's hooks. Two processes on one socket would read each
+                # other's replies.
+                if (connection := self.kept.pop()).pid == os.getpid():
+                    return connection
+        return None
 
     def wait(self, timeout: float) -> None:
         """Take a permit, and keep waiting for one as long as the server answers other threads.

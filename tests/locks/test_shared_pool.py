@@ -10,7 +10,7 @@ from inventory.caches import PRODUCT
 from inventory.operations import SUPPLIER
 from locks import Lease
 from locks.cache.server import CacheServer
-from locks.shared_pool import CONNECTIONS, in_turns, shared_client
+from locks.shared_pool import CONNECTIONS, in_turns, shared_client, shared_pool
 from operations.broker import get_broker
 from operations.http.rate_limits import Counters
 from tests.lab.sentinels import Sentinels
@@ -135,3 +135,12 @@ def test_threads_wait_for_a_small_pool_of_the_project(spare):
 
     with pytest.raises(redis.ConnectionError, match="Too many connections"):
         together(8, block_until_one_is_refused)
+
+
+def test_a_fork_without_pythons_hooks_shares_no_kept_connection(cache_server, monkeypatch):
+    pool, child = shared_pool(cache_server.url, LONG), os.getpid() + 1
+    of_parent = pool.call(("CLIENT", "ID"))
+    assert pool.call(("CLIENT", "ID")) == of_parent
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", lambda: child)
+        assert pool.call(("CLIENT", "ID")) != of_parent
