@@ -6,7 +6,8 @@ the entry has ``in_transactions``.
 """
 
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from django.db import Error, connections
@@ -27,7 +28,10 @@ EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blo
 
 def is_open() -> bool:
     """Whether this thread has an open transaction."""
-    connection = connections[database_alias()]
+    return _is_open(connections[database_alias()])
+
+
+def _is_open(connection: Any) -> bool:
     return connection.in_atomic_block or (
         connection.connection is not None and not connection.autocommit
     )
@@ -70,23 +74,39 @@ def blocks_somebody() -> bool:
     return is_open() and _holds(_BLOCKS_SOMEBODY)
 
 
-def _holds(condition: str) -> bool:
+def may_still_store() -> bool:
+    """Repeat :func:`may_store` after a load, since the loader may have written or locked a row."""
+    with _unlogged(connections[database_alias()]):
+        return may_store()
+
+
+def other_databases_allow_storing() -> bool:
+    """Apply :func:`may_still_store` to the project's other databases, which a loader may read."""
+    used = connections.all(initialized_only=True)
+    return all(_has_shared_view(each) for each in used if each.alias != database_alias())
+
+
+def _has_shared_view(connection: Any) -> bool:
+    if not _is_open(connection):
+        return True
+    with _unlogged(connection):
+        return connection.vendor == "postgresql" and _holds(_SEES_WHAT_OTHERS_SEE, connection.alias)
+
+
+@contextmanager
+def _unlogged(connection: Any) -> Iterator[None]:
+    """Bypass Django's log of queries, which the project's tests may count."""
+    queries_log, connection.queries_log = connection.queries_log, deque(maxlen=1)
     try:
-        with sql_cursor(connections[database_alias()]) as cursor:
+        yield
+    finally:
+        connection.queries_log = queries_log
+
+
+def _holds(condition: str, alias: str = "") -> bool:
+    try:
+        with sql_cursor(connections[alias or database_alias()]) as cursor:
             cursor.execute(f"SELECT {condition}")
             return bool(cursor.fetchone()[0])
     except Error:
         return False
-
-
-def may_still_store() -> bool:
-    """Repeat :func:`may_store` after a load, since the loader may have written or locked a row.
-
-    The query bypasses Django's log of queries, which the project's tests may count.
-    """
-    connection = connections[database_alias()]
-    queries_log, connection.queries_log = connection.queries_log, deque(maxlen=1)
-    try:
-        return may_store()
-    finally:
-        connection.queries_log = queries_log

@@ -143,4 +143,4 @@ def prefix_of(key: str) -> str:
 
 def name_of(key: str) -> str:
     """Return the name of the entry to which a key belongs."""
-    return key.partition("@")[0]
+    return key.partition("@")[0].partition("!")[0]

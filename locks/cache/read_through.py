@@ -17,7 +17,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Literal
 
 from locks.cache import budget, counters, in_tests, in_transactions, stored_value, storing
 from locks.cache.definition import EntryDefinition
@@ -122,7 +122,9 @@ def _may_take_tokens(entry: Entry, missing: Wanted) -> bool:
 
 def _warn_of_transaction(entry: Entry) -> None:
     reason = "A transaction can't fill the cache if it has failed or is not READ COMMITTED."
-    if not entry.is_function:
+    if entry.is_function:
+        reason += " Outside SEKALI_LOCKS_DATABASE, it also needs PostgreSQL and no earlier write."
+    else:
         reason += " After a write or a row lock, only @cached can."
     entry.warn_once("cache_not_filled", reason)
 
@@ -263,7 +265,7 @@ def _load_and_store(
     try:
         with renewal, process_slot():
             loaded = _load_serialized(entry, server, granted)
-        may_store = in_transactions.may_still_store()
+        store = _way_to_store(entry)
     except BaseException as error:
         storing.abandon(server, granted, token)
         may_hide = isinstance(error, Exception) and not isinstance(error, entry.never_hides)
@@ -286,9 +288,9 @@ def _load_and_store(
         for key, (value, body) in loaded.items()
         if (ttl := entry.random_ttl(value) - age) > 0
     }
-    if may_store:
+    if store == "now":
         _store(entry, server, list(fills.values()), token, age)
-    elif entry.is_function:
+    elif store == "at commit":
         for fill in fills.values():
             storing.store_at_commit(entry, server, fill, token)
     else:
@@ -297,6 +299,15 @@ def _load_and_store(
     if not_stored := loaded.keys() - fills.keys():
         storing.abandon(server, not_stored, token)
     return {key: value for key, (value, _) in loaded.items()}
+
+
+def _way_to_store(entry: Entry) -> Literal["now", "at commit", "never"]:
+    """Decide when other readers may get the values that this thread has just loaded."""
+    if entry.is_function and not in_transactions.other_databases_allow_storing():
+        return "never"
+    if in_transactions.may_still_store():
+        return "now"
+    return "at commit" if entry.is_function else "never"
 
 
 def _store(entry: Entry, server: CacheServer, fills: list[Fill], token: str, age: float) -> None:
@@ -359,6 +370,8 @@ def _decode_into(found: Found, entry: Entry, server: CacheServer, key: str, body
     """
     try:
         found[key] = entry.from_stored(key, body, server)
+    except entry.never_hides:
+        raise
     except Exception:  # other code may have written the value, and serializers raise anything
         if entry.is_function:  # usual after a deploy that has moved a class
             log.info("cached_value_not_decodable", extra={"key": entry.key_pattern})

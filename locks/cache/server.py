@@ -17,8 +17,8 @@
                                expires
 =====================  ======  ========================================================
 
-All keys have the ``KEY_PREFIX`` of the cache. All calls go to the primary. Each is one round
-trip, or two if the server has lost a script.
+Keys have the ``KEY_PREFIX`` of the cache; ``alias_keys.py`` has an exception. All calls go to the
+primary. Each is one round trip, or two if the server has lost a script.
 """
 
 import re
@@ -26,7 +26,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from typing import Any, cast
 
 from django.conf import settings
@@ -35,10 +35,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django_redis.cache import RedisCache
 from redis.exceptions import RedisError, ResponseError
 
-from locks.cache import budget, counters, in_tests
+from locks.cache import budget, counters, in_tests, tenants
+from locks.cache.alias_keys import name_on_server, own_name
 from locks.cache.breaker import breaker_for
+from locks.cache.definition import definitions
 from locks.cache.errors import CacheUnavailable
-from locks.cache.keys import lease_of, notice_of, prefix_of, revisions_of, token_of
+from locks.cache.keys import lease_of, name_of, notice_of, prefix_of, revisions_of, token_of
 from locks.connections import Command, send_or_reconnect
 from locks.lua_script import LuaScript
 from locks.sentinel import place_of
@@ -49,8 +51,6 @@ from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
 
-#: What begins every key, unless ``SEKALI_CACHE_ALIAS`` names a cache with a prefix of its own.
-_OWN_PREFIX = "sekali:1:"
 _LOADS = "loads"
 _COUNTS = "cache-counts"
 #: An extended time limit for loads expires after this many seconds, so that one slow period doesn't
@@ -121,15 +121,19 @@ class CacheServer:
 
     def __init__(self) -> None:
         self.stores_nothing = is_in_memory(conf.CACHE_URL)
-        self._full_key: Callable[[str], str] = _OWN_PREFIX.__add__
+        self._full_key, self._may_have_tenants = own_name, False
         if self.stores_nothing:
             url = conf.CACHE_URL
             self._client = _own_client(url)  # nothing is stored, but its serializer is still used
         elif alias := conf.CACHE_ALIAS:
             location = cast("Any", settings.CACHES)[alias]["LOCATION"]
             url = location if isinstance(location, str) else location[0]
-            self._client = cast("Any", caches[alias]).client
+            backend = caches[alias]
+            self._client = cast("Any", backend).client
             self._full_key = self._client.make_key
+            self._may_have_tenants = tenants.may_separate(backend)
+            if self._may_have_tenants:
+                self._full_key = partial(name_on_server, self._client.make_key)
             pool = self._client.get_client(write=True).connection_pool
             self._pool = in_turns(pool, conf.CACHE_TIMEOUT)
         else:
@@ -229,7 +233,7 @@ class CacheServer:
         """Return a function that extends these loads (``lua/keep.lua``), and ignores an outage.
 
         The function takes the seconds for which the token lasts, and those for which other readers
-        should wait. Any thread may call it, even if ``KEY_FUNCTION`` depends on this thread.
+        should wait. Any thread may call it.
         """
         loads = [
             (self._full_keys(key, token_of, notice_of, prefix_of, revisions_of), prefix_of(key))
@@ -256,9 +260,17 @@ class CacheServer:
         if self.stores_nothing:
             in_tests.delete(keys)
             return
+        if self._may_have_tenants and any(name_of(key) not in definitions for key in keys):
+            self._delete(keys, own_name)  # a key may be of a function that this process lacks
+        self._delete(keys, self._full_key)
+
+    def _delete(self, keys: Sequence[str], full_key: Callable[[str], str]) -> None:
+        def deletion(keys: Sequence[str]) -> Command:
+            return "DEL", *(full_key(name) for key in keys for name in (key, token_of(key)))
+
         lists = list(dict.fromkeys(map(revisions_of, keys)))
-        questions = [("ZRANGE", self._full_key(name), 0, -1) for name in lists]
-        _, *answers = self._pipeline([self._deletion(keys), *questions])
+        questions = [("ZRANGE", full_key(name), 0, -1) for name in lists]
+        _, *answers = self._pipeline([deletion(keys), *questions])
         in_use = dict(zip(lists, answers, strict=True))
         everywhere = {
             prefix.decode() + key.removeprefix(prefix_of(key))
@@ -266,10 +278,7 @@ class CacheServer:
             for prefix in in_use[revisions_of(key)]
         }
         if others := everywhere.difference(keys):
-            self._pipeline([self._deletion(sorted(others))])
-
-    def _deletion(self, keys: Sequence[str]) -> Command:
-        return "DEL", *(self._full_key(name) for key in keys for name in (key, token_of(key)))
+            self._pipeline([deletion(sorted(others))])
 
     def encoded(self, value: Any) -> bytes:
         """Serialize a value as django-redis stores it."""

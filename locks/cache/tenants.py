@@ -1,6 +1,7 @@
 """Separates the tenants of ``@cached`` as the project's default Django cache does.
 
-A tenant is represented by the key that this cache makes from a fixed text.
+A tenant is represented by the key that this cache makes from a fixed text. If the cache of
+``SEKALI_CACHE_ALIAS`` may separate tenants too, its key is added.
 """
 
 from functools import cache
@@ -18,7 +19,7 @@ log = GuardedLogger(__name__)
 
 def current() -> str:
     """Return the caller's tenant. Raises whatever the project's ``KEY_FUNCTION`` raises."""
-    return str(_default_cache().make_key("sekali"))
+    return "\n".join([str(backend.make_key("sekali")) for backend in _backends()])
 
 
 def current_if_any() -> str | None:
@@ -31,31 +32,35 @@ def current_if_any() -> str | None:
 
 def only_one() -> str | None:
     """Return the tenant of all callers, or None if the project may have several."""
-    return None if _may_separate(_default_cache()) else current()
+    return None if any(map(may_separate, _backends())) else current()
 
 
-def _may_separate(backend: BaseCache) -> bool:
+def may_separate(backend: BaseCache) -> bool:
+    """Return whether the cache's keys may depend on the caller."""
+    has_lazy_prefix = type(backend.key_prefix) is not str
     is_inherited = type(backend).make_key is BaseCache.make_key
-    return not is_inherited or backend.key_func is not default_key_func
+    return has_lazy_prefix or not is_inherited or backend.key_func is not default_key_func
 
 
 @cache
-def _default_cache() -> BaseCache:
-    """Return one backend for all threads, since ``caches[...]`` would slow every hit down."""
-    backend = caches[DEFAULT_CACHE_ALIAS]
+def _backends() -> list[BaseCache]:
+    """Return the same backends to all threads, since ``caches[...]`` would slow every hit down."""
+    backends, alias = [caches[DEFAULT_CACHE_ALIAS]], conf.CACHE_ALIAS
+    if alias != DEFAULT_CACHE_ALIAS and alias in caches.settings and may_separate(caches[alias]):
+        backends.append(caches[alias])
     has_scopes = any(hasattr(import_string(path), "scope") for path in conf.SEKALI_MIDDLEWARE)
-    if has_scopes and not _may_separate(backend):
+    if has_scopes and not any(map(may_separate, backends)):
         reason = (
             "SEKALI_MIDDLEWARE supplies a scope, but the default cache has no KEY_FUNCTION, so "
             "tenants share @cached values. Pass the tenant as an argument, or set KEY_FUNCTION."
         )
         log.warning("tenants_share_cached_values", extra={"reason": reason})
-    return backend
+    return backends
 
 
 def _forget(setting: str, **_: object) -> None:
-    if setting in ("CACHES", "SEKALI_MIDDLEWARE"):
-        _default_cache.cache_clear()
+    if setting in ("CACHES", "CACHE_ALIAS", "SEKALI_CACHE_ALIAS", "SEKALI_MIDDLEWARE"):
+        _backends.cache_clear()
 
 
 setting_changed.connect(_forget)

@@ -11,8 +11,10 @@ from datetime import date
 from decimal import Decimal
 from http import HTTPStatus
 from io import StringIO
+from unittest import mock
 
 import pytest
+from billiard.exceptions import SoftTimeLimitExceeded
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.http import QueryDict
@@ -154,6 +156,13 @@ def test_a_value_of_another_release_is_a_quiet_miss(counter, settings, monkeypat
 
 class Gone:
     pass
+
+
+def test_a_time_limit_during_unpickling_is_no_miss(counter, monkeypatch):
+    counter.get()
+    monkeypatch.setattr(signed_pickle, "loads", mock.Mock(side_effect=SoftTimeLimitExceeded))
+    with pytest.raises(SoftTimeLimitExceeded):
+        counter.get()
 
 
 def test_a_value_that_cannot_be_pickled_names_its_function(counter, cache_server):

@@ -3,11 +3,12 @@
 from contextlib import suppress
 
 import pytest
-from django.db import DataError, connection, transaction
+from django.db import DataError, connection, connections, transaction
 
 from locks.cache import in_transactions, invalidation
 from operations import operation
 from operations.testing import drain
+from tests.lab.scripted.models import Counter
 from tests.locks.cache.cached_function import declare, elsewhere, events
 
 pytestmark = pytest.mark.slow
@@ -105,3 +106,26 @@ def test_an_atomic_call_uses_the_cache_unless_it_invalidates(database, counter, 
     handle = write.enqueue()
     drain()
     assert [*handle.wait(), counter.get()] == ([2, 2, 2] if how == "never" else [2, 3, 3])
+
+
+@pytest.fixture
+def other_database(counter):
+    connections.settings["other"] = dict(connection.settings_dict)
+    yield "other"
+    connections["other"].close()
+    del connections["other"], connections.settings["other"]
+
+
+@pytest.mark.parametrize("writes", [True, False])
+def test_a_transaction_of_another_database_shares_no_uncommitted_value(
+    other_database, counter, caplog, writes
+):
+    rows = Counter.objects.using(other_database)
+    read = declare(lambda: rows.get().value)
+    with transaction.atomic(using=other_database):
+        if writes:
+            rows.update(value=2)
+        read()
+        transaction.set_rollback(True, using=other_database)
+    counter.put(value=3)
+    assert (read(), len(events(caplog, "cache_not_filled"))) == ((3, 1) if writes else (1, 0))

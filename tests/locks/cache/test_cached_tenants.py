@@ -4,9 +4,14 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 import pytest
+from django.utils.functional import lazy
 
+from locks.cache.definition import definitions
+from locks.cache.keys import name_of
+from locks.cache.server import CacheServer
 from operations import operation
 from operations.testing import drain
+from tests.locks.cache.cached_counter import CachedCounter
 from tests.locks.cache.cached_function import events
 
 pytestmark = pytest.mark.slow
@@ -67,3 +72,41 @@ def test_a_call_invalidates_for_its_tenant_or_else_for_all(
         write.enqueue("a")
     drain()
     assert read_both(counter) == [2, 1 if is_known else 2]
+
+
+def test_a_lazy_key_prefix_may_be_a_tenant_too(counter, settings):
+    settings.CACHES = {"default": SHARED | {"KEY_PREFIX": lazy(TENANT.get, str)()}}
+    read_both(counter)
+    counter.put(value=2)
+    with tenant("public"):
+        CacheServer().delete([counter.get.on().key_for(None, {})])
+    assert read_both(counter) == [2, 2]
+
+
+@pytest.fixture(params=["default", "other"])
+def _separating_alias(request, settings, cache_server):
+    own = SEPARATE | {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": cache_server.url}
+    settings.CACHES, settings.CACHE_ALIAS = {"default": SHARED, request.param: own}, request.param
+
+
+@pytest.mark.usefixtures("_separating_alias")
+def test_invalidations_reach_the_tenants_of_an_alias(counter, monkeypatch):
+    read_both(counter)
+    counter.put(value=2)
+    key = tenant("red")(counter.get.on().key)({})
+    with tenant("public"), monkeypatch.context() as patch:
+        patch.delitem(definitions, name_of(key))  # as in a worker that lacks the function
+        CacheServer().delete([key])
+    assert read_both(counter) == [2, 1]
+    counter.put(value=3)
+    tenant("red")(counter.get.invalidate_all)()
+    assert read_both(counter) == [3, 3]
+
+
+@pytest.mark.usefixtures("_separating_alias")
+@pytest.mark.parametrize(("second", "warnings"), [("blue", 1), ("red", 0)])
+def test_an_entry_warns_of_an_alias_with_tenants(counter, caplog, second, warnings):
+    entry = CachedCounter()
+    for name in "red", second, second:
+        tenant(name)(entry.get)()
+    assert len(events(caplog, "cache_keys_depend_on_tenant")) == warnings
