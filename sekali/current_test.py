@@ -12,6 +12,7 @@ from types import FrameType
 from typing import Generic, NamedTuple, TypeVar
 
 T = TypeVar("T")
+_Scope = tuple[object, ...]
 
 #: The advice in each error about a feature that needs a stored call.
 STORE_IN_TESTS = (
@@ -56,19 +57,41 @@ def _test_around(frame: FrameType | None) -> RunningTest | None:
     return without_suite
 
 
-class PerTest(Generic[T]):
-    """A value that ``make`` creates anew for each test. Outside of tests, the value stays."""
+def _scope_of(test: RunningTest | None) -> _Scope:
+    """Return the groups around a test, followed by the test. Shared set-up has only its groups."""
+    if test is None:
+        return ()
+    frame, names = test.frame, test.frame.f_locals
+    if frame.f_back and frame.f_back.f_code.co_qualname == "TestSuite.run":
+        cls = type(frame.f_back.f_locals.get("test"))
+        groups = cls.__module__, cls
+        set_ups = {"_handleModuleFixture": groups[:1], "_handleClassSetUp": groups}
+        return set_ups.get(frame.f_code.co_name, (*groups, test))
+    if test.is_shared:
+        return tuple(names["request"].node.listchain())
+    return *(names["item"].listchain() if "item" in names else ()), test
 
-    def __init__(self, make: Callable[[], T]) -> None:
-        self._make = make
-        self._values: dict[RunningTest | None, T] = {}
+
+class PerTest(Generic[T]):
+    """A value that ``make`` creates anew for each test. Outside of tests, the value stays.
+
+    :param inherit: copies a value. If given, a test starts with a copy of what the set-up of its
+        class, module or session has left
+    """
+
+    def __init__(self, make: Callable[[], T], inherit: Callable[[T], T] | None = None) -> None:
+        self._make, self._inherit = make, inherit
+        self._values: dict[_Scope, T] = {}
 
     def get(self) -> T:
         # This takes no lock, because a forked child could inherit one that is held.
-        test = current_test()
-        for ended in self._values.copy().keys() - {test}:
-            self._values.pop(ended, None)
-        try:
-            return self._values[test]
-        except KeyError:
-            return self._values.setdefault(test, self._make())
+        test, values = current_test(), self._values.copy()
+        scope = _scope_of(test) if self._inherit else (test,)
+        if scope in values:
+            return values[scope]
+        for other in values:
+            if other[: len(scope)] != scope[: len(other)]:  # that test or group has ended
+                self._values.pop(other, None)
+        outer = [values[scope[:n]] for n in range(len(scope)) if scope[:n] in values]
+        value = self._inherit(outer[-1]) if self._inherit and outer else self._make()
+        return self._values.setdefault(scope, value)

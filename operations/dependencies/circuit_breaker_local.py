@@ -7,6 +7,7 @@ number of calls is allowed, since a ramp needs the counts of all processes.
 import threading
 import time
 from collections import deque
+from copy import deepcopy
 
 from operations.dependencies.circuit_breaker import (
     BreakerPolicy,
@@ -43,6 +44,11 @@ class LocalBreaker:
         #: The last failure if the service hangs, and the one view's call that may wait for it.
         self._hang = self._view = ""
         self._view_until = 0.0
+
+    def copy(self) -> "LocalBreaker":
+        """Return an independent breaker in the same state."""
+        with self._lock:
+            return deepcopy(self, {id(self._lock): threading.Lock()})
 
     def admit(
         self, call_id: str, *, first: bool, retry: bool, caller: Caller = "waits"

@@ -86,3 +86,49 @@ def test_breakers_and_leases_in_memory_end_with_their_test(settings, monkeypatch
 
     result = unittest.TestSuite([Tests("test"), Tests("test")]).run(unittest.TestResult())
     assert (result.testsRun, result.errors + result.failures) == (2, [])
+
+
+def test_a_breaker_from_a_class_set_up_is_open_in_each_test_of_that_class(settings, monkeypatch):
+    settings.SEKALI_LOCKS_URL = settings.LOCKS_URL = "memory://"
+    monkeypatch.setattr(dependency, "_registered", {})
+    courier = Dependency("courier", connect_timeout=1, total_timeout=2, failures=[OSError])
+    was_closed = []
+
+    class Usual(unittest.TestCase):
+        def test(self):
+            was_closed.append(courier.breaker_state().state == "closed")
+            courier._local_breaker.close()
+
+    class Outage(Usual):
+        @classmethod
+        def setUpClass(cls):
+            for _ in range(30):
+                with suppress(OSError, NotReady), courier.call():
+                    raise OSError
+
+    unittest.TestSuite([Outage("test"), Outage("test"), Usual("test")]).run(unittest.TestResult())
+    assert was_closed == [False, False, True]
+
+
+@pytest.fixture(scope="module")
+def inherited():
+    visits = PerTest(list, inherit=list.copy)
+    visits.get().append("module")
+    return visits
+
+
+@pytest.fixture(scope="class")
+def _of_class(inherited):
+    inherited.get().append("class")
+
+
+@pytest.mark.usefixtures("_of_class")
+class TestInheritance:
+    @pytest.mark.parametrize("run", [1, 2])
+    def test_a_test_starts_with_what_shared_fixtures_have_left(self, inherited, run):
+        inherited.get().append(run)
+        assert inherited.get() == ["module", "class", run]
+
+
+def test_a_test_inherits_nothing_from_another_class(inherited):
+    assert inherited.get() == ["module"]
