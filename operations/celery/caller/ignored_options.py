@@ -35,6 +35,15 @@ def warn_of_outcome(task: Any, error: object, *, is_retry: bool) -> None:
         warn_of_eager_call(task, {f"the meaning of {type(error).__name__}"})
 
 
+def warn_of_caught_error(task: Any) -> None:
+    """Warn that an eager call fails where ``celery worker`` would only roll back."""
+    text = (
+        f"The atomic task {task.name} has caught a database error, so this eager call fails. On "
+        "celery worker, it would succeed without its writes. Put the query into its own atomic()."
+    )
+    left_out.warn("task_rolled_back", text, task=task.name)
+
+
 def warn_of_loop(task: Any) -> None:
     """Warn of the options of a task that a loop such as ``chunks()`` calls as a function."""
     if task is not None:

@@ -9,9 +9,13 @@ from typing import Any, TypeVar
 from celery.fixups.django import DjangoWorkerFixup
 from django.db import Error, transaction
 
+from locks.transactions import rollback_requests
 from operations.attempts.session import Session
 from operations.celery.child import kept_sessions
 from operations.middleware import chain
+from operations.observability import logs
+
+log = logs.get_logger(__name__)
 
 T = TypeVar("T")
 
@@ -31,8 +35,14 @@ class ProjectSession(Session):
 
     @contextmanager
     def transaction(self, step: str) -> Iterator[None]:  # noqa: ARG002
-        with transaction.atomic():
+        with transaction.atomic(), rollback_requests(self.db) as requests:
             yield
+            if self.db.needs_rollback and requests[-1:] != [True]:
+                reason = (
+                    "The task has caught a database error, so its writes are lost. "
+                    "Put the query into its own atomic()."
+                )
+                log.warning("task_rolled_back", extra={"reason": reason})
 
     @property
     def rollback_requested(self) -> bool:

@@ -16,7 +16,7 @@ from django.db import Error, transaction
 
 from locks.cache.invalidation import drop_early, invalidate
 from locks.leases import jobs
-from locks.transactions import rollback_requests
+from locks.transactions import has_failed, rollback_requests
 from operations.celery.caller import ignored_options, left_out
 from operations.celery.calls import arguments
 from operations.celery.eager.steps import EagerClaim, History
@@ -118,7 +118,12 @@ class _Attempt:
             yield
             # Fail as ``drain()`` does, instead of silently losing the writes after a caught error.
             if "steps" in self.options or requests[-1:] != [True]:
+                if db.needs_rollback and "steps" not in self.options:
+                    ignored_options.warn_of_caught_error(self.task)
                 db.validate_no_broken_transaction()
+                if has_failed(db):  # Django doesn't notice an error of raw SQL
+                    with db.cursor() as cursor:
+                        cursor.execute("SELECT")
 
     def invalidate(self) -> None:
         if not self.keys:
@@ -138,7 +143,8 @@ class _Attempt:
         values = kind.with_own_fields(without_markers(named), id, owner_id(given.get("owner")))
         for target in kind.invalidates:
             try:
-                yield target.key(values)
+                # No middleware has entered a tenant, and the task may enter one itself.
+                yield target.key_for(None, values)
             except ValueError as error:
                 fields = {"task": kind.name, "entry": target.entry, "reason": str(error)}
                 log.warning("invalidation_skipped", extra=fields)

@@ -3,12 +3,13 @@
 import inspect
 import threading
 import traceback
+from contextlib import suppress
 from decimal import Decimal
 
 import pytest
 from celery import Celery, Task
 from django.contrib.auth.models import Group
-from django.db import ProgrammingError, connection, transaction
+from django.db import InternalError, ProgrammingError, connection, transaction
 
 from locks.cache import CacheEntry
 from locks.cache.definition import definitions
@@ -18,6 +19,8 @@ from operations.celery.eager import applying
 from operations.celery.tasks import declaration
 from operations.errors import BadResult, OperationNotFound
 from tests.contract.site import Site
+from tests.locks.cache.cached_function import declare
+from tests.locks.cache.test_cached_tenants import SEPARATE, tenant
 from tests.operations.celery_tasks.conftest import closing
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("new_defaults")]
@@ -101,6 +104,26 @@ def test_a_link_reads_no_stale_value(app, database, reds, atomic):
     add = task(app, sekali={"atomic": atomic, "invalidates": [reds.on()]})(create)
     add.apply_async(link=read.s())
     assert seen == [0, 1]
+
+
+def test_a_task_that_enters_a_tenant_invalidates_for_that_tenant(app, db, settings, request):
+    settings.CACHES, settings.CACHE_URL = {"default": SEPARATE}, "memory://"
+    total = declare(count, name="total")
+    request.addfinalizer(lambda: definitions.pop("total"))
+    add = task(app, sekali={"invalidates": [total.on()]})(tenant("red")(create))
+    assert tenant("red")(total)() == 0
+    tenant("public")(add.delay)()
+    assert tenant("red")(total)() == 1
+
+
+def test_a_caught_error_of_raw_sql_fails_an_atomic_task(app, database):
+    @task(app, sekali={"atomic": True})
+    def add():
+        create()
+        with suppress(ProgrammingError):
+            connection.cursor().execute("SELECT nothing")
+
+    assert (type(add.delay().result), count()) == (InternalError, 0)
 
 
 def test_an_invalidation_hides_no_error(app, database, reds):

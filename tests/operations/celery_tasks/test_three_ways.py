@@ -25,15 +25,18 @@ def test_all_ways_agree_unless_the_eager_call_warns(site):
     in_memory = {"SEKALI_CACHE_URL": "memory://", "SEKALI_LOCKS_URL": "memory://"}
     eager, drained = run(site, "eager", **in_memory), run(site, "drain", **in_memory)
     control = run(site, "eager", **in_memory, SEKALI_DEFAULTS="0.13")
-    site.start(f"-m celery -A {MODULE} worker -l INFO -c 1 --without-mingle", ready="ready.")
+    worker = site.start(
+        f"-m celery -A {MODULE} worker -l INFO -c 1 --without-mingle", ready="ready."
+    )
     real = run(site, "worker")
 
-    # A caught database error loses the writes everywhere, but only a test reports that.
-    swallowed = [way.pop("atomic.swallows")["rows"] for way in (eager, drained, real, control)]
-    assert swallowed[:3] == [["0 TransactionManagementError"]] * 2 + [[]]
-    assert drained == real
+    # A caught database error loses the writes everywhere. A test fails, and a worker logs it.
+    swallowed = [way["atomic.swallows"]["rows"] for way in (eager, drained, real)]
+    assert swallowed == [["0 TransactionManagementError"]] * 2 + [[]]
+    assert worker.output().count("task_rolled_back") == 1
+    assert differing(drained, real) == {"atomic.swallows"}
     warned = {name for name in eager if eager[name]["warned"]}
-    assert warned == {"unique", "atomic.waits", "plain.waits", "retries_refusal"}
+    assert warned == {"unique", "atomic.waits", "plain.waits", "retries_refusal", "atomic.swallows"}
     assert {name: (eager[name], real[name]) for name in differing(eager, real) - warned} == {}
     assert real["atomic.fails"]["cached"] == ["0 KeyError"]
     assert (real["forgets"]["rows"], real["forgets"]["cached"]) == (["0 row"], [])
