@@ -9,6 +9,10 @@ from collections.abc import Iterable, Sequence
 
 from operations.database import Row
 
+#: Seconds for which a task keeps its turn without making a request. Its queue or its first lines
+#: may be slow, and a quicker task would then make every trial.
+PATIENCE = 10
+
 
 def in_turn(names: Sequence[str], trials: int) -> list[tuple[str, bool]]:
     """Return the tasks in the order in which to offer them the next trial.

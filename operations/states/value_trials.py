@@ -6,10 +6,9 @@ from operations.database import Row, array, execute, fetch_all
 from operations.kinds import registry
 from operations.states import deployments, trial_order
 from operations.states.shared_sql import IS_READY, IS_THROTTLED, RELEASED, ROOM_OF_KEY, START_ORDER
+from operations.states.trial_order import PATIENCE
 from sekali.celery_kinds import QUEUE_CONTROL
 
-#: Seconds after which another call is released, if the last one has not started.
-PATIENCE = 10
 #: The trial is chosen from this many calls at each end of a task's calls for the value.
 SAMPLE = 20
 

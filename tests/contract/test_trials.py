@@ -1,5 +1,7 @@
 """Which waiting call the dispatcher sends as the trial of a half-open circuit breaker."""
 
+from types import SimpleNamespace
+
 import pytest
 from django.db import connection, transaction
 from django.db.models.functions import Now
@@ -7,6 +9,7 @@ from django.db.models.functions import Now
 from operations import Dependency, DependencyError
 from operations.broker import get_broker
 from operations.dependencies import BreakerPolicy, dependency
+from operations.dispatch import trials
 from operations.dispatch.dispatcher import Dispatcher
 from operations.models import KindControl, Operation
 from operations.states import outbox
@@ -38,6 +41,10 @@ class Outage:
             row = self.jobs.call(job, record, record[0], using=using)
         return row
 
+    def end_cooldown(self):
+        with self.locks.client() as client:
+            client.hset("sekali:dependency:crm", "open_until", 1)
+
     def trials(self, count):
         for _ in range(count):
             waiting = Operation.objects.filter(kind__contains="contract.", asleep=False)
@@ -45,8 +52,7 @@ class Outage:
             sent = waiting.filter(sent_at__isnull=False)
             self.dispatcher.round()
             assert not sent.exists()
-            with self.locks.client() as client:
-                client.hset("sekali:dependency:crm", "open_until", 1)
+            self.end_cooldown()
             self.dispatcher.round()
             self.jobs.attempt(sent.get())
         return " ".join(self.requests)
@@ -65,6 +71,23 @@ def test_trials_take_turns_among_tasks_and_calls(outage):
     outage.backlog("push", "a1 a2 a3")
     outage.backlog("search", "b1 b2")
     assert outage.trials(9) == "a3 b2 a1 b1 a2 b2 a3 b1 a1"
+
+
+@feature("Circuit breakers and `dependencies`")
+def test_a_quick_task_does_not_take_the_trial_of_a_slow_one(outage, monkeypatch):
+    slow, quick = outage.backlog("render", "a1 a2").kind, outage.backlog("search", "b1 b2").kind
+    calls = Operation.objects.filter(kind__in=[slow, quick])
+    calls.update(sent_at=None, due_at=Now())
+    outage.end_cooldown()
+
+    def sent_by(second):
+        monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=lambda: second))
+        outage.dispatcher.round()
+        return sorted(calls.exclude(sent_at=None).values_list("kind", flat=True))
+
+    assert sent_by(0) == sent_by(0.5) == [slow]
+    assert sent_by(2) == sent_by(9) == [slow, slow]
+    assert sent_by(11) == [slow, slow, quick]  # the slow task may have no worker
 
 
 @feature("Circuit breakers and `dependencies`")
