@@ -109,6 +109,7 @@ class BreakerStatistics(BreakerState):
     :param calls: for each running call, its worker and how many calls that worker may make at once,
         where 0 means no limit
     :param changed_ago: seconds since the breaker opened or closed, if that is known
+    :param has_responded: the breaker remembers a response of the service, or being closed by hand
     """
 
     succeeded: int
@@ -117,3 +118,4 @@ class BreakerStatistics(BreakerState):
     retries_allowed: float
     calls: list[tuple[str, int]]
     changed_ago: float | None = None
+    has_responded: bool = False

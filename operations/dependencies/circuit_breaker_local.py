@@ -131,6 +131,7 @@ class LocalBreaker:
             retries_allowed=self._retries_allowed(attempts.count(False)),
             calls=[],
             changed_ago=None if self._changed_at is None else round(now - self._changed_at, 3),
+            has_responded=self._last_ok > float("-inf"),
         )
 
     def _admit_while_open(self, call_id: str, caller: Caller, now: float) -> Decision:

@@ -148,7 +148,8 @@ class SharedBreaker:
 
         :raises SharedStateUnavailable: the state is unknown
         """
-        state, wait, rate, ok, bad, retries, allowed, age, *calls = self._run("read_statistics")
+        reply = self._run("read_statistics")
+        state, wait, rate, ok, bad, retries, allowed, age, has_responded, *calls = reply
         under_way = [call.decode().split(" ", 2)[1:] for call in calls]
         return BreakerStatistics(
             state=state.decode(),
@@ -160,6 +161,7 @@ class SharedBreaker:
             retries_allowed=float(allowed),
             calls=[(worker, int(places)) for places, worker in under_way],
             changed_ago=None if age < 0 else age / 1000,
+            has_responded=bool(has_responded),
         )
 
     def _run(self, script: str, *arguments: object) -> Any:

@@ -5,8 +5,8 @@
 -- Returns the state (closed, open, half-open or recovering), the milliseconds until an open breaker
 -- allows a probe, the attempts a second that may call during the recovery, the successful and the
 -- failed calls in the breaker's window, the retries in the budget's window, and how many the budget
--- allows there; then the milliseconds since the breaker opened or closed, or -1; then each call
--- under way.
+-- allows there; then the milliseconds since the breaker opened or closed, or -1; then 1 if the
+-- service is known to have responded; then each call under way.
 local name, wait, rate = 'closed', 0, 0
 local open = left('open_until', policy.longest_cooldown)
 local passed = recovering()
@@ -26,7 +26,7 @@ end
 local answer = {
     name, tostring(wait), tostring(rate), total('ok', policy.window), total('bad', policy.window),
     total('retry', policy.budget_window), tostring(allowed),
-    changed and math.max(0, now - changed) or -1,
+    changed and math.max(0, now - changed) or -1, state.last_ok and 1 or 0,
 }
 for _, call in ipairs(redis.call('ZRANGEBYSCORE', calls, string.format('%.0f', now), '+inf')) do
     table.insert(answer, call)

@@ -6,7 +6,7 @@ lost.
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from operations.database import Row, execute, fetch_all
 from operations.diagnostics.doctor import Finding
@@ -82,8 +82,16 @@ WHERE id = ANY(%(ids)s)
 """
 
 
-def record(source: str, findings: Sequence[Finding], receivers: Sequence[Receiver]) -> None:
-    """Store the problems that a check has found, and end those that it no longer finds."""
+def record(
+    source: str,
+    findings: Sequence[Finding],
+    receivers: Sequence[Receiver],
+    unknown: Iterable[str] = (),
+) -> None:
+    """Store the problems that a check has found, and end those that it no longer finds.
+
+    :param unknown: subjects of which the check knows nothing, so that their problems don't end
+    """
     problems = {_stored(each.subject): each for each in findings if not each.advice}
     problems.pop("", None)
     check = {"names": deployments.spellings(), "source": source}
@@ -93,7 +101,8 @@ def record(source: str, findings: Sequence[Finding], receivers: Sequence[Receive
         execute(_BEGIN, check | {"found": json.dumps(found), "receivers": digests})
     if not any(finding.hides_others for finding in findings):
         hidden = [_stored(each.stands_for) + " " for each in findings if each.stands_for]
-        execute(_END, check | {"subjects": list(problems), "hidden": hidden})
+        lasting = [*problems, *map(_stored, unknown)]
+        execute(_END, check | {"subjects": lasting, "hidden": hidden})
 
 
 def _stored(subject: str) -> str:

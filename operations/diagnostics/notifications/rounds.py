@@ -7,8 +7,10 @@ from functools import partial
 from time import monotonic, sleep
 
 from locks import LeaseUnavailable
+from operations.controls import breakers
 from operations.database import Row
 from operations.database.dedicated import dedicated
+from operations.dependencies.dependency import without_response
 from operations.diagnostics.doctor import Finding, examine
 from operations.diagnostics.doctor.work import leases_are_quick_to_check
 from operations.diagnostics.notifications import notices, wording
@@ -100,7 +102,8 @@ def _should_check_leases() -> bool:
 
 def _record(report: Iterable[tuple[str, Sequence[Finding]]]) -> None:
     for source, findings in report:
-        notices.record(source, findings, receivers())
+        silent = without_response() if source == "dependencies" else ()
+        notices.record(source, findings, receivers(), map(breakers.subject_of, silent))
 
 
 def _send(receiver: Receiver, taken: list[Row]) -> str:

@@ -125,6 +125,22 @@ def test_an_open_breaker_is_told_after_a_minute_and_when_it_closes(locks, mailou
     assert subjects(mailoutbox) == [problem, f"Resolved: {problem}"]
 
 
+def test_a_breaker_that_redis_forgets_is_resolved_only_by_a_response(locks, mailoutbox):
+    bank = Dependency("bank", connect_timeout=1, total_timeout=2, breaker=breaker_calls.PATIENT)
+    breaker_calls.fail(bank, 5)
+    notify()
+    with locks.client() as client:
+        assert client.delete("sekali:dependency:bank")
+    notify()
+    breaker_calls.fail(bank)
+    notify()
+    problem = "The circuit breaker of bank is open"
+    assert subjects(mailoutbox) == [problem]
+    assert breaker_calls.succeed(bank)
+    notify()
+    assert subjects(mailoutbox) == [problem, f"Resolved: {problem}"]
+
+
 def test_2000_failures_of_three_causes_give_three_messages(mail_task, mailoutbox):
     for cause in range(3):
         fail(mail_task, cause)
