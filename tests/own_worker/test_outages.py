@@ -17,18 +17,20 @@ SEKALI_DEFAULTS = "0.14"
 SEKALI_RETRY_BACKOFF = [0.1, 0.1]
 ROOT_URLCONF, ALLOWED_HOSTS = "shop.outages", ["testserver"]
 """
-#: Five calls have no retries, and a few may use theirs up before the breaker opens.
-MOST_DEAD = 8
+#: The requests of a call that uses up its retries.
+ATTEMPTS = 6
 
 
 class Service(BaseHTTPRequestHandler):
     def do_GET(self):
         _, side, caller, record = self.path.split("/")
-        self.server.requests.append((side, caller))
+        mode = self.server.mode
+        if has_failed := mode != "up" or record == "broken":
+            self.server.failed.append((side, caller))
         with suppress(OSError):
-            if self.server.mode == "hangs":
+            if mode == "hangs":
                 self.rfile.read()  # until the client gives up
-            self.send_response(503 if self.server.mode != "up" or record == "broken" else 200)
+            self.send_response(503 if has_failed else 200)
             self.end_headers()
 
     def log_message(self, *_):
@@ -38,7 +40,7 @@ class Service(BaseHTTPRequestHandler):
 @pytest.fixture
 def service():
     with ThreadingHTTPServer(("127.0.0.1", 0), Service) as server:
-        server.mode, server.requests = "up", []
+        server.mode, server.failed = "up", []
         thread = threading.Thread(target=server.serve_forever, args=(0.05,))
         thread.start()
         yield server
@@ -55,8 +57,8 @@ def shop(service, new_shop):
     return shop
 
 
-def start_workers(shop):
-    shop.project.start("manage.py sekali_worker -c 2")
+def start_workers(shop, pool="-c 2"):
+    shop.project.start(f"manage.py sekali_worker {pool}")
     shop.worker("-c 2")
 
 
@@ -78,38 +80,49 @@ def dead(shop):
     return {side: count(shop, side, "dead") for side in ("plain", "guarded")}
 
 
+def compare_dead_letters(shop, service):
+    """The breaker adds no dead letter: each one is explained by requests that really failed."""
+    letters, failed = dead(shop), Counter(service.failed)
+    assert letters["guarded"] <= letters["plain"]
+    assert letters["guarded"] <= failed["guarded", "once"] + failed["guarded", "waits"] // ATTEMPTS
+
+
 def compare_in_outage(shop, service):
-    start_workers(shop)
     run(shop, "call('healthy', retrying=20, operation=20)")
     wait_for_end(shop, "plain")
     run(shop, "call('healthy', once=5)")
     assert run(shop, "visit('healthy')") == {"plain": ["fallback"], "guarded": ["fallback"]}
     wait_for_end(shop, "once")
-    assert dead(shop)["guarded"] <= MOST_DEAD < dead(shop)["plain"]
+    compare_dead_letters(shop, service)
     with psycopg.connect(shop.database) as session:
         blamed = "SELECT DISTINCT dependency FROM operations_deadletter WHERE kind ~ 'guarded'"
         assert session.execute(blamed).fetchall() == [("crm",)]
-    requests = Counter(service.requests)
+    requests = Counter(service.failed)
     assert requests["guarded", "waits"] <= requests["plain", "waits"] / 5
     assert requests["guarded", "once"] == 5
     return requests
 
 
-def test_the_service_is_down_and_recovers(shop, service):
+@pytest.mark.parametrize(
+    "pool", ["-c 2", pytest.param("-c 1 --threads 4", marks=pytest.mark.release)]
+)
+def test_the_service_is_down_and_recovers(shop, service, pool):
     service.mode = "down"
+    start_workers(shop, pool)
     compare_in_outage(shop, service)
     service.mode = "up"
     wait_until(lambda: count(shop, "guarded", "done"), every=0.5)
     run(shop, "call('healthy', once=10)")
     assert run(shop, "visit('healthy')") == {"plain": ["ok"], "guarded": ["ok"]}
     wait_for_end(shop, "plain|guarded")
-    assert dead(shop)["guarded"] <= MOST_DEAD
+    compare_dead_letters(shop, service)
     assert count(shop, "guarded.once", "done") == 10
 
 
 @pytest.mark.release
 def test_the_service_hangs(shop, service):
     service.mode, shop.env["SERVICE_TIMEOUT"] = "hangs", "0.4"
+    start_workers(shop)
     requests = compare_in_outage(shop, service)
     assert requests["guarded", "view"] < requests["plain", "view"]
 
