@@ -105,7 +105,9 @@ class Comparison:
                 continue
             (truth,) = _load(entry, [key])
             if _differs(_body(raw), truth):
-                if not _differs(suspect.loaded, truth):
+                if _differs(suspect.loaded, truth):
+                    self.unverified[entry.name] += 1  # only for ``caches --compare``
+                else:
                     self._report(entry)
                 CacheServer().delete([key])
 

@@ -114,17 +114,18 @@ class Command(ReportCommand):
         names = dict.fromkeys([*(entry.name for entry in chosen), *found.mismatched])
         rows = [(name, str(found.compared[name]), str(found.mismatched[name])) for name in names]
         self._table(("entry", "compared", "wrong"), rows)
-        if found.unverified:
-            self._remark(
-                f"Not verified: {', '.join(found.unverified)}. Their loaders failed or returned "
-                "other values, perhaps for lack of SEKALI_MIDDLEWARE. Those values were deleted."
-            )
         problems = []
         if found.mismatched:
             problems.append(
-                "Wrong values were deleted. Find the change that does not invalidate them. "
-                + ADVICE
+                "Wrong values were deleted. Find the change that does not invalidate them."
             )
+        if found.unverified:  # such a value may be wrong, so the comparison has not passed
+            problems.append(
+                f"Not verified: {', '.join(found.unverified)}. Their loaders failed or returned "
+                "other values. Values that differed were deleted."
+            )
+        if problems:
+            problems.append(ADVICE)
         if isinstance(found, FullComparison) and found.errors:
             key, reason = next(iter(found.errors.items()))
             problems.append(

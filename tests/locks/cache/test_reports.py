@@ -5,7 +5,7 @@ from decimal import Decimal
 from io import StringIO
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from locks.cache import CacheEntry
@@ -98,3 +98,15 @@ def test_with_middleware_an_entry_is_only_unverified(settings, caplog, error):
     assert finding.advice
     assert f"unverified: {counter.entry.name}." in finding.problem
     assert counter.get() == (1 if error else 2)
+
+
+@pytest.mark.parametrize("cause", ["middleware", "error", "time"])
+def test_the_command_fails_for_a_value_that_it_cannot_verify(settings, cause):
+    if cause == "time":
+        clock = itertools.count()
+        single(lambda: next(clock)).get()
+    else:
+        settings.SEKALI_MIDDLEWARE = ["operations.middleware.Locale"]
+        outdated().error = Failure() if cause == "error" else None
+    with pytest.raises(CommandError, match=r"^Not verified: .* audit=False"):
+        call_command("caches", "--compare", stdout=StringIO(), stderr=StringIO())
