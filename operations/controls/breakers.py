@@ -37,7 +37,7 @@ def close(dependency: Dependency, author: Author, reason: str) -> str:
     :raises SharedStateUnavailable: the breaker may still be open
     :raises ValueError: the reason is empty
     """
-    if dependency.per:
+    if dependency._declared_per:
         return f"{dependency.name} has a circuit breaker for each value. Release a value instead."
     name, status = dependency.name, dependency.status()
     if not is_open(status):

@@ -22,8 +22,6 @@ _STATUS_PATHS = (
     ("response", "status_code"),  # httpx, requests
     ("response", "status"),
     ("response", "ResponseMetadata", "HTTPStatusCode"),  # botocore
-    ("status_code",),
-    ("status",),  # aiohttp, urllib
     ("http_status",),  # Stripe
 )
 _HEADER_PATHS = (
@@ -52,10 +50,8 @@ class ErrorRules(NamedTuple):
 
     def judge(self, error: BaseException | None) -> Result:
         """Return the result of a request whose block has raised ``error``, or nothing."""
-        if error is None or isinstance(error, NotReady):
+        if error is None or isinstance(error, (NotReady, Refused, *self.answers)):
             return "ok"
-        if isinstance(error, (Refused, *self.answers)):
-            return "rejected"
         if isinstance(error, DependencyError | SoftTimeLimitExceeded):
             return "bad"
         if isinstance(error, self.failures):
@@ -65,7 +61,13 @@ class ErrorRules(NamedTuple):
 
 def status_of(error: BaseException) -> int | None:
     """Return the status of the HTTP response that the error reports, if there was a response."""
-    found = (read(error, *path) for path in _STATUS_PATHS)
+    found = [read(error, *path) for path in _STATUS_PATHS]
+    # A class's constant, as in REST framework, is the status of the project's own response.
+    if (code := read(error, "status_code")) is not read(type(error), "status_code"):
+        found.append(code)
+    # aiohttp and urllib use this name. Without headers, the number may be of another protocol.
+    if "headers" in dir(error):
+        found.append(read(error, "status"))
     return next((each for each in found if isinstance(each, int) and 100 <= each < 600), None)
 
 

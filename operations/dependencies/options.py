@@ -1,6 +1,7 @@
 """Checks the types of the options of a dependency and of its policies."""
 
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from numbers import Number
 from typing import Any, cast
 
@@ -25,4 +26,7 @@ def clean_policy(policy: Any, *, times: Collection[str], numbers: Collection[str
     for name in times:
         object.__setattr__(policy, name, seconds(getattr(policy, name), f"{owner}: {name}"))
     for name in numbers:
+        if isinstance(given := getattr(policy, name), str):  # as from an environment variable
+            with suppress(ValueError):
+                object.__setattr__(policy, name, float(given))
         check(getattr(policy, name), Number, f"{owner}: {name}", "a number")

@@ -69,7 +69,9 @@ def backlog() -> Samples:
         yield Sample(metrics.LIMITED, bool(kind.rate or kind.max_running), labels)
     for each in registered(sorted(dependency_names.declared())):
         yield Sample(
-            metrics.HELD_VALUES, held_values.count(each.name) if each.per else 0, (each.name,)
+            metrics.HELD_VALUES,
+            held_values.count(each.name) if each._declared_per else 0,
+            (each.name,),
         )
     with sql_cursor() as cursor:
         cursor.execute(_DISPATCHER)

@@ -8,7 +8,7 @@ from email.utils import format_datetime
 import pytest
 from celery import Celery
 
-from operations import Dependency, DependencyError, NotReady
+from operations import Dependency, DependencyError, NotReady, Refused
 from operations.dependencies import BreakerPolicy, RetryBudget, bulkhead, calling, hanging
 from tests.operations.dependencies.breaker_calls import PATIENT, fail, succeed
 
@@ -136,4 +136,41 @@ def bank(**options):
 def test_a_wrong_type_names_the_option(declare, options):
     for option in options.split():
         with pytest.raises(TypeError, match=f": {option} must be"):
-            declare(**{option: "5"})
+            declare(**{option: "five"})
+
+
+def test_a_policys_numbers_may_be_text_from_the_environment():
+    assert RetryBudget(share="0.5", floor="2") == RetryBudget(share=0.5, floor=2)
+    assert BreakerPolicy(ramp_start="4").ramp_start == 4
+
+
+def test_a_subclass_may_have_its_own_rate_and_per(locks, make):
+    dependency = make(PATIENT)
+    dependency.rate, dependency.per = 10, 60
+    assert fail(dependency, 9) == 5
+
+
+class QuotaGoneError(OSError):
+    status_code = 403
+
+
+def error_with(**attributes):
+    vars(error := OSError()).update(attributes)
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "result"),
+    [
+        (QuotaGoneError(), "bad"),
+        (error_with(status_code=403), "rejected"),
+        (error_with(status=421), "bad"),
+        (error_with(status=421, headers=None), "rejected"),
+        (Refused("declined"), "ok"),
+        (KeyError(), "ok"),
+    ],
+)
+def test_only_the_status_of_an_http_response_means_rejected(locks, make, error, result):
+    with calling(retry=False, waited=0) as attempt:
+        fail(make(failures=[OSError], answers=[KeyError]), 1, error)
+    assert [call["result"] for call in attempt.calls] == [result]
