@@ -1,4 +1,4 @@
-"""Each remedy in ``docs/upgrading.md`` restores former behaviour. Its test also runs without it."""
+"""Each remedy in the changelog restores former behaviour. Its test also runs without it."""
 
 # ruff: noqa: S102, S307  (the code comes from the manual)
 
@@ -30,7 +30,7 @@ IN_LINE = {"resource": "account", "order": "fifo", "on_dead": "block"}
 
 
 def printed(code):
-    assert f"`{code}`" in read("upgrading")
+    assert f"`{code}`" in read("../CHANGELOG")
     return code
 
 
@@ -42,7 +42,7 @@ def is_remedied(request):
 @pytest.fixture
 def options(is_remedied):
     """The task options that the page prints, or none for the control."""
-    text = re.search(r"^@shared_task(\(autoretry_for.*)", read("upgrading"), re.MULTILINE)[1]
+    text = re.search(r"^@shared_task(\(autoretry_for.*)", read("../CHANGELOG"), re.MULTILINE)[1]
     return eval(f"dict{text}") if is_remedied else {}
 
 
