@@ -58,7 +58,7 @@ def settle():
 ```
 """
 #: These need another project. ``test_tutorial.py`` and ``test_tenants.py`` run them.
-ELSEWHERE = "(?s)## (Repair a chord|Carry the tenant to the worker).*?(?=\n## )"
+ELSEWHERE = "(?s)## (Repair a chord|Carry the tenant to the worker).*?(?=\n## |$)"
 #: The README's application is that of ``adopt``, and ``tests/deploy`` and ``tests/host`` install.
 BLOCKS_ELSEWHERE = "(?s)```(sh|python\n# mysite/celery.py).*?```"
 
@@ -136,6 +136,6 @@ def test_the_task_in_the_readme_from_a_request_to_a_log_line_and_a_replay(reader
 def test_the_example_tests_pass(reader, lab):
     lab.postgres.create("test_guides")  # empty, so the test runner migrates it
     project = reader.project
-    assert "Found 3 test(s)" in project.manage("test", "--noinput", "--keepdb", "shop_testing")
+    assert "Found 3 test(s)" in project.manage("test", "--noinput", "--keepdb", "shop_declaring")
     arguments = ("-p", "no:schemathesis", "--reuse-db", "shop_testing", "shop_endpoints")
     assert "4 passed" in project.run("-m", "pytest", *arguments)

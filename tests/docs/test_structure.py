@@ -35,8 +35,8 @@ def test_each_of_the_first_pages_leads_to_the_next():
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in TREE.glob("docs/guides/*.md")))
-def test_a_guide_shows_a_task_before_any_operation(name):
-    tasks = read(f"guides/{name}").partition("## For an operation")[0]
+def test_a_guide_shows_a_task_and_no_operation(name):
+    tasks = read(f"guides/{name}")
     assert re.search(r"@shared_task|\.delay\(", tasks)
     assert not re.search(r"(?m)^@operation", tasks)
 
