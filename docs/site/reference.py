@@ -136,7 +136,10 @@ def python() -> Iterator[str]:
             yield f"### {name}"
             if name not in NOT_CREATED:
                 yield signature(name, value)
-            yield from prose(inspect.getdoc(value) or "")
+            text, parameters, outcomes = prose(inspect.getdoc(value) or "")
+            if name == "idempotent":  # that table also has their types and defaults
+                parameters = "See [the options](views.md#options)."
+            yield from (text, parameters, outcomes)
             if name == "CacheEntry":  # its base class documents the parameters
                 yield from list(prose(inspect.getdoc(value.__base__) or ""))[1:]
             if name == "Schedule":
