@@ -32,10 +32,12 @@ class LeaseLost(LeaseError):
 
     def __init__(self, *args: object) -> None:
         super().__init__(*args)
-        # Outside a transaction, the holder's writes have committed and this error undoes nothing.
-        self._is_in_transaction = any(
-            db.connection and not db.autocommit for db in connections.all(initialized_only=True)
-        )
+        # In the other databases, the holder's writes have committed and this error undoes nothing.
+        self._aliases_in_transaction = [
+            db.alias
+            for db in connections.all(initialized_only=True)
+            if db.connection and not db.autocommit
+        ]
 
 
 def held_by_caller(message: str) -> LeaseHeld:

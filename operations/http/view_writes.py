@@ -8,7 +8,8 @@ from enum import Enum, auto
 from traceback import walk_tb
 from types import FrameType
 
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.apps import apps
+from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import Atomic
 from django.http import HttpRequest
@@ -38,44 +39,70 @@ class Writes(Enum):
 
 def left_by(error: Exception, request: HttpRequest) -> Writes:
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
-    if any(map(_runs_commit_callbacks, frames)):
+    around = _atomic_requests(request) | _atomic_decorators(frames, request)
+    if request.META.get(KEY_IS_USED) == "":
+        around.add(DEFAULT_DB_ALIAS)
+    if any(map(_runs_commit_callbacks, frames)) or _is_lost_after_commit(error, around):
         return Writes.COMMITTED
     if request.method in ("GET", "HEAD", "OPTIONS"):
         return Writes.NONE
-    if VIEW_RETURNED in request.META:
+    has_used_key = request.META.get(KEY_IS_USED) and DEFAULT_DB_ALIAS not in around
+    if has_used_key or VIEW_RETURNED in request.META:
         return Writes.COMMITTED
-    if _is_atomic_request(request):
-        return Writes.NONE
-    if KEY_IS_USED in request.META:
-        return Writes.COMMITTED if request.META[KEY_IS_USED] else Writes.NONE
-    if _has_atomic_decorator(frames):
-        return Writes.NONE
-    if isinstance(error, LeaseLost) and not error._is_in_transaction:
-        return Writes.COMMITTED
-    return Writes.UNKNOWN
+    return Writes.NONE if _written_aliases() <= around else Writes.UNKNOWN
 
 
-def is_marked_non_atomic(function: object) -> bool:
-    """Whether the function has ``transaction.non_atomic_requests`` for the default database."""
-    return DEFAULT_DB_ALIAS in getattr(function, "_non_atomic_requests", ())
+def is_marked_non_atomic(function: object, alias: str = DEFAULT_DB_ALIAS) -> bool:
+    """Whether the function has ``transaction.non_atomic_requests`` for this database."""
+    return alias in getattr(function, "_non_atomic_requests", ())
 
 
 def _runs_commit_callbacks(frame: FrameType) -> bool:
     return frame.f_code.co_name == BaseDatabaseWrapper.run_and_clear_commit_hooks.__name__
 
 
-def _is_atomic_request(request: HttpRequest) -> bool:
-    match, is_on = request.resolver_match, connections.settings[DEFAULT_DB_ALIAS]["ATOMIC_REQUESTS"]
-    return bool(is_on and match and not is_marked_non_atomic(match.func))
+def _is_lost_after_commit(error: Exception, around: set[str]) -> bool:
+    """Whether a lease's loss was noticed without a transaction, or between two commits."""
+    if not isinstance(error, LeaseLost):
+        return False
+    # The list is also empty for an error from another thread, as under ``async with``.
+    still_open = set(error._aliases_in_transaction)
+    return bool(around - still_open) if still_open else not around
 
 
-def _has_atomic_decorator(frames: list[FrameType]) -> bool:
-    """Whether the error has left a ``@transaction.atomic`` that precedes the project's code."""
+def _written_aliases() -> set[str]:
+    """Return the default database, and the connected ones to which a router sends writes."""
+    connected = {db.alias for db in connections.all(initialized_only=True) if db.connection}
+    if others := connected - {DEFAULT_DB_ALIAS}:
+        others &= set(map(router.db_for_write, apps.get_models()))
+    return {DEFAULT_DB_ALIAS, *others}
+
+
+def _atomic_requests(request: HttpRequest) -> set[str]:
+    """Return the databases in which ``ATOMIC_REQUESTS`` covers the view."""
+    match = request.resolver_match
+    return {
+        alias
+        for alias, options in connections.settings.items()
+        if options["ATOMIC_REQUESTS"] and match and not is_marked_non_atomic(match.func, alias)
+    }
+
+
+def _atomic_decorators(frames: list[FrameType], request: HttpRequest) -> set[str]:
+    """Return the databases of each ``@transaction.atomic`` on the view that the error has left.
+
+    The decorated function must get the request. A generic view also calls other atomic functions,
+    such as a signal's receiver, after it has saved a row.
+    """
+    found = set()
     for frame in frames:
         package = frame.f_globals.get("__name__", "").partition(".")[0]
         if package not in _FRAMEWORKS:
             break
         block = frame.f_locals.get("self") if package == "contextlib" else None
-        if isinstance(block, Atomic) and block.using in (None, DEFAULT_DB_ALIAS):
-            return True
-    return False
+        # Compare ``META``, which REST framework's request shares with Django's.
+        if isinstance(block, Atomic) and any(
+            getattr(each, "META", None) is request.META for each in frame.f_locals["args"][:2]
+        ):
+            found.add(block.using or DEFAULT_DB_ALIAS)
+    return found

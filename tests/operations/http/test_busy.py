@@ -1,11 +1,13 @@
 """``BusyMiddleware``. Django's groups stand for what a view writes."""
 
 import uuid
+from types import SimpleNamespace
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
+from django.db.models.signals import post_save
 from django.http import HttpResponse
 from django.template import engines
 from django.template.response import SimpleTemplateResponse
@@ -14,11 +16,12 @@ from django.urls import path
 from django.utils.decorators import method_decorator
 from django.utils.deprecation import MiddlewareMixin
 from django.views import View
+from django.views.generic import CreateView
 from rest_framework.decorators import api_view, permission_classes
 from rest_framework.views import exception_handler
 
 import operations as errors
-from locks import Lease, LeaseHeld, LeaseUnavailable
+from locks import Lease, LeaseHeld, LeaseUnavailable, leased
 from locks.cache import Overloaded
 from operations.api import idempotent
 from operations.http import error_handlers
@@ -154,6 +157,58 @@ def test_work_that_may_stand_invites_no_repeat(send, atomic_requests, view):
     assert outcome(response) == (409, None, True)
     assert "check the result" in response.text
     assert "again" not in response.text
+
+
+def test_an_atomic_receiver_is_no_transaction_around_a_generic_view(send, request):
+    class Create(CreateView):
+        model, fields = Group, ["name"]
+
+        def get_form_kwargs(self):
+            return {"data": {"name": "written"}}
+
+    receiver = transaction.atomic(lambda **_: fail())
+    post_save.connect(receiver, Group)
+    request.addfinalizer(lambda: post_save.disconnect(receiver, Group))
+    assert outcome(send(Create.as_view())) == (409, None, True)
+
+
+@pytest.fixture
+def second(atomic_requests, monkeypatch):
+    """Another alias of the database, also with ``ATOMIC_REQUESTS``."""
+    monkeypatch.setitem(connections.settings, "second", dict(connection.settings_dict))
+    connections["second"] = connections.create_connection("default")
+    connections["second"].connect()
+    connections["second"].alias = "second"  # Django's tests refuse to connect an unknown alias
+    yield connections.settings["second"]
+    connections["second"].close()
+    del connections["second"]
+
+
+@pytest.mark.parametrize(
+    ("alias", "is_atomic", "expected"),
+    [
+        ("second", False, (409, None, True)),
+        ("second", True, (409, "1", False)),
+        ("default", False, (409, "1", False)),
+    ],
+)
+def test_every_written_database_must_roll_back(send, second, settings, alias, is_atomic, expected):
+    second["ATOMIC_REQUESTS"] = is_atomic
+    settings.DATABASE_ROUTERS = [SimpleNamespace(db_for_write=lambda *_, **__: alias)]
+    assert outcome(send(writing())) == expected
+
+
+def test_a_lease_that_is_lost_between_two_commits_keeps_its_500(send, second, locks):
+    def lose():
+        with Lease("seat", ttl=30):
+            transaction.on_commit(locks.flush)
+
+    assert outcome(send(writing(lose))) == (500, None, True)
+
+
+def test_a_link_that_has_finished_under_a_lost_lease_keeps_its_500(send, locks):
+    view = leased("seat", ttl=30)(transaction.atomic(writing(locks.flush)))
+    assert outcome(send(view, "get")) == (500, None, True)
 
 
 def test_an_async_view_that_reads_invites_a_repeat(send):
