@@ -496,16 +496,25 @@ def derived_columns(kind: Kind, input: Input, *, id: object, owner: object) -> d
     values = template_values(kind, input)
     resource = kind.resource_of(id=id, owner=owner, payload=values)
     if resource and kind.task and conf.SEKALI_NAMES_FROM_TEXT:
-        # Queue behind the calls that still have another spelling of the name. Prefer the spelling
-        # that this call would have had without the setting, whose calls it must not overtake.
-        names = list(map(shortened, marked_names.spellings(resource, whole_numbers=False)))
-        with suppress(TypeError):  # a marker takes no format, as in "{day:.7}"
-            names.insert(0, kind.resource_of(id=id, owner=owner, payload=_as_stored(kind, input)))
-        if len(names := list(dict.fromkeys(names))) > 1:
-            # A dead letter may block later calls, and a replay must not start a second line.
-            counts_dead = kind.on_dead == "block" or kind.fifo
-            resource = marked_names.first_in_use(names, counts_dead=counts_dead) or resource
+        resource = _spelling_in_use(kind, input, resource, id=id, owner=owner)
     return {"resource": resource, "rate_key": kind.rate_key_of(owner=owner, payload=values)}
+
+
+def _spelling_in_use(kind: Kind, input: Input, resource: str, *, id: object, owner: object) -> str:
+    """Return the name under which the call queues behind the open calls of its resource."""
+    names = marked_names.spellings(resource, whole_numbers=False)
+    # A dead letter may block later calls, and a replay must not start a second line.
+    is_strict = kind.on_dead == "block" or kind.fifo
+    # Spare a call with plain text the query, if the resource's lease is all that it needs.
+    if not is_strict and kind.concurrency == 1 and shortened(names[-1]) == names[-1]:
+        names = [resource]
+    # Prefer the spelling that this call would have had without the setting, whose calls it must
+    # not overtake.
+    with suppress(TypeError):  # a marker takes no format, as in "{day:.7}"
+        names.insert(0, kind.resource_of(id=id, owner=owner, payload=_as_stored(kind, input)))
+    if len(names := list(dict.fromkeys(map(shortened, names)))) == 1:
+        return resource
+    return marked_names.first_in_use(names, counts_dead=is_strict) or resource
 
 
 def template_values(kind: Kind, input: Input) -> Payload:

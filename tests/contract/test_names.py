@@ -136,3 +136,23 @@ def test_the_lookups_read_no_calls_of_other_resources(jobs):
         assert len(open_calls(f"a:{PK}")) == 1
     assert len(statements) == 1 + jobs.is_task
     assert max(each.rows for each in statements) < 10
+
+
+@feature(RESOURCE)
+@pytest.mark.parametrize("jobs", ["task"], indirect=True)
+@pytest.mark.parametrize(
+    ("options", "pk", "looks"),
+    [
+        ({}, str(PK), False),
+        ({}, PK, True),
+        ({"order": "fifo"}, str(PK), True),
+        ({"concurrency": 2}, str(PK), True),
+        ({"resource": "{pk}:{pk}:{pk}:{pk}"}, str(PK), True),
+    ],
+)
+def test_text_costs_a_query_only_where_the_lease_does_not_suffice(jobs, options, pk, looks):
+    work = declare(jobs, **options)
+    old = call_before_switch(jobs, work, PK)
+    with explained("AS names") as statements:
+        new = jobs.call(work, pk)
+    assert (len(statements), new.resource == old.resource) == (looks, looks)
