@@ -37,6 +37,8 @@ class Kept:
         self.state = state
         #: Whether the project's code holds the lease now, and is yet to release it.
         self.is_in_use = True
+        #: Whether the lease was lost, and its transaction has acquired the key anew.
+        self.is_replaced = False
         self.keepers: set[Keeper] = set()
 
     @staticmethod
@@ -49,11 +51,6 @@ class Kept:
         stop_renewing(self.state)
         self.state.hand_over()
         self.state, state.kept = state, self
-
-
-#: The leases that this process keeps, by :func:`_place`.
-_kept: dict[tuple[int, str], Kept] = {}
-os.register_at_fork(after_in_child=_kept.clear)
 
 
 def _place(state: LeaseState) -> tuple[int, str]:
@@ -77,6 +74,8 @@ class Keeper:
         self.taken: dict[tuple[int, str, str], LeaseState] = {}
         #: The leases that must not be lost before the commit, and whether to ask their store.
         self.needed: dict[Kept, bool] = {}
+        #: The newest kept lease of each backend and key.
+        self.latest: dict[tuple[int, str], Kept] = {}
         self._leases: set[Kept] = set()
         self._pid = os.getpid()
 
@@ -93,6 +92,7 @@ class Keeper:
 
     def add(self, kept: Kept) -> None:
         self._leases.add(kept)
+        self.latest[_place(kept.state)] = kept
         kept.keepers.add(self)
 
     def need(self, state: LeaseState, *, asks_store: bool = True) -> None:
@@ -122,24 +122,17 @@ class Keeper:
         """Release the leases that neither another transaction nor the project's code holds."""
         leases, self._leases = self._leases, set()
         self.needed.clear()
+        self.latest.clear()
         free = []
         # Stop all renewals first, so that none continues if a time limit interrupts a release.
         for kept in leases:
             kept.keepers.discard(self)
-            if kept.keepers:
-                continue
-            is_latest = _forget(kept)
-            if not kept.is_in_use:
+            if not (kept.keepers or kept.is_in_use):
                 stop_renewing(kept.state)
-                if is_latest:
+                # A release could end the replacement, which may have the same owner.
+                if not kept.is_replaced:
                     free.append(kept.state)
         _release_all(free)
-
-
-def _forget(kept: Kept) -> bool:
-    """Remove a lease from ``_kept``. Return False if it was lost, and has been taken again."""
-    place = _place(kept.state)
-    return _kept.get(place) is kept and bool(_kept.pop(place, None))
 
 
 def _release_all(states: list[LeaseState]) -> None:
@@ -165,6 +158,12 @@ def current() -> Keeper | None:
     """Return the keeper of the attempt's or the keyed request's transaction, or None."""
     keeper = _current.get()
     return keeper if keeper and keeper.is_active else None
+
+
+def _existing() -> list[Keeper]:
+    """Return the keepers that the caller's open transactions have so far."""
+    others = (getattr(db, _ATTRIBUTE, None) for db in connections.all(initialized_only=True))
+    return [keeper for keeper in (current(), *others) if keeper and keeper.is_active]
 
 
 def of_open_transactions() -> list[Keeper]:
@@ -207,7 +206,6 @@ def _keepers_for(state: LeaseState) -> set[Keeper]:
 def hold(state: LeaseState, keepers: Iterable[Keeper]) -> None:
     """Leave the renewal and the release of a lease to these keepers."""
     kept = Kept.of(state)
-    _kept[_place(state)] = kept
     for keeper in keepers:
         keeper.add(kept)
     kept.is_in_use = False
@@ -239,8 +237,7 @@ def keep_by_owner(backend: object, key: str, owner: str) -> bool | None:
 
     Return whether ``owner`` held the lease, or None if the caller must release it in the store.
     """
-    others = (getattr(db, _ATTRIBUTE, None) for db in connections.all(initialized_only=True))
-    for keeper in filter(None, (current(), *others)):
+    for keeper in _existing():
         if state := keeper.taken.get((id(backend), key, owner)):
             with state.lock:
                 return False if state.is_handed_over else keep(state) or None
@@ -248,20 +245,20 @@ def keep_by_owner(backend: object, key: str, owner: str) -> bool | None:
 
 
 @contextmanager
-def acquiring(state: LeaseState, *, has_named_owner: bool) -> Iterator[None]:
+def acquiring(state: LeaseState, *, has_named_owner: bool, is_block: bool) -> Iterator[None]:
     """Surround a request for a lease, so that a transaction gets a lease that it only keeps."""
     if (own := current()) and own.keeps_all:
         state.keeper = own
     owner = state.claim.owner
-    kept = _kept.get(_place(state))
-    if kept and kept.state.held and not kept.is_in_use and _is_in_transaction_of(kept):
+    kept = next(filter(None, (keeper.latest.get(_place(state)) for keeper in _existing())), None)
+    if kept and _may_take_again(kept, state, is_plain_block=is_block and not has_named_owner):
         with _taking_again(kept, state):
             yield
     else:
         yield
     if state.held:
         if kept and kept.state.lost:
-            _forget(kept)  # its release could end the new lease, which may have the same owner
+            kept.is_replaced = True
         keepers = _keepers_for(state) if has_named_owner else set()
         for keeper in filter(None, {state.keeper, *keepers}):
             for name in owner, state.claim.owner:
@@ -276,10 +273,11 @@ def longest_wait(state: LeaseState, holder: str) -> float:
     return 0.02 if state.keeper and (*_place(state), holder) in state.keeper.taken else math.inf
 
 
-def _is_in_transaction_of(kept: Kept) -> bool:
-    own = current()
-    databases = [*connections.all(initialized_only=True), own and own.db]
-    return any(keeper.db in databases for keeper in kept.keepers.copy())
+def _may_take_again(kept: Kept, state: LeaseState, *, is_plain_block: bool) -> bool:
+    if kept.is_in_use or not kept.state.held:
+        return False
+    # Without ``until_commit``, an attempt's lease stays held for ``acquire()`` and a named owner.
+    return bool(is_plain_block or state.keeper or state.until_commit or kept.state.until_commit)
 
 
 @contextmanager

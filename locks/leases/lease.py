@@ -254,7 +254,8 @@ class Lease:
 
     def _try(self, wait: float) -> Refused | None:
         """Ask the store for the lease. Return None if it was granted, or else ``Refused``."""
-        with keepers.acquiring(self._state, has_named_owner=bool(self._named_owner)):
+        is_named, is_block = bool(self._named_owner), getattr(self._thread, "is_entering", False)
+        with keepers.acquiring(self._state, has_named_owner=is_named, is_block=is_block):
             return self._request(wait)
 
     def _request(self, wait: float) -> Refused | None:
@@ -345,6 +346,7 @@ class Lease:
             self._share(block)
             return self
         try:
+            self._thread.is_entering = True
             acquired = self.acquire()
         except LeaseHeld:
             if blocks.enclosing(self.key, self._backend) is self._latest:
@@ -355,6 +357,8 @@ class Lease:
             # task's time limit interrupted acquire().
             self._release_or_log()
             raise
+        finally:
+            self._thread.is_entering = False
         if not acquired:
             self._refuse()
         keep_renewed(self._state)

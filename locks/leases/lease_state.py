@@ -104,6 +104,7 @@ class LeaseState:
         """Return a copy of this object for the same lease, without the ``on_lost`` callback."""
         other = LeaseState(self.claim, self.backend, None)
         other.fence, other._ends_at, other._phase = self.fence, self._ends_at, self._phase
+        other.until_commit = self.until_commit
         this_thread.note(other)
         return other
 
