@@ -465,7 +465,7 @@ WITH next AS MATERIALIZED (
     WHERE o.id = (SELECT id FROM allowed)
     RETURNING
     o.owner_id, o.payload, o.payload_revision, o.resource, o.epoch, o.attempts, o.losses, o.bugs,
-    o.effects_began, o.deferred_since, o.precondition, o.request_id, o.traceparent,
+    o.effects_began, o.deferred_since, o.deferred_why, o.precondition, o.request_id, o.traceparent,
     o.sent_at AS queued_at, o.started_at, o.created_at, o.validated, o.scope, o.priority,
     o.cancel_requested, o.retry_base, o.parent_step, o.captured, o.unique_key,
     (SELECT key FROM operations_idempotencyrecord WHERE operation_id = o.id) AS idempotency_key
@@ -585,7 +585,7 @@ WITH RECURSIVE first AS MATERIALIZED (
     WHERE o.id = ANY(ARRAY(SELECT id FROM allowed))
     RETURNING o.id, o.seq,
     o.owner_id, o.payload, o.payload_revision, o.resource, o.epoch, o.attempts, o.losses, o.bugs,
-    o.effects_began, o.deferred_since, o.precondition, o.request_id, o.traceparent,
+    o.effects_began, o.deferred_since, o.deferred_why, o.precondition, o.request_id, o.traceparent,
     o.sent_at AS queued_at, o.started_at, o.created_at, o.validated, o.scope, o.priority,
     o.cancel_requested, o.retry_base, o.parent_step, o.captured, o.unique_key,
     (SELECT key FROM operations_idempotencyrecord WHERE operation_id = o.id) AS idempotency_key

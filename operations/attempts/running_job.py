@@ -4,12 +4,13 @@
 """
 
 import hashlib
+from contextlib import suppress
 from typing import Any, Self
 
 from django.db import connections
 
 from locks.leases import jobs, keepers, marks
-from locks.leases.errors import held_by_caller
+from locks.leases.errors import LeaseHeld, LeaseLost, LeaseUnavailable, held_by_caller
 from locks.leases.lease import Lease
 from locks.transactions import is_in_own_block
 from operations.attempts import lease_waits, unseen_commits
@@ -22,6 +23,27 @@ from sekali.conf import conf
 #: Extra seconds that a call waits for an earlier attempt's lease to expire, since the lease and the
 #: wait are measured by different clocks.
 MARGIN = 0.1
+#: How the reason for that wait begins. The lease's key and a full stop follow.
+_HELD_BY_EARLIER_ATTEMPT = "An earlier attempt at this call still holds the lease on "
+
+
+def look_for_old_lease(claim: Claim) -> None:
+    """Raise ``NotReady`` if the call waits for an earlier attempt's lease, which is still held.
+
+    Without this check, the handler would repeat its work up to that lease at every try.
+    """
+    if not (why := claim.row.deferred_why).startswith(_HELD_BY_EARLIER_ATTEMPT):
+        return
+    key = why[len(_HELD_BY_EARLIER_ATTEMPT) : -1]
+    try:
+        with (
+            RunningJob(claim),
+            suppress(LeaseHeld, LeaseLost, ValueError),  # redaction may have made the key invalid
+            Lease(key, ttl=conf.SEKALI_LEASE_TTL, fenced=False, until_commit=False),
+        ):
+            pass
+    except LeaseUnavailable as error:
+        raise lease_waits.pause(lease_waits.LONGEST_PAUSE, why) from error
 
 
 class RunningJob:
@@ -77,8 +99,7 @@ class RunningJob:
         # If an earlier attempt at this call holds the lease, wait until it expires. That attempt
         # may still be running, on a worker that has only lost its database connection.
         if holder.startswith(self._call_prefix) and not holder.startswith(self.owner_prefix):
-            why = f"An earlier attempt at this call still holds the lease on {key}."
-            error = lease_waits.pause(remaining + MARGIN, why)
+            error = lease_waits.pause(remaining + MARGIN, f"{_HELD_BY_EARLIER_ATTEMPT}{key}.")
             error.waits_for_share = True  # a TTL above SEKALI_DEFER_LIMIT must make no dead letter
             raise error
 

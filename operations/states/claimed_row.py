@@ -30,6 +30,7 @@ class ClaimedRow:
     bugs: int
     effects_began: bool
     deferred_since: datetime | None
+    deferred_why: str
     precondition: dict[str, Any] | None
     request_id: str
     traceparent: str

@@ -1,6 +1,8 @@
 """With ``SEKALI_DEFAULTS``, a call waits for its lease, and its transaction keeps every lease."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import wraps
 
@@ -17,9 +19,11 @@ from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.contract.test_leases import COVERS, WAITS, before_commit, held  # noqa: F401
 from tests.lab.scripted.models import Counter
+from tests.lab.waiting import PATIENCE
 from tests.locks.leases.test_keyed_request import block
 from tests.locks.leases.test_until_commit import take_away, unavailable
 from tests.operations.attempts.conftest import as_worker  # noqa: F401
+from tests.operations.idempotent.site import closing
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("new_defaults")]
 HELD = "A call waits while its `@leased` is held"
@@ -143,6 +147,73 @@ def test_a_call_looks_for_its_own_old_lease_every_30_seconds(jobs, settings, mon
     age(row, 7000)
     row = jobs.attempt(row)
     assert (row.state, row.deferrals, is_due_soon(row)) == ("pending", 1, True)
+
+
+@feature(WAITS)
+@pytest.mark.parametrize("defaults", ["", "0.14"])
+def test_looking_for_its_own_old_lease_repeats_no_work(jobs, settings, monkeypatch, defaults):
+    settings.SEKALI_DEFAULTS, mails = defaults, []
+
+    @jobs.declare(atomic=False)
+    def build():
+        mails.append("begun")
+        with Lease("a", ttl=86_400):
+            if len(mails) == 1:
+                rescue.rescue_claims_of("contract")
+
+    with monkeypatch.context() as killed:
+        killed.setattr(Lease, "release", lambda _: False)
+        row = jobs.attempt(jobs.call(build))
+    for deferrals in 1, 2, 3, 4:
+        with monkeypatch.context() as outage:
+            if deferrals == 3:
+                outage.setattr(ValkeyBackend, "acquire", unavailable)
+            row = jobs.attempt(row)
+        assert (row.deferrals, is_due_soon(row), len(mails)) == (deferrals, True, 2)
+        jobs.skip_wait()
+    take_away()
+    assert (jobs.attempt(row).state, len(mails), held()) == ("done", 3, [])
+
+
+@feature(COVERS)
+@pytest.mark.parametrize("defaults", ["", "0.14"])
+def test_without_the_setting_only_a_block_gets_the_functions_lease(jobs, settings, defaults):
+    settings.SEKALI_DEFAULTS = defaults
+    function = leased("a", ttl=600)(lambda: None)
+
+    @wraps(function, assigned=())
+    def work():
+        function()
+        block()
+        lease = Lease("a", ttl=600)
+        return lease.acquire() and lease.release()
+
+    row = jobs.attempt(jobs.call(jobs.declare(atomic=True)(work)))
+    assert (row.result, held()) == (bool(defaults), [])
+
+
+@feature(COVERS)
+def test_a_former_holder_leaves_the_lease_of_another_thread_alone(jobs):
+    has_kept, has_ended, successors = threading.Event(), threading.Event(), []
+
+    @transaction.atomic
+    def succeed():
+        block()
+        has_kept.set()
+        assert has_ended.wait(PATIENCE)
+        block()
+
+    @jobs.declare(atomic=True)
+    @leased("a", ttl=600)
+    def work():
+        take_away()
+        successors.append(pool.submit(closing, succeed))
+        assert has_kept.wait(PATIENCE)
+
+    with ThreadPoolExecutor(1) as pool:
+        assert is_waiting(jobs.attempt(jobs.call(work)))
+        has_ended.set()
+    assert (successors[0].exception(), held()) == (None, [])
 
 
 @feature(HELD)
