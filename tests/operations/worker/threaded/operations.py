@@ -11,14 +11,16 @@ from contextlib import suppress
 from pathlib import Path
 from unittest.mock import Mock
 
-from django.db import connection, transaction
+from django.db import DatabaseError, connection, transaction
 from django.db.transaction import TransactionManagementError
 from psycopg.sql import SQL
 
+from locks import Lease, leased
+from locks.leases.held_leases import held_leases
 from operations import operation
 from operations.kinds import registry
 from operations.kinds.task import Task
-from tests.lab.scripted.models import Effect
+from tests.lab.scripted.models import Counter, Effect
 
 
 def write(claim, label=""):
@@ -194,3 +196,35 @@ def growing(megabytes: int) -> int:
 
 
 _kept = []
+
+
+def add_one(name):
+    value = Counter.objects.get(name=name).value
+    Counter.objects.filter(name=name).update(value=value + 1)
+
+
+def add_under_lease(name):
+    with Lease(name, ttl=600, wait=600) as lease:
+        add_one(name)
+    assert [each.owner for each in held_leases()] == [lease.owner]
+
+
+def lose_connection():
+    connection.connection.close()
+
+
+@operation("threaded.leased", time_limit=600, max_retries=0)
+@leased("{name}", ttl=600)
+def with_own_lease(name: str) -> None:
+    add_one(name)
+
+
+@operation("threaded.keeping", atomic=False, time_limit=600, max_retries=0)
+def keeping(claim, name: str) -> None:
+    claim.step("add", add_under_lease, name)
+    with transaction.atomic():
+        add_under_lease(name)
+    for fail in connection.close, lose_connection, lambda: select("wrong"):
+        with suppress(DatabaseError), transaction.atomic():
+            add_under_lease(name)
+            fail()
