@@ -16,10 +16,11 @@ from django.db import connections
 
 from locks import transaction_end
 from locks.database import beside_transaction
-from locks.leases.backends.interface import Claim
+from locks.leases.backends.interface import ChangesOwner, Claim
 from locks.leases.errors import LeaseLost, LeaseUnavailable
 from locks.leases.lease_state import LeaseState
 from locks.leases.renewal import is_still_held, keep_renewed, notice_losses, stop_renewing
+from locks.leases.retry import retry_once
 from locks.transactions import reopened
 from sekali import lazy
 from sekali.reporting import GuardedLogger
@@ -252,7 +253,7 @@ def acquiring(state: LeaseState, *, has_named_owner: bool, is_block: bool) -> It
     owner = state.claim.owner
     kept = next(filter(None, (keeper.latest.get(_place(state)) for keeper in _existing())), None)
     if kept and _may_take_again(kept, state, is_plain_block=is_block and not has_named_owner):
-        with _taking_again(kept, state):
+        with _taking_again(kept, state, has_named_owner=has_named_owner):
             yield
     else:
         yield
@@ -280,11 +281,23 @@ def _may_take_again(kept: Kept, state: LeaseState, *, is_plain_block: bool) -> b
     return bool(is_plain_block or state.keeper or state.until_commit or kept.state.until_commit)
 
 
+def _change_owner(state: LeaseState, owner: str) -> None:
+    """Give a kept lease the owner that the project has named, by which others may release it."""
+    claim, backend = state.claim, state.backend
+    if state.held and claim.owner != owner and isinstance(backend, ChangesOwner):
+        if retry_once(lambda: backend.change_owner(claim, owner)):
+            state.claim = Claim(claim.key, owner, claim.ttl)
+        else:
+            state.take_away()
+
+
 @contextmanager
-def _taking_again(kept: Kept, state: LeaseState) -> Iterator[None]:
+def _taking_again(kept: Kept, state: LeaseState, *, has_named_owner: bool) -> Iterator[None]:
     """Lend ``state`` the kept lease's owner token, so that the store grants the request."""
     before, claim = kept.state, state.claim
     with before.lock:
+        if has_named_owner and not kept.is_in_use:
+            _change_owner(before, claim.owner)
         if kept.is_in_use or not is_still_held(before):
             yield
             return

@@ -8,7 +8,7 @@ the caller may repeat it, so a second call must not change the store again. Ever
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,3 +88,11 @@ class Backend(Protocol):
 
     def counts(self) -> dict[str, int]:
         """Return the totals of the counters (``leases/counters.py``) that processes have sent."""
+
+
+@runtime_checkable
+class ChangesOwner(Protocol):
+    """A further method of Sekali's backends, which a project's own backend may lack."""
+
+    def change_owner(self, claim: Claim, owner: str) -> bool:
+        """Give the claim's lease to ``owner`` at once. Return whether ``owner`` now has it."""

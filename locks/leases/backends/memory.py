@@ -66,6 +66,14 @@ class MemoryBackend:
             holder.until = boot_clock.now() + claim.ttl
             return True
 
+    def change_owner(self, claim: Claim, owner: str) -> bool:
+        with self._changed:
+            holder = self._holder_of(claim.key)
+            if holder is None or holder.owner not in (claim.owner, owner):
+                return False
+            holder.owner = owner
+            return True
+
     def release(self, key: str, owner: str) -> Release:
         with self._changed:
             holder = self._holder_of(key)

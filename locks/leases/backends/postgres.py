@@ -99,6 +99,15 @@ class PostgresBackend:
         renewed = set(_run(self._RENEW, parameters))
         return [(claim.key, claim.owner) in renewed for claim in claims]
 
+    _CHANGE_OWNER = """
+    UPDATE locks_lease SET owner = %(new)s
+    WHERE key = %(key)s AND owner IN (%(old)s, %(new)s) AND expires_at > clock_timestamp()
+    RETURNING key
+    """
+
+    def change_owner(self, claim: Claim, owner: str) -> bool:
+        return bool(_run(self._CHANGE_OWNER, {"key": claim.key, "old": claim.owner, "new": owner}))
+
     _RELEASE = """
     WITH released AS (
         UPDATE locks_lease SET owner = '', expires_at = clock_timestamp()

@@ -3,6 +3,7 @@
 import os
 from contextlib import closing, nullcontext, suppress
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from django.contrib.auth.models import Group
@@ -10,6 +11,7 @@ from django.db import connection, connections, transaction
 
 from locks import Lease, LeaseError, LeaseHeld, LeaseLost, LeaseUnavailable, leased, release
 from locks.cache import invalidation
+from locks.leases.backends.memory import MemoryBackend
 from locks.leases.backends.valkey.backend import ValkeyBackend
 from locks.leases.held_leases import held_leases
 from locks.leases.this_thread import holds_any_lease
@@ -142,6 +144,20 @@ def test_a_lease_that_is_taken_again_is_the_holders_own(database):
         with pytest.raises(LeaseHeld):
             block()
     assert (held(), lease.release(), held()) == (["a"], True, [])
+
+
+@pytest.mark.parametrize("store", ["valkey", "postgres", MemoryBackend()])
+@pytest.mark.parametrize("is_stolen", [False, True])
+def test_a_kept_lease_passes_to_a_named_owner(database, store, is_stolen):
+    new_lease = partial(Lease, "a", ttl=600, backend=store)
+    with pytest.raises(LeaseLost) if is_stolen else nullcontext(), request():
+        with new_lease() as first:
+            pass
+        if is_stolen:
+            assert elsewhere(lambda: release("a", first.owner, backend=store))
+            assert elsewhere(new_lease(owner="other").acquire)
+        assert new_lease(owner="task").acquire() != is_stolen
+    assert release("a", "other" if is_stolen else "task", backend=store)
 
 
 def test_a_failed_try_to_take_it_again_does_not_release_it(database, monkeypatch):

@@ -25,6 +25,7 @@ from locks.lua_script import LuaScript
 
 _ACQUIRE = LuaScript(__file__, "acquire")
 _RENEW = LuaScript(__file__, "renew")
+_CHANGE_OWNER = LuaScript(__file__, "change_owner")
 _RELEASE = LuaScript(__file__, "release")
 
 #: How many blocks of fence numbers one ``acquire()`` fetches from the database before it gives up.
@@ -98,6 +99,10 @@ class ValkeyBackend:
             if isinstance(answer, ResponseError):
                 raise LeaseUnavailable(f"The lease server refused: {answer}", answered=True)
         return [answer == 1 for answer in answers]
+
+    def change_owner(self, claim: Claim, owner: str) -> bool:
+        server = server_for(claim.ttl)
+        return bool(server.run(_CHANGE_OWNER, [keys.lease(claim.key)], [claim.owner, owner]))
 
     def release(self, key: str, owner: str) -> Release:
         with _counts_to_send() as counts:
