@@ -113,7 +113,9 @@ def _project_models() -> set[type[Model]]:
     Sekali's migrations need only those, and rendering all of a project's models would take seconds.
     """
     found: set[type[Model]] = set()
-    unread: list[Any] = [get_user_model(), installed.get_model("auth.Group")]
+    unread: list[Any] = [get_user_model()]
+    if installed.is_installed("django.contrib.auth"):
+        unread.append(installed.get_model("auth.Group"))
     while unread:
         model = unread.pop()
         options = model._meta

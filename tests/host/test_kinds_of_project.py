@@ -237,3 +237,23 @@ def test_an_idempotent_view_serves_and_erases_users_whose_primary_key_is_a_uuid(
     host.append("shop/urls.py", KEYED_VIEW)
     host.append("resend.py", RESEND)
     host.shell(commands("makemigrations people -v0", "migrate -v0") + "import resend")
+
+
+def test_a_project_without_djangos_groups_needs_no_migrations(host):
+    (host.path / "club").mkdir()
+    host.append("club/__init__.py", "")
+    host.append(
+        "club/models.py",
+        "from django.contrib.auth.base_user import AbstractBaseUser\n"
+        "class Member(AbstractBaseUser): USERNAME_FIELD = 'id'",
+    )
+    host.append(
+        "shop/settings.py",
+        "INSTALLED_APPS = ['django.contrib.contenttypes', 'operations', 'locks', 'club']\n"
+        "MIGRATION_MODULES = dict.fromkeys(['contenttypes', 'operations', 'locks', 'club'])\n"
+        "AUTH_USER_MODEL = 'club.Member'",
+    )
+    host.append("schema.py", SCHEMA)
+    migrate = commands("migrate --run-syncdb --skip-checks -v0")
+    schema = host.shell(migrate + "from schema import schema; print(schema())")
+    assert "operations_follow_failure" in schema
