@@ -10,6 +10,8 @@ from operations.models import DeadLetter, Operation
 from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter
 
+pytestmark = pytest.mark.slow
+
 either_name = pytest.mark.parametrize("parameter", ["sku", "article"])
 
 
@@ -17,6 +19,7 @@ def shown(**how):
     return Filter.of(Operation.objects.get()).payload(**how)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
 def test_a_waiting_call_invalidates_what_the_new_code_declares(project, serializer):
     names = "pen", "none", "ink"
@@ -99,6 +102,7 @@ def test_a_call_that_an_option_holds_back_runs_without_it(project, before, after
     assert project.ran == ["pen"]
 
 
+@pytest.mark.quick
 def test_the_last_arguments_run_after_debounce_is_removed(project):
     task = project.deploy({"unique": "all", "debounce": 1e-6, "max_delay": 1e-6})
     task.delay("first")

@@ -25,6 +25,8 @@ from operations.models import IdempotencyRecord, KindControl, Operation
 from tests.contract import feature
 from tests.contract.jobs import Operations, Tasks
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def restock(jobs, site):
@@ -40,6 +42,7 @@ def problem(response):
     return response.status_code, response.json()["type"].rpartition(":")[2]
 
 
+@pytest.mark.quick
 @feature("Endpoints")
 def test_a_repeat_gets_the_same_call_before_and_after_its_end(jobs, site, restock):
     first, repeat = (site.post({"price": "2.50"}) for _ in range(2))
@@ -63,6 +66,7 @@ def test_only_another_spelling_is_the_same_request(jobs, site, restock):
     assert problem(site.post({"typo": 1})) == (400, "invalid_request")
 
 
+@pytest.mark.quick
 @feature("Endpoints")
 def test_invalid_requests_store_nothing(jobs, site, restock):
     site.serve(jobs.kind_of(restock).name)
@@ -74,6 +78,7 @@ def test_invalid_requests_store_nothing(jobs, site, restock):
     assert site.post().status_code == 202
 
 
+@pytest.mark.quick
 @feature("Endpoints")
 def test_simultaneous_requests_make_one_call(jobs, site, restock):
     def post(body):
@@ -88,6 +93,7 @@ def test_simultaneous_requests_make_one_call(jobs, site, restock):
     assert sum("Idempotent-Replayed" in each for each in responses) == 3
 
 
+@pytest.mark.quick
 @feature("Endpoints")
 def test_each_owner_and_scope_has_its_own_keys(jobs, site, restock):
     first = site.post()
@@ -149,6 +155,7 @@ def test_a_repeat_survives_computed_defaults_and_deleted_rows(jobs, site):
     assert site.post({"account": account}, key="new").status_code == 400
 
 
+@pytest.mark.quick
 @feature("`Prefer: wait`")
 def test_a_request_waits_for_the_result(jobs, site, restock, monkeypatch, settings):
     settings.SEKALI_MAX_WAIT = 600

@@ -20,6 +20,8 @@ from operations.states import simulation
 from tests.contract import feature
 from tests.contract.jobs import fresh
 
+pytestmark = pytest.mark.slow
+
 
 def retrying(*errors, times=1):
     options = {"autoretry_for": errors, "max_retries": times}
@@ -39,6 +41,7 @@ def open_breaker(service):
         raise DependencyError(service.name, "503")
 
 
+@pytest.mark.quick
 @feature("`NotReady`")
 @pytest.mark.parametrize("retried", [OSError, Exception])
 def test_not_ready_rolls_back_and_waits_without_using_a_retry(jobs, retried):
@@ -74,6 +77,7 @@ def test_a_call_that_is_never_ready_becomes_a_dead_letter(jobs, settings):
     assert cause == ("DeferredTooLong", "dependency", "bank")
 
 
+@pytest.mark.quick
 @feature("`Refused`")
 def test_refused_is_final_and_the_call_can_be_run_again(jobs):
     seen = []
@@ -99,6 +103,7 @@ def hours_until_retry(row):
     return round((row.due_at - row.started_at).total_seconds() / 3600)
 
 
+@pytest.mark.quick
 @feature("Retries and dead letters")
 @pytest.mark.parametrize("backoff", [{}, {"retry_backoff": 2}], ids=["default", "backoff"])
 def test_a_retry_waits_as_long_as_the_service_has_asked(jobs, backoff):
@@ -156,6 +161,7 @@ def test_attempts_and_letters_have_the_category_and_dependency_of_their_error(jo
             assert set(records.values_list("category", "dependency")) == {tuple(cause)}, error
 
 
+@pytest.mark.quick
 @feature("Circuit breakers and `dependencies`")
 @pytest.mark.parametrize(
     "options",
@@ -218,6 +224,7 @@ def test_a_counted_error_names_its_service_and_gets_no_more_retries(jobs, courie
     assert [result for *_, result in history.calls_of(rejected.history.first())] == ["rejected"]
 
 
+@pytest.mark.quick
 @feature("Circuit breakers and `dependencies`")
 def test_only_a_call_that_cannot_wait_passes_an_open_breaker(jobs, courier, new_defaults):
     @jobs.declare()

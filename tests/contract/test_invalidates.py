@@ -18,6 +18,8 @@ from tests.contract import feature
 from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter
 
+pytestmark = pytest.mark.slow
+
 INVALIDATES = "`invalidates`"
 OPTIONS = {"atomic": False, "invalidates": [COUNTER.on(name="{name}")]}
 
@@ -28,6 +30,7 @@ def _cached_counter(jobs):
     assert COUNTER.get(name="a") == 1
 
 
+@pytest.mark.quick
 @feature(INVALIDATES)
 def test_every_ending_invalidates_what_the_attempt_has_committed(jobs):
     errors = [None, LookupError(), ConnectionError(), Refused("no"), NotReady(600), Cancelled()]

@@ -14,6 +14,8 @@ from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.lab.scripted.models import Counter
 
+pytestmark = pytest.mark.slow
+
 COVERS = "`@leased` covers the attempt's transaction"
 WAITS = "A call waits for the lease of its own lost attempt"
 
@@ -37,6 +39,7 @@ def before_commit(monkeypatch):
     return functions
 
 
+@pytest.mark.quick
 @feature(COVERS)
 @pytest.mark.old_defaults
 def test_only_the_jobs_own_leases_last_until_the_commit(jobs, before_commit):
@@ -61,6 +64,7 @@ def test_only_the_jobs_own_leases_last_until_the_commit(jobs, before_commit):
     assert seen == [["inner:1", "outer:1"], []]
 
 
+@pytest.mark.quick
 @feature(COVERS)
 def test_a_rollback_releases_the_lease(jobs):
     @jobs.declare(atomic=True)
@@ -87,6 +91,7 @@ def test_a_held_lease_reaches_autoretry_for(jobs):
     assert list(row.history.values_list("outcome", "error_type")) == [("retry", "LeaseHeld")]
 
 
+@pytest.mark.quick
 @feature(COVERS)
 @pytest.mark.parametrize("has_returned", [False, True])
 def test_a_lost_lease_rolls_the_job_back(jobs, before_commit, has_returned):

@@ -23,6 +23,8 @@ from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 HOUR = timedelta(hours=1)
 NO_RETRY = {"for_operation": {"max_retries": 0}}
 
@@ -46,6 +48,7 @@ def assert_is_no_option(jobs, **option):
         jobs.declare(**option)(echo)
 
 
+@pytest.mark.quick
 @feature("`atomic`")
 @pytest.mark.parametrize("atomic", [True, False])
 def test_atomic_rolls_back_a_failed_attempt(jobs, atomic):
@@ -58,6 +61,7 @@ def test_atomic_rolls_back_a_failed_attempt(jobs, atomic):
     assert User.objects.exists() is not atomic
 
 
+@pytest.mark.quick
 @feature("`resource` and `concurrency`")
 @pytest.mark.parametrize(("concurrency", "second"), [(1, "pending"), (2, "done")])
 def test_a_resource_admits_so_many_calls_at_once(jobs, concurrency, second):
@@ -91,6 +95,7 @@ def test_only_an_operation_takes_a_uuid_and_its_text_for_one_resource(jobs):
     assert (typed != text) is jobs.is_task
 
 
+@pytest.mark.quick
 @feature("`order` and `on_dead`")
 @pytest.mark.parametrize(("on_dead", "later"), [("continue", "done"), ("block", "pending")])
 def test_fifo_keeps_the_order_also_behind_a_dead_call(jobs, on_dead, later):
@@ -102,6 +107,7 @@ def test_fifo_keeps_the_order_also_behind_a_dead_call(jobs, on_dead, later):
     assert states() == ["dead", later]
 
 
+@pytest.mark.quick
 @feature("`unique`, `debounce` and `max_delay`")
 def test_unique_joins_only_a_call_that_waits(jobs):
     job = jobs.declare(unique="{value}")(echo)
@@ -111,6 +117,7 @@ def test_unique_joins_only_a_call_that_waits(jobs):
     assert jobs.call(job, "pen") != first
 
 
+@pytest.mark.quick
 @feature("`unique`, `debounce` and `max_delay`")
 def test_debounce_runs_the_last_call_by_max_delay(jobs):
     job = jobs.declare(unique="{value}", debounce=HOUR, max_delay=2 * HOUR)(echo)
@@ -120,6 +127,7 @@ def test_debounce_runs_the_last_call_by_max_delay(jobs):
     assert states() == ["done"]
 
 
+@pytest.mark.quick
 @feature("`rate` and `rate_key`")
 @pytest.mark.parametrize(("rate_key", "other"), [("", "pending"), ("{value}", "done")])
 def test_a_rate_holds_calls_back(jobs, rate_key, other):
@@ -129,6 +137,7 @@ def test_a_rate_holds_calls_back(jobs, rate_key, other):
     assert states() == ["done", "pending", other]
 
 
+@pytest.mark.quick
 @feature("`expires`")
 def test_a_call_that_has_not_started_in_time_is_cancelled(jobs):
     job = jobs.declare(expires=HOUR)(echo)
@@ -139,6 +148,7 @@ def test_a_call_that_has_not_started_in_time_is_cancelled(jobs):
     assert states() == ["cancelled", "done"]
 
 
+@pytest.mark.quick
 @feature("`personal`")
 @pytest.mark.parametrize("personal", [["value"], []])
 def test_a_personal_argument_is_hidden(jobs, personal):
@@ -173,6 +183,7 @@ def test_a_client_may_cancel_a_call_that_has_begun(jobs, site, cancellable):
     assert states() == ["cancelled" if cancellable else "pending"]
 
 
+@pytest.mark.quick
 @feature("`retention` and `key_retention`")
 def test_a_key_and_then_its_call_are_pruned(jobs, monkeypatch):
     # An id holds the time of its call, and can't be made older.

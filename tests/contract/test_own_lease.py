@@ -18,6 +18,8 @@ from tests.contract.test_resource_lease import RESOURCE
 from tests.contract.test_skipping import SKIP
 from tests.lab.scripted.models import Counter
 
+pytestmark = pytest.mark.slow
+
 for_tasks = pytest.mark.parametrize("jobs", ["task"], indirect=True)
 RETRYING = {"autoretry_for": (ConnectionError,)}
 
@@ -78,6 +80,7 @@ class InTransaction(Task):
             self.before_commit()
 
 
+@pytest.mark.quick
 @feature(RESOURCE)
 @for_tasks
 def test_the_shared_lease_outlasts_the_transaction_of_a_base_class(jobs):
@@ -132,6 +135,7 @@ def test_only_the_outermost_decorator_releases_it(jobs, decorate, left):
     assert (jobs.attempt(jobs.call(task)).state, seen[0][0], held()) == ("done", left, [])
 
 
+@pytest.mark.quick
 @feature(RESOURCE)
 @pytest.mark.parametrize("resource", [{}, {"resource": "a"}], ids=["leased", "resource"])
 def test_a_reentrant_step_shares_the_lease_of_its_job(jobs, resource):

@@ -16,6 +16,8 @@ from operations.models import Operation
 from tests.contract import feature
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["no backend", "backend"])
 def report(jobs, request, broker):
@@ -26,6 +28,7 @@ def report(jobs, request, broker):
     return lambda done: current_task.update_state(None, "PROGRESS", {"current": done, "total": 100})
 
 
+@pytest.mark.quick
 @feature("Progress in the status")
 def test_progress_shows_while_the_job_runs(jobs, site, report):
     @jobs.declare()

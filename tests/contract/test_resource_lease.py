@@ -12,6 +12,8 @@ from operations.kinds import payload
 from tests.contract import feature
 from tests.lab.scripted.models import Counter
 
+pytestmark = pytest.mark.slow
+
 RESOURCE = "`resource` and `concurrency`"
 
 
@@ -37,6 +39,7 @@ def test_leased_shares_the_lease_of_the_resource_and_has_a_fence(jobs, settings,
         assert earlier.fence < fence < later.fence
 
 
+@pytest.mark.quick
 @feature(RESOURCE)
 def test_the_resource_outlasts_a_step_or_helper_that_shares_it(jobs):
     @leased("a", ttl=600)
@@ -65,6 +68,7 @@ def test_a_lease_that_the_job_does_not_hold_is_not_shared(jobs, concurrency, bac
         assert jobs.attempt(jobs.call(work)).history.get().error_type == "LeaseHeld"
 
 
+@pytest.mark.quick
 @feature(RESOURCE)
 def test_the_loss_of_a_shared_lease_rolls_the_job_back(jobs):
     @jobs.declare(resource="a", atomic=True)

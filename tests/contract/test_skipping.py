@@ -8,9 +8,12 @@ from operations.models import DeadLetter
 from operations.states import dead_letters
 from tests.contract import feature
 
+pytestmark = pytest.mark.slow
+
 SKIP = '`if_held="skip"`'
 
 
+@pytest.mark.quick
 @feature(SKIP)
 @pytest.mark.parametrize("atomic", [True, False])
 def test_a_new_call_is_skipped_and_its_page_says_so(jobs, atomic, client):

@@ -6,6 +6,8 @@ from operations.api import SubmitView
 from operations.diagnostics.checks import check_middleware
 from operations.models import Operation
 
+pytestmark = pytest.mark.slow
+
 current = {}
 
 
@@ -40,6 +42,7 @@ def listed(site, query=""):
     return [each["id"] for each in site.get(f"/api/operations?{query}").json()["results"]]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_on", [True, False])
 def test_a_user_cannot_list_read_or_cancel_a_call_of_another_tenant(site, settings, restock, is_on):
     settings.SEKALI_STATUS_BY_SCOPE = is_on

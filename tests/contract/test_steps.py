@@ -15,6 +15,8 @@ from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.lab.scripted.models import Counter
 
+pytestmark = pytest.mark.slow
+
 STEPS = "`steps`"
 RETRY_FAILED = "`retry_failed_steps`"
 WAITS = "`sleep()`, `wait_for()` and `map()`"
@@ -35,6 +37,7 @@ def create(name):
     return Counter.objects.create(name=name).name
 
 
+@pytest.mark.quick
 @feature(STEPS)
 def test_a_job_resumes_after_a_wait_a_retry_and_a_replay(jobs):
     keys, errors = [], [NotReady(500), ConnectionError(), ConnectionError()]
@@ -59,6 +62,7 @@ def test_a_job_resumes_after_a_wait_a_retry_and_a_replay(jobs):
     assert (Counter.objects.count(), keys) == (1, [keys[0]] * 4)
 
 
+@pytest.mark.quick
 @feature(STEPS)
 def test_the_crash_test_repeats_only_what_is_outside_steps(jobs):
     runs, keys = [], []
@@ -206,6 +210,7 @@ def test_the_option_needs_steps_and_a_boolean(jobs):
         mailing(jobs, retry_failed_steps="no")
 
 
+@pytest.mark.quick
 @feature(WAITS)
 def test_only_an_operation_can_sleep(jobs):
     def task():
@@ -233,6 +238,7 @@ def test_any_job_reports_progress(jobs, atomic):
     assert (row.state, row.progress) == ("done", {"done": 2, "total": 3, "message": "rows"})
 
 
+@pytest.mark.quick
 @feature(PROGRESS)
 def test_a_cancelled_job_stops_at_its_check(jobs):
     @jobs.declare(atomic=False, for_task={"autoretry_for": (Exception,)})

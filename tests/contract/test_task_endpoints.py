@@ -20,6 +20,8 @@ from operations.celery import DurableTask, make_durable
 from operations.models import Operation
 from tests.contract.jobs import Operations, Tasks
 
+pytestmark = pytest.mark.slow
+
 
 class Line(TypedDict):
     price: Decimal
@@ -41,6 +43,7 @@ def only_message(site, id="operations.E040"):
     return message.msg
 
 
+@pytest.mark.quick
 def test_a_base_class_sees_only_new_requests_and_cannot_drop_the_key(tasks, site):
     calls = []
 
@@ -160,6 +163,7 @@ def test_the_check_knows_which_annotations_a_message_restores(tasks, site):
             assert "serializer_class" in only_message(site)
 
 
+@pytest.mark.quick
 def test_the_check_refuses_parameters_that_a_client_must_not_set(tasks, site):
     def untyped(sku): ...
     def variable(**more: int): ...
@@ -173,6 +177,7 @@ def test_the_check_refuses_parameters_that_a_client_must_not_set(tasks, site):
     assert not Operation.objects.exists()
 
 
+@pytest.mark.quick
 def test_the_check_compares_a_serializer_with_the_parameters(tasks, site):
     @tasks.declare()
     def order(sku, quantity): ...
@@ -243,6 +248,7 @@ def test_the_check_mentions_a_serializer_that_an_operation_ignores(site):
     assert not site.check()[0].is_serious(checks.WARNING)
 
 
+@pytest.mark.quick
 def test_the_views_of_the_example_project_pass_the_check(db):
     assert checks.run_checks(tags=[checks.Tags.urls]) == []
 

@@ -8,7 +8,6 @@ from tests.lab.waiting import wait_until
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.quick
 def test_an_ending_that_is_hard_to_record_is_final(new_service, broker, is_durable):
     shop = new_service("shop", broker.url)
     names = ["misdeclared", "requeue", "unprintable"]

@@ -24,11 +24,25 @@ VERSIONS = {
     },
     "newest": {"python": "3.14", "postgresql": "18", "django": "6.1", "celery": "5.7"},
 }
-#: The quick tests of these run. That of the last file kills a child of a real Celery worker.
-TESTS = (
-    "tests/contract",
-    "tests/operations/idempotent",
-    "tests/operations/celery_tasks/test_project_worker.py",
+#: The quick and the slow tests of these folders run.
+FOLDERS = ("tests/contract", "tests/operations/idempotent")
+#: The quick test of this file kills a child of a real Celery worker.
+REAL_KILL = "tests/operations/celery_tasks/test_project_worker.py"
+#: The slow tests of these files are left out, to keep the run short.
+ONLY_QUICK = (
+    "tests/contract/test_dependency_limits.py",
+    "tests/contract/test_every_option.py",
+    "tests/contract/test_lease_defaults.py",
+    "tests/contract/test_lost_lease_mark.py",
+    "tests/contract/test_mutual_exclusion.py",
+    "tests/contract/test_names.py",
+    "tests/contract/test_replaced_tasks.py",
+    "tests/contract/test_step_secrets.py",
+    "tests/contract/test_trials.py",
+    "tests/contract/test_unique_priorities.py",
+    "tests/operations/idempotent/test_form_property.py",
+    "tests/operations/idempotent/test_limits.py",
+    "tests/operations/idempotent/test_loops.py",
 )
 SHOW_VERSIONS = """
 import importlib.metadata, platform
@@ -68,5 +82,7 @@ def test_the_main_guarantees_hold(name, tmp_path):
     for part, start in versions.items():
         assert f"{found[part]}.".startswith(f"{start}."), part
 
-    options = ("-q", "--suite=quick", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'runs'}")
-    run(python, "-m", "pytest", *options, *TESTS, cwd=TREE, env=env)
+    options = ("-m", "pytest", "-q", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'runs'}")
+    run(python, *options, "--suite=quick", *FOLDERS, REAL_KILL, cwd=TREE, env=env)
+    left_out = [f"--ignore={file}" for file in ONLY_QUICK]
+    run(python, *options, "--suite=slow", *left_out, *FOLDERS, cwd=TREE, env=env)

@@ -16,6 +16,7 @@ from operations.models import Operation
 from tests.inventory.client import Api
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.django_db,
     pytest.mark.usefixtures("broker", "cache_server"),
 ]
@@ -36,6 +37,7 @@ def products(*skus: str) -> None:
 # --- inventory -----------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_an_inventory_is_shown_with_its_versions(api: Api) -> None:
     """Quantities are summed by sku."""
     apply_snapshot(api.user, Snapshot(7, {"b": 1, "a": 2}), epoch=1)
@@ -63,6 +65,7 @@ def test_a_new_user_has_an_empty_inventory(api: Api) -> None:
     assert answer["ETag"] == '"0"'
 
 
+@pytest.mark.quick
 def test_an_inventory_that_is_unchanged_is_not_sent_again(api: Api) -> None:
     """Either way there is one SQL statement after authentication."""
     apply_snapshot(api.user, Snapshot(7, {"a": 2}), epoch=1)
@@ -102,6 +105,7 @@ def test_a_sync_of_an_inventory_that_changed_is_refused(
     assert Operation.objects.count() == (1 if status == 202 else 0)
 
 
+@pytest.mark.quick
 def test_a_replay_of_a_sync_is_answered_although_the_inventory_changed(api: Api) -> None:
     first = api.post("inventory/sync", Idempotency_Key="k", If_Match='"0"')
     apply_snapshot(api.user, Snapshot(7, {"a": 2}), epoch=1)
@@ -126,6 +130,7 @@ def test_syncs_of_one_user_share_a_resource(api: Api) -> None:
 # --- products ------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_a_product_is_shown_with_its_available_pieces(api: Api) -> None:
     """Without the reserved ones."""
     products("sku-a")
@@ -186,6 +191,7 @@ def test_every_sku_can_stand_between_two_pages(api: Api) -> None:
     assert sorted(listed) == sorted(SKUS)
 
 
+@pytest.mark.quick
 def test_products_are_listed_in_pages(api: Api) -> None:
     """Ordered by sku, forwards and backwards."""
     products("c", "a", "b", "e", "d")
@@ -209,6 +215,7 @@ def test_an_invalid_page_is_refused(api: Api, query: str) -> None:
     assert api.get(f"products?{query}").status_code == 400
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("path", ["inventory", "products", "products/sku-a"])
 def test_without_a_token_nothing_is_shown(path: str) -> None:
     answer = Client().get(f"/api/v1/{path}")

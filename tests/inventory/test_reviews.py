@@ -16,6 +16,8 @@ from operations.submission import Submission
 from tests.inventory.client import Api
 from tests.purchases.test_personal_data import everything_stored, export
 
+pytestmark = pytest.mark.slow
+
 REVIEW = {"sku": "pen", "text": "It suits my left hand."}
 
 
@@ -29,6 +31,7 @@ def stored():
     return Review.objects.count(), Operation.objects.count()
 
 
+@pytest.mark.quick
 def test_a_repeat_gets_the_first_response_even_above_the_rate_limit(ann, settings):
     settings.SEKALI_RATE_LIMIT, settings.SEKALI_RATE_WINDOW = 1, 3600
     with patch.dict(rate_limits._shares, clear=True):
@@ -39,6 +42,7 @@ def test_a_repeat_gets_the_first_response_even_above_the_rate_limit(ann, setting
     assert stored() == (1, 1)
 
 
+@pytest.mark.quick
 def test_the_job_verifies_owners_and_only_the_author_sees_a_review(ann):
     bob = Api("bob")
     OwnedItem.objects.create(owner_id=ann.user, sku="pen", quantity=1, source=Source.SUPPLIER)

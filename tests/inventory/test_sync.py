@@ -25,6 +25,8 @@ from tests.lab.waiting import wait_until
 from tests.sandbox.canned import Canned, canned_server
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 KIND = "inventory.sync"
 USER = "demo"
 
@@ -55,6 +57,7 @@ def sync() -> Operation:
     return Operation.objects.get(pk=id)
 
 
+@pytest.mark.quick
 def test_the_snapshot_of_the_supplier_becomes_the_inventory(supplier: SandboxProcess) -> None:
     """The supplier identifies the user by name; it may return items not sold here."""
     tell(supplier, 7, {"sku-1": 2, "unheard-of": 3, "none": 0})
@@ -67,6 +70,7 @@ def test_the_snapshot_of_the_supplier_becomes_the_inventory(supplier: SandboxPro
     assert supplier.supplier_calls() == 1
 
 
+@pytest.mark.quick
 def test_a_crash_before_the_commit_applies_the_snapshot_once(supplier: SandboxProcess) -> None:
     tell(supplier, 7, {"sku-1": 2})
     request()
@@ -103,6 +107,7 @@ def test_a_newer_snapshot_keeps_what_was_bought(supplier: SandboxProcess) -> Non
     assert read_inventory(owner(USER)) == UserInventory(8, 3, {"sku-1": 5, "sku-2": 1})
 
 
+@pytest.mark.quick
 def test_a_failed_call_of_the_supplier_is_retried(supplier: SandboxProcess) -> None:
     supplier.faults(supplier={"mode": "error", "count": 1})
     id = request()
@@ -188,7 +193,6 @@ def test_a_sync_changes_nothing_after_a_newer_claim(
 
 
 @pytest.mark.req("G1")
-@pytest.mark.slow
 @pytest.mark.short_timeouts
 def test_a_worker_dies_during_a_sync(stack: Stack) -> None:
     """Its child or all of it; the snapshot is applied once."""

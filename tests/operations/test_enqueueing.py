@@ -37,7 +37,7 @@ from operations.states import claims
 from tests.operations.kinds.declared import Input, deploy, run
 from tests.operations.states.steps import claim, in_thread
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 def send_receipt(order_id: int, total: Decimal = Decimal(1)) -> Decimal:
@@ -124,6 +124,7 @@ def test_arguments_and_results_keep_their_types(servers):
         assert echo.get(str(row.pk)).wait() == value
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "value",
     [Decimal(1), "1", (1, {2}), datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("CET"))],
@@ -153,6 +154,7 @@ def test_a_wrong_argument_is_named_before_any_query(hint, value):
         echo_of(hint).enqueue(value)
 
 
+@pytest.mark.quick
 def test_a_wrong_call_raises(receipt):
     with pytest.raises(TypeError, match="order_id"):
         receipt.enqueue()
@@ -181,7 +183,6 @@ def test_a_wrong_option_raises(receipt, option, value):
         receipt.using(**{option: value})
 
 
-@pytest.mark.slow
 def test_start_up_finds_tasks_modules_and_task_queues(tmp_path):
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/tasks.py").write_text(
@@ -218,6 +219,7 @@ def test_it_stays_a_function():
     assert inspect.signature(function) == inspect.signature(send_receipt)
 
 
+@pytest.mark.quick
 def test_keys_are_separate_for_each_owner_and_scope(db, receipt):
     user, keyed = User.objects.create(), receipt.using(key="k")
     callers = [keyed.using(owner=o, scope=s) for o in (None, user) for s in (None, "a", "b")]
@@ -234,6 +236,7 @@ def test_a_primary_key_serves_as_a_key(db, receipt, key):
     assert receipt.using(key=key).enqueue(1) == receipt.using(key=str(key)).enqueue(1)
 
 
+@pytest.mark.quick
 def test_options_reach_the_rows(db):
     job = operation(resource="order:{order_id}:{total}")(send_receipt)
     user, later = User.objects.create(), timedelta(days=3)
@@ -261,6 +264,7 @@ def test_enqueueing_needs_no_broker(database, broker, receipt, settings):
     assert receipt.enqueue(1).state == Operation.objects.get().state == "pending"
 
 
+@pytest.mark.quick
 def test_wait_says_how_it_ended(servers, receipt):
     failed, dead, cancelled = map(receipt.enqueue, (-1, 0, 1))
     for timeout in (0.01, timedelta(milliseconds=10)):
@@ -280,6 +284,7 @@ def test_wait_says_how_it_ended(servers, receipt):
             receipt.get(id)
 
 
+@pytest.mark.quick
 def test_find_returns_the_operation_of_a_key_and_starts_none(db, receipt):
     user = User.objects.create_user("ada")
     callers = [{}, {"owner": user}, {"scope": "a"}, {"owner": user, "scope": "a"}]
@@ -313,6 +318,7 @@ def test_wait_raises_only_in_the_transaction_that_enqueued(servers, receipt):
     assert Operation.objects.count() == 1
 
 
+@pytest.mark.quick
 def test_enqueue_many_reads_in_batches_and_stores_all_or_none(db, receipt, monkeypatch):
     monkeypatch.setattr(enqueueing, "BATCH", 3)
     handles = receipt.enqueue_many({"order_id": Operation.objects.count()} for _ in range(7))
@@ -348,6 +354,7 @@ def test_enqueue_many_respects_quotas_and_a_stopped_kind(db, receipt, settings):
     assert not Operation.objects.exists()
 
 
+@pytest.mark.quick
 def test_unique_merges_only_into_an_operation_that_has_not_started(servers):
     job = operation(unique="order:{order_id}")(send_receipt)
     first = job.enqueue(0)
@@ -476,7 +483,6 @@ alone("1")  # type: ignore[arg-type]
 """
 
 
-@pytest.mark.slow
 def test_mypy_checks_the_arguments(tmp_path):
     """An ignore comment without its error fails too."""
     config = tmp_path / "mypy.ini"

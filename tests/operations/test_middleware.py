@@ -21,7 +21,7 @@ from operations.housekeeping import personal_data
 from operations.models import DeadLetter, Operation
 from tests.operations.attempts.running import failures, row, write, written
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 tenant = ContextVar("tenant", default=None)
 seen = []
@@ -123,6 +123,7 @@ WAYS = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("way", WAYS)
 def test_each_way_in_carries_the_tenant(who, way, admin_user):
     for name in "ab":
@@ -184,6 +185,7 @@ def test_a_given_scope_wins_and_several_defaults_are_joined(who, use):
         assert row(who.enqueue()).scope == "a/eu%2Fwest"
 
 
+@pytest.mark.quick
 def test_around_is_outside_the_transaction_and_sees_the_exception(use):
     use("Tenant", "Watcher", "Swallower")
 

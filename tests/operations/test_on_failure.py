@@ -20,7 +20,7 @@ from operations.models import DeadLetter, Operation
 from operations.states.ending_types import Failure, Refusal
 from tests.operations.attempts.running import failures, row, write, written
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 
 @pytest.fixture
@@ -93,6 +93,7 @@ def test_it_learns_the_cause_and_clients_do_not(told, raised, why):
     assert "paper" not in str(row(handle).error)
 
 
+@pytest.mark.quick
 def test_success_a_retry_and_a_cancellation_create_none(export):
     export.enqueue(Decimal(1), "works")
     export.enqueue(Decimal(1)).cancel()
@@ -110,6 +111,7 @@ def test_a_second_death_after_a_replay_creates_none(export, told):
     assert [how for _, how, _ in told] == ["dies"]  # the handler's default
 
 
+@pytest.mark.quick
 def test_a_lost_worker_creates_it(export, told, settings):
     settings.SEKALI_MAX_LOSSES = 1
     claim(export.enqueue(Decimal(1)))
@@ -126,6 +128,7 @@ def test_it_is_created_for_an_operation_that_was_never_claimed(export, told):
     assert [error["category"] for *_, error in told] == ["unroutable"]
 
 
+@pytest.mark.quick
 def test_it_commits_with_the_failure_and_inherits_from_it(export, admin_user):
     handle = export.using(owner=admin_user, scope="a").enqueue(Decimal(1))
     Operation.objects.update(captured={"Tenant": "a"})

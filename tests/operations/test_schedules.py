@@ -21,7 +21,7 @@ from tests.lab.accepting import backlog, operator
 from tests.lab.waiting import wait_until
 from tests.operations.states.steps import in_thread
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 NAME = "test.report"
 HOUR = timedelta(hours=1)
@@ -100,6 +100,7 @@ def runs_after(*schedulers):
     return Operation.objects.count()
 
 
+@pytest.mark.quick
 def test_a_tick_gives_one_operation_with_many_dispatchers(database):
     schedulers = [deploy(every=HOUR) for _ in range(4)]
     assert runs_after(*schedulers) == 0
@@ -114,6 +115,7 @@ def test_a_tick_gives_one_operation_with_many_dispatchers(database):
     assert Schedule.objects.get(name=NAME).last_operation == Operation.objects.latest("seq").id
 
 
+@pytest.mark.quick
 def test_after_downtime_there_is_one_run_and_the_phase_stays(db):
     deploy(every=HOUR)
     planned = Schedule.objects.get(name=NAME).next_at
@@ -122,6 +124,7 @@ def test_after_downtime_there_is_one_run_and_the_phase_stays(db):
     assert Schedule.objects.get(name=NAME).next_at == planned
 
 
+@pytest.mark.quick
 def test_a_dispatcher_that_dies_before_its_commit_loses_no_tick(db, monkeypatch):
     scheduler, run = deploy(every=HOUR), ticks.record
     travel(HOUR)
@@ -187,12 +190,14 @@ def test_code_with_a_misleading_cron_starts_with_a_warning(db):
     assert schedules.get("job").next_at.minute == 9
 
 
+@pytest.mark.quick
 def test_cron_uses_the_time_zone_of_the_project(db, settings):
     settings.TIME_ZONE = "Asia/Jakarta"
     deploy(cron="30 2 * * *")
     assert f"{Schedule.objects.get(name=NAME).next_at:%H:%M %Z}" == "19:30 UTC"
 
 
+@pytest.mark.quick
 def test_a_paused_schedule_skips_its_ticks_and_can_be_run_by_hand(db):
     scheduler = deploy(every=HOUR)
     assert schedules.pause(NAME)

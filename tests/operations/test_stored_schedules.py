@@ -23,7 +23,7 @@ from operations.schedules import Scheduler, stored, ticks
 from tests.lab.accepting import operator
 from tests.operations.states.steps import in_thread
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 HOUR = timedelta(hours=1)
 
@@ -60,6 +60,7 @@ def copies(count):
     )
 
 
+@pytest.mark.quick
 def test_a_tick_carries_all_that_was_saved(db, report, admin_user, settings):
     settings.SEKALI_MIDDLEWARE = ["operations.middleware.Locale"]
     arguments = {"tenant": 7, "fee": Decimal("1.10")}
@@ -119,6 +120,7 @@ def test_options_that_cannot_apply_are_refused(database, report):
     assert not StoredSchedule.objects.exists()
 
 
+@pytest.mark.quick
 def test_an_edit_loses_no_due_tick_and_doubles_none(db, report):
     every_hour(report)
     planned = StoredSchedule.objects.get().next_at
@@ -134,6 +136,7 @@ def test_an_edit_loses_no_due_tick_and_doubles_none(db, report):
     assert runs() == 2
 
 
+@pytest.mark.quick
 def test_a_schedule_is_read_back(db, report):
     report.schedule("r", cron="@weekly", timezone="Asia/Jakarta", arguments={"tenant": 7, "fee": 1})
     schedules.pause("r")
@@ -149,6 +152,7 @@ def test_a_schedule_is_read_back(db, report):
     assert (schedules.get("operations.prune").kind, schedules.get("typo")) == ("", None)
 
 
+@pytest.mark.quick
 def test_pause_resume_run_now_and_delete(db, report):
     every_hour(report)
     assert [schedules.pause("r"), schedules.pause("r")] == [True, False]
@@ -186,6 +190,7 @@ def test_overlap(db, is_stored, overlap, expected):
     assert job.get(Operation.objects.earliest("seq").pk).result < datetime.now(UTC)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", ["t.job", "stored"])
 def test_a_test_fires_the_next_ticks(db, name):
     job = operation("t.job", every=HOUR, overlap="skip")(lambda claim: claim.scheduled_for)
@@ -316,7 +321,7 @@ def test_ticks_are_debounced(db):
     assert Operation.objects.get().asleep
 
 
-@pytest.mark.parametrize("count", [3_000, pytest.param(100_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [3_000, 100_000])
 def test_schedules_that_cannot_fire_are_not_read(db, report, count):
     def pages_read():
         explain = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {stored.KINDS_WITH_TICKS}"

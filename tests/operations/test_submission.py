@@ -15,6 +15,8 @@ from tests.lab.accepting import owner
 from tests.lab.services import ValkeyServer
 from tests.operations.states.steps import in_thread
 
+pytestmark = pytest.mark.slow
+
 KIND = "scripted.local"
 
 
@@ -42,6 +44,7 @@ def test_a_replay_during_the_pruning_of_its_key_succeeds(user, monkeypatch):
     assert Operation.objects.exclude(pk=first.operation["id"]).count() == 1
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("scope", ["", "tenant"])
 def test_simultaneous_requests_with_one_key_are_one_operation(user, scope):
     together = threading.Barrier(8)
@@ -57,6 +60,7 @@ def test_simultaneous_requests_with_one_key_are_one_operation(user, scope):
     assert Operation.objects.count() == 1
 
 
+@pytest.mark.quick
 def test_a_caller_that_rolls_back_has_submitted_nothing(user: int, broker: ValkeyServer) -> None:
     """Nothing is published either."""
     with pytest.raises(ZeroDivisionError), transaction.atomic():
@@ -67,6 +71,7 @@ def test_a_caller_that_rolls_back_has_submitted_nothing(user: int, broker: Valke
         assert client.llen(KIND) == 0
 
 
+@pytest.mark.quick
 def test_in_a_transaction_the_message_is_published_after_the_commit(
     user: int, broker: ValkeyServer
 ) -> None:
@@ -104,7 +109,6 @@ def test_an_operation_is_found_whose_answer_was_lost(
 
 @pytest.mark.new_database
 @pytest.mark.short_timeouts
-@pytest.mark.slow
 def test_waiting_for_a_lock_is_bounded(user: int) -> None:
     """Then nothing is stored."""
     locked, release = threading.Event(), threading.Event()

@@ -22,6 +22,8 @@ from tests.lab.accepting import accept
 from tests.operations.dependencies.bulkhead_places import a_full_bulkhead
 from tests.purchases.market import KIND, PRICE, SKU, Market, error_code
 
+pytestmark = pytest.mark.slow
+
 COUNT_CHANGE = """
 INSERT INTO inventory_inventory AS head (owner_id, version, fence) VALUES (%(owner)s, 1, 0)
 ON CONFLICT (owner_id) DO UPDATE SET version = head.version + 1
@@ -32,6 +34,7 @@ def test_purchases_have_the_rate_of_their_setting(settings):
     assert registry.get(KIND).rate == settings.STRIPE_PURCHASE_RATE
 
 
+@pytest.mark.quick
 def test_a_purchase_is_charged_and_granted_once(market: Market) -> None:
     """Further attempts change nothing."""
     operation = market.buy(quantity=3)
@@ -48,6 +51,7 @@ def test_a_purchase_is_charged_and_granted_once(market: Market) -> None:
     assert market.agrees()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("payment_method", "code", "ledger"),
     [
@@ -84,6 +88,7 @@ def test_a_crash_before_every_commit_repeats_no_effect(market: Market) -> None:
     assert market.agrees()
 
 
+@pytest.mark.quick
 def test_missing_pieces_are_not_charged(market: Market) -> None:
     """No purchase is stored."""
     operation = market.buy(quantity=11)
@@ -110,7 +115,6 @@ def test_an_amount_that_became_too_large_is_refused(market: Market) -> None:
 
 
 @pytest.mark.new_database
-@pytest.mark.slow
 def test_of_sixty_buyers_ten_get_the_ten_pieces(market: Market) -> None:
     """Eight attempts at a time, each with its own connection."""
     ids = [market.order() for _ in range(60)]
@@ -199,6 +203,7 @@ def test_a_full_bulkhead_defers_a_purchase_before_its_first_effect(market: Marke
     assert market.agrees()
 
 
+@pytest.mark.quick
 @pytest.mark.req("F2")
 @pytest.mark.parametrize(
     ("change", "constraint"),

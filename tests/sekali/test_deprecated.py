@@ -20,6 +20,8 @@ from sekali.deprecated import MODULES, NAMES
 from tests.lab.accepting import accept
 from tests.operations.states.steps import claim
 
+pytestmark = pytest.mark.slow
+
 MOVED = [
     "config.env.seconds",
     "inventory.holdings.grant",
@@ -43,6 +45,7 @@ MOVED = [
 ]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", [*MOVED, *NAMES])
 def test_an_old_name_is_the_one_that_its_warning_recommends(name):
     with pytest.deprecated_call(match=name) as warned:
@@ -58,6 +61,7 @@ def test_a_moved_module_is_the_same_under_its_old_path(old, new):
     assert import_module(old) is import_module(new)
 
 
+@pytest.mark.quick
 def test_the_modules_of_a_moved_package_are_not_loaded_twice():
     assert import_module("operations.doctor.work") is import_module(
         "operations.diagnostics.doctor.work"
@@ -80,6 +84,7 @@ def test_a_name_that_never_existed_is_not_found():
         from locks.held import nothing  # noqa: F401
 
 
+@pytest.mark.quick
 def test_old_methods(locks, monkeypatch):
     (supplier,) = registered(["supplier"])
     with pytest.deprecated_call():
@@ -92,6 +97,7 @@ def test_old_methods(locks, monkeypatch):
     assert (look.state, look.word) == ("half", "half-open")
 
 
+@pytest.mark.quick
 def test_old_ways_to_declare_a_queue():
     broker = broker_class("amqp://localhost")("amqp://localhost")
     with pytest.deprecated_call():

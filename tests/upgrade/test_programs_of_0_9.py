@@ -13,6 +13,8 @@ from operations.celery.child import tracing
 from tests.contract.conftest import _own_applications, durable_app, jobs, site
 from tests.locks.cache.cached_counter import CachedCounter
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["_own_applications", "durable_app", "jobs", "site"]
 
 for_tasks = pytest.mark.parametrize("jobs", ["task"], indirect=True)
@@ -22,6 +24,7 @@ def work():
     pass
 
 
+@pytest.mark.quick
 def test_a_pickled_handle_works(jobs):
     id = jobs.call(jobs.declare()(work)).id
     old = Handle.__new__(Handle)

@@ -24,6 +24,8 @@ from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
 from tests.operations.celery_tasks.test_argument_filters import preview
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["_own_applications", "courier", "durable_app", "jobs", "tasks"]
 
 IN_LINE = {"resource": "account", "order": "fifo", "on_dead": "block"}

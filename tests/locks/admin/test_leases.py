@@ -16,7 +16,7 @@ from tests.lab.services import ValkeyServer
 
 URL = "/admin/locks/leaserow/"
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 
 
 @pytest.fixture
@@ -32,6 +32,7 @@ def free(client: Client, **changes: str) -> str:
     return client.post(URL, form, follow=True).content.decode()
 
 
+@pytest.mark.quick
 @pytest.mark.req("D4")
 def test_the_page_lists_leases_and_their_holders(
     staff: Callable[..., Client], lease: Lease, settings: Settings
@@ -46,6 +47,7 @@ def test_the_page_lists_leases_and_their_holders(
     assert ", old" in client.get(URL).content.decode()
 
 
+@pytest.mark.quick
 def test_the_page_needs_a_permission(staff: Callable[..., Client], lease: Lease) -> None:
     assert staff().get(URL).status_code == 403
     viewer = staff("view_leaserow")
@@ -54,6 +56,7 @@ def test_the_page_needs_a_permission(staff: Callable[..., Client], lease: Lease)
     lease.renew()
 
 
+@pytest.mark.quick
 def test_a_forced_release_needs_a_reason_and_is_logged(
     staff: Callable[..., Client], lease: Lease
 ) -> None:

@@ -15,7 +15,10 @@ from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.locks.cache.cached_counter import CachedCounter
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.quick
 def test_a_value_is_loaded_once(
     cached: CachedCounter, django_assert_num_queries: DjangoAssertNumQueries
 ) -> None:
@@ -25,6 +28,7 @@ def test_a_value_is_loaded_once(
     assert cached.loads == ["a"]
 
 
+@pytest.mark.quick
 def test_a_hit_is_one_round_trip_and_a_miss_three(cached: CachedCounter, wire: Proxy) -> None:
     cached.put("warm")
     cached.get("warm")
@@ -53,6 +57,7 @@ def test_many_hits_are_one_round_trip(
     assert cached.entry.get_many([]) == []
 
 
+@pytest.mark.quick
 def test_only_the_missing_values_of_many_are_loaded(cached: CachedCounter) -> None:
     cached.put("a", 1)
     cached.put("b", 2)
@@ -61,6 +66,7 @@ def test_only_the_missing_values_of_many_are_loaded(cached: CachedCounter) -> No
     assert cached.loads == ["a", "b"]
 
 
+@pytest.mark.quick
 def test_reads_in_a_transaction_bypass_the_cache(cached: CachedCounter) -> None:
     """Others must not see its changes, and it must not see the old value."""
     cached.put(value=1)
@@ -80,6 +86,7 @@ def test_reads_in_a_transaction_bypass_the_cache(cached: CachedCounter) -> None:
     assert cached.get() == 1
 
 
+@pytest.mark.quick
 def test_missing_values_are_cached_only_if_declared(source: None, wire: Proxy) -> None:
     """Negative caching."""
     without, with_it = CachedCounter(), CachedCounter(negative=30)
@@ -110,6 +117,7 @@ def test_a_ttl_is_shortened_at_random_and_counts_from_the_load(
     assert max(lives) - min(lives) > 10
 
 
+@pytest.mark.quick
 def test_an_expired_value_is_loaded_again(source: None, wire: Proxy) -> None:
     cached = CachedCounter(ttl=0.2, jitter=0)
     cached.put(value=1)
@@ -241,6 +249,7 @@ def echo(name: str) -> str:
     return name
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("options", "complaint"),
     [

@@ -12,6 +12,8 @@ from operations.diagnostics.doctor.servers import check_cache
 from operations.testing import drain
 from tests.locks.cache.cached_counter import CachedCounter, Failure, let_it_expire
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cached(source, cache_server):
@@ -21,12 +23,14 @@ def cached(source, cache_server):
     return cached
 
 
+@pytest.mark.quick
 def test_a_reader_stores_a_value_and_a_hit_costs_no_query(cached, django_assert_num_queries):
     for queries in 2, 0:
         with transaction.atomic(), django_assert_num_queries(queries):
             assert cached.get() == 1
 
 
+@pytest.mark.quick
 def test_only_what_the_transaction_has_invalidated_is_read_from_the_source(cached):
     both = [{"name": "a"}, {"name": "b"}]
     cached.entry.get_many(both)
@@ -40,6 +44,7 @@ def test_only_what_the_transaction_has_invalidated_is_read_from_the_source(cache
         assert cached.entry.get_many(both) == [2, 5]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_guarded", [True, False])
 def test_a_writer_stores_nothing_and_frees_the_load(cached, monkeypatch, is_guarded):
     if not is_guarded:
@@ -82,6 +87,7 @@ def test_a_writers_loader_reads_other_entries_from_their_source(cached):
         assert outer.entry.get(name="a") == 2
 
 
+@pytest.mark.quick
 def test_a_value_is_not_stored_if_its_loader_has_written(cached):
     values = [2, 3]
 

@@ -14,6 +14,8 @@ from locks.leases import side_thread
 from locks.leases.held_leases import held_leases
 from locks.leases.requests import keyed_request
 
+pytestmark = pytest.mark.slow
+
 
 def elsewhere(function):
     return Context().run(side_thread.start, function).result()
@@ -87,6 +89,7 @@ def test_a_release_before_the_transaction_is_not_postponed(fences, locks):
         assert held() == []
 
 
+@pytest.mark.quick
 def test_a_rollback_releases_it(store):
     with suppress(LookupError), request():
         block()
@@ -94,6 +97,7 @@ def test_a_rollback_releases_it(store):
     assert held() == []
 
 
+@pytest.mark.quick
 def test_a_lease_that_is_taken_again_has_a_fence_and_excludes_others(store):
     with Lease("a", ttl=600) as earlier:
         pass
@@ -112,6 +116,7 @@ def test_a_lease_that_the_view_does_not_release_stays(store):
     assert held() == ["a"]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_taken_again", [False, True])
 def test_a_lost_lease_forbids_the_commit(store, is_taken_again):
     with keyed_request() as leases, transaction.atomic():
@@ -124,6 +129,7 @@ def test_a_lost_lease_forbids_the_commit(store, is_taken_again):
     assert held() == []
 
 
+@pytest.mark.quick
 def test_cached_values_are_deleted_before_the_release(fences, locks, monkeypatch):
     seen = []
     monkeypatch.setattr(invalidation.invalidation_records, "record", lambda _: None)

@@ -16,6 +16,8 @@ from locks.leases.metrics import totals
 from tests.lab.waiting import PATIENCE, poll, wait_until
 from tests.locks.cache.cached_counter import in_thread
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["valkey", "postgres", "memory"])
 def store(request, fences, locks, settings, monkeypatch):
@@ -46,11 +48,13 @@ def test_an_endless_wait_is_refused(wait: float) -> None:
         Lease("a", ttl=1, wait=wait)
 
 
+@pytest.mark.quick
 def test_times_may_be_timedeltas():
     lease = Lease("a", ttl=timedelta(minutes=1), wait=timedelta(seconds=2))
     assert (lease.ttl, lease.wait) == (60, 2)
 
 
+@pytest.mark.quick
 def test_a_lease_has_only_one_holder(store: str) -> None:
     first, second = Lease("a", ttl=60), Lease("a", ttl=60)
     assert first.acquire()
@@ -72,6 +76,7 @@ def test_a_holder_cannot_acquire_twice(store: str) -> None:
         lease.acquire()
 
 
+@pytest.mark.quick
 def test_a_lease_ends_by_itself(store, pass_time):
     lease, successor = Lease("a", ttl=600), Lease("a", ttl=600)
     assert lease.acquire()
@@ -84,7 +89,6 @@ def test_a_lease_ends_by_itself(store, pass_time):
     assert totals()["lost_expired"] == 1
 
 
-@pytest.mark.slow
 def test_the_holder_notices_the_end_before_another_owner_can_acquire(store):
     lease = Lease("a", ttl=2)
     lease.acquire()
@@ -103,6 +107,7 @@ def test_a_renewal_starts_the_ttl_again_and_does_not_add_to_it(store: str) -> No
     assert seen.remaining <= 60
 
 
+@pytest.mark.quick
 def test_renewals_keep_a_lease_for_longer_than_its_ttl(store, pass_time):
     lease = Lease("a", ttl=600)
     lease.acquire()
@@ -153,6 +158,7 @@ def test_a_lease_that_was_taken_away_is_lost_at_the_next_renewal(store: str) -> 
     assert counted["release_mismatched"] == 1
 
 
+@pytest.mark.quick
 @pytest.mark.req("D1")
 def test_only_the_owner_can_release_a_lease(store: str) -> None:
     lease = Lease("a", ttl=60, owner="operation-1:7")
@@ -197,6 +203,7 @@ def test_a_lease_with_a_named_owner_has_no_fence(store: str) -> None:
     assert fenced.fence > 0
 
 
+@pytest.mark.quick
 def test_a_waiter_gets_the_lease_when_it_is_released(store, locks, monkeypatch):
     # Postgres has no list of waiters that the test could look at.
     backend = MemoryBackend if store == "memory" else PostgresBackend
@@ -222,6 +229,7 @@ def test_a_waiter_gets_the_lease_when_it_is_released(store, locks, monkeypatch):
     assert counted["waited_ms"] >= 100
 
 
+@pytest.mark.quick
 def test_a_wait_has_a_limit(store: str) -> None:
     assert Lease("a", ttl=30).acquire()
     assert not Lease("a", ttl=30, wait=0.3).acquire()
@@ -245,6 +253,7 @@ def test_two_threads_are_one_holder(store: str) -> None:
     assert lease.release()
 
 
+@pytest.mark.quick
 def test_a_with_block_runs_only_while_the_lease_is_held(store: str) -> None:
     with Lease("a", ttl=60) as lease:
         assert lease.held
@@ -255,13 +264,13 @@ def test_a_with_block_runs_only_while_the_lease_is_held(store: str) -> None:
         pass
 
 
-@pytest.mark.slow
 def test_a_with_block_keeps_the_lease_for_longer_than_its_ttl(store):
     with Lease("a", ttl=4) as lease:
         assert not poll(Lease("a", ttl=60).acquire, 4.5)
         assert not lease.lost
 
 
+@pytest.mark.quick
 def test_a_with_block_fails_if_its_lease_ended_before(store: str) -> None:
     with pytest.raises(LeaseLost), Lease("a", ttl=60, owner="me"):
         assert release("a", "me")

@@ -11,6 +11,8 @@ from django.db import connection
 from django.test import Client
 from django.utils import timezone
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "correct horse"
 
 
@@ -26,6 +28,7 @@ def log_in(name, password, address="192.0.2.99"):
     return Client(HTTP_X_FORWARDED_FOR=address).post("/admin/login/?next=/admin/", form).status_code
 
 
+@pytest.mark.quick
 def test_an_account_is_locked_for_all_addresses_and_opens_again():
     names = enumerate(["admin", "ADMIN", "admin"])
     assert [log_in(name, "guess", f"192.0.2.{n}") for n, name in names] == [200, 200, 429]

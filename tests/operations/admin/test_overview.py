@@ -24,7 +24,7 @@ from tests.operations.dead_letters.dead import KIND, dead_letter, succeed
 from tests.operations.dead_letters.pages import read
 from tests.operations.states.steps import claim
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 ADMIN = "/admin/operations/"
 
 
@@ -58,6 +58,7 @@ def test_counts_agree_with_their_lists_and_the_charts(chief, period):
     assert chief.get(ADMIN + unescape(url)).context["cl"].result_count == 3
 
 
+@pytest.mark.quick
 def test_problems_come_first_and_link_to_the_runbook(chief):
     dead_letter()
     page = read(chief, f"{ADMIN}overview/")
@@ -70,6 +71,7 @@ def test_problems_come_first_and_link_to_the_runbook(chief):
     assert chief.get(f"{ADMIN}overview/runbook/missing.md").status_code == 404
 
 
+@pytest.mark.quick
 def test_a_kind_is_healthy_only_when_it_is(supplier_fails):
     assert symptoms() == ["no worker"]
     announce("one", registry.queues())
@@ -86,6 +88,7 @@ def test_the_pages_work_without_redis(chief, locks):
     assert "No worker is running" in read(chief, f"{ADMIN}worker/")
 
 
+@pytest.mark.quick
 def test_workers_show_their_queues_and_current_work(chief):
     ids = {name: accept(publish=False) for name in ("alive@host", "gone@host")}
     for name, id in ids.items():

@@ -27,7 +27,7 @@ from tests.contract.jobs import fresh
 from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.pages import read
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 ADMIN = "/admin/operations/"
 #: Only what the two kinds do in different code is tried with both.
 for_a_task = pytest.mark.parametrize("jobs", ["task"], indirect=True)
@@ -89,6 +89,7 @@ def test_an_interrupted_run_is_recorded_and_marked_but_not_counted(ingest, chief
     assert '"attempts": 1' in json.dumps(json.loads(capsys.readouterr().out))
 
 
+@pytest.mark.quick
 @for_a_task
 def test_the_list_of_calls_names_an_interrupted_one_on_stderr(ingest, capsys):
     begin(row := ingest.call())
@@ -129,6 +130,7 @@ def test_a_cold_shutdown_cancels_no_call_while_the_result_backend_is_away(ingest
     assert row.history.get().is_interruption
 
 
+@pytest.mark.quick
 @for_a_task
 def test_a_run_that_loses_the_lease_of_its_resource_is_recorded(jobs, locks):  # noqa: F811
     @jobs.declare(resource="stock", for_task={"sekali": {"steps": True}})

@@ -16,6 +16,8 @@ from tests.lab.without_guard.removal import remove_guards
 from tests.lab.without_tls import WITHOUT_TLS
 from tests.operations.api.client import Client, new_client
 
+pytestmark = pytest.mark.slow
+
 AT_ONCE = 50
 
 
@@ -46,7 +48,10 @@ def post(http: httpx.Client, key: str, number: int = 1) -> httpx.Response:
 
 
 @pytest.mark.req("A3")
-@pytest.mark.parametrize("isolation", ["read committed", "repeatable read", "serializable"])
+@pytest.mark.parametrize(
+    "isolation",
+    [pytest.param("read committed", marks=pytest.mark.quick), "repeatable read", "serializable"],
+)
 def test_fifty_identical_posts_are_one_operation(stack: Stack, isolation: str) -> None:
     """At each isolation level. No request is refused, and one of them is new."""
     stack.env["DATABASE_ISOLATION"] = isolation
@@ -92,6 +97,7 @@ def test_of_different_inputs_under_one_key_one_is_accepted(stack: Stack) -> None
     assert {a.json()["operation_id"] for a in answers if a.status_code == 422} == {accepted}
 
 
+@pytest.mark.quick
 @pytest.mark.req("I2")
 def test_control_without_the_constraint_there_are_many_operations(stack: Stack) -> None:
     """Negative control: only the constraint prevents duplicates."""

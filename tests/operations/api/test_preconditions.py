@@ -9,6 +9,8 @@ from tests.lab.scripted.models import Counter
 from tests.operations.api.client import SPLIT, Client
 from tests.operations.api.expect import count, problem
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def version(api: Client) -> Iterator[Counter]:
@@ -33,6 +35,7 @@ class TestPrecondition:
     def test_a_matching_version_is_accepted(self, api: Client, header: str) -> None:
         assert api.post(headers={"If-Match": header}).status_code == 202
 
+    @pytest.mark.quick
     @pytest.mark.parametrize(
         "header", ['"2"', 'W/"2"', '"3-4"', '"v3"', '"03"', '"99999999999999999999"']
     )
@@ -44,10 +47,12 @@ class TestPrecondition:
         assert answer.headers["ETag"] == '"3"'
         assert count(api) == 0
 
+    @pytest.mark.quick
     def test_a_malformed_if_match_is_refused(self, api: Client) -> None:
         """It must not be ignored."""
         problem(api.post(headers={"If-Match": "3"}), 400, "malformed_request")
 
+    @pytest.mark.quick
     def test_the_version_may_be_in_the_body(self, api: Client) -> None:
         assert api.post(body={"expected_version": 3}).status_code == 202
         problem(api.post(body={"expected_version": 2}), 412, "precondition_failed")
@@ -56,6 +61,7 @@ class TestPrecondition:
         both = api.post(body={"expected_version": 3}, headers={"If-Match": '"2", "4"'})
         problem(both, 412, "precondition_failed")
 
+    @pytest.mark.quick
     def test_it_is_stored_and_does_not_make_another_request(self, api: Client) -> None:
         first = api.post(body={"expected_version": 3}, key="k").json()
         stored = Operation.objects.get(pk=first["id"])

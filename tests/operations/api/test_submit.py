@@ -17,6 +17,8 @@ from tests.lab.scripted.models import Counter
 from tests.operations.api.client import SCRIPTED, SPLIT, Client, new_client
 from tests.operations.api.expect import count, problem
 
+pytestmark = pytest.mark.slow
+
 
 def end(id: str, ending: Done | Refusal | Dead) -> None:
     """Claim and settle it as a worker does."""
@@ -25,6 +27,7 @@ def end(id: str, ending: Done | Refusal | Dead) -> None:
     states.settle(claimed, ending, retention=timedelta(hours=1))
 
 
+@pytest.mark.quick
 def test_a_request_with_a_new_key_is_accepted_and_stored(api: Client) -> None:
     """202 at once. The row is pending and has the request id and the trace."""
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -64,6 +67,7 @@ def test_a_request_with_a_new_key_is_accepted_and_stored(api: Client) -> None:
     assert (record.owner_id, record.kind, record.key) == (api.user, "scripted.local", "first")
 
 
+@pytest.mark.quick
 def test_a_repeated_request_is_answered_with_the_first_operation(api: Client) -> None:
     """With 202 while it is open. A quoted key is the same key."""
     first = api.post(body={"label": "x"}, key="k")
@@ -105,6 +109,7 @@ def test_a_replay_after_the_end_is_answered_with_the_result(
         assert again.json()["result"] == {"answer": 42}
 
 
+@pytest.mark.quick
 @pytest.mark.req("A4")
 def test_the_same_key_with_other_input_is_refused_and_names_the_operation(api: Client) -> None:
     first = api.post(body={"label": "x"}, key="k")
@@ -114,6 +119,7 @@ def test_the_same_key_with_other_input_is_refused_and_names_the_operation(api: C
     assert count(api) == 1
 
 
+@pytest.mark.quick
 @pytest.mark.req("A2")
 def test_each_owner_and_kind_has_its_own_keys(api: Client) -> None:
     first = api.post(key="k")
@@ -140,6 +146,7 @@ def api_username(client: Client) -> str:
     return str(get_user_model().objects.get(pk=client.user).get_username())
 
 
+@pytest.mark.quick
 @pytest.mark.req("A6")
 @pytest.mark.parametrize(
     "body",
@@ -184,6 +191,7 @@ def test_another_value_makes_another_request(api: Client, change: dict[str, Any]
     problem(api.post(body={**body, **change}, key="k"), 422, "idempotency_key_reused")
 
 
+@pytest.mark.quick
 def test_an_invalid_body_does_not_use_up_the_key(api: Client) -> None:
     assert api.post(body={"number": "many"}, key="k").status_code == 400
     assert api.post(body={"number": 1}, key="k").status_code == 202

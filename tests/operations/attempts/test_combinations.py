@@ -33,7 +33,7 @@ from tests.operations.attempts.test_steps import start, undo
 from tests.operations.kinds.declared import Input
 from tests.operations.states.steps import claim as take
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 def raising(make):

@@ -22,7 +22,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, failures, row, sql, write, written
 from tests.operations.attempts.test_steps import start
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 awrite = sync_to_async(write)
 
@@ -35,6 +35,7 @@ def on_shared_loop(coroutine):
     return event_loop.Run().wait(coroutine)
 
 
+@pytest.mark.quick
 def test_attempts_share_a_loop_that_plain_handlers_do_not_use(db):
     def bridging():
         return async_to_sync(loop_id)()
@@ -89,6 +90,7 @@ def test_a_fork_starts_its_own_loop():
     assert (process.exitcode, on_shared_loop(loop_id())) == (0, inherited)
 
 
+@pytest.mark.quick
 def test_simultaneous_attempts_keep_their_own_transaction_and_context(database, broker):
     together, own, seen = asyncio.Barrier(3), contextvars.ContextVar("own"), {}
 
@@ -266,6 +268,7 @@ def test_a_busy_thread_delays_progress_and_cancellation_but_not_the_loop(databas
     assert row(handle).progress["done"] == 1000
 
 
+@pytest.mark.quick
 def test_check_cancelled_raises_in_the_coroutine(database, broker, monkeypatch):
     monkeypatch.setattr("operations.attempts.claim.CHECK_PATIENCE", 60)
     monkeypatch.setattr(awaiting.Errand, "_hurry_until", 0)

@@ -18,7 +18,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, failures, sql, write, written
 from tests.operations.states.steps import expire
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker", "locks")]
 
 
 @pytest.fixture
@@ -34,6 +34,7 @@ def begin(handle):
     return row
 
 
+@pytest.mark.quick
 def test_while_other_code_holds_the_lease_an_operation_waits_uncounted(work, settings):
     settings.SEKALI_PARK_DELAY = 600  # once the first is due again, the second cannot be claimed
     other = Lease("r", ttl=600)
@@ -62,7 +63,7 @@ def test_an_operation_whose_lease_is_never_free_becomes_a_dead_letter(work):
     assert "the lease on r" in letter.message
 
 
-@pytest.mark.parametrize("how", ["kill", pytest.param("stop", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("how", ["kill", "stop"])
 def test_while_the_lease_server_is_away_operations_wait_uncounted(work, locks, how):
     getattr(locks, how)()
     handle = work.enqueue()
@@ -85,6 +86,7 @@ def test_the_lease_of_a_lost_attempt_does_not_hold_up_the_next(work, settings, b
     assert not held_leases(backend)
 
 
+@pytest.mark.quick
 @pytest.mark.req("B4")
 def test_with_leases_in_rows_the_heartbeat_needs_no_lease_server(settings, locks):
     @operation("t.long", resource="r", atomic=False)
@@ -112,6 +114,7 @@ def test_a_flushed_lease_server_does_not_end_an_attempt(settings, locks):
     assert not held_leases("valkey")
 
 
+@pytest.mark.quick
 def test_an_attempt_that_lost_its_lease_to_other_code_is_deferred(locks):
     @operation("t.long", resource="r", atomic=False)
     def long(claim):

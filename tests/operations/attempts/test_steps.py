@@ -16,7 +16,7 @@ from operations.testing import drain
 from tests.lab.accepting import owner
 from tests.operations.attempts.running import failures, row, write, written
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 
 def start(body, **options):
@@ -54,6 +54,7 @@ def child():
     return child
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("crash", [False, True])
 def test_a_whole_workflow_takes_effect_once(child, crash):
     keys = []
@@ -86,6 +87,7 @@ def test_a_whole_workflow_takes_effect_once(child, crash):
     assert set(Operation.objects.values_list("owner", "scope", "priority")) == {(owner(), "a", 3)}
 
 
+@pytest.mark.quick
 def test_each_operation_and_step_has_its_own_key():
     handles = [start(lambda claim: [claim.call(n, str) for n in ("a", "é")]) for _ in range(2)]
     drain()
@@ -163,6 +165,7 @@ def test_a_handler_cannot_swallow_a_suspension(caught):
     assert (row(handle).waiting["name"], written()) == ("a", [])
 
 
+@pytest.mark.quick
 def test_a_sleeper_that_is_woken_early_keeps_its_deadline():
     handle = start(lambda claim: claim.sleep("a", 600))
     drain()
@@ -183,6 +186,7 @@ def test_waiting_frees_the_resource_and_the_place_in_the_order():
     assert (row(first).state, row(second).state) == ("pending", "done")
 
 
+@pytest.mark.quick
 def test_the_first_signal_wins_and_may_come_early():
     handle = start(lambda claim: [claim.wait_for("a"), claim.wait_for("b", 0)])
     sent = [handle.signal("a", 1), handle.signal("a", 2), handle.signal("b", None)]
@@ -192,6 +196,7 @@ def test_the_first_signal_wins_and_may_come_early():
     assert not handle.signal("c", 1)
 
 
+@pytest.mark.quick
 def test_a_time_out_is_stored():
     def body(claim):
         try:
@@ -265,6 +270,7 @@ def test_a_map_without_children_does_not_wait(child):
     assert row(handle).result == []
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("arguments", [[{"n": 1}, {"n": "x"}], [{"n": 1}] * 3])
 def test_a_map_creates_all_children_or_none(child, arguments, monkeypatch):
     monkeypatch.setattr(claim_module, "MAX_CHILDREN", 2)
@@ -351,6 +357,7 @@ def test_running_work_stops_and_without_effects_needs_no_compensation(then):
     assert (row(handle).state, written()) == ("cancelled", [])
 
 
+@pytest.mark.quick
 def test_a_call_that_failed_is_compensated_without_waiting_for_the_retry():
     handle = start(lambda claim: claim.call("a", int), compensate=undo, retry_backoff=[600])
     drain()

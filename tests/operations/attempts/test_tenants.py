@@ -12,7 +12,7 @@ from operations.attempts import tenants
 from tests.lab.scripted.models import Counter
 from tests.operations.attempts.running import attempt, failures, sql
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 @pytest.fixture(autouse=True, params=[False, True], ids=["always set", "set once"])
@@ -58,6 +58,7 @@ def test_a_schema_lasts_for_one_attempt_and_its_hooks(atomic):
     assert hooks == ["b"] * 3
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("guarded", "seen"), [(True, "public"), (False, "b")])
 def test_the_next_job_of_a_drain_gets_its_own_row(monkeypatch, guarded, seen):
     if not guarded:

@@ -18,7 +18,7 @@ from operations.models import Attempt, DeadLetter, Operation
 from operations.testing import drain
 from tests.lab.accepting import operator, owner
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "db")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "db")]
 
 
 class PageView(BaseModel):
@@ -49,6 +49,7 @@ def column(name):
     return list(Operation.objects.order_by("seq").values_list(name, flat=True))
 
 
+@pytest.mark.quick
 def test_each_item_has_its_own_key_result_and_history():
     @operation(batch=100, batch_wait=timedelta(hours=1))
     def record(views: list[PageView]) -> list[PageView | None]:
@@ -69,6 +70,7 @@ def test_each_item_has_its_own_key_result_and_history():
     assert Attempt.objects.filter(outcome="done", queued_at__isnull=False).count() == 3
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("error", "state", "attempts"),
     [(ValueError(), "dead", 2), (Refused("no"), "failed", 1), (Cancelled(), "cancelled", 1)],
@@ -160,6 +162,7 @@ def test_an_item_can_be_cancelled_between_two_tries():
     assert (stored(), column("state")) == ([0, 2], ["done", "cancelled", "done"])
 
 
+@pytest.mark.quick
 def test_a_crash_before_the_commit_repeats_no_effect():
     store, calls = declared({3: Refused("no")})
     store.enqueue_many(range(4))

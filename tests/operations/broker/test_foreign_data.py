@@ -14,7 +14,7 @@ from tests.lab.accepting import accept
 from tests.lab.services import ValkeyServer
 from tests.operations.broker.bad_messages import KIND
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 def _message(header: bytes) -> bytes:
@@ -29,6 +29,7 @@ def client(broker: ValkeyServer, settings: LazySettings) -> Iterator[redis.Redis
         yield client
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "item",
     [

@@ -26,7 +26,7 @@ from tests.operations.dead_letters.pages import LETTERS, read
 
 __all__ = ["chief", "staff"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 
 
 @pytest.fixture
@@ -76,6 +76,7 @@ def test_moved_arguments_are_shown_and_edited_without_names(task):
     assert arguments.replaced(shipping, payload, {"*args": [6]})["args"] == [6]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("decorator", "args", "condition"),
     [
@@ -260,6 +261,7 @@ def test_calls_that_leave_out_the_argument_are_counted(task):
     assert remarks_on("parcel", "None") == "Not selected: 1 call that left parcel at its default."
 
 
+@pytest.mark.quick
 def test_one_search_finds_calls_and_operations_in_every_state(task, chief):
     @operation("shop.weigh", max_retries=0)
     def weigh(parcel: int, grams: int) -> float:

@@ -20,6 +20,8 @@ from operations.models import AuditEntry, Node, Operation
 from operations.states import deployments, expiry, outbox, rescue, unknown_kinds
 from tests.operations.celery_tasks.test_make_durable import app, echo, make_overdue, resend, take
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["app", "echo"]
 
 
@@ -68,6 +70,7 @@ def test_each_step_leaves_the_calls_of_others_alone(app, echo, settings, deploym
     assert [each.runbook for each in check_unknown_kinds()] == ["unclaimed-calls"] * count
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("deployment", "count"), [("theirs", 0), ("ours", 1)])
 def test_the_claims_and_endings_of_others_are_left_alone(app, echo, settings, deployment, count):
     settings.SEKALI_DEPLOYMENT = "ours"
@@ -94,6 +97,7 @@ def test_the_backlog_of_others_does_not_stand_before_our_calls(app, echo, monkey
     assert [each.headers["id"] for each in take(app)] == [ours.id]
 
 
+@pytest.mark.quick
 def test_a_named_deployment_keeps_its_calls_on_a_new_broker(app, echo, settings, locks):
     echo.delay("unnamed")
     settings.SEKALI_DEPLOYMENT = "production"
@@ -118,6 +122,7 @@ def test_a_received_message_makes_two_names_one_deployment(app, echo, settings):
     assert deployments.foreign() == [("web", 1)]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("role", ["celery_worker", "beat"])
 def test_adopting_takes_one_deployment_and_is_audited(app, echo, role):
     for name in ("old", "blue"):

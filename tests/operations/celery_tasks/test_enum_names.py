@@ -29,7 +29,7 @@ MEMBER = StrEnum("Names", {"SLOW": "exports"}).SLOW
 #: ``str()`` and f-strings give "Names.SLOW" for this one.
 MIXED_IN = Enum("Names", {"SLOW": "exports"}, type=str).SLOW
 
-pytestmark = pytest.mark.filterwarnings(r"ignore:\s*The .queue. task attribute")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings(r"ignore:\s*The .queue. task attribute")]
 members = pytest.mark.parametrize("name", [MEMBER, MIXED_IN], ids=["StrEnum", "str and Enum"])
 queues = pytest.mark.parametrize(
     "queue", [MEMBER, MIXED_IN, Queue(MEMBER)], ids=["StrEnum", "str and Enum", "Queue"]
@@ -40,6 +40,7 @@ def export():
     raise KeyError
 
 
+@pytest.mark.quick
 @queues
 def test_the_queue_of_a_job(jobs, queue):
     job = jobs.declare(for_operation={"queue": queue}, for_task={"queue": queue})(export)

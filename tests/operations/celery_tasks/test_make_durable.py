@@ -41,6 +41,8 @@ from tests.lab.waiting import PATIENCE
 from tests.operations import celery_tasks
 from tests.operations.admin.test_operations import confirmation
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def app(durable_app, database, monkeypatch):
@@ -77,6 +79,7 @@ def resend(*, has_worker=True):
         node.delete()
 
 
+@pytest.mark.quick
 def test_a_call_is_published_to_its_own_queue_after_the_commit(app, echo):
     with transaction.atomic():
         echo.delay("rolled back")
@@ -108,6 +111,7 @@ def test_a_group_is_stored_if_the_url_of_the_broker_has_no_host(app, echo, broke
         transaction.set_rollback(True)
 
 
+@pytest.mark.quick
 def test_a_plain_call_is_published_although_its_transaction_rolls_back(app):
     """The negative control."""
     with transaction.atomic():
@@ -188,6 +192,7 @@ def test_wrong_patterns_are_refused(arguments):
         make_durable(Celery(set_as_current=False, fixups=[]), **arguments)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("arguments", "stored"),
     [
@@ -269,6 +274,7 @@ def test_tests_without_a_store_send_as_before(durable_app):
     assert ["sekali" in each.headers for each in take(durable_app)] == [False, False]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("conf", [{"task_always_eager": True}, {"broker_url": "memory://"}])
 def test_eager_mode_and_memory_are_left_to_celery(app, echo, conf):
     app.conf.update(conf)
@@ -276,6 +282,7 @@ def test_eager_mode_and_memory_are_left_to_celery(app, echo, conf):
     assert not Operation.objects.exists()
 
 
+@pytest.mark.quick
 def test_a_key_gives_the_earlier_result(app, echo):
     first = echo.apply_async([1], task_id="first", key="k")
     assert app.send_task("echo", [1], key="k").id == first.id == "first"
@@ -376,6 +383,7 @@ def test_run_again_in_the_admin_publishes_a_call_that_workers_accept(app, admin_
     assert "expiration" not in message.properties
 
 
+@pytest.mark.quick
 def test_a_lost_message_is_sent_again_with_a_growing_delay(app, echo):
     echo.delay()
     take(app)
@@ -517,6 +525,7 @@ def test_a_call_that_waited_in_a_second_queue_of_a_durable_task_is_claimed(app, 
     assert Operation.objects.get().state == "done"
 
 
+@pytest.mark.quick
 def test_while_the_broker_is_down_a_call_is_stored_and_nothing_waits_for_it(app, echo, broker):
     app.conf.result_backend = broker.url
     echo.delay(0)

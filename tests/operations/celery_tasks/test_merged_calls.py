@@ -9,6 +9,8 @@ from django.db import transaction
 from operations.models import Operation
 from tests.lab.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 SOON, LATE = (datetime.now(UTC) + timedelta(days=days) for days in (1, 2))
 
 
@@ -24,6 +26,7 @@ def row_of(result):
     return Operation.objects.get(pk=result.id)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("deadlines", [(SOON, LATE), (LATE, SOON)])
 def test_the_later_deadline_holds(task, deadlines):
     (row,) = {row_of(each) for each in [task.apply_async(expires=at) for at in deadlines]}
@@ -42,7 +45,6 @@ def test_a_plain_call_keeps_its_result_and_gets_no_deadline(task, option, is_fir
     assert not any(map(row_of(plain).payload["celery"].get, option))
 
 
-@pytest.mark.slow
 def test_a_worker_obeys_the_merged_deadline_and_not_that_of_its_message(shared_site):
     with shared_site.app() as app:
         task = app.tasks["unique_echo"]

@@ -29,6 +29,8 @@ from tests.operations import celery_tasks
 from tests.operations.celery_tasks.test_callers import app, echo, either, sent, sql
 from tests.operations.celery_tasks.test_make_durable import resend, take
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["app", "echo", "either"]
 
 
@@ -60,6 +62,7 @@ def test_times_count_from_the_commit(either):
     assert datetime.fromisoformat(eta) >= earliest
 
 
+@pytest.mark.quick
 def test_a_call_keeps_its_place_among_the_hooks(either):
     seen = []
     with transaction.atomic():
@@ -82,6 +85,7 @@ def test_a_unique_call_with_a_list_commits_with_its_transaction(app):
     assert Operation.objects.get().payload["args"] == [7, ["price"]]
 
 
+@pytest.mark.quick
 def test_a_test_that_never_commits_finds_and_runs_its_calls(app):
     ran = []
     task = celery_tasks.declare(
@@ -173,6 +177,7 @@ def refused(echo):
     return echo
 
 
+@pytest.mark.quick
 def test_a_refusal_prevents_the_commit(refused):
     with pytest.raises(NotAccepting), transaction.atomic():
         Group.objects.create(name="lost")
@@ -180,6 +185,7 @@ def test_a_refusal_prevents_the_commit(refused):
     assert not Group.objects.filter(name="lost").exists()
 
 
+@pytest.mark.quick
 def test_a_refusal_can_be_caught_at_the_call(refused):
     with transaction.atomic():
         Group.objects.create(name="kept")

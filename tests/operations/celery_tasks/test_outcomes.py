@@ -21,6 +21,8 @@ from operations.states import dead_letters, outbox, rescue
 from tests.contract.jobs import Tasks, act_as_child
 from tests.operations.celery_tasks import declare
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def task(either_app):
@@ -137,6 +139,7 @@ def test_a_refusal_erases_the_arguments_only_if_it_is_in_throws(task, throws, ke
     assert row.payload["args"] == kept
 
 
+@pytest.mark.quick
 def test_the_dispatcher_holds_calls_while_their_dependency_is_down(child, locks, monkeypatch):
     monkeypatch.setattr(dependency, "_registered", {})
     policy = BreakerPolicy(minimum=1, window=600, cooldown=600, longest_cooldown=600)
@@ -211,6 +214,7 @@ def test_a_raised_retry_that_does_not_throw_runs_once_and_is_no_success(child, i
     assert (attempts(), result.state) == ([("retry", "OSError"), ("done", "")], "SUCCESS")
 
 
+@pytest.mark.quick
 def test_a_retry_that_was_never_sent_is_a_dead_letter(task):
     @task()
     def download():
@@ -269,6 +273,7 @@ def test_a_reported_failure_is_a_dead_letter(task, meta):
     assert "no video" in str(result.result)
 
 
+@pytest.mark.quick
 def test_an_atomic_task_that_reports_a_failure_commits_once_and_can_be_replayed(task):
     state = "FAILURE"
 
@@ -300,6 +305,7 @@ def test_without_rerun_lost_only_a_replay_runs_a_lost_call(task, end, process):
     assert Operation.objects.get().result == "paid"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("own", "state"), [({}, "dead"), ({"rerun_lost": True}, "pending")])
 def test_a_task_overrides_the_applications_rerun_lost(db, durable_app, own, state):
     make_durable(durable_app, rerun_lost=False)

@@ -13,7 +13,7 @@ from operations.states import claims, deferral, map_calls
 from tests.operations.celery_tasks import declare
 from tests.operations.controls.test_pauses import kinds
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 MAIL = "celery:shop.mail"
 
 
@@ -55,6 +55,7 @@ def test_python_sql_and_filters_name_the_same_task(tasks, sort):
     assert not Operation.objects.filter(map_calls.over([])).exists()
 
 
+@pytest.mark.quick
 def test_a_pause_holds_the_loops_of_its_task_and_no_others(tasks):
     for task in tasks:
         call_in_loops(task)

@@ -8,6 +8,8 @@ from operations.celery.tasks import declaration
 from operations.models import Operation
 from tests.operations.celery_tasks.test_bulk_actions import command
 
+pytestmark = pytest.mark.slow
+
 
 def ship(order_id: int):
     return order_id
@@ -25,6 +27,7 @@ def post(task, user):
     assert SubmitView.as_view(kind=task)(request).status_code == 202
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("send", [call, post])
 @pytest.mark.parametrize(("has_alias", "calls"), [(True, 1), (False, 2)])
 def test_an_alias_counts_although_the_task_was_declared_before(

@@ -17,6 +17,8 @@ from sekali.stored_call import StoredCall
 from tests.lab.waiting import wait_until
 from tests.operations.celery_tasks import declare
 
+pytestmark = pytest.mark.slow
+
 DAY = timedelta(days=1)
 
 
@@ -35,6 +37,7 @@ def with_arguments():
     return {row.kind for row in Operation.objects.all() if not StoredCall(row.payload).is_erased}
 
 
+@pytest.mark.quick
 def test_arguments_are_kept_for_their_time(app):
     def poll(self, _customer):
         if not self.request.retries:
@@ -53,6 +56,7 @@ def test_arguments_are_kept_for_their_time(app):
     assert noted == {"celery:always"}
 
 
+@pytest.mark.quick
 def test_old_dead_letters_are_discarded_with_one_audit_entry(app, monkeypatch):
     monkeypatch.setattr(aged_letters, "BATCH", 2)
     make_durable(app, dead_letter_retention=60 * DAY)
@@ -110,7 +114,6 @@ make_durable(app, retention=moment, dead_letter_retention=moment)
 """
 
 
-@pytest.mark.slow
 def test_the_projects_worker_prunes_without_any_other_process(site):
     (site.path / "briefly.py").write_text(BRIEFLY)
     site.env["SEKALI_PRUNE_INTERVAL"] = "1"

@@ -26,11 +26,12 @@ from tests.operations.api.client import Client
 from tests.operations.api.expect import problem
 from tests.operations.controls.scripted_kind import KIND, TESTER, change, claimed, pending, sent
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 database_only = pytest.mark.usefixtures("database")
 
 
+@pytest.mark.quick
 @database_only
 def test_an_operation_of_a_paused_kind_is_not_claimed(broker: ValkeyServer) -> None:
     """Its message is dropped, and the pause does not count as deferral."""
@@ -76,6 +77,7 @@ def test_the_end_of_an_operation_sends_no_message_of_a_paused_kind(broker: Valke
     assert not sent(second)
 
 
+@pytest.mark.quick
 @pytest.mark.req("A11")
 @database_only
 def test_a_refused_kind_accepts_no_new_operation_but_answers_replays(broker: ValkeyServer) -> None:
@@ -107,6 +109,7 @@ def _accepts(post: object) -> bool:
 # --- the audit log ---------------------------------------------------------------------
 
 
+@pytest.mark.quick
 @pytest.mark.req("C3")
 @pytest.mark.django_db
 def test_every_change_is_logged_and_the_log_only_grows() -> None:
@@ -140,6 +143,7 @@ def test_a_change_needs_a_reason_and_a_kind() -> None:
     assert not KindControl.objects.filter(paused=True).exists()
 
 
+@pytest.mark.quick
 @pytest.mark.req("H6")
 @pytest.mark.django_db
 @pytest.mark.usefixtures("locks")
@@ -166,7 +170,6 @@ def test_the_admin_asks_for_a_reason_and_names_its_author() -> None:
 
 
 @pytest.mark.req("B7")
-@pytest.mark.slow
 def test_a_pause_and_a_limit_take_effect_at_once_in_all_processes(
     stack: Stack, client: Client
 ) -> None:
@@ -185,7 +188,6 @@ def test_a_pause_and_a_limit_take_effect_at_once_in_all_processes(
     assert AuditEntry.objects.count() == 4
 
 
-@pytest.mark.slow
 def test_staff_with_the_permission_control_kinds_over_http(stack: Stack, client: Client) -> None:
     """Others get 403. A refusal is a 503 with Retry-After, and replays are answered."""
     address = f"/api/v1/ops/kinds/{KIND}"

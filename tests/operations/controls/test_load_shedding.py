@@ -16,7 +16,7 @@ from tests.lab.services import ValkeyServer
 from tests.operations.attempts.running import sql
 from tests.operations.controls.scripted_kind import KIND, pending
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 @pytest.fixture
@@ -65,6 +65,7 @@ def test_a_long_backlog_refuses_and_the_wait_grows_with_it(
     assert states.refusal(KIND, owner()) is None
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("lasting_refusals")
 def test_an_old_backlog_refuses_unless_its_operations_have_just_become_due(
     broker: ValkeyServer, settings: Settings

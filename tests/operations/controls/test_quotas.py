@@ -22,7 +22,7 @@ from tests.lab.services import ValkeyServer
 from tests.lab.waiting import PATIENCE
 from tests.operations.controls.scripted_kind import KIND
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database")]
 
 
 @pytest.fixture(autouse=True)
@@ -41,6 +41,7 @@ def end_all() -> None:
     Operation.objects.update(state="cancelled", finished_at="2026-01-01T00:00:00Z", due_at=None)
 
 
+@pytest.mark.quick
 def test_an_owner_has_a_limited_number_of_open_operations(settings: Settings) -> None:
     """Replays, other kinds and other owners are not concerned."""
     settings.SEKALI_OWNER_OPEN = 2
@@ -114,6 +115,7 @@ def test_control_without_turns_simultaneous_requests_exceed_a_quota(
     assert accepted_of(12) > 3
 
 
+@pytest.mark.quick
 def test_an_owner_starts_a_limited_number_within_a_day(settings: Settings) -> None:
     """Refused requests and replays do not count."""
     settings.SEKALI_OWNER_DAILY = 2
@@ -154,6 +156,7 @@ def test_the_quota_of_one_user_is_set_in_the_admin(settings: Settings) -> None:
     assert [entry.after["most_open"] for entry in changes if entry.after] == [2, 3]
 
 
+@pytest.mark.quick
 def test_a_client_over_its_quota_gets_429_and_its_replays_are_answered(settings: Settings) -> None:
     settings.SEKALI_OWNER_OPEN = 1
     token = tokens.issue(User.objects.create(username="client"), "test", timedelta(hours=1))

@@ -17,7 +17,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import KIND, advance, dead_letter, die, failure
 from tests.operations.states.steps import in_thread
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 def run(*arguments: object) -> str:
@@ -38,6 +38,7 @@ def exit_code(*arguments: object) -> object:
     return exited.value.code
 
 
+@pytest.mark.quick
 def test_the_list_takes_the_shared_filter() -> None:
     """In lines for people, and in JSON."""
     letter = dead_letter(how=failure(message="no\tanswer\nin 5 s \x1b[2J"))
@@ -74,6 +75,7 @@ def test_a_short_signature_never_selects_two_causes() -> None:
     assert read("dead_letters", "list", "--group", "a") == []
 
 
+@pytest.mark.quick
 def test_one_letter_is_shown_with_its_history() -> None:
     """And how often its operation has died."""
     letter = dead_letter(label="x")
@@ -85,6 +87,7 @@ def test_one_letter_is_shown_with_its_history() -> None:
         run("dead_letters", "show", 0)
 
 
+@pytest.mark.quick
 def test_a_replay_names_its_author_and_can_be_undone() -> None:
     """A dry run changes nothing. Without any filter it needs --all."""
     letter = dead_letter()
@@ -139,6 +142,7 @@ def test_who_waits_is_told_that_nobody_carries_the_run_out(
     assert answers == [3]
 
 
+@pytest.mark.quick
 def test_a_discard_needs_a_reason() -> None:
     """Then it is a run like a replay."""
     letter = dead_letter()

@@ -7,7 +7,7 @@ from operations.models import AuditEntry, DeadLetter, LetterGroup, LetterGroupCh
 from tests.lab.accepting import accept, operator, owner
 from tests.operations.dead_letters.dead import dead_letter, failure, many_dead_letters
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 FIRST, SECOND = "a" * 64, "b" * 64
 
@@ -18,6 +18,7 @@ def counters(signature: str) -> tuple[int, int]:
     return group.open, group.total
 
 
+@pytest.mark.quick
 def test_counters_follow_every_arrival_and_decision() -> None:
     """Whichever statement changes the letters. The rows of the letters are never counted."""
     letters = [dead_letter(how=failure(FIRST)) for _ in range(3)]
@@ -32,6 +33,7 @@ def test_counters_follow_every_arrival_and_decision() -> None:
     assert not LetterGroupChange.objects.exists()
 
 
+@pytest.mark.quick
 def test_a_group_shows_its_newest_message_its_kinds_and_its_trend() -> None:
     """The last hour of the trend is the present one."""
     dead_letter(how=failure(FIRST, "boom 1"))

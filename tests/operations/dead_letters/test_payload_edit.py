@@ -19,7 +19,7 @@ from tests.operations.dead_letters.dead import KIND, advance, dead_letter, die, 
 from tests.operations.states.steps import claim, state_of
 from tests.operations.states.strict_kind import due
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 def edit(letter: DeadLetter, data: dict[str, Any]) -> None:
@@ -30,6 +30,7 @@ def edit(letter: DeadLetter, data: dict[str, Any]) -> None:
     advance(run, 2)
 
 
+@pytest.mark.quick
 def test_an_edit_keeps_the_old_payload_and_the_key(broker: object) -> None:
     """The client's request finds its operation again. The resource follows the new payload."""
     user, sent = owner(), {"label": "x" * 100, "on": "old"}
@@ -61,6 +62,7 @@ def test_the_payloads_of_an_edit_are_personal_data() -> None:
     assert (letter.replaced_payload, ReplayRun.objects.get().payload) == (None, None)
 
 
+@pytest.mark.quick
 def test_an_edit_that_is_not_valid_is_refused() -> None:
     """By the serializer of the kind, and for members that it does not have."""
     letter = dead_letter()

@@ -33,13 +33,14 @@ from tests.operations.dead_letters.dead import (
 from tests.operations.dead_letters.runs import FAST, counts, start
 from tests.operations.states.steps import in_thread
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 #: A kind that needs a dependency.
 SYNC = "inventory.sync"
 BREAKER_IS_OPEN = f"The circuit breaker of {SUPPLIER.name} is open."
 
 
+@pytest.mark.quick
 def test_a_run_replays_its_letters_and_waits_for_their_end() -> None:
     """Then it is done."""
     ids = [dead_letter().operation_id for _ in range(3)]
@@ -68,6 +69,7 @@ def test_what_dies_again_has_a_new_letter_outside_of_the_run() -> None:
     assert (again.state, again.pk > run.last_letter) == ("open", True)
 
 
+@pytest.mark.quick
 def test_until_it_starts_a_cancel_undoes_the_decision(settings: Any) -> None:
     """Nothing has happened to any letter."""
     settings.SEKALI_UNDO_TIME = 600
@@ -83,6 +85,7 @@ def test_until_it_starts_a_cancel_undoes_the_decision(settings: Any) -> None:
         replay_runs.resume(run.pk, operator())
 
 
+@pytest.mark.quick
 def test_the_canary_ends_before_more_is_replayed() -> None:
     """The run goes on by itself when enough of them succeed."""
     for _ in range(10):
@@ -101,6 +104,7 @@ def test_the_canary_ends_before_more_is_replayed() -> None:
     assert counts(run) == (0, 7, 2, 1, 0)
 
 
+@pytest.mark.quick
 def test_a_run_pauses_when_too_many_fail_and_can_go_on() -> None:
     """After a resume only new failures count, and it begins with the canary again."""
     for _ in range(8):

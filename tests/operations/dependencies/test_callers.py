@@ -12,6 +12,8 @@ from operations import Dependency, DependencyError, NotReady, Refused
 from operations.dependencies import BreakerPolicy, RetryBudget, bulkhead, calling, hanging
 from tests.operations.dependencies.breaker_calls import PATIENT, fail, succeed
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def task_without_retries(retry=False):
@@ -29,6 +31,7 @@ def hung(either, make, new_defaults, monkeypatch):
     return dependency
 
 
+@pytest.mark.quick
 def test_the_ramp_rejects_only_callers_that_can_wait(locks, make, pass_time):
     dependency = make(replace(PATIENT, ramp_start=1, ramp_doubling=1000, ramp=1000))
     fail(dependency, 5)
@@ -40,6 +43,7 @@ def test_the_ramp_rejects_only_callers_that_can_wait(locks, make, pass_time):
     assert not all(waiting)
 
 
+@pytest.mark.quick
 def test_the_retry_budget_rejects_only_callers_that_can_wait(either, make):
     dependency = make(budget=RetryBudget(share=0, floor=0))
     with task_without_retries(retry=True):
@@ -48,6 +52,7 @@ def test_the_retry_budget_rejects_only_callers_that_can_wait(either, make):
         assert not succeed(dependency)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("defaults", "fail_fast", "requests"),
     [("", None, 5), ("", False, 9), ("0.14", None, 9), ("0.14", True, 5)],
@@ -60,6 +65,7 @@ def test_a_view_passes_an_open_breaker(either, make, settings, defaults, fail_fa
         assert not succeed(dependency)
 
 
+@pytest.mark.quick
 def test_a_views_failure_postpones_no_trial_and_its_success_closes_the_breaker(hung, pass_time):
     pass_time(PATIENT.cooldown)
     assert fail(hung, 3) == 3
@@ -68,6 +74,7 @@ def test_a_views_failure_postpones_no_trial_and_its_success_closes_the_breaker(h
     assert hung.breaker_state().state in ("closed", "recovering")
 
 
+@pytest.mark.quick
 def test_one_view_at_a_time_waits_for_a_hanging_service_but_every_task_does(hung):
     @Celery(set_as_current=False).task(shared=False, lazy=False)
     def unstored():
@@ -106,12 +113,14 @@ def test_a_view_makes_its_request_if_the_failures_class_allows_no_subclass(hung)
         assert succeed(hung)
 
 
+@pytest.mark.quick
 def test_retry_after_may_be_the_header():
     date = format_datetime(datetime.now(UTC) + timedelta(minutes=50), usegmt=True)
     assert 2000 < DependencyError("bank", retry_after=date).retry_after <= 3000
     assert DependencyError("bank", retry_after="soon").retry_after == 0
 
 
+@pytest.mark.quick
 def test_times_may_be_timedeltas(monkeypatch):
     monkeypatch.setattr("operations.dependencies.dependency._registered", {})
     minute = timedelta(minutes=1)

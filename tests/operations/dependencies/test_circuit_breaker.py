@@ -22,7 +22,10 @@ from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.operations.dependencies.breaker_calls import PATIENT, QUICK, Make, fail, succeed
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.quick
 def test_it_opens_when_the_ratio_of_failures_is_reached(either: None, make: Make) -> None:
     """But not before the minimum of calls."""
     dependency = make()
@@ -55,6 +58,7 @@ def test_only_failures_of_the_dependency_open_it(
     assert succeed(dependency) is not sick
 
 
+@pytest.mark.quick
 def test_named_failures_open_it_and_reach_the_caller_unchanged(either, make):
     dependency, error = make(failures=[ConnectionError]), ConnectionRefusedError("down")
     with pytest.raises(ConnectionRefusedError) as raised, dependency.call():
@@ -111,6 +115,7 @@ def test_slow_failures_in_a_row_open_it_too(either: None, make: Make) -> None:
     assert not succeed(dependency)
 
 
+@pytest.mark.quick
 def test_a_half_open_breaker_allows_one_call_and_closes_if_it_succeeds(either, make, pass_time):
     dependency = make()
     fail(dependency, 5)
@@ -124,6 +129,7 @@ def test_a_half_open_breaker_allows_one_call_and_closes_if_it_succeeds(either, m
     assert succeed(dependency)
 
 
+@pytest.mark.quick
 def test_a_probe_that_fails_opens_it_for_longer(either, make, pass_time):
     dependency = make()
     fail(dependency, 5)
@@ -193,7 +199,6 @@ def _one_of_many(
         pass
 
 
-@pytest.mark.slow
 def test_exactly_one_of_32_processes_makes_the_probe(locks: ValkeyServer, make: Make) -> None:
     """Since the decision is one script on the server."""
     dependency = make(BreakerPolicy(window=2, minimum=5, cooldown=0.2))
@@ -227,6 +232,7 @@ def test_exactly_one_of_32_processes_makes_the_probe(locks: ValkeyServer, make: 
     assert called.value == 1
 
 
+@pytest.mark.quick
 def test_calls_continue_without_the_server(locks: ValkeyServer, make: Make) -> None:
     """Each process uses its own breaker, until the server answers again."""
     dependency = make()

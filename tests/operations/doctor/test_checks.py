@@ -34,6 +34,7 @@ from tests.operations.dead_letters.runs import start
 from tests.operations.states.steps import claim
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("own_kinds", "database", "broker", "locks"),
 ]
 
@@ -87,6 +88,7 @@ def an_open_breaker(_: pytest.MonkeyPatch) -> None:
             raise DependencyError(SUPPLIER.name)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("cause", "check", "problem"),
     [

@@ -23,7 +23,10 @@ from tests.operations.dead_letters.pages import read
 
 __all__ = ["staff"]
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "locks", "broker", "cache_server")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("own_kinds", "database", "locks", "broker", "cache_server"),
+]
 OVERVIEW = "/admin/operations/overview/"
 FOR_OTHER_SERVERS = ["broker", "queues", "cache", "servers", "clocks"]
 
@@ -65,6 +68,7 @@ def examining():
     thread.join(PATIENCE)
 
 
+@pytest.mark.quick
 def test_the_overview_shows_the_problem_of_each_check_or_names_the_check(
     admin_client, let_checks_find, monkeypatch
 ):
@@ -145,7 +149,6 @@ def test_the_overview_names_leases_that_are_too_slow_to_find(admin_client, monke
     assert left_out(read(admin_client, OVERVIEW)) == [*FOR_OTHER_SERVERS, "leases"]
 
 
-@pytest.mark.slow
 def test_the_overview_reports_unapplied_migrations(admin_client, monkeypatch):
     assert "Unapplied migrations" not in read(admin_client, OVERVIEW)
     applied = MigrationRecorder.applied_migrations

@@ -33,6 +33,8 @@ from tests.operations.celery_tasks.conftest import SITE
 from tests.operations.celery_tasks.test_bulk_actions import command
 from tests.operations.celery_tasks.test_make_durable import take
 
+pytestmark = pytest.mark.slow
+
 YEARLY = crontab(0, 0, day_of_month=1, month_of_year=1)
 YEAR = timedelta(days=366)
 
@@ -57,6 +59,7 @@ def start_beat(app, when, ago, names=("report",), *, is_wrapped=True, task="shop
     return diary
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("is_wrapped", "calls"), [(True, 2), (False, 6)])
 @pytest.mark.parametrize("when", [YEARLY, YEAR], ids=["crontab", "interval"])
 def test_beats_with_different_last_runs_make_one_call_for_each_entry(app, when, is_wrapped, calls):
@@ -65,6 +68,7 @@ def test_beats_with_different_last_runs_make_one_call_for_each_entry(app, when, 
     assert Operation.objects.count() == calls
 
 
+@pytest.mark.quick
 def test_the_second_beat_records_the_call_of_the_first(app):
     start_beat(app, YEARLY, YEAR)
     start_beat(app, YEARLY, YEAR).write()
@@ -219,6 +223,7 @@ def test_another_deployment_makes_its_own_call(app, settings):
     assert Operation.objects.count() == 2
 
 
+@pytest.mark.quick
 def test_during_an_outage_each_beat_sends_its_call(app, broker):
     broker.flush()
     with mock.patch.object(Submission, "accept", side_effect=DatabaseUnavailable):
@@ -387,7 +392,6 @@ print(json.dumps([*seen, list(BeatEntry.objects.values_list("name", flat=True))]
 """
 
 
-@pytest.mark.slow
 def test_django_celery_beat_repeats_no_call_after_a_kill_and_deleted_entries_are_pruned(site):
     site.env["DJANGO_SETTINGS_MODULE"] = f"{__package__}.settings"
     output = site.run("-m", "django", "shell", "-v0", "-c", TWO_BEATS)
@@ -429,7 +433,6 @@ def after_restarts(site, code):
     return json.loads(site.run("-m", "django", "shell", "-v0", "-c", script).splitlines()[-1])
 
 
-@pytest.mark.slow
 def test_a_last_run_that_is_set_back_makes_one_more_call_also_after_a_restart(site):
     code = """
         for _ in range(3):
@@ -440,7 +443,6 @@ def test_a_last_run_that_is_set_back_makes_one_more_call_also_after_a_restart(si
     assert after_restarts(site, code) == [0, 1, 2]
 
 
-@pytest.mark.slow
 def test_restarts_of_django_celery_beat_do_not_put_off_a_first_call(site):
     code = """
         for _ in range(2):
@@ -456,7 +458,6 @@ def test_restarts_of_django_celery_beat_do_not_put_off_a_first_call(site):
     assert switched_off is None
 
 
-@pytest.mark.slow
 def test_an_entry_that_django_celery_beat_uses_twice_makes_one_call(site):
     code = """
         process.Diary(scheduler := DatabaseScheduler(current_app))
@@ -471,7 +472,6 @@ def test_an_entry_that_django_celery_beat_uses_twice_makes_one_call(site):
     assert after_restarts(site, code) == [1, 1, 2, 2]
 
 
-@pytest.mark.slow
 def test_a_slower_beat_keeps_a_one_off_entry_from_running_again(site):
     """The manual describes this race of django-celery-beat. These schedulers are not wrapped."""
     code = """
@@ -542,7 +542,6 @@ print(*(entry.name for entry in entries.entries() if entry.is_overdue))
 """
 
 
-@pytest.mark.slow
 def test_a_call_by_hand_settles_an_entry_of_django_celery_beat(site):
     site.env["DJANGO_SETTINGS_MODULE"] = f"{__package__}.settings"
     assert site.run("-m", "django", "shell", "-v0", "-c", BY_HAND).splitlines()[-1] == "[2] broken"

@@ -40,7 +40,7 @@ from operations.states.shared_sql import EXTRA_RETENTION
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.waiting import PATIENCE
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 KIND = "scripted.local"
 
@@ -67,6 +67,7 @@ def age(seconds: float) -> None:
         )
 
 
+@pytest.mark.quick
 @pytest.mark.req("A5")
 def test_a_key_is_kept_for_its_time_counted_from_the_end() -> None:
     """The time counts from the end, since an operation may take long."""
@@ -93,6 +94,7 @@ def test_the_end_of_a_quick_operation_does_not_write_the_row_of_its_key() -> Non
     assert prune.prune()["keys"] == 1
 
 
+@pytest.mark.quick
 def test_open_operations_and_unsettled_letters_keep_their_keys() -> None:
     """Whatever their age."""
     accept(publish=False)
@@ -104,6 +106,7 @@ def test_open_operations_and_unsettled_letters_keep_their_keys() -> None:
     assert set(prune.prune().values()) == {0}
 
 
+@pytest.mark.quick
 def test_an_operation_goes_with_its_children_when_its_time_is_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -17,6 +17,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.api.client import SCRIPTED, Client
 from tests.operations.api.expect import problem
 
+pytestmark = pytest.mark.slow
+
 LIST = "/api/v1/operations"
 
 
@@ -29,6 +31,7 @@ def refused(client: Client, header: str | None) -> None:
         assert answer.headers["WWW-Authenticate"].startswith("Bearer ")
 
 
+@pytest.mark.quick
 def test_a_request_without_a_token_is_refused(api: Client) -> None:
     """Even the replay of a known key."""
     api.post(key="k")
@@ -69,6 +72,7 @@ def test_the_case_of_the_scheme_does_not_matter(api: Client) -> None:
     assert api.get(LIST, {"Authorization": f"bearer {api.token}"}).status_code == 200
 
 
+@pytest.mark.quick
 def test_a_token_is_invalid_once_revoked_or_expired_or_its_user_inactive(api: Client) -> None:
     """From the next request on."""
     user = get_user_model().objects.get(pk=api.user)
@@ -98,6 +102,7 @@ def test_several_tokens_of_a_user_work_side_by_side(api: Client) -> None:
     assert api.post(key="k", headers={"Authorization": f"Bearer {second}"}).json()["id"] == first_id
 
 
+@pytest.mark.quick
 def test_only_digests_are_stored(api: Client) -> None:
     """So a copy of the database holds no usable token."""
     stored = ApiToken.objects.filter(user_id=api.user).values().get()
@@ -107,6 +112,7 @@ def test_only_digests_are_stored(api: Client) -> None:
         tokens.issue(get_user_model().objects.get(pk=api.user), "never", timedelta(0))
 
 
+@pytest.mark.quick
 def test_tokens_are_issued_listed_and_revoked_by_command(
     api: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:

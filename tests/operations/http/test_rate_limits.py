@@ -20,6 +20,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.api.client import Client, new_client
 from tests.operations.api.expect import problem
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 5
 #: Seconds. No test lasts so long.
 WINDOW = 600
@@ -39,6 +41,7 @@ def limited(stack: Stack) -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.quick
 @pytest.mark.req("A10")
 def test_writes_are_limited_per_owner_and_kind_and_replays_are_answered(
     limited: Client, stack: Stack
@@ -71,6 +74,7 @@ def test_writes_are_limited_per_owner_and_kind_and_replays_are_answered(
     assert limited.post(key="new").status_code == 202
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("threads", [1, 8])
 def test_simultaneous_requests_are_counted_once(
     cache_server: ValkeyServer, settings: Settings, threads: int, request
@@ -110,7 +114,6 @@ def test_a_repeated_cancel_is_answered_over_the_limit(limited: Client) -> None:
     problem(limited.post(open_one), 429, "rate_limited")
 
 
-@pytest.mark.slow
 def test_every_request_passes_while_valkey_is_down(limited: Client, stack: Stack) -> None:
     """The limits hold again once it is back."""
     stack.lab.cache.kill()

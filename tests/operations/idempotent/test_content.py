@@ -16,6 +16,8 @@ from rest_framework.response import Response
 from operations.models import StoredResponse
 from tests.operations.idempotent.site import JSON, code_of, is_replay, save, saved
 
+pytestmark = pytest.mark.slow
+
 FORM = "application/x-www-form-urlencoded"
 RAW = "application/octet-stream"
 
@@ -71,6 +73,7 @@ def parsing_middleware(get_response):
     return lambda request: request.POST is None or get_response(request)
 
 
+@pytest.mark.quick
 def test_content_is_compared_and_not_its_encoding(site):
     site.serve()
     for number, (first, second) in enumerate(SAME + DIFFERENT):
@@ -79,6 +82,7 @@ def test_content_is_compared_and_not_its_encoding(site):
     assert saved() == len(SAME + DIFFERENT)
 
 
+@pytest.mark.quick
 def test_stored_requests_keep_their_ids_and_fingerprints(site):
     """A change of these values would refuse or repeat requests across a deploy."""
     site.serve()

@@ -13,11 +13,14 @@ from operations.api import SubmitView, idempotent
 from operations.api.checks import check_views
 from tests.operations.idempotent.site import GroupFields, Groups, Open, create, is_replay, saved
 
+pytestmark = pytest.mark.slow
+
 
 class Async(APIView):
     async def post(self, request): ...
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("view", "options", "advice"),
     [
@@ -39,6 +42,7 @@ def test_a_wrong_use_says_what_to_write(view, options, advice):
         idempotent(**options)(view)
 
 
+@pytest.mark.quick
 def test_a_function_is_protected(site):
     site.route(idempotent(api_view(["POST"])(create)))
     assert (site.statuses(), saved()) == ([201, 201], 1)
@@ -87,6 +91,7 @@ def test_the_check_finds_a_key_that_cannot_commit_first(site, atomic_requests):
     assert check_views() == []
 
 
+@pytest.mark.quick
 def test_the_openapi_document_shows_the_header_where_it_applies(site):
     @idempotent
     class Base(Groups): ...

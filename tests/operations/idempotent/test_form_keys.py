@@ -27,6 +27,8 @@ from tests.operations.idempotent.browser import (
 from tests.operations.idempotent.site import closing, code_of, is_replay, save, saved
 from tests.operations.idempotent.test_forms import first_click_running, let_pass, waiting_clicks
 
+pytestmark = pytest.mark.slow
+
 KEY = "0f8fad5b-d9cb-469f-a165-70867728950e"
 INPUT = f'<input name="idempotency_key" value="{KEY}">'
 APP = NAVIGATION | {"X-Requested-With": "com.example.app"}
@@ -62,6 +64,7 @@ def test_only_a_pages_script_may_correct_its_form(browser, headers, status):
     assert (send(browser, headers, name="pen").status_code, saved()) == (status, int(status == 200))
 
 
+@pytest.mark.quick
 def test_a_scripts_form_that_is_edited_back_to_an_earlier_value_runs(browser):
     browser.serve(keyed(lambda _: save() and HttpResponse("Saved")))
     assert [is_replay(send(browser, quantity=each)) for each in "22332233"] == [False, True] * 4
@@ -301,6 +304,7 @@ def test_a_required_key_does_not_refuse_a_guest_without_a_secret(guests):
     assert len(click_twice(second, hidden_fields(first.client.get("/form")))) == 2
 
 
+@pytest.mark.quick
 def test_the_tag_renders_a_new_key_each_time_and_gives_a_guest_her_cookie(guests, settings):
     guest, *_ = guests(keyed)
     use_templates(settings, form="{% load sekali %}{% idempotency_key %}")

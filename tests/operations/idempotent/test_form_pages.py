@@ -37,6 +37,8 @@ from tests.operations.idempotent.browser import MIDDLEWARE, Browser, hidden_fiel
 from tests.operations.idempotent.site import closing, is_replay, save, saved
 from tests.operations.idempotent.test_forms import let_pass
 
+pytestmark = pytest.mark.slow
+
 MENU = f"{__name__}.Menu"
 
 
@@ -78,6 +80,7 @@ def lazy_thanks(request):
     return TemplateResponse(request, "thanks", {"row": save().pk})
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("options", [{}, {"field": "once"}, {"atomic": False}], ids=str)
 def test_a_page_is_repeated_for_ten_seconds(browser, options):
     browser.serve(idempotent(**options)(thanks))
@@ -350,7 +353,6 @@ print("cryptography.hazmat" in sys.modules)  # redis-py imports the empty top pa
 """
 
 
-@pytest.mark.slow
 def test_the_decorator_the_tag_and_the_checks_do_not_import_it():
     command = [sys.executable, "-c", IMPORTS]
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "False\n"

@@ -35,6 +35,8 @@ from tests.operations.idempotent.browser import (
 )
 from tests.operations.idempotent.site import Open, is_replay, save, saved
 
+pytestmark = pytest.mark.slow
+
 LARGE = "x" * (2**20 + 1)
 
 
@@ -112,6 +114,7 @@ def reports(caplog):
     return [logs.TextFormatter().format(each) for each in records]
 
 
+@pytest.mark.quick
 def test_the_table_has_each_exit():
     assert {each[3] for each in EXITS.values()} | {Unprotected.DATABASE} == {*Ending, *Unprotected}
 
@@ -194,6 +197,7 @@ def test_a_session_that_has_expired_is_not_blamed_on_the_view(browser, caplog):
     assert (is_replay(browser.submit()), reports(caplog)) == (True, [])
 
 
+@pytest.mark.quick
 def test_a_form_that_is_plain_text_is_reported(browser, caplog):
     browser.serve(csrf_exempt(status(200)()))
     browser.client.post("/act", "a=1", "text/plain", headers=NAVIGATION)

@@ -32,6 +32,8 @@ from tests.operations.idempotent.browser import (
 from tests.operations.idempotent.site import closing, is_replay, save, saved
 from tests.operations.idempotent.test_forms import first_click_running, let_pass, waiting_clicks
 
+pytestmark = pytest.mark.slow
+
 
 def fill_cart(request):
     request.session["cart"] = request.GET.getlist("item")
@@ -67,6 +69,7 @@ def test_a_checkout_that_empties_its_cart_counts_once(visitor, options):
     assert second.cookies["ordered"].output() == first.cookies["ordered"].output()
 
 
+@pytest.mark.quick
 def test_a_guest_gets_her_first_session_from_the_second_click(visitor):
     def choose(request):
         request.session["choice"] = save().pk
@@ -195,6 +198,7 @@ def test_a_guest_gets_the_session_that_dispatch_has_made_for_her_first_click(vis
         assert second.url == f"/carts/{guest.client.session.session_key}"
 
 
+@pytest.mark.quick
 def test_a_second_click_does_not_undo_a_logout(browser):
     def outer(request):
         request.session["seen"] = True

@@ -20,6 +20,8 @@ from tests.operations.idempotent.test_form_protection import EXITS, LARGE, repor
 from tests.operations.idempotent.test_form_sessions import checkout, failing_hook, shop
 from tests.operations.idempotent.test_forms import first_click_running, let_pass, waiting_clicks
 
+pytestmark = pytest.mark.slow
+
 
 def is_new(browser):
     view = keyed(add)

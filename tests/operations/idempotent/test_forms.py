@@ -33,6 +33,8 @@ from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.idempotent.browser import NAVIGATION, add
 from tests.operations.idempotent.site import closing, is_replay, save, saved
 
+pytestmark = pytest.mark.slow
+
 
 def let_pass(seconds):
     time = timedelta(seconds=seconds)
@@ -78,6 +80,7 @@ def first_click_running(browser, ending=add, sent=None, **options):
             may_end.set()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("decorator", "rows"), [(idempotent, 1), (lambda view: view, 2)])
 def test_a_form_that_is_sent_twice_counts_once(browser, either_mode, decorator, rows):
     browser.serve(decorator(add))
@@ -86,6 +89,7 @@ def test_a_form_that_is_sent_twice_counts_once(browser, either_mode, decorator, 
     assert browser.load() == [["Saved", "toast success"]]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("mode", ["atomic", "atomic_requests", "non_atomic"])
 def test_a_second_click_waits_for_the_first(browser, request, mode):
     if mode == "atomic_requests":
@@ -159,6 +163,7 @@ def test_after_ten_seconds_it_runs_again_and_both_requests_stay(browser, either_
     assert [(row.is_form, row.repeats) for row in rows] == [(True, 0), (True, 1)]
 
 
+@pytest.mark.quick
 def test_other_content_or_another_page_is_a_new_action(browser):
     def submit(name, text):
         return is_replay(browser.submit(name=name, file=SimpleUploadedFile("a.txt", text)))
@@ -281,6 +286,7 @@ def test_neither_the_token_nor_a_plain_hash_is_stored_or_logged(browser, caplog)
     assert seals.is_sealed(row["fingerprint"])
 
 
+@pytest.mark.quick
 def test_a_field_replaces_the_token_and_the_ten_seconds(browser, settings):
     browser.serve(idempotent(field="once")(add))
     browser.submit(once="a", name="pen")

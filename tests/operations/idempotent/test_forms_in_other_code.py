@@ -18,6 +18,8 @@ from operations.testing import resend_requests
 from tests.operations.idempotent.browser import HTMX, NAVIGATION, add, use_templates
 from tests.operations.idempotent.site import is_replay, save, saved
 
+pytestmark = pytest.mark.slow
+
 
 class WithSidebar(View):
     def dispatch(self, request, *args, **kwargs):
@@ -104,6 +106,7 @@ def test_such_an_error_of_the_first_click_is_still_raised(browser):
     assert (browser.submit().status_code, saved()) == (500, 0)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_resent", [False, True])
 def test_each_view_that_gets_one_request_runs_once(browser, is_resent):
     @idempotent
@@ -270,6 +273,7 @@ def test_a_view_that_is_rolled_back_and_retried_counts_once(
     assert (browser.submit().url == browser.submit().url, saved()) == (True, 1)
 
 
+@pytest.mark.quick
 def test_a_view_that_is_retried_after_a_5xx_counts_once(browser):
     statuses = iter([503, 200, 200])
     view = idempotent(lambda _: save() and HttpResponse(status=next(statuses)))

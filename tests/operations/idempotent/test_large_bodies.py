@@ -15,6 +15,8 @@ from operations.idempotency.content import Content, fingerprint
 from operations.models import StoredResponse
 from tests.operations.idempotent.site import JSON, is_replay
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = ["0", "-0", "0.0", "-0e5", "1", "-1", "10", "-1200", "1.0", "0.10", "-0.05"]
 EXPONENTS = ["1e2", "1E+2", "10e-1", "12.50e01", "1e999", "0.1e-007"]
 OTHERS = ["true", "false", "null", "NaN", "Infinity", "-Infinity", "[]", "{}"]
@@ -88,6 +90,7 @@ def parsed(monkeypatch):
     return bodies
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("count", [300, pytest.param(30_000, marks=pytest.mark.release)])
 def test_random_documents_keep_their_fingerprints(count):
     dice = random.Random(count)
@@ -120,6 +123,7 @@ def test_a_fingerprint_needs_at_most_twice_the_memory_of_parsing():
     assert peak_of(lambda: current(body)) < allowed < peak_of(lambda: released(body))
 
 
+@pytest.mark.quick
 def test_a_body_that_is_refused_for_its_size_is_not_parsed(site, settings, parsed):
     settings.DATA_UPLOAD_MAX_MEMORY_SIZE = 6
     site.serve(lambda request: Response(len(request.body)))

@@ -18,6 +18,8 @@ from tests.operations.idempotent.site import (
     saved,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def conflict(error, _context):
     """The project's exception handler. It reports what it can see of the view's writes."""
@@ -52,6 +54,7 @@ def test_a_constraint_gets_the_answer_that_it_gets_without_a_key(site, base, han
     assert (plain.status_code, plain["Allow"]) == (409, keyed["Allow"])
 
 
+@pytest.mark.quick
 def test_an_error_that_the_project_does_not_handle_is_a_500(site):
     site.serve(lambda request: wrong_foreign_key() or create(request))
     assert (site.send().status_code, saved()) == (500, 0)
@@ -78,6 +81,7 @@ def test_a_serialization_failure_reaches_the_handler(site):
     connection.close()
 
 
+@pytest.mark.quick
 def test_a_lost_lease_reaches_the_handler(site, either_mode, locks):
     def handler(request):
         with Lease("seat", ttl=30):

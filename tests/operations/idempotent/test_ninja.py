@@ -19,6 +19,8 @@ from operations.models import StoredResponse
 from operations.testing import resend_requests
 from tests.operations.idempotent.site import code_of, is_replay, save, saved
 
+pytestmark = pytest.mark.slow
+
 LONG = "k" * 32
 
 
@@ -70,6 +72,7 @@ def send(site, outcome="row", caller="buyer", key="1"):
     return site.send(body, key=key, HTTP_AUTHORIZATION=f"Bearer {caller}")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("around", [lambda function: function, transaction.atomic])
 def test_it_runs_once_for_each_caller_and_key(site, serve, either_mode, around):
     serve(around=around)

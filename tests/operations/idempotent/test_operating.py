@@ -3,6 +3,7 @@
 import logging
 from datetime import timedelta
 
+import pytest
 from celery.contrib.django.task import DjangoTask
 from django.contrib.auth.models import User
 from django.db import connection, transaction
@@ -15,6 +16,8 @@ from operations.housekeeping import personal_data, prune
 from operations.models import Operation, StoredResponse
 from operations.observability import logs, process_counts
 from tests.operations.idempotent.site import is_replay
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_search_finds_the_calls_of_a_key(site, either_mode, jobs):
@@ -59,6 +62,7 @@ def test_repeats_are_counted(site, monkeypatch):
     assert results == ["accepted", "replayed", "replayed"]
 
 
+@pytest.mark.quick
 def test_a_key_is_known_until_it_is_pruned(site, settings, locks):
     settings.SEKALI_KEY_RETENTION = 3600
     site.serve()
@@ -71,6 +75,7 @@ def test_a_key_is_known_until_it_is_pruned(site, settings, locks):
     assert [is_replay(site.send(key=key)) for key in ("old", "young")] == [False, True]
 
 
+@pytest.mark.quick
 def test_erasing_a_user_deletes_their_responses(site):
     site.serve()
     site.send(key="theirs")

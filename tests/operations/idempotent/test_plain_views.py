@@ -20,6 +20,8 @@ from operations.testing import resend_requests
 from tests.operations.idempotent.browser import add
 from tests.operations.idempotent.site import Open, code_of, is_replay, save, saved
 
+pytestmark = pytest.mark.slow
+
 
 def create(_request):
     return JsonResponse({"id": save().pk}, status=201)
@@ -52,6 +54,7 @@ VIEWS = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("make", VIEWS.values(), ids=VIEWS)
 def test_a_script_gets_the_rules_of_a_drf_view(site, either_mode, make):
     site.route(make())
@@ -108,6 +111,7 @@ def test_a_form_belongs_to_its_user(browser):
     assert (browser.submit().status_code, saved()) == (302, 2)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("decorator", "status"), [(idempotent, 302), (lambda view: view, 200)])
 def test_the_admins_save_counts_once(browser, decorator, status):
     @method_decorator(decorator, name="changeform_view")

@@ -35,11 +35,14 @@ from tests.operations.idempotent.site import (
     saved,
 )
 
+pytestmark = pytest.mark.slow
+
 REUSED = 422, "idempotency_key_reused"
 INVALID = 400, "idempotency_key_invalid"
 MISSING = 400, "idempotency_key_missing"
 
 
+@pytest.mark.quick
 def test_each_unsafe_action_of_a_viewset_runs_once(site, either_mode):
     @idempotent
     class View(Groups):
@@ -72,6 +75,7 @@ def test_other_requests_get_no_query_and_no_transaction(site, request_):
     assert not queries
 
 
+@pytest.mark.quick
 def test_a_key_can_be_required_of_unsafe_requests(site):
     site.serve(required=True)
     assert (code_of(site.send(key=None)), saved()) == (MISSING, 0)
@@ -87,6 +91,7 @@ def test_keys_have_the_syntax_of_submit_view(site):
     assert replays == [False, True, False]
 
 
+@pytest.mark.quick
 def test_the_key_of_another_request_is_refused(site):
     site.serve()
     same = {"path": f"/{'x' * 300}%00?a=1&b=2"}
@@ -103,6 +108,7 @@ def test_the_key_of_another_request_is_refused(site):
     assert saved() == 1
 
 
+@pytest.mark.quick
 def test_keys_belong_to_one_caller(site):
     site.serve()
     callers = [
@@ -124,6 +130,7 @@ def test_callers_without_a_user_need_a_long_key(site, user, scope, shortest):
     assert (site.statuses(user=user, key="k" * shortest), saved()) == ([201, 201], 1)
 
 
+@pytest.mark.quick
 def test_a_repeat_must_pass_the_permissions(site):
     site.serve(attributes={"permission_classes": [IsAuthenticated]})
     site.send(key="k" * 32)
@@ -169,6 +176,7 @@ def test_a_function_may_find_no_key(site):
     assert not StoredResponse.objects.exists()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("base", [Open, OwnDispatch])
 def test_a_repeat_does_not_wait_for_the_first_request(site, base):
     early = []

@@ -12,7 +12,10 @@ from operations.api import idempotent
 from operations.testing import resend_requests
 from tests.operations.idempotent.site import Groups, is_replay, saved
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.quick
 def test_each_success_is_sent_again_and_the_test_sees_the_first(site, either_mode):
     site.register(idempotent(type("View", (Groups,), {})))
     with resend_requests() as resent:
@@ -37,6 +40,7 @@ def test_it_shows_a_view_that_cannot_run_in_a_transaction(site):
         assert site.send(key=None).status_code == 500
 
 
+@pytest.mark.quick
 def test_it_fails_if_a_repeat_runs_the_view_again(site):
     site.serve(scope=lambda _: uuid.uuid4())
     with resend_requests():

@@ -19,6 +19,8 @@ from operations.api import idempotent
 from operations.testing import resend_requests
 from tests.operations.idempotent.site import Open, save, saved
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _local_cache(settings):
@@ -59,6 +61,7 @@ def reviewed(site, action, *, review=True, key=None, **options):
     return warnings_of(send, review=review)
 
 
+@pytest.mark.quick
 def test_it_warns_once_of_a_lock_in_a_cache_and_only_if_asked(site, either_mode):
     lock = lambda: cache.add("seat:7", 1)  # noqa: E731
     assert reviewed(site, lock, review=False) == []
@@ -115,7 +118,6 @@ def test_it_warns_of_a_call_from_the_views_own_hook(site, either_mode, jobs):
     assert "contract.publish from its own on_commit hook" in warning
 
 
-@pytest.mark.slow
 def test_a_test_case_that_runs_the_hooks_gets_the_warning(
     db, declare, django_capture_on_commit_callbacks
 ):

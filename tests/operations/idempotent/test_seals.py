@@ -8,6 +8,8 @@ from operations.kinds import seals
 from operations.models import IdempotencyRecord, Operation, StoredResponse
 from tests.operations.idempotent.site import is_replay
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["view", "endpoint"])
 def rows(request, site, durable_app):
@@ -47,6 +49,7 @@ def test_both_forms_are_always_read(site, rows, settings, at_first):
     assert outcomes(site, 4711, 4711.0, 1234) == ["repeat", "repeat", 4]
 
 
+@pytest.mark.quick
 def test_a_new_secret_refuses_no_repeat(site, rows, settings, caplog):
     settings.SEKALI_SEAL_FINGERPRINTS, old = True, settings.SECRET_KEY
     outcomes(site, 4711)

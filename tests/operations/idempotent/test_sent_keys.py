@@ -15,6 +15,8 @@ from operations.models import StoredResponse
 from operations.testing import resend_requests
 from tests.operations.idempotent.site import JSON, Open, code_of, is_replay, save, saved
 
+pytestmark = pytest.mark.slow
+
 FORM = "application/x-www-form-urlencoded"
 INVALID, REUSED = (400, "idempotency_key_invalid"), (422, "idempotency_key_reused")
 UNKNOWN = 409, "outcome_unknown"
@@ -32,6 +34,7 @@ BODIES = {
 }
 
 
+@pytest.mark.quick
 def test_a_further_header_has_all_the_rules(site):
     site.serve(header="X-Key")
     assert not is_replay(site.send(key=None, HTTP_X_KEY='"a"'))
@@ -87,6 +90,7 @@ def test_a_key_is_never_overlooked_in_a_large_body(site, settings):
     assert (site.statuses(body='{"once": "abcdef"}', key="abcdef"), saved()) == ([201, 201], 1)
 
 
+@pytest.mark.quick
 def test_a_required_key_may_be_in_any_place(site):
     site.serve(required=True, header="X-Key", field="once")
     assert "as once in the body" in site.send(key=None).json()["detail"]

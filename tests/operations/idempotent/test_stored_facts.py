@@ -18,6 +18,8 @@ from operations.observability import process_counts
 from operations.submission import calls_of_request
 from tests.operations.idempotent.site import Open, OwnTransaction, code_of, elsewhere, is_replay
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("base", [Open, OwnTransaction])
 def test_repeats_are_counted_in_the_row_and_refusals_are_not(site, either_mode, base):
@@ -37,6 +39,7 @@ def test_a_repeat_does_not_wait_to_be_counted(site):
         assert is_replay(elsewhere(site.send))
 
 
+@pytest.mark.quick
 def test_a_first_request_has_two_statements_and_a_hot_update(site):
     def handler(_request):
         transaction.on_commit(lambda: None)
@@ -75,6 +78,7 @@ def test_the_stored_path_has_no_secret(site, route, sent, stored):
     assert StoredResponse.objects.get().path == stored
 
 
+@pytest.mark.quick
 def test_the_text_of_a_line_has_the_key_and_refusals_are_counted(site, caplog, monkeypatch):
     counted = []
     monkeypatch.setattr(process_counts, "add", counted.extend)

@@ -26,6 +26,8 @@ from tests.operations.idempotent.site import (
     saved,
 )
 
+pytestmark = pytest.mark.slow
+
 COUNTING = {"check_throttles": lambda *_: save("count")}
 BASES = Open, OwnDispatch, OwnTransaction
 
@@ -56,6 +58,7 @@ def fail_in_sql():
         cursor.execute("SELECT 1 / 0")
 
 
+@pytest.mark.quick
 def test_key_rows_calls_and_response_commit_together(site, jobs):
     job = jobs.declare()(welcome)
     tables, seen = (Group, Operation, StoredResponse), []
@@ -98,6 +101,7 @@ def test_a_refusal_by_a_guard_keeps_its_count_as_without_a_key(site, atomic_requ
     assert effects(site) == effects(site, key=None) == (429, 0, int(base is not OwnTransaction))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("base", BASES)
 def test_a_failure_rolls_back_the_handler_but_not_the_throttle(site, either_mode, base):
     for outcome in (503, exceptions.APIException, ConnectionError):
@@ -219,6 +223,7 @@ def test_a_lease_lasts_until_the_commit(site, either_mode, locks, monkeypatch, i
     assert seen == [not is_guarded, not is_guarded, True]
 
 
+@pytest.mark.quick
 def test_without_a_transaction_the_key_commits_first(site):
     def handler(_request):
         early = elsewhere(site.send)

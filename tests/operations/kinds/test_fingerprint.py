@@ -6,7 +6,7 @@ from rest_framework import serializers
 from operations import KeyReused, submit
 from tests.operations.kinds.declared import Input, declare, deploy
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 
 def is_replay(data):
@@ -37,6 +37,7 @@ OTHER = [
 ]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("one", "two"), [*SAME, *(pair[::-1] for pair in SAME)])
 def test_a_request_with_the_same_meaning_is_a_replay(one, two):
     declare(incidental=["client_time"])
@@ -44,6 +45,7 @@ def test_a_request_with_the_same_meaning_is_a_replay(one, two):
     assert is_replay(two)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("one", "two"), [*OTHER, *(pair[::-1] for pair in OTHER)])
 def test_a_request_with_other_values_is_refused(one, two):
     declare()

@@ -13,7 +13,7 @@ from operations.kinds.rate import parse_rate
 from tests.operations.attempts.running import row
 from tests.operations.kinds.declared import Input, declare
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 ODD = [
     *(0, -1, 1.5, 10**30, float("nan"), True, "x", "{", "5", b"x", [], ["x"], [1], [[]], [None]),
@@ -47,6 +47,7 @@ def test_another_spelling(given, held):
     assert vars(declare(**given)).items() >= held.items()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("text", "rate"),
     [
@@ -61,6 +62,7 @@ def test_rates(text, rate):
     assert parse_rate(text) == rate
 
 
+@pytest.mark.quick
 def test_a_misspelt_option_gets_a_suggestion():
     with pytest.raises(ImproperlyConfigured, match=r"'max_retry'\. Did you mean 'max_retries'"):
         declare(max_retry=3)

@@ -10,7 +10,7 @@ from operations.kinds import UnknownKind, operation, registry
 from operations.kinds.kind import RESOURCE_LIMIT
 from tests.operations.kinds.declared import Input, declare
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 @pytest.mark.parametrize(
@@ -75,17 +75,20 @@ def test_one_time_limit_moves_the_other(options, limits):
     assert (kind.soft_time_limit, kind.time_limit) == limits
 
 
+@pytest.mark.quick
 def test_a_kind_is_declared_once() -> None:
     declare()
     with pytest.raises(ImproperlyConfigured, match="twice"):
         declare()
 
 
+@pytest.mark.quick
 def test_an_unknown_kind_has_its_own_error() -> None:
     with pytest.raises(UnknownKind):
         registry.get("no.such")
 
 
+@pytest.mark.quick
 def test_the_decorated_function_stays_callable() -> None:
     @operation("test.callable", serializer=Input)
     def handler(claim: Any, payload: Any) -> str:

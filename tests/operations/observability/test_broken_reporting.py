@@ -12,6 +12,8 @@ from operations.observability import logs, open_telemetry, process_counts, sentr
 from sekali import reporting
 from tests.lab.scripted.operations import local
 
+pytestmark = pytest.mark.slow
+
 SECRET = "what was to be reported"
 
 
@@ -57,6 +59,7 @@ def work(client):
     assert Operation.objects.get(pk=id).state == "done"
 
 
+@pytest.mark.quick
 def test_the_work_is_done_and_the_fault_is_logged_once(fault, client, caplog, capsys):
     work(client)
     work(client)

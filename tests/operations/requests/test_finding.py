@@ -22,7 +22,7 @@ from tests.lab.query_plans import explained
 from tests.operations.dead_letters.pages import read
 from tests.operations.requests.rows import CALLS, REQUESTS, failed, keys, many, reports, run, stored
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 STILL_RUNNING = "still running in its transaction"
 
 
@@ -34,7 +34,6 @@ def listed(client, query=""):
     return re.findall(r'field-its_key">([^<]*)', read(client, f"{REQUESTS}?{query}"))
 
 
-@pytest.mark.slow
 def test_a_repeated_request_is_shown_with_its_call_and_without_its_content(site, jobs, staff):
     @jobs.declare()
     def charge(): ...
@@ -75,6 +74,7 @@ def test_a_search_for_a_path_that_finds_nothing_says_that_parts_are_hidden(staff
             assert ("may be stored as [hidden]" in answer) == is_said
 
 
+@pytest.mark.quick
 def test_a_request_is_found_by_its_key_user_caller_or_path():
     marie = User.objects.create(username="marie", email="marie@example.com")
     first = stored("hers", owner=str(marie.pk), path="/orders/7/pay/", minutes=1)
@@ -118,7 +118,6 @@ def test_a_search_continues_where_it_has_reached_its_limit(monkeypatch):
     assert (found, more) == ([f"many-{number}" for number in range(1, 11)], [])
 
 
-@pytest.mark.slow
 def test_a_search_whose_time_is_up_says_where_to_continue(chief, monkeypatch):
     many(5)
     stored("old", path="/old", minutes=60)
@@ -132,7 +131,6 @@ def test_a_search_whose_time_is_up_says_where_to_continue(chief, monkeypatch):
     assert listed(chief, unescape(older)) == ["old"]
 
 
-@pytest.mark.slow
 def test_a_key_and_the_request_of_a_call_are_found_without_reading_the_table(chief):
     many(20_000)
     call = accept(publish=False)
@@ -144,7 +142,6 @@ def test_a_key_and_the_request_of_a_call_are_found_without_reading_the_table(chi
     assert max(each.rows for each in statements) < 1_000
 
 
-@pytest.mark.slow
 def test_a_call_links_back_after_the_retention_has_changed(chief, settings):
     mine, other = accept(publish=False), accept(publish=False)
     row = stored("k", calls=[mine])
@@ -153,7 +150,6 @@ def test_a_call_links_back_after_the_retention_has_changed(chief, settings):
     assert page_of(row) not in read(chief, f"{CALLS}{other}/change/")
 
 
-@pytest.mark.slow
 def test_the_list_has_filters_forms_and_the_rows_of_release_0_10(chief):
     stored("repeated", repeats=2, minutes=1)
     said = [{"level": 25, "text": "private", "tags": "", "safe": False}]
@@ -178,7 +174,6 @@ def test_the_list_has_filters_forms_and_the_rows_of_release_0_10(chief):
         assert chief.get(f"{REQUESTS}{id}/change/").status_code == 404
 
 
-@pytest.mark.slow
 def test_the_search_for_calls_leads_to_the_requests_of_a_key_user_or_path(chief):
     marie = User.objects.create(username="marie", email="marie@example.com")
     row = stored("k-1", owner=str(marie.pk), path="/pay")
@@ -197,7 +192,6 @@ def test_commands_that_find_nothing_say_that_a_running_request_cannot_be_seen():
         call_command("operation", "missing")
 
 
-@pytest.mark.slow
 def test_only_those_who_may_see_all_calls_see_requests(staff, chief, monkeypatch):
     call, viewer = accept(publish=False), staff("view_operation")
     assert REQUESTS not in read(viewer, CALLS)  # there is no tab before the first request

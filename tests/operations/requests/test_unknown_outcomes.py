@@ -29,7 +29,7 @@ from tests.operations.dead_letters.pages import read
 from tests.operations.idempotent.site import closing, code_of, create, elsewhere
 from tests.operations.requests.rows import REQUESTS, failed, keys, many, reports, run, stored
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 OVERVIEW = "/admin/operations/overview/"
 
 
@@ -49,6 +49,7 @@ def form_of(client, row, name):
     return address, {"reason": "Asked the bank"}
 
 
+@pytest.mark.quick
 def test_an_outcome_is_unknown_after_a_failure_or_15_minutes_without_a_status(locks):
     assert (metric(), findings("unknown outcomes")) == (0, [])
     failed("failed")
@@ -83,6 +84,7 @@ def test_doctor_reports_responses_that_expired_a_day_ago_until_they_are_pruned(l
     assert (findings("stored responses"), keys("find", "k")) == ([], [])
 
 
+@pytest.mark.quick
 @pytest.mark.verifies("requests.md")
 def test_the_runbook_frees_one_key_and_checks_another_and_only_then_verifies(site):
     runs = []
@@ -232,7 +234,6 @@ def test_erasing_a_user_leaves_and_names_the_keys_of_open_requests(site, text):
     assert not Requests.objects.exists()
 
 
-@pytest.mark.slow
 def test_the_overview_leads_an_operator_to_both_decisions(staff, locks, broker):
     operator = staff("view_operation", "view_auditentry", "settle_request")
     first, second = failed("first"), failed("second", status=None, minutes=20)
@@ -257,7 +258,6 @@ def test_the_overview_leads_an_operator_to_both_decisions(staff, locks, broker):
     )
 
 
-@pytest.mark.slow
 def test_a_viewer_cannot_decide(staff):
     viewer, row = staff("view_operation"), failed("k")
     for name in ("free", "checked"):
@@ -274,7 +274,6 @@ def test_of_the_two_groups_only_operators_may_decide():
     assert [group.name for group in groups] == ["operator"]
 
 
-@pytest.mark.slow
 def test_the_admin_asks_before_it_frees_what_may_still_run(chief):
     address, values = form_of(chief, failed("k", status=None), "free")
     assert "may still be running" in chief.post(address, values).text
@@ -283,7 +282,6 @@ def test_the_admin_asks_before_it_frees_what_may_still_run(chief):
     assert "no request with this id" in chief.post(address, values, follow=True).text
 
 
-@pytest.mark.slow
 def test_a_page_that_was_left_open_does_not_free_a_later_request_or_a_success(chief):
     row = failed("k", status=None, minutes=30)
     address, values = form_of(chief, row, "free")

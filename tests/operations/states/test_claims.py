@@ -16,9 +16,10 @@ from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import sql
 from tests.operations.states.steps import FAILURE, RETENTION, claim, expire, in_thread
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
+@pytest.mark.quick
 @pytest.mark.req("B1")
 def test_a_claim_takes_an_operation_once() -> None:
     """Five deliveries, one claim."""
@@ -44,6 +45,7 @@ def test_epochs_grow_across_operations() -> None:
     assert claim(second).epoch < claim(first).epoch
 
 
+@pytest.mark.quick
 def test_a_claim_waits_for_not_before() -> None:
     """A duplicate message cannot start a retry early."""
     id = accept(publish=False)
@@ -73,6 +75,7 @@ def overtake(id):
     return claim(id)
 
 
+@pytest.mark.quick
 def test_two_claims_of_one_resource_at_once_make_one_running() -> None:
     """The second claim waits for the first to commit, and then fails on the index."""
     first, second = accept(publish=False, on="r"), accept(publish=False, on="r")
@@ -87,6 +90,7 @@ def test_two_claims_of_one_resource_at_once_make_one_running() -> None:
     assert Operation.objects.filter(state="running").count() == 1
 
 
+@pytest.mark.quick
 def test_control_without_the_index_two_run_at_once(database: str) -> None:
     """The same race without the unique index."""
     first, second = accept(publish=False, on="r"), accept(publish=False, on="r")
@@ -100,6 +104,7 @@ def test_control_without_the_index_two_run_at_once(database: str) -> None:
     assert Operation.objects.filter(state="running").count() == 2
 
 
+@pytest.mark.quick
 def test_control_without_the_guard_a_worker_that_lost_its_claim_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -118,6 +123,7 @@ def test_control_without_the_guard_a_worker_that_lost_its_claim_commits(
     assert Effect.objects.count() == 2
 
 
+@pytest.mark.quick
 def test_a_heartbeat_extends_only_its_own_claim_and_only_for_a_time():
     id = accept(publish=False)
     first = claim(id).row

@@ -14,9 +14,10 @@ from tests.lab.accepting import accept
 from tests.lab.scripted.models import Effect
 from tests.operations.states.steps import FAILURE, RETENTION, claim, expire, state_of
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
+@pytest.mark.quick
 def test_settle_needs_the_epoch_and_writes_nothing_without_it() -> None:
     """A worker that lost its claim can neither settle nor fence; its effects are undone."""
     id = accept("scripted.split", publish=False)
@@ -41,6 +42,7 @@ def test_settle_needs_the_epoch_and_writes_nothing_without_it() -> None:
     assert state_of(id) == "done"
 
 
+@pytest.mark.quick
 def test_done_commits_with_the_effect_or_not_at_all() -> None:
     """An error after the effect undoes it."""
     id = accept(publish=False)
@@ -109,6 +111,7 @@ def test_those_that_find_the_resource_busy_are_deferred_and_one_is_woken() -> No
     assert [envelope.id for envelope in woken] == [ids[1]]
 
 
+@pytest.mark.quick
 def test_fifo_keeps_a_younger_one_behind_an_older_one() -> None:
     """Also while the older one waits for its retry."""
     older, younger = (accept("scripted.fifo", publish=False, on="r") for _ in range(2))

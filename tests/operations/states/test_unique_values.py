@@ -20,7 +20,7 @@ from operations.testing import drain
 from tests.lab.waiting import PATIENCE
 from tests.operations.attempts.running import elsewhere, sql
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
 
 each_way_to_merge = pytest.mark.parametrize("options", [{}, {"expires": 3600}, {"debounce": 60}])
 
@@ -68,6 +68,7 @@ def test_without_the_advisory_lock_the_call_waits_in_the_database(monkeypatch):
             without_blocking(transaction.atomic(lambda: job.enqueue(1)))
 
 
+@pytest.mark.quick
 def test_a_transaction_waits_only_once_and_keeps_its_lock_timeout(monkeypatch):
     # Count only the pauses. With a real clock, the first call may leave a few milliseconds unused.
     monkeypatch.setattr(unique_values, "time", Mock(monotonic=lambda: 0))
@@ -86,6 +87,7 @@ def test_a_transaction_waits_only_once_and_keeps_its_lock_timeout(monkeypatch):
         assert without_blocking(request) == (4, "200ms")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("more", "expected"), [([], [2, 3]), ([4], [4, 4])])
 def test_the_last_arguments_run_last(more, expected):
     job = declare(ran := [], debounce=60)
@@ -162,7 +164,6 @@ def test_a_caller_waits_anew_for_each_short_transaction(monkeypatch, options, lo
         assert len({first.id, caller.result().id}) == calls
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("new_defaults")
 @pytest.mark.parametrize("options", [{"expires": 3600}, {"debounce": 60}])
 def test_with_the_new_defaults_a_long_burst_makes_one_call(monkeypatch, options):
@@ -171,7 +172,6 @@ def test_with_the_new_defaults_a_long_burst_makes_one_call(monkeypatch, options)
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("defaults", ["0.13", "0.14"])
 @pytest.mark.parametrize("block", [transaction.atomic, non_transactional.without_waiting])
 @pytest.mark.parametrize(("lock_timeout", "seconds"), [("0", 1), ("500ms", 0.5)])
