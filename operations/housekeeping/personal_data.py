@@ -200,12 +200,11 @@ def count(owner: int) -> dict[str, int]:
 
 
 def export(owner: int) -> list[dict[str, Any]]:
-    """Return a user's calls, oldest first, without the steps' results that hold credentials."""
+    """Return a user's calls, oldest first, without the credentials in the steps' results."""
     calls = fetch_all(_EXPORT, {"owner": owner})
     for call in calls:
         for name, result in (call["steps"] or {}).items():
-            if step_secrets.has_credentials(result):
-                call["steps"][name] = "(omitted)"
+            call["steps"][name] = step_secrets.for_export(result)
     return calls
 
 

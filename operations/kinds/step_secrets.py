@@ -8,10 +8,13 @@ import json
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cache
+from pkgutil import resolve_name
 from typing import Any
 
 from operations.errors import BadPayload
+from operations.kinds.records import is_record
 from operations.observability import logs, secret_patterns
 from sekali import lazy
 from sekali.conf import conf
@@ -26,6 +29,7 @@ _ENVELOPE = {"$object": ["builtins:object", {}], "given": [ENCRYPTED]}
 #: Matches the names of tokens that only mark a position in a list.
 _CURSOR = re.compile(r"(?i)(?:next|page|continuation|sync)[_-]?token\Z")
 _PURPOSE = "step result"
+_OMITTED = "(omitted)"
 
 _cipher = lazy.function("operations.kinds.encryption:Cipher")
 
@@ -78,6 +82,32 @@ def has_credentials(data: Any) -> bool:
                 return True
             waiting.append((member, is_in_object or name == "$object"))
     return is_encrypted(data)
+
+
+def for_export(data: Any) -> Any:
+    """Return a stored result for a user's data export, or "(omitted)" if it holds a client.
+
+    A dataclass or pydantic model with a field such as ``token`` loses only that field, because the
+    other fields may be the user's data.
+    """
+    if has_credentials(data):
+        with suppress(Exception):  # the result stays secret if its key or its class is gone
+            data = _without_secret_fields(decrypted(data))
+    return _OMITTED if has_credentials(data) else data
+
+
+def _without_secret_fields(value: Any) -> Any:
+    match value:
+        case {"$object": [path, dict() as fields]}:
+            if not is_record(resolve_name(path)):
+                return value
+            kept = {name: each for name, each in fields.items() if not _is_credential(name, each)}
+            return {"$object": [path, _without_secret_fields(kept)]}
+        case dict():
+            return {name: _without_secret_fields(each) for name, each in value.items()}
+        case list():
+            return [_without_secret_fields(each) for each in value]
+    return value
 
 
 def _members(value: Any) -> Iterator[tuple[str, Any]]:

@@ -84,6 +84,18 @@ def test_which_results_are_encrypted(result, is_encrypted):
     assert step_secrets.decrypted(json.loads(stored)) == json.loads(text)
 
 
+@pytest.mark.parametrize("encrypts", [True, False])
+def test_the_export_keeps_the_other_fields_of_a_record(settings, encrypts):
+    settings.SEKALI_ENCRYPT_STEPS = encrypts
+
+    def exported(result):
+        stored = step_secrets.protect(encoding.to_text(result, 1000), "bill")
+        return step_secrets.for_export(json.loads(stored))
+
+    assert encoding.decode(exported([Record("Zoe", api_key=KEY)])) == [Record("Zoe")]
+    assert exported(Record(CLIENT)) == exported(CLIENT) == "(omitted)"
+
+
 @pytest.mark.quick
 @pytest.mark.parametrize("encrypts", [True, False])
 @feature("`steps`")
