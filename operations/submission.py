@@ -171,6 +171,8 @@ class Submission:
         if not self.scope:
             self.scope = chain.default_scope()
             check_scope(self.scope)
+        if not self.scope and (self.key or self.kind.unique):
+            chain.warn_of_unscoped_tenant()
         _note_call(self.id)
 
     @property

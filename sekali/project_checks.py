@@ -5,9 +5,10 @@ from pathlib import Path
 from typing import Any
 
 from django.apps import apps
+from django.conf import settings
 from django.core import checks
 from django.core.management import find_commands, get_commands
-from django.db import connections
+from django.db import connections, router
 
 from sekali.database import is_postgres
 
@@ -45,4 +46,21 @@ def check_commands(**_: Any) -> list[checks.CheckMessage]:
     ]
 
 
-ALL = (check_driver, check_commands)
+def check_shared_apps(**_: Any) -> list[checks.CheckMessage]:
+    """Report an error if django-tenants would create Sekali's tables in no schema.
+
+    ``migrate`` would still record the migrations as applied, so the error must stop that command.
+    """
+    if not hasattr(settings, "SHARED_APPS") or getattr(settings, "HAS_MULTI_TYPE_TENANTS", False):
+        return []
+    listed = [*settings.SHARED_APPS, *getattr(settings, "TENANT_APPS", ())]
+    if any(name.partition(".")[0] == "operations" for name in listed):
+        return []
+    if router.allow_migrate("default", "operations"):
+        return []
+    message = "'operations' is not in SHARED_APPS, so migrate would not create Sekali's tables."
+    hint = "Add 'operations' and 'locks' to SHARED_APPS."
+    return [checks.Error(message, hint=hint, id="operations.E036")]
+
+
+ALL = (check_driver, check_commands, check_shared_apps)

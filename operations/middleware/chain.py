@@ -13,14 +13,19 @@ from types import SimpleNamespace
 from typing import Any
 from urllib.parse import quote
 
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connection
 from django.utils.module_loading import import_string
 
 from operations.errors import NotReady
 from operations.kinds.encoding import plain
 from operations.kinds.on_failure import FAILURE
 from operations.kinds.timetable import TICK
+from operations.observability import logs
 from sekali.conf import conf
+
+log = logs.get_logger(__name__)
 
 #: The most that one middleware may capture, in bytes of JSON. Every attempt must load that data.
 CAPTURE_LIMIT = 4096
@@ -71,6 +76,23 @@ def default_scope() -> Any:
     if len(parts) == 1:
         return parts[0]
     return "/".join(quote(part, safe="") for part in parts).rstrip("/")
+
+
+def warn_of_unscoped_tenant() -> None:
+    """Warn if a tenant of django-tenants is making a call that another tenant's may replace."""
+    schema = getattr(connection, "schema_name", None)
+    if schema and schema != getattr(settings, "PUBLIC_SCHEMA_NAME", "public"):
+        _warn_once_of_shared_keys()
+
+
+@cache
+def _warn_once_of_shared_keys() -> None:
+    reason = (
+        "A tenant has made a call without a scope, so tenants share idempotency keys and unique "
+        "values, and one tenant's call can replace another's. Add a class with scope() to "
+        "SEKALI_MIDDLEWARE."
+    )
+    log.warning("tenants_share_keys", extra={"reason": reason})
 
 
 def capture() -> str | None:

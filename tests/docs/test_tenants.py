@@ -290,3 +290,38 @@ def test_each_tenant_is_migrated_with_either_setting(lab, broker, tmp_path, limi
     settings = f"TENANT_LIMIT_SET_CALLS = {limit_set_calls}"
     with install(lab, tmp_path, MIGRATED_TENANTS, settings) as project:
         expect_own_rows(project)
+
+
+def test_migrate_stops_if_the_apps_are_not_shared(migrated, postgres):
+    postgres.create("tenants", "tenants_migrated")
+    with migrated as project:
+        project.append("unshared.py", "from mysite.settings import *\ndel SHARED_APPS[-2:]")
+        done = project.attempt("manage.py", "migrate", "--settings", "unshared")
+    assert done.returncode == 1
+    assert "operations.E036" in done.stderr
+
+
+UNSCOPED = """
+import logging, sys
+from django.test import override_settings
+from django_tenants.utils import schema_context
+from shop.operations import stray
+
+logging.getLogger("operations.middleware").addHandler(logging.StreamHandler(sys.stdout))
+with schema_context("a"):
+    stray.using(key="scoped").enqueue()
+with override_settings(SEKALI_MIDDLEWARE=[]):
+    stray.using(key="public").enqueue()
+    with schema_context("a"):
+        stray.enqueue()
+        print("controls")
+        stray.using(key="first").enqueue()
+        stray.using(key="second").enqueue()
+"""
+
+
+def test_a_tenants_key_without_a_scope_warns_once(migrated, postgres, broker):
+    postgres.create("tenants", "tenants_migrated")
+    with migrated as project:
+        lines = project.shell(UNSCOPED).splitlines()
+    assert [line.partition(":")[0] for line in lines] == ["controls", "tenants_share_keys"]
