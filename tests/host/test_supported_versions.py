@@ -24,26 +24,12 @@ VERSIONS = {
     },
     "newest": {"python": "3.14", "postgresql": "18", "django": "6.1", "celery": "5.7"},
 }
-#: The quick and the slow tests of these folders run.
 FOLDERS = ("tests/contract", "tests/operations/idempotent")
-#: The quick test of this file kills a child of a real Celery worker.
-REAL_KILL = "tests/operations/celery_tasks/test_project_worker.py"
-#: The slow tests of these files are left out, to keep the run short.
-ONLY_QUICK = (
-    "tests/contract/test_dependency_limits.py",
-    "tests/contract/test_every_option.py",
-    "tests/contract/test_lease_defaults.py",
-    "tests/contract/test_lost_lease_mark.py",
-    "tests/contract/test_mutual_exclusion.py",
-    "tests/contract/test_names.py",
-    "tests/contract/test_replaced_tasks.py",
-    "tests/contract/test_step_secrets.py",
-    "tests/contract/test_trials.py",
-    "tests/contract/test_unique_priorities.py",
-    "tests/operations/idempotent/test_form_property.py",
-    "tests/operations/idempotent/test_limits.py",
-    "tests/operations/idempotent/test_loops.py",
-)
+#: The tests to repeat from each suite. That of the single file kills a child of a real worker.
+TESTS = {
+    "quick": (*FOLDERS, "tests/operations/celery_tasks/test_project_worker.py"),
+    "slow": FOLDERS,
+}
 SHOW_VERSIONS = """
 import importlib.metadata, platform
 from tests.lab.services import Lab
@@ -67,9 +53,10 @@ def old_servers(postgresql):
     return {"SERVERS": "system", "PATH": f"{prefix / 'bin'}{os.pathsep}{os.environ['PATH']}"}
 
 
-@pytest.mark.timeout(1800)  # this one test runs hundreds of others
+@pytest.mark.timeout(3600)  # this one test runs hundreds of others
 @pytest.mark.parametrize("name", VERSIONS)
-def test_the_main_guarantees_hold(name, tmp_path):
+@pytest.mark.parametrize("suite", ["quick", pytest.param("slow", marks=pytest.mark.release)])
+def test_the_main_guarantees_hold(name, suite, tmp_path):
     versions = VERSIONS[name]
     python = empty_environment(tmp_path / "environment", versions["python"])
     install(python, "--require-hashes", "--no-deps", "-r", TREE / f"deploy/requirements/{name}.txt")
@@ -83,6 +70,4 @@ def test_the_main_guarantees_hold(name, tmp_path):
         assert f"{found[part]}.".startswith(f"{start}."), part
 
     options = ("-m", "pytest", "-q", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'runs'}")
-    run(python, *options, "--suite=quick", *FOLDERS, REAL_KILL, cwd=TREE, env=env)
-    left_out = [f"--ignore={file}" for file in ONLY_QUICK]
-    run(python, *options, "--suite=slow", *left_out, *FOLDERS, cwd=TREE, env=env)
+    run(python, *options, f"--suite={suite}", *TESTS[suite], cwd=TREE, env=env)
