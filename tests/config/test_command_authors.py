@@ -19,7 +19,15 @@ pytestmark = pytest.mark.slow
 #: The image runs as a number that is not in /etc/passwd, without USER and the like.
 _RUN_ALL = """
 import os
+from contextlib import suppress
 from django.core.management import call_command
+from operations import Dependency
+from operations.dependencies import BreakerPolicy
+
+policy = BreakerPolicy(minimum=1)
+down = Dependency("down", connect_timeout=1, total_timeout=1, failures=[OSError], breaker=policy)
+with suppress(OSError), down.call():
+    raise OSError
 
 os.getuid = lambda: 10001
 for name in ("LOGNAME", "USER", "LNAME", "USERNAME"):
@@ -47,6 +55,7 @@ def test_every_command_finds_an_author(stack: Stack) -> None:
         ["operation", str(accept(publish=False)), "--cancel", "--reason=r"],
         ["sekali_tasks", "cancel", "shop.*", "--reason=r"],
         ["leases", "--release=forgotten", "--reason=r"],
+        ["dependencies", "close", "down", "--reason=r"],
         ["sekali_requests", "checked", str(failed("payment").public_id), "--reason=r"],
         ["sekali_neutralize", "staging", "--reason=r"],
     ]
