@@ -16,7 +16,8 @@ _Scope = tuple[object, ...]
 
 #: The advice in each error about a feature that needs a stored call.
 STORE_IN_TESTS = (
-    "In a test, make the call inside operations.testing.stored_calls(), and run it with drain()."
+    "In a test, make the call inside operations.testing.stored_calls(), and run it with "
+    "operations.testing.drain()."
 )
 
 
