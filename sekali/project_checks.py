@@ -51,9 +51,10 @@ def check_shared_apps(**_: Any) -> list[checks.CheckMessage]:
 
     ``migrate`` would still record the migrations as applied, so the error must stop that command.
     """
-    if not hasattr(settings, "SHARED_APPS") or getattr(settings, "HAS_MULTI_TYPE_TENANTS", False):
+    shared = getattr(settings, "SHARED_APPS", None)
+    if shared is None or getattr(settings, "HAS_MULTI_TYPE_TENANTS", False):
         return []
-    listed = [*settings.SHARED_APPS, *getattr(settings, "TENANT_APPS", ())]
+    listed = [*shared, *getattr(settings, "TENANT_APPS", ())]
     if any(name.partition(".")[0] == "operations" for name in listed):
         return []
     if router.allow_migrate("default", "operations"):
