@@ -30,7 +30,8 @@ The modules follow the life of a call.
 2. The call waits, and is sent to a worker:
 
    - ``outbox`` gets due calls to workers, for the dispatcher.
-   - ``trial_calls`` finds the call for a circuit breaker's trial, by ``trial_order``.
+   - ``trial_calls`` finds the call for a circuit breaker's trial.
+   - ``trial_order`` gives the order in which calls make those trials.
    - ``first_due`` finds the first due call of each operation.
    - ``messages`` says which messages the caller of a statement must publish.
    - ``delivery`` follows the next message of a Celery call.
