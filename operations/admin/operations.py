@@ -70,6 +70,7 @@ from operations.models.attempt import INTERRUPTION
 from operations.models.operation import NOT_DONE
 from operations.search import argument_search
 from operations.search.filter_remarks import HOW_VALUES_MATCH
+from operations.templatetags.sekali_admin import reworded
 from sekali import celery_kinds
 
 RUN_NOW = "operations.run_operation"
@@ -529,7 +530,7 @@ def _run_again(
         except interventions.NotPossible as error:
             obstacles[str(error)] += 1
     for why, count in obstacles.most_common(10):
-        messages.error(request, f"{count:,} could not run again. {why}")
+        messages.error(request, f"{count:,} could not run again. {reworded(why)}")
     messages.success(request, f"Enqueued {len(new):,} new call{pluralize(len(new))}.")
     return redirect("admin:operations_operation_change", new[0]) if len(new) == 1 else None
 

@@ -18,11 +18,15 @@ register = template.Library()
 register.filter("kind_label", label)
 register.filter("duration", duration)
 
-#: Phrases of Sekali's own messages, each with its wording in the admin.
+#: Phrases of Sekali's own messages, each with its wording in the admin and in commands' text.
 _REWORDED = {
     r"\b(its|[Tt]he) kind\b": r"\1 task",
     r"\b([Aa]nother|earlier|newer|a dead|no|Its) operation\b": r"\1 call",
     r"\boperations are dead\b": "calls are dead",
+    r"\bThe operation has had\b": "The call has had",
+    r"\bNew operations of kind\b": "New calls of",
+    r"^Operation(?= \S+ has the same unique value)": "Call",
+    r"\b(for|of|follow) (letters? \d)": r"\1 dead \2",
     r"\bmade by a run\b": "made by a bulk action",
     r"\brefuses new calls\b": "rejects new calls",
 }

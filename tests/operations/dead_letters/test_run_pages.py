@@ -133,7 +133,7 @@ def test_a_payload_that_cannot_be_edited_is_told_before_anything_is_typed(admin:
         pass
     Operation.objects.filter(pk=id).update(state="pending", claimed_by="")
     page = read(admin, f"{LETTERS}{die(id, 'scripted.split').pk}/edit/")
-    assert "The operation has had effects" in page
+    assert "The call has had effects" in page
     assert "<textarea" not in page
 
 
