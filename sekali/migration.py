@@ -4,6 +4,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from django.apps import apps
+from django.db import router
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
@@ -36,7 +38,7 @@ class PostgresMigration(Migration):
     def apply(
         self, project_state: ProjectState, schema_editor: Any, collect_sql: bool = False
     ) -> ProjectState:
-        if schema_editor.connection.vendor != "postgresql":
+        if not self._runs_on(schema_editor.connection):
             return self.mutate_state(project_state, preserve=False)
         with _giving_up(schema_editor):
             if collect_sql or self.app_label not in _MAIN_TABLES:
@@ -47,10 +49,22 @@ class PostgresMigration(Migration):
     def unapply(
         self, project_state: ProjectState, schema_editor: Any, collect_sql: bool = False
     ) -> ProjectState:
-        if schema_editor.connection.vendor != "postgresql":
+        if not self._runs_on(schema_editor.connection):
             return project_state
         with _giving_up(schema_editor):
             return super().unapply(project_state, schema_editor, collect_sql)
+
+    def _runs_on(self, database: Any) -> bool:
+        """Return whether the database is PostgreSQL, and the routers allow any of this app there.
+
+        django-tenants applies every app's migrations to a new tenant, often in a request's
+        transaction. Django's concurrent index operations raise there before they ask the routers.
+        """
+        models = (each for each in apps.get_models() if each._meta.app_label == self.app_label)
+        return database.vendor == "postgresql" and (
+            any(router.allow_migrate_model(database.alias, each) for each in models)
+            or router.allow_migrate(database.alias, self.app_label)
+        )
 
 
 @contextmanager
