@@ -84,7 +84,7 @@ class _ProcessSlots:
             with self._lock:
                 if turn.is_set():
                     return
-                if _has_own_limits() or (is_cache_down and self._last_load_ended <= since):
+                if has_own_limits() or (is_cache_down and self._last_load_ended <= since):
                     raise Overloaded("All slots for loads in this process are taken.")
                 if is_cache_down:
                     since = self._last_load_ended
@@ -153,10 +153,10 @@ def shared_slot(server: CacheServer, lease: float) -> Iterator[None]:
         with slot_without_cache(server):
             yield
         return
-    if not taken and _has_own_limits():
+    if not taken and has_own_limits():
         raise Overloaded("All slots for loads that the processes share are taken.")
     try:
-        with _process_slots.one(waited=0 if _has_own_limits() else time.monotonic() - began):
+        with _process_slots.one(waited=0 if has_own_limits() else time.monotonic() - began):
             yield
     finally:
         with suppress(CacheUnavailable):  # otherwise the slot expires after ``lease`` seconds
@@ -174,5 +174,6 @@ def _wait_for(condition: Callable[[], bool]) -> bool:
     return True
 
 
-def _has_own_limits() -> bool:
+def has_own_limits() -> bool:
+    """Return whether the project limits loads, so a reader without a slot gets an error."""
     return any(map(conf.is_given, ("CACHE_LOAD_WAIT", "CACHE_LOADS", "CACHE_LOADS_TOGETHER")))

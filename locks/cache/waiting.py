@@ -8,6 +8,7 @@ from typing import Any
 
 from locks.cache import counters, in_transactions
 from locks.cache.definition import EntryDefinition
+from locks.cache.load_limits import has_own_limits
 from locks.cache.server import LoadRunning
 from locks.leases.this_thread import holds_any_lease
 
@@ -45,7 +46,11 @@ class Wait:
         self._awaited.update(load.token for load in running.values())
         self._given_up.update(key for key, load in running.items() if load.ended in self._awaited)
         now = time.monotonic()
-        is_over = now - self._began >= self._entry.wait or self._given_up.issuperset(running)
+        # After a failed or empty load, readers load side by side. Under the project's own limits,
+        # an entry's readers take turns instead, or they'd get ``Overloaded`` within their ``wait``.
+        takes_turns = has_own_limits() and not self._entry.is_function
+        is_futile = self._given_up.issuperset(running) and not takes_turns
+        is_over = is_futile or now - self._began >= self._entry.wait
         if self._entry.is_function and (is_over or now - self._checked >= _CHECK_INTERVAL):
             self._checked = now
             self.may_block_loader = holds_any_lease() or in_transactions.blocks_somebody()

@@ -83,9 +83,9 @@ def test_after_a_failed_load_another_reader_loads(processes: ReaderProcesses) ->
     errors = [reading.error for reading in readings if reading.error]
     # The first load of each process fails, if it has one.
     assert set(errors) == {"ZeroDivisionError"}
-    assert len(errors) <= 4
+    assert len(errors) == len(loads) - 1 <= 4
     assert {reading.value for reading in readings if not reading.error} == {1}
-    assert at_once(loads) <= TOGETHER + 1
+    assert at_once(loads) == 1
 
 
 def load_for_themselves(processes: ReaderProcesses) -> None:

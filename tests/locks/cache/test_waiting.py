@@ -22,7 +22,11 @@ def quick_renewals(monkeypatch):
 
 
 @pytest.mark.parametrize("raises", [pytest.param(False, marks=pytest.mark.quick), True])
-def test_readers_take_no_turns_after_a_load_that_stores_nothing(counter, raises):
+def test_readers_take_no_turns_after_a_load_that_stores_nothing(
+    counter, raises, monkeypatch, settings
+):
+    monkeypatch.delenv("CACHE_LOAD_WAIT")  # the lab's own limit
+    settings.CACHE_LOAD_WAIT = None
     all_at_once = threading.Barrier(3)
 
     def load(name: str):
@@ -37,6 +41,25 @@ def test_readers_take_no_turns_after_a_load_that_stores_nothing(counter, raises)
     counter.gate.set()
     assert [reader.result(PATIENCE) for reader in others] == [None] * 3
     assert isinstance(first.exception(PATIENCE), Failure) == raises
+
+
+def test_a_failed_load_overloads_no_reader_under_the_projects_own_limit(counter, settings):
+    settings.CACHE_LOADS_TOGETHER, settings.CACHE_LOAD_WAIT = 1, 0.01
+    loads = []
+
+    def load(name: str):
+        loads.append(counter.get.__wrapped__())
+        if len(loads) == 1:
+            raise Failure
+        threading.Event().wait(0.3)  # longer than a reader waits for a slot
+        return 7
+
+    slow = CachedCounter(load=load, load_many=None, wait=500, lease=500)
+    first = counter.held_up(slow.get)
+    others = waiting_readers(slow.get, 4)
+    counter.gate.set()
+    assert [reader.result(PATIENCE) for reader in others] == [7] * 4
+    assert (type(first.exception(PATIENCE)), len(loads)) == (Failure, 2)
 
 
 def test_readers_wait_on_after_an_invalidated_load(counter):
