@@ -224,6 +224,23 @@ def test_a_counted_error_names_its_service_and_gets_no_more_retries(jobs, courie
     assert [result for *_, result in history.calls_of(rejected.history.first())] == ["rejected"]
 
 
+@feature("Circuit breakers and `dependencies`")
+def test_an_unexpected_error_is_logged_although_a_breaker_counts_it(jobs, courier, caplog):
+    bank = Dependency("bank", connect_timeout=1, total_timeout=60, failures=[OSError])
+
+    @jobs.declare()
+    def pay(is_counted: bool):
+        with bank.call():
+            raise OSError if is_counted else KeyError
+
+    def errors_logged(is_counted):
+        caplog.clear()
+        jobs.attempt(jobs.call(pay, is_counted))
+        return sum(each.levelname == "ERROR" for each in caplog.records)
+
+    assert errors_logged(True) == errors_logged(False) > 0
+
+
 @pytest.mark.quick
 @feature("Circuit breakers and `dependencies`")
 def test_only_a_call_that_cannot_wait_passes_an_open_breaker(jobs, courier, new_defaults):
