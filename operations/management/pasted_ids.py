@@ -20,12 +20,15 @@ def calls_by_id(texts: Collection[str]) -> dict[str, set[UUID]]:
     """Return each task id in these texts, with the primary keys of its calls in any state.
 
     A caller may choose a task id that contains a separator. So a text is split only if no call has
-    the whole text as its id.
+    the whole text as its id. The text must also contain a UUID, or consist only of known ids, or a
+    mistyped "order 7" would select the call "7".
     """
     found = _look_up({id for text in texts for id in (text, text.strip(), *split(text))})
     ids: list[str] = []
     for text in texts:
-        ids += [whole for whole in (text, text.strip()) if found[whole]][:1] or split(text)
+        whole, parts = text if found[text] else text.strip(), split(text)
+        is_list = any(map(operation_id_of, parts)) or all(found[part] for part in parts)
+        ids += parts if is_list and not found[whole] else [whole]
     return {id: found[id] for id in ids}
 
 

@@ -135,6 +135,14 @@ def test_a_task_id_with_a_separator_is_not_split(push):
     assert Operation.objects.get(state="pending").task_id == "7"
 
 
+def test_a_text_without_a_uuid_is_split_only_into_known_ids(push):
+    for id in "78":
+        push.apply_async([1, 1], task_id=id)
+    with pytest.raises(CommandError, match="No such call"):
+        manage(*CANCEL, "--id=order 7")
+    assert manage(*CANCEL, "--id=7 8") == "Cancelled calls: 2.\n"
+
+
 def test_separators_alone_select_nothing(push):
     with pytest.raises(CommandError, match="Enter a value"):
         manage(*CANCEL, "--id= ,")
