@@ -9,6 +9,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from locks.cache import counters, in_tests, invalidation_records
 from locks.cache.definition import definitions
 from locks.cache.errors import CacheUnavailable
+from locks.cache.invalidation_target import Target
 from locks.cache.keys import name_of
 from locks.cache.server import CacheServer
 from locks.database import database_alias
@@ -33,6 +34,11 @@ def invalidate(*keys: str) -> None:
     """
     if not keys:
         return
+    if any(isinstance(key, Target) for key in keys):
+        raise TypeError(
+            "on() is only for the option invalidates. Call invalidate() of the cached function "
+            "or the entry instead."
+        )
     applied = in_tests.invalidate(keys)
     collected = getattr(_current, "collected", None)
     if collected is not None and database_alias() == DEFAULT_DB_ALIAS:

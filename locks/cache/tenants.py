@@ -52,7 +52,8 @@ def _backends() -> list[BaseCache]:
     if has_scopes and not any(map(may_separate, backends)):
         reason = (
             "SEKALI_MIDDLEWARE supplies a scope, but the default cache has no KEY_FUNCTION, so "
-            "tenants share @cached values. Pass the tenant as an argument, or set KEY_FUNCTION."
+            "tenants share @cached values, except those of functions that take the tenant as an "
+            "argument. Check each function, or set KEY_FUNCTION."
         )
         log.warning("tenants_share_cached_values", extra={"reason": reason})
     return backends

@@ -236,16 +236,16 @@ def _details(entry: EntryDefinition[Any]) -> dict[str, Any]:
 
 
 def _cells(entry: EntryDefinition[Any]) -> tuple[str, ...]:
-    fresh = f"{entry.ttl:g} s"
+    fresh = f"{entry.ttl:.10g} s"
     if entry.negative:
-        fresh += f"; missing values: {entry.negative:g} s"
+        fresh += f"; missing values: {entry.negative:.10g} s"
     return (
         entry.name,
         ", ".join(entry.keys.dimensions) or "nothing",
         entry.source,
         fresh,
-        f"{entry.stale:g} s more" if entry.stale else "never",
-        f"{entry.tolerates:g} s",
+        f"{entry.stale:.10g} s more" if entry.stale else "never",
+        f"{entry.tolerates:.10g} s",
         ", ".join(sorted(entry.invalidated_by)) or "nothing",
         entry.fallback,
     )

@@ -20,7 +20,7 @@ from django.core.management import call_command
 from django.http import QueryDict
 from django.utils.safestring import SafeString
 
-from locks.cache import cached, entries, signed_pickle
+from locks.cache import cached, entries, invalidate, signed_pickle
 from tests.lab.scripted.models import Counter
 from tests.locks.cache.cached_function import declare
 
@@ -189,3 +189,8 @@ def test_commands_list_a_function_but_never_call_it(counter):
     assert "listed" in remarks.getvalue()
     assert read(1) == first
     assert "listed" not in [entry.name for entry in entries()]
+
+
+def test_invalidate_says_what_to_call_instead_of_on(counter):
+    with pytest.raises(TypeError, match=r"Call invalidate\(\) of the cached function"):
+        invalidate(counter.get.on(name="a"))
