@@ -39,6 +39,7 @@ from operations.states import acceptance, new_rows, plain_calls
 from operations.states.acceptance import Accepted
 from operations.states.messages import Envelope
 from sekali import celery_kinds, lazy
+from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
 log = logs.get_logger(__name__)
@@ -164,6 +165,8 @@ class Submission:
     accepted: Accepted | None = None
     #: The URL parameters that aren't fields of the serializer.
     _url: Mapping[str, Any] | None = None
+    #: The tenant's schema, if that separates ``unique`` values in place of a scope.
+    _schema: str = ""
 
     def __post_init__(self) -> None:
         if self.kind.alias_of:
@@ -171,8 +174,12 @@ class Submission:
         if not self.scope:
             self.scope = chain.default_scope()
             check_scope(self.scope)
-        if not self.scope and (self.key or self.kind.unique):
-            chain.warn_of_unscoped_tenant()
+        if not self.scope and (self.key or self.kind.unique) and (schema := chain.tenant_schema()):
+            # An idempotency key keeps its empty scope, or a stored key would run a second time.
+            if conf.SEKALI_UNIQUE_BY_SCHEMA and not self.key:
+                self._schema = schema
+            else:
+                chain.warn_once_of_shared_keys()
         _note_call(self.id)
 
     @property
@@ -444,7 +451,8 @@ class Submission:
         if not self.kind.unique:
             return None
         values = payload.template_values(self.kind, self.input)
-        key = self.kind.unique_key_of(owner=self.owner, scope=self.scope, payload=values)
+        scope = self.scope or self._schema
+        key = self.kind.unique_key_of(owner=self.owner, scope=scope, payload=values)
         return digest({"key": key, "variant": self.variant}) if self.variant else key
 
     def input_columns(self) -> dict[str, Any]:

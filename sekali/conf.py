@@ -105,6 +105,16 @@ class Conf(Source):
         _chosen("SEKALI_UNIQUE_BY_PRIORITY"),
         "A `unique` call doesn't merge into one of a lower priority.",
     )
+    SEKALI_UNIQUE_BY_SCHEMA = Setting(
+        flag,
+        _chosen("SEKALI_UNIQUE_BY_SCHEMA"),
+        "With django-tenants, each tenant has its own `unique` values.",
+    )
+    SEKALI_BREAKER_SKIP_DENIED = Setting(
+        flag,
+        _chosen("SEKALI_BREAKER_SKIP_DENIED"),
+        "No client's 401 or 403 opens a circuit breaker.",
+    )
     SEKALI_SENTRY_SKIP_EXPECTED = Setting(
         flag,
         _chosen("SEKALI_SENTRY_SKIP_EXPECTED"),

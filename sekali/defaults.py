@@ -28,6 +28,8 @@ class Defaults(NamedTuple):
     SEKALI_NAMES_FROM_TEXT: bool = False
     SEKALI_MERGE_LONG_BURSTS: bool = False
     SEKALI_UNIQUE_BY_PRIORITY: bool = False
+    SEKALI_UNIQUE_BY_SCHEMA: bool = False
+    SEKALI_BREAKER_SKIP_DENIED: bool = False
     SEKALI_SENTRY_SKIP_EXPECTED: bool = False
     SEKALI_CACHE_IN_TESTS: bool = False
     SEKALI_EAGER_OPTIONS: bool = False
@@ -46,6 +48,8 @@ RELEASES = {
         SEKALI_NAMES_FROM_TEXT=True,
         SEKALI_MERGE_LONG_BURSTS=True,
         SEKALI_UNIQUE_BY_PRIORITY=True,
+        SEKALI_UNIQUE_BY_SCHEMA=True,
+        SEKALI_BREAKER_SKIP_DENIED=True,
         SEKALI_SENTRY_SKIP_EXPECTED=True,
         SEKALI_CACHE_IN_TESTS=True,
         SEKALI_EAGER_OPTIONS=True,

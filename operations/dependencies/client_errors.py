@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 from billiard.exceptions import SoftTimeLimitExceeded
 
 from operations.errors import DependencyError, NotReady, Refused
+from sekali.conf import conf
 from sekali.retry_after import LONGEST, seconds_of
 
 #: How a request ended. ``rejected``: the service works, but has declined this request. ``bad``: the
@@ -105,4 +106,7 @@ def _concerns_one_request(error: Exception) -> bool:
     if isinstance(code, str) and (code in _AWS_CODES or any(word in code for word in _AWS_WORDS)):
         return False
     status = status_of(error)
+    if status in (401, 403) and not conf.SEKALI_BREAKER_SKIP_DENIED:
+        # Except with httpx and requests, a project may rely on a spent quota opening the breaker.
+        return bool(read(error, "response", "status_code"))
     return status in range(300, 500) and status not in (408, 429)

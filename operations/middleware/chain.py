@@ -78,19 +78,18 @@ def default_scope() -> Any:
     return "/".join(quote(part, safe="") for part in parts).rstrip("/")
 
 
-def warn_of_unscoped_tenant() -> None:
-    """Warn if a tenant of django-tenants is making a call that another tenant's may replace."""
-    schema = getattr(connection, "schema_name", None)
-    if schema and schema != getattr(settings, "PUBLIC_SCHEMA_NAME", "public"):
-        _warn_once_of_shared_keys()
+def tenant_schema() -> str:
+    """Return the schema of the current tenant of django-tenants, or "" outside a tenant."""
+    schema = getattr(connection, "schema_name", "")
+    return schema if schema and schema != getattr(settings, "PUBLIC_SCHEMA_NAME", "public") else ""
 
 
 @cache
-def _warn_once_of_shared_keys() -> None:
+def warn_once_of_shared_keys() -> None:
+    """Log that a tenant is making a call that another tenant's call may replace."""
     reason = (
-        "A tenant has made a call without a scope, so tenants share idempotency keys and unique "
-        "values, and one tenant's call can replace another's. Add a class with scope() to "
-        "SEKALI_MIDDLEWARE."
+        "A tenant has made a call with an idempotency key or a unique value, but without a scope, "
+        "so one tenant's call can replace another's. Add a class with scope() to SEKALI_MIDDLEWARE."
     )
     log.warning("tenants_share_keys", extra={"reason": reason})
 

@@ -325,3 +325,48 @@ def test_a_tenants_key_without_a_scope_warns_once(migrated, postgres, broker):
     with migrated as project:
         lines = project.shell(UNSCOPED).splitlines()
     assert [line.partition(":")[0] for line in lines] == ["controls", "tenants_share_keys"]
+
+
+SIGN_UP = """
+from django.db import connection, transaction
+from django_tenants.utils import schema_context
+
+with transaction.atomic():
+    Client(schema_name="c").save(verbosity=0)
+    with schema_context("c"), connection.cursor() as cursor:
+        cursor.execute("SHOW lock_timeout")
+        print(*cursor.fetchone(), Customer.objects.create(name="first").name)
+"""
+
+
+def test_a_tenant_is_created_in_a_transaction_which_keeps_its_lock_timeout(migrated, postgres):
+    postgres.create("tenants", "tenants_migrated")
+    with migrated as project:
+        assert project.shell(SIGN_UP).split() == ["0", "first"]
+
+
+MERGING = """
+from celery import Celery
+from django.conf import settings
+from django.test import override_settings
+from django_tenants.utils import schema_context
+from operations import operation
+from operations.celery import make_durable
+
+app = Celery("merging", broker=settings.SEKALI_REDIS_URL)
+make_durable(app)
+
+def reindex(pk: int): ...
+
+task = app.task(name="reindex", sekali={"unique": "{pk}"})(reindex)
+for start in task.delay, operation("shop.reindex", unique="{pk}")(reindex).enqueue:
+    for release in "0.13", "0.14":
+        with override_settings(SEKALI_MIDDLEWARE=[], SEKALI_DEFAULTS=release):
+            print(len({schema_context(tenant)(start)(7).id for tenant in "abab"}))
+"""
+
+
+def test_unique_calls_without_a_scope_merge_only_within_their_tenant(migrated, postgres, broker):
+    postgres.create("tenants", "tenants_migrated")
+    with migrated as project:
+        assert project.shell(MERGING).split() == ["1", "2", "1", "2"]

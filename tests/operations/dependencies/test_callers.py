@@ -179,6 +179,7 @@ def error_with(**attributes):
         (KeyError(), "ok"),
     ],
 )
+@pytest.mark.usefixtures("new_defaults")
 def test_only_the_status_of_an_http_response_means_rejected(locks, make, error, result):
     with calling(retry=False, waited=0) as attempt:
         fail(make(failures=[OSError], answers=[KeyError]), 1, error)

@@ -150,12 +150,21 @@ def error_of(dependency, send, url, timeout=PATIENCE):
         (with_botocore, "400/RequestLimitExceeded", "bad"),
     ],
 )
+@pytest.mark.usefixtures("new_defaults")
 def test_only_an_outage_opens_the_breaker(locks, make, service, send, response, result):
-    dependency = make(AT_ONCE, failures=[Exception])
+    dependency = make(AT_ONCE, failures=[Exception], fail_fast=True)
     with calling(retry=False, waited=0) as attempt:
         error_of(dependency, send, f"{service}/{response}")
     assert [call["result"] for call in attempt.calls] == [result]
     assert succeed(dependency) is (result == "rejected")
+
+
+@pytest.mark.parametrize("send", HANDLERS)
+@pytest.mark.parametrize("status", [401, 403, 404])
+def test_without_the_setting_a_denied_request_counts_as_in_0_13(locks, make, service, send, status):
+    dependency = make(AT_ONCE, failures=[Exception])
+    error_of(dependency, send, f"{service}/{status}/No")
+    assert succeed(dependency) is (status == 404 or send in (with_httpx, with_requests))
 
 
 @pytest.mark.parametrize("send", HANDLERS)
