@@ -247,7 +247,7 @@ class RunAgain(_OnCalls):
 
 
 class _OnLetters(Action):
-    unit = "dead letter"
+    unit = "letter"
     failed = "dead again"
     acted = "replayed"
 

@@ -16,7 +16,6 @@ from operations.kinds import Payload
 from operations.management.author import author_of
 from operations.management.run_output import report_equal_run, report_start
 from operations.management.selecting import notes, tenants, write_remarks
-from operations.templatetags.sekali_admin import reworded
 from sekali.one_line import one_line
 
 
@@ -41,7 +40,7 @@ def write_preview(
     if found.unknown_effects:
         command.stdout.write(f"{found.unknown_effects} are not atomic, and may have had effects")
     expected = status_text.after_replay(letters.letters()) if action == RunAction.REPLAY else ()
-    for sentence in (*map(reworded, found.warnings), *expected):
+    for sentence in (*found.warnings, *expected):
         command.stdout.write(one_line(sentence))
     for line in notes(found):
         command.stdout.write(line)
@@ -58,11 +57,9 @@ def start(
     write_remarks(command, letters.remarks())
     if action == RunAction.REPLAY:
         _, warnings = finished.before_replay(letters.letters())
-        write_remarks(
-            command, [*map(reworded, warnings), *status_text.after_replay(letters.letters())]
-        )
+        write_remarks(command, [*warnings, *status_text.after_replay(letters.letters())])
     elif action == RunAction.DISCARD:
-        write_remarks(command, list(map(reworded, finished.before_discard(letters.letters()))))
+        write_remarks(command, finished.before_discard(letters.letters()))
     run, is_new = runs.start(
         action,
         letters,

@@ -6,7 +6,6 @@ import time
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
-from django.template.defaultfilters import pluralize
 from tqdm import tqdm
 
 from operations.bulk_actions import stored
@@ -17,7 +16,6 @@ from operations.bulk_actions.run_results import not_succeeded
 from operations.bulk_actions.runs import takes_later_letters
 from operations.choices import RunState
 from operations.models import ReplayRun
-from operations.templatetags.sekali_admin import reworded
 from sekali.one_line import one_line
 
 #: The exit code after ``--wait`` if the bulk action is not done, or some of its calls have failed.
@@ -37,13 +35,10 @@ def write_runs(out: OutputWrapper, runs: list[ReplayRun], *, as_json: bool) -> N
         out.write(json.dumps([_as_json(RunRepresentation, run) for run in runs]))
         return
     for run in runs:
-        reason = run.pause_reason if stored.is_paused_by_person(run) else reworded(run.pause_reason)
-        why = f" ({reason})" if reason else ""
+        why = f" ({run.pause_reason})" if run.pause_reason else ""
         found = stored.count_uncollected(run)
         action = ACTIONS[run.action]
-        what = f"{action.unit}{pluralize(run.total + found)}"
-        if action.unit == "call" and not run.collected:
-            what += " so far"
+        what = "calls so far" if action.unit == "call" and not run.collected else f"{action.unit}s"
         out.write(
             f"{run.pk}\t{run.action}\t{run.state}{one_line(why)}\t{run.total + found} {what}: "
             f"{run.waiting + found} waiting, {run.in_progress} in progress, "
@@ -65,8 +60,7 @@ def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
     if why := shortfall(run):
         out.write(f"\t{why}")
     for result in not_succeeded(run):
-        why = reworded(result.why) if result.state == "skipped" else result.why
-        why = one_line(why.replace("\n", " "))
+        why = one_line(result.why.replace("\n", " "))
         out.write(f"\t{result.number} {result.state}, e.g. {result.example}: {why}")
 
 
@@ -82,7 +76,7 @@ def report_equal_run(command: BaseCommand, run: ReplayRun, limit: int | None = N
         )
     taken = "only what matched at that time"
     if takes_later_letters(run, limit):
-        taken = "the dead letters that have arrived since then too, at its own pace"
+        taken = "the letters that have died since then too, at its own pace"
     command.stderr.write(f"An identical run has already been started. It takes {taken}.")
 
 

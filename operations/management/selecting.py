@@ -11,7 +11,6 @@ from operations.bulk_actions.filter_fields import CallFields, InvalidFilter
 from operations.bulk_actions.run_preview import Preview
 from operations.management.single_value import SingleValue
 from operations.observability.durations import local
-from operations.templatetags.sekali_admin import reworded
 from sekali.one_line import one_line
 
 #: The maximum number of tenants that a preview names.
@@ -72,10 +71,6 @@ def notes(found: Preview) -> list[str]:
             f"Arguments were compared back to {local(found.back_to):%Y-%m-%d %H:%M:%S}. The action "
             f"takes older calls too. To count those, add: --until {found.back_to.isoformat()}"
         )
-    lines += [
-        f"{count:,} would pause the run: {reworded(why)}" for why, count in found.held.items()
-    ]
-    lines += [
-        f"{count:,} would be skipped: {reworded(why)}" for why, count in found.skipped.items()
-    ]
+    lines += [f"{count:,} would pause the run: {why}" for why, count in found.held.items()]
+    lines += [f"{count:,} would be skipped: {why}" for why, count in found.skipped.items()]
     return [one_line(line) for line in lines]

@@ -18,7 +18,7 @@ register = template.Library()
 register.filter("kind_label", label)
 register.filter("duration", duration)
 
-#: Phrases of Sekali's own messages, each with its wording in the admin and in commands' text.
+#: Phrases of Sekali's own messages, each with its wording in the admin.
 _REWORDED = {
     r"\b(its|[Tt]he) kind\b": r"\1 task",
     r"\b([Aa]nother|earlier|newer|a dead|no|Its) operation\b": r"\1 call",

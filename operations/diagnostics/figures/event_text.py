@@ -27,7 +27,6 @@ _SENTENCES = {
     "why": "{}",
     "dependency": "The dependency was {}",
     "next attempt after": "The next attempt was due {} later",
-    "deferrals": "Times deferred: {}",
     "message sent": "Its message was sent at {}",
     "not before": "Due at {}",
     "waits since": "Deferred since {}",

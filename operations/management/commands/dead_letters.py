@@ -154,7 +154,7 @@ class Command(ReportCommand):
         if options["json"]:
             self.stdout.write(json.dumps(rows))
             return
-        self._line("SIGNATURE", "OPEN", "TASKS", "ERROR", "MESSAGE")
+        self._line("SIGNATURE", "OPEN", "KINDS", "ERROR", "MESSAGE")
         for row in rows:
             kinds, cause = ", ".join(row["kinds"]), row["error_type"] or row["category"]
             short = row["signature"][: groups.SHORT_SIGNATURE]

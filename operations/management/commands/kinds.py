@@ -166,7 +166,7 @@ class Command(ReportCommand):
 
     def _names(self, options: dict[str, Any]) -> list[str]:
         if bool(options["kinds"]) == options["all"]:
-            raise CommandError("Name one or more tasks, or use --all.")
+            raise CommandError("Name one or more kinds, or use --all.")
         for name in options["kinds"]:
             if not set(name) & set("*?["):
                 known = (kind.name for kind in registry.kinds())

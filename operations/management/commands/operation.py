@@ -40,7 +40,6 @@ from operations.management.selecting import write_remarks
 from operations.models import Operation, Requests
 from operations.observability.durations import local
 from operations.search import request_search
-from operations.templatetags.sekali_admin import reworded
 from sekali.one_line import one_line, quoted
 
 _ACTIONS = {
@@ -70,7 +69,7 @@ class Command(ReportCommand):
         in_canvas = [] if named else in_canvas_with(text)
         found = named or in_canvas or _with_request_id(text)
         if not found:
-            missing = "There is no call with this id or idempotency key."
+            missing = "There is no operation with this id or idempotency key."
             remarks = known_requests(text) or [STILL_RUNNING]
             raise CommandError(one_line(" ".join([missing, *remarks])))
         if options["value"] is not None and options["signal"] is None:
@@ -109,7 +108,7 @@ class Command(ReportCommand):
         if others:
             ids = ", ".join(str(each.pk) for each in found)
             raise CommandError(
-                f"Several calls have this key or request id. Name one by its id: {ids}"
+                f"Several operations have this key or request id. Name one by its id: {ids}"
             )
         id, author, reason = operation.pk, author_of(options["by"]), options["reason"]
         if not reason.strip():
@@ -123,7 +122,7 @@ class Command(ReportCommand):
             elif action == "terminate":
                 terminating.terminate(operation, author, reason, _fail_unless_stopped)
             elif not interventions.apply(action, [id], author, reason):
-                raise CommandError(f"That does not apply to this {operation.state} call.")
+                raise CommandError(f"That does not apply to this {operation.state} operation.")
         except (interventions.NotPossible, ValueError) as error:
             raise CommandError(str(error)) from error
         done = {
@@ -249,8 +248,5 @@ def _as_json(event: Event) -> dict[str, Any]:
 
 
 def _line(event: Event) -> str:
-    # A reason to wait that has no details is in the project's own words.
-    if event.what.startswith("it waits") and event.details:
-        event = event._replace(what=reworded(event.what))
     when = f"{local(event.at):%Y-%m-%d %H:%M:%S.%f}"[:-3] if event.at else ""
     return f"{when:<24} {event.text}"

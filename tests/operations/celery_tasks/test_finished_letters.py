@@ -133,9 +133,7 @@ def test_the_preview_names_a_letter_that_its_sample_has_missed(tasks):
         tasks.part.delay("a")
     testing.drain()
     with mock.patch.object(run_preview, "EXAMINED", 1):
-        assert f"had finished for dead letter {letter.pk}," in command(
-            "replay", "--all", "--dry-run"
-        )
+        assert f"had finished for letter {letter.pk}," in command("replay", "--all", "--dry-run")
 
 
 def test_the_preview_of_a_discard_names_what_will_not_go_on(tasks, chief):
@@ -169,5 +167,5 @@ def test_a_preview_says_that_a_replay_loses_the_arguments_of_a_retry(
         read(chief, f"{LETTERS}decide/?action=replay&id={letter.pk}"),
         command("replay", letter.pk),
     ]
-    warning = f"be compared, for dead letter {letter.pk}. A replay starts with the first ones"
+    warning = f"be compared, for letter {letter.pk}. A replay starts with the first ones"
     assert [warning in text for text in reports] == [is_warned] * 3

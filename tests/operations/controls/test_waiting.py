@@ -17,6 +17,7 @@ from operations.models import Operation
 from operations.observability.running_workers import announce
 from operations.states import unknown_kinds
 from operations.states.ending_types import Defer
+from operations.templatetags.sekali_admin import reworded
 from tests.lab.accepting import accept, operator
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.states.steps import claim
@@ -45,7 +46,7 @@ def why(id: uuid.UUID) -> list[str]:
         page = client.get(f"/admin/operations/operation/{id}/change/").text
     assert len(queries) < 30
     assert page.count("It waits: ") == len(reasons)
-    for reason in reasons:
+    for reason in map(reworded, reasons):
         assert f"It waits: {reason.partition(': id ')[0]}" in page.partition("Timeline")[0]
     return reasons
 
@@ -58,20 +59,20 @@ def test_its_kind_is_paused_or_limited() -> None:
     """A limit is a reason only while it is reached."""
     first, id = accept(publish=False), accept(publish=False)
     control(paused=True, rate=0.001, max_running=1)
-    assert why(id) == ["its task is paused"]
+    assert why(id) == ["its kind is paused"]
     control(paused=False)
     assert why(id) == [NO_WORKER]
     claim(first)
     assert why(id) == [
-        "its task is limited to 1 at once",
-        "its task is limited to 0.001 attempts a second",
+        "its kind is limited to 1 at once",
+        "its kind is limited to 0.001 attempts a second",
     ]
     control(rate=None, max_running=2)
     assert why(id) == [NO_WORKER]
     announce("one", [KIND])
     assert why(id) == ["no worker has been free for it yet"]
     unknown_kinds.postpone(id, KIND)
-    assert why(id) == ["a worker on its queue does not know its task"]
+    assert why(id) == ["a worker on its queue does not know its kind"]
 
 
 def test_a_rate_is_named_only_while_it_holds_the_operation(supplier_fails) -> None:
@@ -81,7 +82,7 @@ def test_a_rate_is_named_only_while_it_holds_the_operation(supplier_fails) -> No
     first, second = (accept("shop.order", publish=False) for _ in range(2))
     assert why(first) == ["no worker serves its queue shop.order"]
     claim(first, "shop.order")
-    assert why(second) == ["its task has the rate 1/h"]
+    assert why(second) == ["its kind has the rate 1/h"]
     supplier_fails()
     assert why(second) == ["the circuit breaker of supplier is open"]
 
@@ -96,16 +97,16 @@ def test_the_circuit_breaker_of_a_dependency_is_open(supplier_fails: Callable[[]
 def test_something_else_is_first_on_its_resource() -> None:
     """Another operation runs, an earlier one waits, or a dead one needs a decision."""
     first, second = (accept("scripted.fifo", publish=False, on="r") for _ in range(2))
-    assert why(second) == [f"an earlier call on its resource has not ended: id {first}"]
+    assert why(second) == [f"an earlier operation on its resource has not ended: id {first}"]
     row = claim(first, "scripted.fifo").row
-    assert why(second) == [f"another call runs on its resource: id {first}"]
+    assert why(second) == [f"another operation runs on its resource: id {first}"]
     states.defer(row, Defer(60, "The supplier is recovering.", began=False))
     assert why(first) == ["its next attempt is not due yet"]
 
     dead = dead_letter("scripted.strict", on="s").operation_id
     strict = accept("scripted.strict", publish=False, on="s")
     other = accept("scripted.fifo", publish=False, on="s")
-    assert why(strict) == [f"a dead call on its resource needs a decision: id {dead}"]
+    assert why(strict) == [f"a dead operation on its resource needs a decision: id {dead}"]
     assert why(other) == ["no worker serves its queue scripted.fifo"]
 
 
@@ -113,4 +114,4 @@ def test_no_process_knows_its_kind() -> None:
     """A newer version may have accepted it."""
     id = accept(publish=False)
     Operation.objects.update(kind="no.such")
-    assert why(id) == ["this version does not know its task"]
+    assert why(id) == ["this version does not know its kind"]

@@ -59,7 +59,7 @@ def test_the_causes_are_listed_the_largest_first() -> None:
     for _ in range(2):
         dead_letter(how=failure("a" * 64, "often"))
     header, first, second = run("dead_letters", "causes").splitlines()
-    assert header == "SIGNATURE\tOPEN\tTASKS\tERROR\tMESSAGE"
+    assert header == "SIGNATURE\tOPEN\tKINDS\tERROR\tMESSAGE"
     assert first == f"{'a' * 12}\t2\t{KIND}\tRuntimeError\toften"
     assert second.endswith("\trare")
     (largest,) = read("dead_letters", "causes", "--limit", 1)
@@ -181,14 +181,14 @@ def test_runs_are_listed_and_controlled() -> None:
     with pytest.raises(CommandError, match="at least"):
         run("replay_runs", "rate", id, "--rate", "nan")
     run_progress.advance_runs()
-    assert "1 dead letter:" in run("replay_runs", "list")
+    assert "1 letters" in run("replay_runs", "list")
 
 
 def test_a_new_run_reports_how_many_letters_match():
     dead_letter()
     dead_letter()
     started = run("dead_letters", "replay", "--all")
-    assert "2 dead letters: 2 waiting" in started
+    assert "2 letters: 2 waiting" in started
     assert "Warning" not in started
     other = run("dead_letters", "replay", "--kind", "scripted.fifo")
     assert "no open dead letters match" in other
