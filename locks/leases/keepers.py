@@ -17,6 +17,7 @@ from django.db import connections
 from locks import transaction_end
 from locks.database import beside_transaction
 from locks.leases.backends.interface import ChangesOwner, Claim
+from locks.leases.blocks import current_runner
 from locks.leases.errors import LeaseLost, LeaseUnavailable
 from locks.leases.lease_state import LeaseState
 from locks.leases.renewal import is_still_held, keep_renewed, notice_losses, stop_renewing
@@ -270,8 +271,14 @@ def longest_wait(state: LeaseState, holder: str) -> float:
     """Return how long ``state`` may wait for a release in the store, before it tries again.
 
     Another coroutine or thread of the same transaction passes the lease on without such a release.
+    A coroutine also polls for an unknown holder, since its siblings may be getting the lease just
+    now. Other callers don't, so that they keep their place among the store's waiters.
     """
-    return 0.02 if state.keeper and (*_place(state), holder) in state.keeper.taken else math.inf
+    if state.keeper is None:
+        return math.inf
+    if (*_place(state), holder) in state.keeper.taken:
+        return 0.02
+    return 0.5 if current_runner().task else math.inf
 
 
 def _may_take_again(kept: Kept, state: LeaseState, *, is_plain_block: bool) -> bool:

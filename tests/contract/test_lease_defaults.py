@@ -11,6 +11,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from locks import Lease, LeaseError, LeaseHeld, LeaseUnavailable, leased
+from locks.leases.backends.interface import Refused
 from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import Handle, current_claim
 from operations.models import Operation
@@ -282,6 +283,28 @@ def test_a_helpers_lease_covers_the_commit(jobs, request, take, in_step):
     last[:] = [lambda: seen.append(held())]
     jobs.skip_wait()
     assert (jobs.attempt(row).state, seen) == ("done", [["a"], []])
+
+
+@feature(COVERS)
+@pytest.mark.timeout(PATIENCE)
+def test_a_coroutine_gets_a_lease_whose_holder_it_did_not_know_when_it_began_to_wait(
+    jobs, monkeypatch
+):
+    waits, acquire, wait = threading.Event(), ValkeyBackend.acquire, ValkeyBackend.wait
+
+    def grant_late(*args, **options):
+        answer = acquire(*args, **options)
+        assert isinstance(answer, Refused) or waits.wait(PATIENCE)
+        return answer
+
+    monkeypatch.setattr(ValkeyBackend, "acquire", grant_late)
+    monkeypatch.setattr(ValkeyBackend, "wait", lambda *args: waits.set() or wait(*args))
+
+    @jobs.declare(atomic=True)
+    def work():
+        in_coroutines()
+
+    assert jobs.attempt(jobs.call(work)).state == "done"
 
 
 @feature(COVERS)
