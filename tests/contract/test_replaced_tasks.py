@@ -1,7 +1,7 @@
 """The client of a task that has replaced itself sees how the replacement stands."""
 
 import pytest
-from celery import chord, group
+from celery import VERSION, chord, group
 from celery.exceptions import Ignore
 
 from operations import Handle, Refused
@@ -18,6 +18,10 @@ SHAPES = {
     "chain with a group": lambda step, word: step(word) | group(step("a"), step("z")),
     "replaced again": lambda step, word: step("again") | step(word) | step("again"),
 }
+if VERSION < (5, 7):  # no call of a final group inherits the task id, so the manual adds a task
+    SHAPES["chain with a group"] = lambda step, word: (
+        step(word) | group(step("a"), step("b")) | step("z")
+    )
 
 
 @pytest.fixture
