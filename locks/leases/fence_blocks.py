@@ -5,6 +5,7 @@ block is fetched when the block on the lease server is used up, or cannot be tru
 ``backends/valkey/lua/acquire.lua``).
 """
 
+from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError
 
 from locks.database import own_connection
@@ -38,4 +39,7 @@ def next_block() -> tuple[int, int]:
             first: int = cursor.fetchone()[0]
     except DatabaseError as error:
         raise LeaseUnavailable(f"No fences from the database: {error}", answered=True) from error
+    except ImproperlyConfigured as error:
+        error.add_note("A lease's fence comes from PostgreSQL. To do without, pass fenced=False.")
+        raise
     return first, first + BLOCK - 1

@@ -8,7 +8,9 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
+from django.db.utils import ConnectionHandler
 from pytest_django import Settings
 
 from locks import Lease, LeaseUnavailable, fenced_update
@@ -290,3 +292,10 @@ def test_fences_grow_on_a_server_that_forbids_info(spare, settings):
             assert int(client.hget("locks:lease:a", "fence")) == lease.fence
         client.execute_command("ACL", "SETUSER", "default", "+@all")
     assert grows([0, *fences, lease.fence, *take(2)])
+
+
+def test_without_postgresql_the_error_names_the_way_out(monkeypatch):
+    no_database = ConnectionHandler({})
+    monkeypatch.setattr("locks.database.connections", no_database)
+    with pytest.raises(ImproperlyConfigured, match="pass fenced=False"):
+        next_block()
