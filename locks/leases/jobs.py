@@ -41,7 +41,7 @@ class Job(Protocol):
     def owner_prefix(self) -> str:
         """The hexadecimal digits that begin the owner token of each lease of this attempt."""
 
-    def wait_if_own(self, key: str, holder: str, remaining: float) -> None:
+    def wait_if_own(self, key: str, holder: str, remaining: float, backend: object) -> None:
         """Raise an error that defers the call, if ``holder`` is one of its earlier attempts.
 
         Raise :class:`LeaseHeld` if this very attempt holds the lease for its ``resource``, since no

@@ -261,8 +261,7 @@ def acquiring(state: LeaseState, *, has_named_owner: bool, is_block: bool) -> It
     if state.held:
         if kept and kept.state.lost:
             kept.is_replaced = True
-        keepers = _keepers_for(state) if has_named_owner else set()
-        for keeper in filter(None, {state.keeper, *keepers}):
+        for keeper in filter(None, {state.keeper, *_keepers_for(state)}):
             for name in owner, state.claim.owner:
                 keeper.taken[*_place(state), name] = state
 

@@ -393,7 +393,7 @@ class Lease:
         """Raise the error that says who holds the lease."""
         job, refusal = jobs.current.get(), self._state.refusal
         if job and refusal:
-            job.wait_if_own(self.key, refusal.holder, refusal.remaining)
+            job.wait_if_own(self.key, refusal.holder, refusal.remaining, self._backend)
         outer = blocks.enclosing(self.key, self._backend)
         if outer and refusal and refusal.holder == outer.claim.owner:
             raise self._held_by_this_thread()

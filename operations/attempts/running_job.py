@@ -10,6 +10,7 @@ from typing import Any, Self
 from django.db import connections
 
 from locks.leases import jobs, keepers, marks
+from locks.leases.backends.selection import backend_for
 from locks.leases.errors import LeaseHeld, LeaseLost, LeaseUnavailable, held_by_caller
 from locks.leases.lease import Lease
 from locks.transactions import is_in_own_block
@@ -17,6 +18,7 @@ from operations.attempts import lease_waits, unseen_commits
 from operations.attempts.argument_rows import Snapshot, contains_row
 from operations.attempts.claim import Claim
 from operations.attempts.release import logging_outage
+from operations.errors import NotReady
 from operations.observability.redaction import redact, redact_key
 from sekali.conf import conf
 
@@ -89,7 +91,7 @@ class RunningJob:
     def _call_prefix(self) -> str:
         return hashlib.sha256(self.claim.id.bytes).hexdigest()[:12]
 
-    def wait_if_own(self, key: str, holder: str, remaining: float) -> None:
+    def wait_if_own(self, key: str, holder: str, remaining: float, backend: object) -> None:
         resource_lease = self.claim.lease
         if resource_lease is not None and holder == resource_lease.owner:
             raise held_by_caller(
@@ -99,7 +101,11 @@ class RunningJob:
         # If an earlier attempt at this call holds the lease, wait until it expires. That attempt
         # may still be running, on a worker that has only lost its database connection.
         if holder.startswith(self._call_prefix) and not holder.startswith(self.owner_prefix):
-            error = lease_waits.pause(remaining + MARGIN, f"{_HELD_BY_EARLIER_ATTEMPT}{key}.")
+            if backend is backend_for(None):
+                error = lease_waits.pause(remaining + MARGIN, f"{_HELD_BY_EARLIER_ATTEMPT}{key}.")
+            else:  # ``look_for_old_lease()`` would ask the wrong store
+                why = f"The lease on {key} of an earlier attempt at this call has yet to expire."
+                error = NotReady(remaining + MARGIN, why)
             error.waits_for_share = True  # a TTL above SEKALI_DEFER_LIMIT must make no dead letter
             raise error
 

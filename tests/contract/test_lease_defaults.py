@@ -10,7 +10,7 @@ import pytest
 from django.db import transaction
 from django.utils import timezone
 
-from locks import Lease, LeaseError, LeaseHeld, LeaseUnavailable, leased
+from locks import Lease, LeaseError, LeaseHeld, LeaseUnavailable, leased, release
 from locks.leases.backends.interface import Refused
 from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import Handle, current_claim
@@ -174,6 +174,39 @@ def test_looking_for_its_own_old_lease_repeats_no_work(jobs, settings, monkeypat
         jobs.skip_wait()
     take_away()
     assert (jobs.attempt(row).state, len(mails), held()) == ("done", 3, [])
+
+
+@feature(WAITS)
+def test_its_old_lease_in_postgresql_needs_no_redis(jobs, monkeypatch):
+    owners = []
+    monkeypatch.setattr(ValkeyBackend, "acquire", unavailable)
+
+    @jobs.declare(atomic=False)
+    def build():
+        with Lease("a", ttl=600, backend="postgres") as lease:
+            owners.append(lease.owner)
+            if len(owners) == 1:
+                rescue.rescue_claims_of("contract")
+
+    with monkeypatch.context() as killed:
+        killed.setattr(Lease, "release", lambda _: False)
+        row = jobs.attempt(jobs.call(build))
+    assert jobs.attempt(row).deferrals == 1
+    assert release("a", owners[0], backend="postgres")
+    jobs.skip_wait()
+    assert (jobs.attempt(row).state, len(owners)) == ("done", 2)
+
+
+@feature(COVERS)
+def test_a_release_by_the_owner_token_waits_for_the_commit(jobs):
+    seen = []
+
+    @jobs.declare(atomic=True)
+    @leased("a", ttl=600)
+    def build(*, lease):
+        seen.append((release("a", lease.owner), held()))
+
+    assert (jobs.attempt(jobs.call(build)).state, seen, held()) == ("done", [(True, ["a"])], [])
 
 
 @feature(COVERS)
