@@ -110,10 +110,10 @@ class Conf(Source):
         _chosen("SEKALI_UNIQUE_BY_SCHEMA"),
         "With django-tenants, each tenant has its own `unique` values.",
     )
-    SEKALI_BREAKER_SKIP_DENIED = Setting(
+    SEKALI_BREAKER_SKIP_AMBIGUOUS = Setting(
         flag,
-        _chosen("SEKALI_BREAKER_SKIP_DENIED"),
-        "No client's 401 or 403 opens a circuit breaker.",
+        _chosen("SEKALI_BREAKER_SKIP_AMBIGUOUS"),
+        "No temporary redirect, 401 or 403 opens a circuit breaker.",
     )
     SEKALI_SENTRY_SKIP_EXPECTED = Setting(
         flag,

@@ -30,6 +30,9 @@ _HEADER_PATHS = (
     ("response", "ResponseMetadata", "HTTPHeaders"),  # botocore
     ("headers",),  # aiohttp, urllib, Stripe
 )
+#: These statuses can also mean maintenance or a spent quota, so a project may rely on them to open
+#: its breaker.
+_AMBIGUOUS = (302, 303, 307, 401, 403)
 #: AWS often reports throttling and time-outs with the status 400. Their codes contain one of the
 #: words, or are among the others.
 _AWS_WORDS = ("Throttl", "RequestTimeout", "TooManyRequests", "ThroughputExceeded")
@@ -106,7 +109,6 @@ def _concerns_one_request(error: Exception) -> bool:
     if isinstance(code, str) and (code in _AWS_CODES or any(word in code for word in _AWS_WORDS)):
         return False
     status = status_of(error)
-    if status in (401, 403) and not conf.SEKALI_BREAKER_SKIP_DENIED:
-        # Except with httpx and requests, a project may rely on a spent quota opening the breaker.
-        return bool(read(error, "response", "status_code"))
+    if status in _AMBIGUOUS and not conf.SEKALI_BREAKER_SKIP_AMBIGUOUS:
+        return read(error, "response", "status_code") in (401, 403)  # of httpx and requests
     return status in range(300, 500) and status not in (408, 429)

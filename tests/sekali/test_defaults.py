@@ -30,7 +30,7 @@ RELEASED = {
     "SEKALI_MERGE_LONG_BURSTS": (False, True),
     "SEKALI_UNIQUE_BY_PRIORITY": (False, True),
     "SEKALI_UNIQUE_BY_SCHEMA": (False, True),
-    "SEKALI_BREAKER_SKIP_DENIED": (False, True),
+    "SEKALI_BREAKER_SKIP_AMBIGUOUS": (False, True),
     "SEKALI_SENTRY_SKIP_EXPECTED": (False, True),
     "SEKALI_CACHE_IN_TESTS": (False, True),
     "SEKALI_EAGER_OPTIONS": (False, True),

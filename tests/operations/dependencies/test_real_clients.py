@@ -167,6 +167,17 @@ def test_without_the_setting_a_denied_request_counts_as_in_0_13(locks, make, ser
     assert succeed(dependency) is (status == 404 or send in (with_httpx, with_requests))
 
 
+@pytest.mark.parametrize("defaults", ["", "0.14"])
+@pytest.mark.parametrize("status", [301, 302, 307])
+def test_a_temporary_redirect_counts_only_without_the_setting(
+    locks, make, service, settings, defaults, status
+):
+    settings.SEKALI_DEFAULTS = defaults
+    dependency = make(AT_ONCE, failures=[httpx.HTTPError], fail_fast=True)
+    error_of(dependency, with_httpx, f"{service}/{status}/No")
+    assert succeed(dependency) is (status == 301 or defaults == "0.14")
+
+
 @pytest.mark.parametrize("send", HANDLERS)
 def test_retry_after_is_read_from_the_error(locks, make, service, send):
     assert retry_after_of(error_of(make(), send, f"{service}/429/No")) == 120
