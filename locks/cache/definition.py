@@ -140,7 +140,8 @@ class EntryDefinition(Generic[T]):
         # Return the value as a reader gets it, and as the cache stores it.
         body = default.encoded(value)
         returned = default.decoded(body)
-        with suppress(TypeError, ValueError):  # an array has no truth value
+        # An array has no truth value, and a pickled value may contain itself.
+        with suppress(TypeError, ValueError, RecursionError):
             if returned != value:
                 self.warn_once(
                     "cached_value_changed",

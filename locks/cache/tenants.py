@@ -9,6 +9,7 @@ from functools import cache
 from django.core.cache import DEFAULT_CACHE_ALIAS, BaseCache, caches
 from django.core.cache.backends.base import default_key_func
 from django.core.signals import setting_changed
+from django.db import connection
 from django.utils.module_loading import import_string
 
 from sekali.conf import conf
@@ -49,9 +50,10 @@ def _backends() -> list[BaseCache]:
     if alias != DEFAULT_CACHE_ALIAS and alias in caches.settings and may_separate(caches[alias]):
         backends.append(caches[alias])
     has_scopes = any(hasattr(import_string(path), "scope") for path in conf.SEKALI_MIDDLEWARE)
-    if has_scopes and not any(map(may_separate, backends)):
+    has_schemas = hasattr(connection, "schema_name")  # django-tenants
+    if (has_scopes or has_schemas) and not any(map(may_separate, backends)):
         reason = (
-            "SEKALI_MIDDLEWARE supplies a scope, but the default cache has no KEY_FUNCTION, so "
+            "The project has tenants, but the default cache has no KEY_FUNCTION, so "
             "tenants share @cached values, except those of functions that take the tenant as an "
             "argument. Check each function, or set KEY_FUNCTION."
         )

@@ -19,10 +19,6 @@ ALLOWED_HOSTS = ["*"]
 TASKS = {"default": {"BACKEND": "operations.django_tasks.Backend"}}
 SEKALI_REDIS_URL = "redis://localhost:6379/0"
 SEKALI_UNDO_TIME = 0.1
-CACHES = {"default": {
-    "BACKEND": "django.core.cache.backends.locmem.LocMemCache",
-    "KEY_FUNCTION": "django_tenants.cache.make_key",
-}}
 """
 FILES = {
     "clients/__init__.py": "",

@@ -4,6 +4,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 import pytest
+from django.db import connection
 from django.utils.functional import lazy
 
 from locks.cache.definition import definitions
@@ -110,3 +111,14 @@ def test_an_entry_warns_of_an_alias_with_tenants(counter, caplog, second, warnin
     for name in "red", second, second:
         tenant(name)(entry.get)()
     assert len(events(caplog, "cache_keys_depend_on_tenant")) == warnings
+
+
+@pytest.mark.parametrize("has_schemas", [True, False])
+def test_django_tenants_is_warned_of_shared_values_even_without_middleware(
+    counter, settings, caplog, monkeypatch, has_schemas
+):
+    settings.CACHES = {"default": SHARED}
+    if has_schemas:
+        monkeypatch.setattr(connection, "schema_name", "red", raising=False)
+    counter.get()
+    assert len(events(caplog, "tenants_share_cached_values")) == has_schemas
