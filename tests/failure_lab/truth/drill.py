@@ -8,8 +8,10 @@ import time
 
 from deploy.local import TREE
 from operations.choices import OPEN
+from operations.database import fetch_all
 from operations.models import Operation
 from operations.models.unreported import UnreportedSuccess
+from operations.states.chords import OWES_BODY
 from tests.failure_lab.truth.journal import Journal
 from tests.host.installation import Project
 from tests.lab.waiting import poll, wait_until
@@ -97,9 +99,10 @@ class Drill(Project):
             return not (
                 Operation.objects.filter(state__in=OPEN).exists()
                 or UnreportedSuccess.objects.exists()
+                or fetch_all(f"SELECT id FROM operations_chord AS c WHERE {OWES_BODY}", {})
             )
 
-        # Twice, since work moves between the two tables.
+        # Twice, since work moves between these tables.
         wait_until(lambda: is_idle() and is_idle(), 300)
 
     def unstarted_jobs(self):
