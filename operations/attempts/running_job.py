@@ -103,8 +103,8 @@ class RunningJob:
         if holder.startswith(self._call_prefix) and not holder.startswith(self.owner_prefix):
             if backend is backend_for(None):
                 error = lease_waits.pause(remaining + MARGIN, f"{_HELD_BY_EARLIER_ATTEMPT}{key}.")
-            else:  # ``look_for_old_lease()`` would ask the wrong store
-                why = f"The lease on {key} of an earlier attempt at this call has yet to expire."
+            else:  # ``look_for_old_lease()`` would ask the wrong store, so begin differently
+                why = f"An earlier attempt still holds the lease on {key}, which has to expire."
                 error = NotReady(remaining + MARGIN, why)
             error.waits_for_share = True  # a TTL above SEKALI_DEFER_LIMIT must make no dead letter
             raise error
