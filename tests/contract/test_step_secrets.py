@@ -21,6 +21,8 @@ from tests.contract.test_steps import with_steps
 
 pytestmark = pytest.mark.slow
 KEY = "not-a-real-key"
+#: Not a literal in the job, whose source a traceback would quote.
+ADDRESS = "zoe@example.com"
 
 
 class Object:
@@ -50,7 +52,7 @@ def bill(jobs):
     def bill():
         keys = []
         invoice = current_claim().call(
-            "invoice", lambda key: keys.append(key) or Object(to="zoe@example.com", _client=CLIENT)
+            "invoice", lambda key: keys.append(key) or Object(to=ADDRESS, _client=CLIENT)
         )
         current_claim().step("total", lambda: 5)
         if keys:
@@ -119,7 +121,7 @@ def test_a_lost_secret_key_makes_a_dead_letter(jobs, bill, settings):
     settings.SECRET_KEY = "another-made-up-value"
     drain(skip_waits=True)
     assert "SECRET_KEY_FALLBACKS" in DeadLetter.objects.get().message
-    assert text_search.search(PersonalText(["zoe@example.com"])) == []
+    assert text_search.search(PersonalText([ADDRESS])) == []
 
 
 @pytest.mark.usefixtures("new_defaults")
@@ -139,7 +141,7 @@ def test_the_export_omits_the_result_and_an_erasure_finds_it(
     drain()
     (exported,) = personal_data.export(admin_user.pk)
     assert exported["steps"] == {"invoice": "(omitted)", "total": 5}
-    (hit,) = text_search.search(PersonalText(["zoe@example.com"]))
+    (hit,) = text_search.search(PersonalText([ADDRESS]))
     assert (hit.call, hit.columns) == (call.pk, {"result"})
     page = admin_client.get(f"/admin/operations/operation/{call.pk}/change/").text
     assert ("(encrypted)" in page, KEY in page) == (encrypts, False)
