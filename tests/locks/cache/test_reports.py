@@ -47,6 +47,16 @@ def test_one_warning_says_that_json_changes_a_value(caplog, value, count):
     assert "private" not in caplog.text
 
 
+def test_a_pickled_value_may_contain_itself(caplog, settings, cache_server):
+    pickling = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": cache_server.url}
+    settings.CACHES, settings.CACHE_ALIAS = {**settings.CACHES, "own": pickling}, "own"
+    loop = []
+    loop.append(loop)
+    value = single(lambda: loop).get()
+    assert value[0] is value is not loop
+    assert not events(caplog, "cached_value_changed")
+
+
 def test_one_warning_says_that_a_transaction_cannot_fill_the_cache(caplog):
     counter = CachedCounter(in_transactions=True)
     with transaction.atomic():

@@ -100,6 +100,16 @@ def test_a_cold_shutdown_gives_the_task_to_the_next_worker(site):
         assert result.get(timeout=PATIENCE) == "finished"
 
 
+def test_a_cold_shutdown_runs_finally_although_the_task_will_run_again(site):
+    worker = site.worker("-c 1")
+    with site.app() as app:
+        result = app.tasks["cleans_up"].delay()
+        wait_until(lambda: "started" in site.notes.of(result.id))
+        os.kill(worker.pid, signal.SIGQUIT)
+        wait_until(lambda: "cleaned up" in site.notes.of(result.id))
+        wait_until(lambda: row(result) == ("pending", 0, 0))
+
+
 @pytest.mark.new_database
 def test_a_call_that_cannot_be_claimed_does_not_wait_for_its_time_limit(site, postgres):
     worker = site.worker("-c 1")

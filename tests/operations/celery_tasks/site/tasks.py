@@ -107,6 +107,14 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
             time.sleep(0.02)
         return "finished"
 
+    @task(bind=True)
+    def cleans_up(self):
+        try:
+            notes.add(self.request.id, "started")
+            time.sleep(3600)
+        finally:
+            notes.add(self.request.id, "cleaned up")
+
     @task()
     def hangs(token):
         logging.getLogger("site").warning("connecting with %s from %d", token, os.getpid())
