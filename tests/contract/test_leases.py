@@ -13,6 +13,7 @@ from operations.states import cancellation, rescue
 from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.lab.scripted.models import Counter
+from tests.locks.leases.test_until_commit import take_away
 
 pytestmark = pytest.mark.slow
 
@@ -94,11 +95,14 @@ def test_a_held_lease_reaches_autoretry_for(jobs):
 @pytest.mark.quick
 @feature(COVERS)
 @pytest.mark.parametrize("has_returned", [False, True])
-def test_a_lost_lease_rolls_the_job_back(jobs, before_commit, has_returned):
+def test_a_lost_lease_rolls_the_job_back(jobs, before_commit, settings, has_returned):
     retrying = {"autoretry_for": (LeaseLost,)}
 
     def lose(lease):
-        release(lease.key, lease.owner)
+        if getattr(settings, "SEKALI_DEFAULTS", ""):
+            take_away()  # the holder's own release would wait for the commit
+        else:
+            release(lease.key, lease.owner)
         with suppress(LeaseLost):
             lease.renew()
 
