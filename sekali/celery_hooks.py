@@ -70,7 +70,6 @@ CELERY_WORKER = (
     *_names("celery.worker.state:", "should_stop should_terminate revoked._data"),
     *_names("celery.worker.strategy:", "hybrid_to_proto2"),
     *_names("kombu.connection:Connection.", "_reraise_as_library_errors declared_entities"),
-    *_names("kombu.utils.objects:", "cached_property"),
     *_names("<app>:", "fixups"),
     *_names("<consumer>:", "strategies task_buckets"),
 )

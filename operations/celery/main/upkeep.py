@@ -4,20 +4,17 @@ It runs the writes that the event loop could not wait for, and stores what the w
 and what was revoked. It sends no statement while the worker is idle.
 """
 
-import os
-import sys
 import threading
 import time
 from collections.abc import Callable
-from functools import cache
 from typing import Any
 
 from celery import bootsteps, signals
 from celery.concurrency import prefork
 from celery.worker import state
 from django.db import connection
-from kombu.utils.objects import cached_property
 
+from operations.attempts.inherited_locks import unlock_in_forks, wait_before_forks
 from operations.celery.caller import left_out, revoking
 from operations.celery.calls import own_connection, receipts, running
 from operations.celery.calls.publishing import Ticket
@@ -40,7 +37,6 @@ log.logger.addFilter(RepeatedLines())
 #: yet.
 SHUTDOWN_PATIENCE = 600
 
-_LIBRARIES = ("celery.", "kombu.")
 _POOLS_WITHOUT_LIMITS = [f"celery.concurrency.{name}" for name in ("solo", "thread", "eventlet")]
 
 
@@ -85,6 +81,8 @@ class Upkeep(bootsteps.StartStopStep):
     def start(self, parent: Any) -> None:
         running.workers.add(parent.app)
         unlock_in_forks()
+        if issubclass(parent.pool_cls, prefork.TaskPool):
+            wait_before_forks()
         with traces.unrecorded(), deadline.within(deadline.TO_CONNECT):
             _try(pauses.hold_newcomers)
         own_connection.close_idle()
@@ -187,24 +185,3 @@ def _try(step: Callable[[], None]) -> str:
             connection.close()
             return str(error) or type(error).__name__
     return ""
-
-
-@cache
-def unlock_in_forks() -> None:
-    """Give the cached properties of Celery and kombu new locks in each forked child.
-
-    The pool may replace a child while the dispatcher is reading a cached property. Such a property
-    has one lock for all objects of its class, so that child would hang when it publishes. Plain
-    Celery has no other thread in this process.
-    """
-
-    def renew_locks() -> None:
-        modules = [each for name, each in sys.modules.items() if name.startswith(_LIBRARIES)]
-        classes = {
-            each for module in modules for each in vars(module).values() if type(each) is type
-        }
-        for member in (member for cls in classes for member in vars(cls).values()):
-            if type(member) is cached_property:
-                member.lock = threading.RLock()
-
-    os.register_at_fork(after_in_child=renew_locks)
