@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack
 from functools import cache, cached_property, lru_cache, partial, wraps
 from typing import Any
 
@@ -25,14 +25,14 @@ log = logs.get_logger(__name__)
 PATIENCE = 5.0
 
 _PACKAGES = ("celery.", "kombu.", "django.", "operations.", "locks.", "sekali.")
-#: The attribute ``locks`` lists what this thread has acquired for its fork.
-_forking = threading.local()
+#: The objects whose ``lock`` a child replaces.
+_owners: list[Any] = []
 
 
 @cache
 def unlock_in_forks() -> None:
     """Give signals, cached properties and redis-py's pools new locks in each forked child."""
-    os.register_at_fork(after_in_child=_replace_locks)
+    os.register_at_fork(before=partial(_note_owners, os.getpid()), after_in_child=_replace_locks)
 
 
 @cache
@@ -40,16 +40,21 @@ def wait_before_forks() -> None:
     """Delay each fork of this process until no other thread imports a module or writes a log line.
 
     A child can't finish another thread's import, and can't replace the lock of a file's buffer.
+
+    The other threads aren't held back afterwards, because a project's own fork hook may wait for
+    one of them. So a thread that gets the GIL just before the fork can still begin such work.
     """
-    os.register_at_fork(
-        before=partial(_wait_for_threads, os.getpid()),
-        after_in_parent=_release_logs,
-        after_in_child=_release_logs,
-    )
+    os.register_at_fork(before=partial(_wait_for_threads, os.getpid()))
+
+
+def _note_owners(main_pid: int) -> None:
+    """Search in the main process, since a child would copy each page of memory that it searches."""
+    if os.getpid() == main_pid:
+        _owners[:] = _lock_owners(len(sys.modules))
 
 
 def _replace_locks() -> None:
-    for owner in _lock_owners(len(sys.modules)):
+    for owner in _owners:
         owner.lock = threading.RLock()
     if redis := sys.modules.get("redis.connection"):
         _unlock_at_reset(redis.ConnectionPool)
@@ -87,18 +92,14 @@ def _unlock_at_reset(pool_class: Any) -> None:
 
 def _wait_for_threads(main_pid: int) -> None:
     if os.getpid() != main_pid:
-        # A task's own fork doesn't wait. Search here, so that its next fork can reuse the result.
-        _lock_owners(len(sys.modules))
-        return
+        return  # a task's own fork
     give_up_at = time.monotonic() + PATIENCE
     while time.monotonic() < give_up_at:
         if not _imports_of_other_threads():
-            # Search in the parent, since a child would copy each page of memory that it searches.
-            _lock_owners(len(sys.modules))
-            if _acquire_logs() and not _imports_of_other_threads():
+            # Do the slow search now, so that the fork follows the checks at once.
+            _note_owners(main_pid)
+            if _logs_are_idle() and not _imports_of_other_threads():
                 return
-            # Start over, because the other thread may need one of these locks to finish.
-            _release_logs()
         time.sleep(0.005)
     reason = "Another thread is still importing or logging, so the new child process may hang."
     log.warning("fork_not_safe", extra={"reason": reason, "imports": _imports_of_other_threads()})
@@ -110,23 +111,15 @@ def _imports_of_other_threads() -> list[str]:
     return [name for name, lock in locks.items() if getattr(lock(), "owner", None) not in harmless]
 
 
-def _acquire_logs() -> bool:
-    """Acquire the lock of each handler that writes to a stream. Return False if one stays busy."""
+def _logs_are_idle() -> bool:
+    """Wait briefly until no handler writes to a stream, and return whether that has happened."""
     handlers = [reference() for reference in list(getattr(logging, "_handlerList", ()))]
-    streams = [each for each in handlers if isinstance(each, logging.StreamHandler)]
-    # Include logging's own lock. Logging acquires that lock next, and would wait without a timeout.
-    locks: list[Any] = [vars(each).get("lock") for each in streams] + [vars(logging).get("_lock")]
-    _forking.locks = []
-    for lock in locks:
-        # Skip a custom lock, which the parent and the child might share.
-        if type(lock) is type(threading.RLock()):
-            if not lock.acquire(timeout=0.1):
-                return False
-            _forking.locks.append(lock)
+    with ExitStack() as held:
+        for handler in handlers:
+            lock: Any = isinstance(handler, logging.StreamHandler) and vars(handler).get("lock")
+            # Skip a custom lock, which may not accept a timeout.
+            if type(lock) is type(threading.RLock()):
+                if not lock.acquire(timeout=0.1):
+                    return False
+                held.callback(lock.release)
     return True
-
-
-def _release_logs() -> None:
-    for lock in vars(_forking).pop("locks", ()):
-        with suppress(RuntimeError):  # logging has already reset its locks in the child
-            lock.release()

@@ -22,14 +22,12 @@ from operations.attempts import inherited_locks
 from shop.notes import note
 
 MAIN, holding, forked = os.getpid(), threading.Semaphore(0), threading.Event()
-tried = {"_acquire_logs": threading.Event(), "_imports_of_other_threads": threading.Event()}
-inherited_locks.PATIENCE = float(os.environ.get("FORK_PATIENCE", 120))
-if "UNPROTECTED" in os.environ:
-    inherited_locks._replace_locks = lambda: None
+tried = {"_logs_are_idle": threading.Event(), "_imports_of_other_threads": threading.Event()}
+inherited_locks.PATIENCE = 60
 
 def watched(name, function):
     result = function()
-    if threads:
+    if threads and inherited_locks.PATIENCE:
         tried[name].set()
     return result
 
@@ -39,8 +37,7 @@ for name in tried:
 def pause(until=forked):
     if os.getpid() == MAIN:
         holding.release()
-        while not (until.wait(0.01) and "UNPROTECTED" not in os.environ or forked.is_set()):
-            time.sleep(0.01)
+        until.wait()
 
 def hold(lock):
     with lock:
@@ -48,7 +45,7 @@ def hold(lock):
 
 class SlowFile(io.FileIO):
     def write(self, data):
-        pause(tried["_acquire_logs"])
+        pause(tried["_logs_are_idle"])
         return super().write(data)
 
 url = os.environ["REDIS_URL"]
@@ -90,18 +87,24 @@ def use_locks() -> None:
     if not threads:
         Path("replace.open").touch()
         os.kill(os.getpid(), signal.SIGKILL)
-    if "UNPROTECTED" in os.environ:
-        # Try each lock in its own process, which the alarm ends if it hangs.
-        for name, use in USE.items():
-            if (pid := os.fork()) == 0:
-                signal.alarm(1)
-                use()
-                os._exit(0)
-            note("used", name, os.waitpid(pid, 0)[1] != signal.SIGALRM)
-    else:
-        for name, use in USE.items():
+    for name, use in USE.items():
+        use()
+        note("used", name)
+
+def hanging_locks():
+    # Without new locks or any patience, try each lock in a process that an alarm ends.
+    inherited_locks.PATIENCE, forked.set = 0, lambda: None
+    inherited_locks.log.logger.addFilter(lambda line: note(line.msg, line.imports))
+    inherited_locks.wait_before_forks()
+    Path("replace.open").touch()
+    for name, use in USE.items():
+        if (pid := os.fork()) == 0:
+            signal.alarm(1)
             use()
-            note("used", name, True)
+            os._exit(0)
+        if os.waitpid(pid, 0)[1] == signal.SIGALRM:
+            note("hangs", name)
+    os._exit(0)
 
 as_task = shared_task(use_locks)
 as_operation = operation("shop.locks")(use_locks)
@@ -113,30 +116,55 @@ pause(tried["_imports_of_other_threads"])
 """
 LOCKS = ["pool", "blocking pool", "Celery's signal", "Django's signal", "property", "log", "import"]
 
+FORKS_TWICE = """
+import logging, os, threading
+from operations.attempts import inherited_locks
 
-def replace_child(shop, kind):
-    """Kill a worker's child, and return the worker and whether the next child got each lock."""
+def join_a_thread_that_logs():
+    thread = threading.Thread(target=logging.error, args=["A line"], daemon=True)
+    thread.start()
+    thread.join(20)
+    print("blocked" if thread.is_alive() else "joined", flush=True)
+
+logging.basicConfig(filename="lines.log")
+os.register_at_fork(before=join_a_thread_that_logs)
+inherited_locks.{function}()
+for _ in range(2):
+    if os.fork() == 0:
+        os._exit(0)
+    os.wait()
+print(inherited_locks._lock_owners.cache_info().misses)
+"""
+
+
+@pytest.fixture
+def shop(new_shop):
+    shop = new_shop("durable")
     (shop.path / "shop/operations.py").write_text(HOLDERS)
     (shop.path / "shop/slow.py").write_text(SLOW_MODULE)
+    return shop
+
+
+@pytest.mark.parametrize("kind", ["celery worker", "sekali_worker", "sekali_worker --threads 2"])
+def test_the_replacement_of_a_killed_child_gets_every_lock(shop, kind):
     if kind == "celery worker":
         worker, call = shop.worker("-c 1 -I shop.operations"), "as_task.delay()"
     else:
         worker, call = shop.project.start(f"manage.py {kind} -c 1"), "as_operation.enqueue()"
     shop.evaluate("shop.operations", f"bool({call})")
-    wait_until(lambda: len(shop.notes("used")) >= len(LOCKS))
-    return worker, dict(shop.notes("used"))
-
-
-@pytest.mark.parametrize("kind", ["celery worker", "sekali_worker", "sekali_worker --threads 2"])
-def test_a_new_child_gets_every_lock(new_shop, kind):
-    worker, used = replace_child(new_shop("durable"), kind)
-    assert used == dict.fromkeys(LOCKS, True)
+    wait_until(lambda: shop.notes("used") == [[name] for name in LOCKS])
     assert "fork_not_safe" not in worker.output()
 
 
-def test_a_child_hangs_on_each_lock_without_new_locks_and_after_the_wait_has_timed_out(new_shop):
-    shop = new_shop("durable", UNPROTECTED="1", FORK_PATIENCE="0.1")
-    worker, used = replace_child(shop, "celery worker")
-    assert used == dict.fromkeys(LOCKS, False)
-    assert "fork_not_safe" in worker.output()
-    assert "shop.slow" in worker.output()
+def test_an_unprotected_child_hangs_on_each_lock_and_the_parent_warns(shop):
+    shop.python(
+        "-c", "import django; django.setup(); import shop.operations as o; o.hanging_locks()"
+    )
+    assert shop.notes("hangs") == [[name] for name in LOCKS]
+    assert shop.notes("fork_not_safe") == [[["shop.slow"]]] * len(LOCKS)
+
+
+@pytest.mark.parametrize("function", ["unlock_in_forks", "wait_before_forks"])
+def test_forks_block_no_hook_of_the_project_and_share_one_search(shop, function):
+    output = shop.python("-c", FORKS_TWICE.format(function=function))
+    assert output.split() == ["joined", "joined", "1"]
