@@ -318,6 +318,13 @@ def new_defaults(settings, monkeypatch):
 
 
 @pytest.fixture
+def newest_defaults(settings, monkeypatch):
+    """``SEKALI_DEFAULTS = "0.15"``, in this process and in those that the test starts later."""
+    settings.SEKALI_DEFAULTS = "0.15"
+    monkeypatch.setenv("SEKALI_DEFAULTS", "0.15")
+
+
+@pytest.fixture
 def either_defaults(request):
     """``new_defaults``, in the release suite's repeat of a test. See ``suites``."""
     if getattr(request, "param", None) == "new_defaults":
