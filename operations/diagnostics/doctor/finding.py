@@ -2,7 +2,7 @@
 
 import glob
 import shlex
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import urlencode
@@ -96,10 +96,6 @@ class Finding:
     is_muted: bool = False
     problem_in_notice: str = ""
     problem_on_page: str = ""
-
-
-#: A check finds nothing if all is well. It may raise any exception.
-Check = Callable[[], Iterable[Finding]]
 
 
 def merged(report: Mapping[str, list[Finding]]) -> list[tuple[str, Finding]]:

@@ -10,7 +10,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.models.functions import Now
 
 from operations.diagnostics.doctor import Finding, examine
-from operations.diagnostics.doctor.examination import CHECKS
+from operations.diagnostics.doctor.examination import CHECKS, Check
 from operations.diagnostics.doctor.kinds import KindHealth
 from operations.diagnostics.exporter import operation_metrics, problem_metrics
 from operations.diagnostics.exporter.collector import SekaliCollector
@@ -36,8 +36,8 @@ def let_checks_find(monkeypatch):
     """Replace every check by a function of its name."""
 
     def replace(find):
-        for name, (server, _) in CHECKS.items():
-            monkeypatch.setitem(CHECKS, name, (server, lambda name=name: find(name)))
+        for name, check in CHECKS.items():
+            monkeypatch.setitem(CHECKS, name, check._replace(run=lambda name=name: find(name)))
         # The overview derives this check from the kinds that its table needs anyway.
         monkeypatch.setattr(KindHealth, "findings", lambda _: find("operations"))
 
@@ -72,8 +72,8 @@ def examining():
 def test_the_overview_shows_the_problem_of_each_check_or_names_the_check(
     admin_client, let_checks_find, monkeypatch
 ):
-    monkeypatch.setitem(CHECKS, "new", ("PostgreSQL", list))
-    monkeypatch.setitem(CHECKS, "new elsewhere", ("a new server", list))
+    monkeypatch.setitem(CHECKS, "new", Check(list))
+    monkeypatch.setitem(CHECKS, "new elsewhere", Check(list, "a new server"))
     let_checks_find(lambda name: [problem(name)])
     page = read(admin_client, OVERVIEW)
     not_shown = [name for name in CHECKS if f"Problem of {name}." not in page]
@@ -97,7 +97,7 @@ def test_advice_that_most_projects_get_needs_no_attention(admin_client, let_chec
 def test_the_error_of_a_failed_check_is_quoted_only_to_those_who_may_read_text(
     admin_client, staff, monkeypatch
 ):
-    monkeypatch.setitem(CHECKS, "claims", ("PostgreSQL", lambda: int("ann@example.com")))
+    monkeypatch.setitem(CHECKS, "claims", Check(lambda: int("ann@example.com")))
     assert "ann@example.com" in read(admin_client, OVERVIEW)
     page = read(staff("view_operation"), OVERVIEW)
     assert "Cannot check claims: ValueError" in page

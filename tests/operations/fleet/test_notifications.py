@@ -371,7 +371,7 @@ def test_a_spelling_that_is_learnt_later_repeats_no_message(
 def test_a_check_that_fails_ends_no_problem(mail_task, mailoutbox, monkeypatch):
     fail(mail_task, 1)
     notify()
-    monkeypatch.setitem(examination.CHECKS, "causes", ("PostgreSQL", lambda: 1 / 0))
+    monkeypatch.setitem(examination.CHECKS, "causes", examination.Check(lambda: 1 / 0))
     notify()
     assert len(mailoutbox) == 1
 
