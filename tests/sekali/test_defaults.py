@@ -37,25 +37,42 @@ RELEASED = {
 }
 
 
+#: What "0.15" turns on besides.
+ADDED = (
+    "SEKALI_ATOMIC_RECOVERY",
+    "SEKALI_LEASES_AS_LOCKS",
+    "SEKALI_BREAKER_BEFORE_START",
+    "SEKALI_STRICT_INVALIDATION",
+)
+
+
 def test_the_meaning_of_a_release_is_fixed():
     old, new = defaults_of("")._asdict(), defaults_of("0.14")._asdict()
     assert {name: (old[name], new[name]) for name in old if old[name] != new[name]} == RELEASED
     assert defaults_of("0.13") == defaults_of("")
+    assert defaults_of("0.15")._asdict() == new | dict.fromkeys(ADDED, True)
+
+
+@pytest.mark.parametrize("given", [" 0.15", "0.15\r\n", "0.15.0"])
+def test_a_release_may_have_blanks_or_its_full_number(environ, given):
+    assert project(SEKALI_DEFAULTS=given).defaults == defaults_of("0.15")
+    environ["SEKALI_DEFAULTS"] = given
+    assert project().defaults == defaults_of("0.15")
 
 
 @pytest.mark.parametrize("name", sorted(vars(Conf).keys() & Defaults._fields))
 def test_a_setting_follows_the_release_unless_it_is_given(environ, name):
-    old, new = RELEASED[name]
+    release, old, new = ("0.15", False, True) if name in ADDED else ("0.14", *RELEASED[name])
     assert getattr(project(), name) is old
-    assert getattr(project(SEKALI_DEFAULTS="0.14"), name) is new
-    assert getattr(project(SEKALI_DEFAULTS="0.14", **{name: False}), name) is False
-    environ["SEKALI_DEFAULTS"] = "0.14"
+    assert getattr(project(SEKALI_DEFAULTS=release), name) is new
+    assert getattr(project(SEKALI_DEFAULTS=release, **{name: False}), name) is False
+    environ["SEKALI_DEFAULTS"] = release
     assert getattr(project(), name) is new
     environ[name] = "0"
     assert getattr(project(), name) is False
 
 
-@pytest.mark.parametrize("release", ["0.41", "0.14.0", "latest", 0.14, True])
+@pytest.mark.parametrize("release", ["0.41", "0.14.7", "latest", 0.14, True])
 def test_anything_but_a_known_release_is_an_error(environ, release):
     with pytest.raises(ImproperlyConfigured, match="SEKALI_DEFAULTS must be"):
         _ = project(SEKALI_DEFAULTS=release).defaults
