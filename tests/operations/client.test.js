@@ -90,6 +90,15 @@ test("retries keep the key and back off with jitter", () => {
   assert.ok(page.sent.every((request) => request.headers["Idempotency-Key"] === page.key));
 });
 
+test("a request that has lost its lease is not resent, even after a reload", () => {
+  const page = buying();
+  page.respond(503, { type: "unavailable" });
+  page.tick();
+  page.respond(503, { type: "unavailable", resend: false });
+  assert.deepEqual([page.sent.length, page.errors, page.timers.size], [2, ["unavailable"], 0]);
+  assert.equal(open({ storage: page.storage }).client.resume().length, 0);
+});
+
 test("Retry-After holds, as seconds or a date, also when the network returns", () => {
   for (const value of ["120", "Fri, 01 Jan 2027 00:02:00 GMT"]) {
     const page = buying();

@@ -77,6 +77,8 @@ export interface Problem {
   title?: string;
   detail?: string;
   code?: string;
+  /** False if sending the request again could repeat its effects. */
+  resend?: boolean;
   [field: string]: unknown;
 }
 

@@ -238,8 +238,8 @@ def test_a_request_that_has_committed_keeps_its_500(send, atomic_requests, view,
 @pytest.mark.parametrize(
     ("wrap", "expected"),
     [
-        (transaction.atomic, (503, "1", False)),
-        (idempotent, (503, "1", False)),
+        (transaction.atomic, (503, None, False)),
+        (idempotent, (503, None, False)),
         (lambda view: in_class(transaction.atomic(view)), (503, None, False)),
         (in_class, (500, None, True)),
     ],
@@ -249,7 +249,40 @@ def test_a_lost_lease_gives_503_only_if_it_rolls_back(send, locks, wrap, expecte
         with Lease("seat", ttl=30):
             locks.flush()
 
-    assert outcome(send(wrap(writing(lose)))) == expected
+    response = send(wrap(writing(lose)))
+    assert outcome(response) == expected
+    assert response.status_code == 500 or response.json()["resend"] is False
+
+
+@pytest.mark.parametrize("engine", ["db", "signed_cookies"])
+@pytest.mark.parametrize("saves_always", [False, True])
+@pytest.mark.parametrize(
+    ("wrap", "cart"),
+    [
+        (transaction.atomic, "book"),
+        (lambda view: in_drf(transaction.atomic(view), error_handlers.exception_handler), "book"),
+        (in_class, None),
+    ],
+)
+@pytest.mark.usefixtures("send")
+def test_the_session_rolls_back_with_the_request(settings, engine, saves_always, wrap, cart):
+    def fill(request):
+        request.session["cart"] = "book"
+        return HttpResponse()
+
+    def check_out(request):
+        del request.session["cart"]
+        request.session.cycle_key()
+        fail()
+
+    settings.MIDDLEWARE = [BUSY, "django.contrib.sessions.middleware.SessionMiddleware"]
+    settings.SESSION_ENGINE = f"django.contrib.sessions.backends.{engine}"
+    settings.SESSION_SAVE_EVERY_REQUEST = saves_always
+    settings.ROOT_URLCONF = (path("fill", fill), path("buy", wrap(check_out)))
+    client = Client()
+    client.post("/fill")
+    assert client.post("/buy").status_code == 409
+    assert client.session.get("cart") == cart
 
 
 def test_a_browser_gets_a_page(send, atomic_requests):
