@@ -8,9 +8,6 @@ from django.db.migrations.operations.base import Operation
 
 from sekali.migration import lock_wait
 
-#: Deprecated, since ``PostgresMigration`` now sets ``lock_timeout`` itself.
-SHORT_LOCK_WAIT = migrations.RunSQL("SET LOCAL lock_timeout = '5s'", migrations.RunSQL.noop)
-
 
 class _Patient(Operation):
     """A mixin that runs a migration operation without ``lock_timeout``.
