@@ -38,8 +38,9 @@ class PersonalText:
         self.plain_parts = [re.findall("[A-Za-z0-9]+", text) for text in stripped]
         self._anywhere = re.compile(_choices(stripped), re.IGNORECASE)
         self._word = re.compile(_WORD.format(_choices(stripped)), re.IGNORECASE)
-        # A text with ``@`` or ``"`` is also searched for in the names and options that Sekali
-        # stores, which never contain a mail address or a quoted text of their own.
+        # The search usually skips Sekali's own parts of a row, such as the names of options, where
+        # an ordinary word could match by chance. A text with ``@`` or ``"`` can't match by chance,
+        # so the search for such a text covers the whole value.
         distinct = [text for text in stripped if re.search('[@"]', text)]
         self._distinct = distinct and re.compile(_WORD.format(_choices(distinct)), re.IGNORECASE)
 
