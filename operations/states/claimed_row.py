@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from operations.errors import Wait
+
 
 @dataclass(kw_only=True, slots=True)
 class ClaimedRow:
@@ -51,6 +53,8 @@ class ClaimedRow:
     counted: list[int] = field(default_factory=list)
     #: True if an operator has set a rate or ``max_running`` for the call's task or operation.
     is_limited: bool = False
+    #: What the call was deferred for just before this claim. It is read only if leases need it.
+    last_wait: Wait | None = None
     received_at: float = field(default_factory=time.monotonic, compare=False)
     #: The other calls of the batch, if this call is the first of a batch.
     others: Sequence["ClaimedRow"] = ()

@@ -27,6 +27,7 @@ UPDATE operations_operation AS o
 SET state = 'pending', error = NULL, finished_at = NULL, version = version + 1,
     attempts = 0, losses = 0, bugs = 0, deferrals = 0, deferred_since = NULL,
     retry_base = 0, unique_key = NULL, parked = false, announced = NULL, batch_limit = NULL,
+    deferred_for = NULL,
     sent_at = NULL, not_before = statement_timestamp(), due_at = statement_timestamp()
 FROM letter WHERE o.id = letter.operation_id AND o.state = 'dead'
 """

@@ -22,7 +22,7 @@ SET payload = CASE WHEN kind LIKE '%%.compensate' THEN payload - 'done_by_hand' 
     precondition = NULL, result = NULL, returned = NULL, request_id = '', traceparent = '',
     error = CASE WHEN error IS NOT NULL THEN '{}'::jsonb END, deferred_why = '',
     progress = NULL, waiting = NULL, validated = NULL, unique_key = NULL,
-    rate_key = NULL, captured = NULL,
+    rate_key = NULL, captured = NULL, deferred_for = NULL,
     resource = '', version = version + 1
 WHERE id IN
 """

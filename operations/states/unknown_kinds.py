@@ -12,9 +12,10 @@ import uuid
 
 from operations.database import fetch_all, fetch_one
 from operations.database.index_order import fetch_in_index_order
+from operations.errors import Wait
 from operations.kinds import registry
 from operations.observability import logs
-from operations.states import deployments, undeliverable
+from operations.states import deployments, stored_wait, undeliverable
 from operations.states.delivery import ONE_MORE_UNCLAIMED
 from operations.states.deployments import IS_OURS
 from operations.states.ending_types import Failure
@@ -86,6 +87,7 @@ WITH deferred AS (
         deferred_since = CASE WHEN NOT {_IS_TASK} THEN COALESCE(
             deferred_since + GREATEST(interval '0', statement_timestamp() - sent_at),
             statement_timestamp()) END,
+        deferred_for = {stored_wait.new_value("epoch", "epoch")},
         deferred_why = '{NOT_ON_WORKER}'
     WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind)s
       AND state IS NOT DISTINCT FROM 'pending'
@@ -102,7 +104,7 @@ def postpone(id: uuid.UUID, kind: str) -> bool | None:
     :returns: whether the call has waited too long; or None if no call has this id and ``kind``
     """
     times = {"delay": conf.SEKALI_PARK_DELAY, "limit": conf.SEKALI_DEFER_LIMIT}
-    row = fetch_one(_POSTPONE, {"id": id, "kind": kind, **times})
+    row = fetch_one(_POSTPONE, {"id": id, "kind": kind, **times, **Wait("not_on_worker")._asdict()})
     return None if row is None else bool(row["too_long"])
 
 

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 #: The columns that the database fills, or that get their values after the acceptance.
 SET_LATER = {
     *("seq", "epoch", "slot", "parked", "throttled", "unclaimed", "started_at", "finished_at"),
+    "deferred_for",
     *("deferred_since", "deferred_why", "waiting", "progress", "cancel_requested", "retry_base"),
     *("result", "returned", "error", "announced", "result_until", "batch_size", "batch_limit"),
 }
