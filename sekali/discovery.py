@@ -21,7 +21,7 @@ from django.utils.module_loading import module_has_submodule
 
 from sekali.reporting import logging_kept
 
-log = logging.getLogger(__name__)
+log = logging.getLogger(__name__)  # noqa: TID251
 
 #: The modules that could not be imported, each with its error.
 skipped: dict[str, str] = {}

@@ -35,7 +35,7 @@ class Guard:
             place = "".join(traceback.format_tb(trace))
             text = f"reporting_failed: {type(error).__qualname__} in {self._part}\n{place}".rstrip()
             try:
-                logging.getLogger("operations").warning(text)
+                logging.getLogger("operations").warning(text)  # noqa: TID251
             except Exception:  # noqa: BLE001
                 with suppress(Exception):
                     record = logging.makeLogRecord({"msg": text})
@@ -50,7 +50,7 @@ class GuardedLogger(logging.LoggerAdapter[logging.Logger]):
     """A logger that swallows errors from the project's handlers, filters and record factory."""
 
     def __init__(self, name: str) -> None:
-        super().__init__(logging.getLogger(name))
+        super().__init__(logging.getLogger(name))  # noqa: TID251
         self.logger.addFilter(_add_fields)
 
     def log(self, level: int, msg: object, *args: object, **options: Any) -> None:

@@ -190,10 +190,10 @@ class _Loop:
         context.run(log.warning, "event_loop_blocked", extra={"stack": stack})
 
 
-def _start(function: Callable[[], None], name: str) -> threading.Thread:
+def _start(function: Callable[[], None], name: str) -> threading.Thread:  # noqa: TID251
     # Use an empty context, or the thread might inherit that of the attempt which starts it.
     run = contextvars.Context().run
-    thread = threading.Thread(target=run, args=[function], name=name, daemon=True)
+    thread = threading.Thread(target=run, args=[function], name=name, daemon=True)  # noqa: TID251
     thread.start()
     return thread
 

@@ -18,6 +18,7 @@ import httpcore
 import httpx
 
 from operations.dependencies import deadline
+from sekali import fork_gate
 
 #: A timeout in seconds that stands for no limit, since system calls don't accept infinity.
 _NO_LIMIT = 1e6
@@ -53,7 +54,7 @@ class BoundedClient:
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._thread = threading.local()
-        self._clients: list[tuple[httpx.Client, WeakSet[threading.Thread]]] = []
+        self._clients: list[tuple[httpx.Client, WeakSet[threading.Thread]]] = []  # noqa: TID251
 
     def of_this_process(self) -> httpx.Client:
         """Return this thread's client in this process, creating a client if necessary."""
@@ -65,7 +66,7 @@ class BoundedClient:
             self._thread.client = client
         return client
 
-    def _with_room(self) -> tuple[httpx.Client, WeakSet[threading.Thread]]:
+    def _with_room(self) -> tuple[httpx.Client, WeakSet[threading.Thread]]:  # noqa: TID251
         for client, threads in self._clients:
             if len(threads) < THREADS_PER_CLIENT or "limits" in self._options:
                 return client, threads
@@ -191,7 +192,7 @@ def _look_up(host: str, port: int) -> list[str]:
 
     running = _look_ups.setdefault((host, port), mine)
     if running is mine:
-        threading.Thread(target=ask, daemon=True, name=f"look-up of {host}").start()
+        fork_gate.Thread(target=ask, daemon=True, name=f"look-up of {host}").start()
     try:
         answer = running.result(timeout=_at_most(None, httpcore.ConnectTimeout))
     except TimeoutError:

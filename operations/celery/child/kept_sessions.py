@@ -351,4 +351,4 @@ def _install() -> None:
     for signal in (signals.task_failure, signals.task_retry, signals.worker_process_shutdown):
         signal.connect(_keep_none)
     os.register_at_fork(before=_keep_none)
-    threading.Thread(target=_end_idle, name="sekali-sessions", daemon=True).start()
+    threading.Thread(target=_end_idle, name="sekali-sessions", daemon=True).start()  # noqa: TID251

@@ -48,11 +48,11 @@ def problems() -> Samples:
 
 
 @contextmanager
-def examining() -> Iterator[threading.Thread]:
+def examining() -> Iterator[threading.Thread]:  # noqa: TID251
     """Repeat the checks in a thread while the block runs. Exiting doesn't wait for the thread."""
     global _results  # noqa: PLW0603
     _results, stop = _Results(), threading.Event()
-    thread = threading.Thread(
+    thread = threading.Thread(  # noqa: TID251
         target=_repeat, args=(_results, stop), name="sekali-problems", daemon=True
     )
     thread.start()

@@ -44,7 +44,7 @@ class Command(ReportCommand):
         for number in (signal.SIGTERM, signal.SIGINT):
             # Call shutdown() in another thread, because it blocks until serve_forever() has
             # returned.
-            signal.signal(number, lambda *_: threading.Thread(target=server.shutdown).start())
+            signal.signal(number, lambda *_: threading.Thread(target=server.shutdown).start())  # noqa: TID251
         tell_ready()
         with server, traces.unrecorded(), problem_metrics.examining():
             server.serve_forever()

@@ -173,7 +173,7 @@ class Pool:
         self._checkouts: set[Checkout] = set()
         #: The unused connections, each with the time of its return, the oldest first.
         self._idle: list[tuple[Connection, float]] = []
-        threading.Thread(target=self._tend, name="connection-pool", daemon=True).start()
+        threading.Thread(target=self._tend, name="connection-pool", daemon=True).start()  # noqa: TID251
 
     def lend(self, use: Use, *, lifted: bool = False, kind: object = None) -> Checkout:
         """Wait for a connection, and lend it to the calling thread.
@@ -281,7 +281,7 @@ class Pool:
                 raw.close()
             if has_grown and time.monotonic() > reported + MAX_IDLE:
                 reported = time.monotonic()
-                threading.Thread(target=self._report, daemon=True).start()
+                threading.Thread(target=self._report, daemon=True).start()  # noqa: TID251
 
     def _relieve_a_stalled_queue(self) -> bool:
         """Allow one more connection if a queue has stalled, and return whether one has.

@@ -71,7 +71,7 @@ class Watchdog:
         self._has_worked = self._is_worn = False
         #: The attempts that were given up, and whose threads have not returned.
         self._stuck: set[_Watched] = set()
-        threading.Thread(target=self._run, name="watchdog", daemon=True).start()
+        threading.Thread(target=self._run, name="watchdog", daemon=True).start()  # noqa: TID251
 
     @property
     def given_up(self) -> set[int]:
@@ -204,7 +204,7 @@ class Watchdog:
 def _aside(function: Callable[..., None], *args: object) -> bool:
     """Call the function in a new thread. Return False if no thread can be started now."""
     try:
-        threading.Thread(target=function, args=args, name="time-limit", daemon=True).start()
+        threading.Thread(target=function, args=args, name="time-limit", daemon=True).start()  # noqa: TID251
     except RuntimeError:
         return False
     return True

@@ -1,0 +1,259 @@
+"""A child works although one of Sekali's threads held a lock when the fork began."""
+
+import json
+
+import pytest
+
+from tests.lab.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+#: A thread holds each lock from before a child's replacement until the fork waits for that thread.
+HOLDERS = """
+import io, logging, os, signal, threading
+from pathlib import Path
+
+import redis
+from celery import shared_task, signals
+from django.core.signals import request_started
+from kombu.transport.redis import Channel
+
+from operations import operation
+from sekali import fork_gate
+from shop.notes import note
+
+MAIN, holding, awaited = os.getpid(), threading.Semaphore(0), threading.Event()
+fork_gate.PATIENCE = 60
+
+def working(find=fork_gate._working):
+    found = find()
+    if fork_gate.PATIENCE and threads and set(threads) <= set(found):
+        awaited.set()
+    return found
+
+def pause():
+    if os.getpid() == MAIN:
+        holding.release()
+        awaited.wait()
+
+def hold(lock):
+    with lock:
+        pause()
+
+class SlowFile(io.FileIO):
+    def write(self, data):
+        pause()
+        return super().write(data)
+
+url = os.environ["REDIS_URL"]
+pool, blocking = redis.ConnectionPool.from_url(url), redis.BlockingConnectionPool.from_url(url)
+logger, own_lock = logging.Logger("slow"), threading.Lock()
+HOLD = {
+    "pool": lambda: hold(pool._lock),
+    "blocking pool": lambda: hold(blocking._lock),
+    "Celery's signal": lambda: hold(signals.beat_init.lock),
+    "Django's signal": lambda: hold(request_started.lock),
+    "property": lambda: hold(vars(Channel)["subclient"].lock),
+    "log": lambda: logger.error("A line"),
+    "import": lambda: __import__("shop.slow"),
+    "the project's": lambda: hold(own_lock),
+}
+USE = HOLD | {
+    "pool": lambda: redis.Redis(connection_pool=pool).ping(),
+    "blocking pool": lambda: redis.Redis(connection_pool=blocking).ping(),
+}
+threads = []
+
+def start_threads():
+    if os.getpid() == MAIN and Path("replace.open").exists() and not threads:
+        USE["blocking pool"]()
+        stream = io.TextIOWrapper(io.BufferedWriter(SlowFile("slow.log", "a")))
+        logger.addHandler(logging.StreamHandler(stream))
+        for name, target in HOLD.items():
+            threads.append(fork_gate.Thread(target=target, name=name, daemon=True))
+            threads[-1].start()
+            holding.acquire()
+
+def close(close=fork_gate._close):
+    start_threads()
+    close()
+
+fork_gate._close, fork_gate._working = close, working
+
+def use_locks() -> None:
+    if not threads:
+        Path("replace.open").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    for name, use in USE.items():
+        use()
+        note("used", name)
+
+def hanging_locks():
+    # Without any patience, try each lock in a process that an alarm ends.
+    fork_gate.PATIENCE = 0
+    fork_gate.log.logger.addFilter(lambda line: note(line.msg, line.threads))
+    fork_gate.install()
+    Path("replace.open").touch()
+    for name, use in USE.items():
+        if (pid := os.fork()) == 0:
+            signal.alarm(1)
+            use()
+            os._exit(0)
+        if os.waitpid(pid, 0)[1] == signal.SIGALRM:
+            note("hangs", name)
+    os._exit(0)
+
+as_task = shared_task(use_locks)
+as_operation = operation("shop.locks")(use_locks)
+"""
+SLOW_MODULE = """
+from shop.operations import pause
+
+pause()
+"""
+LOCKS = ["pool", "blocking pool", "Celery's signal", "Django's signal", "property", "log", "import"]
+LOCKS += ["the project's"]
+
+PRELUDE = """
+import json, logging, os, threading, time
+from sekali import fork_gate
+
+fork_gate.PATIENCE, warnings, seen = 3600, [], []
+fork_gate.log.logger.addFilter(lambda line: warnings.append(line.threads))
+
+def fork(in_child=int):
+    fork_gate.install()
+    if (pid := os.fork()) == 0:
+        os._exit(in_child())
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+def start(target):
+    began = threading.Event()
+    run = lambda: (began.set(), target())
+    fork_gate.Thread(target=run, name=target.__name__, daemon=True).start()
+    began.wait()
+"""
+HOOK_OF_PROJECT = """
+def join_a_thread_that_logs():
+    thread = threading.Thread(target=logging.error, args=["A line"], daemon=True)
+    thread.start()
+    thread.join(20)
+    seen.append("blocked" if thread.is_alive() else "joined")
+
+logging.basicConfig(filename="lines.log")
+os.register_at_fork(before=join_a_thread_that_logs)
+fork(), fork()
+"""
+BUSY_THREAD = """
+lock = threading.Lock()
+
+def work():
+    while True:
+        with lock:
+            time.sleep(0.002)
+        fork_gate.give_way()
+
+def fork_often():
+    seen.extend([fork(lock.locked) for _ in range(10)])
+
+os.register_at_fork(before=lambda: time.sleep(0.01))  # runs once the gate has closed
+fork_gate.install()
+start(work)
+other = threading.Thread(target=fork_often)
+other.start(), fork_often(), other.join()
+"""
+SLOW_STEP = """
+renewed = threading.Semaphore(0)
+
+def renew():
+    while True:
+        fork_gate.sleep(0.01)
+        if fork_gate._holds:
+            renewed.release()
+
+start(renew)
+start(lambda: seen.extend([renewed.acquire(timeout=60) for _ in range(3)]))
+fork()
+"""
+STALLED_STEP = """
+goes_on, has_rested = threading.Event(), threading.Event()
+
+def stall():
+    goes_on.wait()
+    fork_gate.give_way()
+    has_rested.set()
+    while not fork_gate._holds:
+        time.sleep(0.05)
+
+start(stall)
+for fork_gate.PATIENCE in 0.01, 3600:
+    fork()
+goes_on.set(), has_rested.wait(), fork()
+"""
+SILENT_DATABASE = """
+import django
+django.setup()
+from operations.database import execute
+
+LOCK = "SELECT pg_advisory_lock(1)"
+execute(LOCK, {})
+start(lambda: execute(LOCK, {}))
+while not execute("SELECT FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))", {}):
+    time.sleep(0.01)
+fork_gate.PATIENCE = 60
+seen.append(fork())
+"""
+
+
+@pytest.fixture
+def shop(new_shop):
+    shop = new_shop("durable")
+    (shop.path / "shop/operations.py").write_text(HOLDERS)
+    (shop.path / "shop/slow.py").write_text(SLOW_MODULE)
+    return shop
+
+
+@pytest.fixture
+def run(new_shop):
+    """Run a program, and return what it has seen and the threads that each warning named."""
+    shop, end = new_shop("durable"), "print(json.dumps([seen, warnings]), flush=True); os._exit(0)"
+    return lambda program: json.loads(shop.python("-c", PRELUDE + program + end).splitlines()[-1])
+
+
+@pytest.mark.parametrize("kind", ["celery worker", "sekali_worker", "sekali_worker --threads 2"])
+def test_the_replacement_of_a_killed_child_gets_every_lock(shop, kind):
+    if kind == "celery worker":
+        worker, call = shop.worker("-c 1 -I shop.operations"), "as_task.delay()"
+    else:
+        worker, call = shop.project.start(f"manage.py {kind} -c 1"), "as_operation.enqueue()"
+    shop.evaluate("shop.operations", f"bool({call})")
+    wait_until(lambda: shop.notes("used") == [[name] for name in LOCKS])
+    assert "fork_not_safe" not in worker.output()
+
+
+def test_an_unprotected_child_hangs_on_each_lock_and_the_parent_warns(shop):
+    shop.python(
+        "-c", "import django; django.setup(); import shop.operations as o; o.hanging_locks()"
+    )
+    assert shop.notes("hangs") == [[name] for name in LOCKS]
+    assert shop.notes("fork_not_safe") == [[LOCKS]] * len(LOCKS)
+
+
+def test_forks_block_no_hook_of_the_project(run):
+    assert run(HOOK_OF_PROJECT) == [["joined", "joined"], []]
+
+
+def test_a_thread_stays_at_rest_until_each_of_two_forks_is_done(run):
+    assert run(BUSY_THREAD) == [[0] * 20, []]
+
+
+def test_other_threads_take_steps_while_a_fork_waits_for_one(run):
+    assert run(SLOW_STEP) == [[True] * 3, []]
+
+
+def test_a_stalled_step_delays_one_fork_and_the_next_step_is_awaited_again(run):
+    assert run(STALLED_STEP) == [[], [["stall"], ["stall"]]]
+
+
+def test_a_fork_does_not_wait_for_a_silent_database(run):
+    assert run(SILENT_DATABASE) == [[0], []]
