@@ -19,6 +19,7 @@ COMMITS = {
     "0.11.0": "df199d44",
     "0.12.0": "a19d5326",
     "0.13.0": "870d69b8",
+    "0.14.0": "230ea81d",
 }
 OLDEST, *BETWEEN, PREVIOUS = COMMITS.values()
 #: Apps that were written for them.

@@ -11,11 +11,11 @@ from tests.upgrade.releases import PREVIOUS, check_out
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-def previous_release(tmp_path, tmp_path_factory):
+def previous_release(tmp_path, tmp_path_factory, commit=PREVIOUS):
     """The environment in which a process of the shop imports that release."""
     (packages := tmp_path / "previous").mkdir()
     for name in WHEEL:
-        (packages / name).symlink_to(check_out(PREVIOUS, tmp_path_factory) / name)
+        (packages / name).symlink_to(check_out(commit, tmp_path_factory) / name)
     return {"PYTHONPATH": str(packages)}
 
 

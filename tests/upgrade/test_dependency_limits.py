@@ -1,4 +1,4 @@
-"""Breakers, ``rate`` and ``per`` strand no call, while workers of the previous release run."""
+"""Breakers, ``rate`` and ``per`` strand no call, while workers of 0.13.0 run."""
 
 import secrets
 
@@ -7,6 +7,7 @@ import pytest
 
 from tests.lab.waiting import wait_until
 from tests.own_worker.shop import Shop
+from tests.upgrade.releases import COMMITS
 from tests.upgrade.test_celery_workers import previous_release
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
@@ -62,7 +63,7 @@ def refund():
 
 @pytest.fixture
 def old(tmp_path, tmp_path_factory):
-    return previous_release(tmp_path, tmp_path_factory) | {"IS_OLD": "1"}
+    return previous_release(tmp_path, tmp_path_factory, COMMITS["0.13.0"]) | {"IS_OLD": "1"}
 
 
 @pytest.fixture

@@ -13,17 +13,29 @@ from tests.upgrade.test_celery_workers import previous_release
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 ACCOUNT = UUID(int=7)
-NEW = {"SEKALI_DEFAULTS": "0.14"}
+NEW = {"SEKALI_DEFAULTS": "0.15"}
 TASKS = f"""
 from pathlib import Path
 from uuid import UUID
 from locks import leased
+from locks.cache import cached
+from operations import Dependency
 
-@shared_task(sekali=dict(resource="account:{{pk}}", order="fifo"))
+BANK = Dependency("bank", connect_timeout=1, total_timeout=600)
+
+@cached(ttl=3600)
+def booked():
+    return len(list(Path().glob("*.booked")))
+
+@shared_task(sekali=dict(resource="account:{{pk}}", order="fifo", dependencies=["bank"]))
 @leased("account:{{pk}}", ttl=30)
 def book(pk, number):
     note("booking", number, "began")
-    wait_at("bookings")
+    with BANK.call():
+        wait_at("bookings")
+    assert booked() == number
+    Path(f"{{number}}.booked").touch()
+    booked.invalidate()
     note("booking", number, "ended")
 
 def keep_booking(first, as_text):
@@ -38,11 +50,13 @@ def keep_booking(first, as_text):
 """
 
 
+@pytest.mark.parametrize("before", ["0.14", pytest.param("", marks=pytest.mark.release)])
 def test_calls_keep_their_order_through_the_upgrade_and_the_switch(
-    lab, postgres, broker, locks, tmp_path, tmp_path_factory
+    lab, postgres, broker, locks, tmp_path, tmp_path_factory, before
 ):
-    old = previous_release(tmp_path, tmp_path_factory)
-    database = postgres.create("new_defaults")
+    kept = {"SEKALI_DEFAULTS": before}
+    old = previous_release(tmp_path, tmp_path_factory) | kept
+    database = postgres.create(f"new_defaults_{before[2:]}")
     with (
         Shop(lab, tmp_path / "shop", database, SEKALI="durable") as shop,
         ThreadPoolExecutor() as threads,
@@ -68,12 +82,14 @@ def test_calls_keep_their_order_through_the_upgrade_and_the_switch(
         shop.open("bookings")
         shop.python("manage.py", "migrate", **old)
         workers = [shop.worker("-c 2", name="old", **old)]
-        under_traffic(old, lambda: (shop.python("manage.py", "migrate"), replace_worker("new")))
-        under_traffic({}, lambda: replace_worker("switched", **NEW))
+        under_traffic(
+            old, lambda: (shop.python("manage.py", "migrate"), replace_worker("new", **kept))
+        )
+        under_traffic(kept, lambda: replace_worker("switched", **NEW))
 
         # Calls with the old name are running and waiting when the web process switches.
         (shop.path / "bookings.open").unlink()
-        under_traffic({})
+        under_traffic(kept)
         under_traffic(NEW)
         shop.open("bookings")
         shop.wait_until_settled()
@@ -85,4 +101,4 @@ def test_calls_keep_their_order_through_the_upgrade_and_the_switch(
         with psycopg.connect(database) as session:
             query = "SELECT resource FROM operations_operation WHERE resource <> '' ORDER BY seq"
             (first,), *_, (last,) = session.execute(query)
-        assert ("__type__" in first, last) == (True, f"account:{ACCOUNT}")
+        assert ("__type__" in first, last) == (not before, f"account:{ACCOUNT}")
