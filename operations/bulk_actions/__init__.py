@@ -22,6 +22,7 @@ The other modules serve that path:
 ``interventions``        cancels calls, runs them now, or signals them
 ``run_again``            makes an ended call again
 ``holds``                tells what a bulk action has to wait for
+``pause_causes``         stores why a bulk action is paused
 ``followed_operations``  tells what becomes of the calls that a bulk action has started
 ``shown``                hides the text in a bulk action's filter and notes from viewers
 ``run_results``          tells why parts of a bulk action have not succeeded

@@ -12,6 +12,7 @@ from django.db.models import Q
 from django.db.models.functions import Now
 
 from operations.bulk_actions import stored
+from operations.bulk_actions.pause_causes import DEPENDENCY, IS_TEMPORARY, KIND, Cause, cause
 from operations.choices import RunState
 from operations.controls import kind_controls
 from operations.dependencies import registered
@@ -22,19 +23,19 @@ from operations.models import ReplayRun
 #: updates ``advanced_at``. Earlier releases did not, so the limit of one day keeps an upgrade from
 #: resuming a bulk action that was abandoned long ago.
 GOES_ON_BY_ITSELF = Q(
+    IS_TEMPORARY,
     state=RunState.PAUSED,
-    pause_reason__regex=f"{stored.AWAITED_KIND}|{stored.AWAITED_DEPENDENCY}",
     advanced_at__gt=Now() - timedelta(days=1),
 )
 
 
-def reasons(kinds: Iterable[str]) -> Iterator[str]:
+def reasons(kinds: Iterable[str]) -> Iterator[Cause]:
     """Yield a reason for each of these tasks and operations whose calls cannot run now."""
     paused = _paused_kinds()
 
     @cache
-    def reason(kind: str) -> str:
-        return stored.KIND_IS_PAUSED.format(kind) if kind in paused else _open_breaker(kind)
+    def reason(kind: str) -> Cause | None:
+        return cause(KIND, kind) if kind in paused else _open_breaker(kind)
 
     return filter(None, map(reason, kinds))
 
@@ -65,10 +66,10 @@ def _paused_kinds() -> set[str]:
     return {kind for kind, control in kind_controls.held_kinds().items() if control.paused}
 
 
-def _open_breaker(kind: str) -> str:
+def _open_breaker(kind: str) -> Cause | None:
     try:
         dependencies = registered(registry.get(kind).dependencies)
     except UnknownKind:
-        return ""
+        return None
     down = (one.name for one in dependencies if one.breaker_state().state == "open")
-    return next(map(stored.BREAKER_IS_OPEN.format, down), "")
+    return next((cause(DEPENDENCY, name) for name in down), None)

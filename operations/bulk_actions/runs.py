@@ -14,7 +14,7 @@ from django.db import IntegrityError, transaction
 from django.db.models import CharField, F, Q
 from django.db.models.functions import Cast, Now
 
-from operations.bulk_actions import call_filter, holds, plan, stored
+from operations.bulk_actions import call_filter, holds, pause_causes, plan, stored
 from operations.bulk_actions.actions import ACTIONS, Action, Cancel
 from operations.bulk_actions.call_filter import Limits
 from operations.bulk_actions.query import Filter, Item, Selection
@@ -289,8 +289,8 @@ def pause(run: int, author: Author, reason: str = "") -> ReplayRun:
     :raises ReplayRun.DoesNotExist: there is no such bulk action
     :raises WrongState: the bulk action has ended
     """
-    why = stored.PAUSED_BY.format(author.name)
-    return _change(run, author, "run.pause", reason, state=RunState.PAUSED, pause_reason=why)
+    why = pause_causes.cause(pause_causes.PERSON, author.name)
+    return _change(run, author, "run.pause", reason, state=RunState.PAUSED, **why.columns())
 
 
 def resume(run: int, author: Author, reason: str = "", *, rate: float | None = None) -> ReplayRun:

@@ -9,12 +9,10 @@ were designed for dead letters, so actions on calls (``is_bulk``) use them diffe
   collect the calls from ``next_operation`` to ``last_operation``.
 - The item of a call has the call's negated ``seq`` in ``letter``, because that column must be
   unique.
-- Only the text of ``pause_reason`` tells why a bulk action is paused.
 """
 
 import hashlib
 import json
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -23,10 +21,10 @@ from uuid import UUID
 
 from django.db.models import Exists, OuterRef, Q
 
-from operations.bulk_actions import letter_filter
+from operations.bulk_actions import letter_filter, pause_causes
 from operations.bulk_actions.call_filter import CallFilter
 from operations.bulk_actions.query import Item, Selection
-from operations.choices import ItemState, RunState
+from operations.choices import ItemState
 from operations.database import array
 from operations.models import Operation, ReplayItem, ReplayRun
 from operations.models.run_state_field import stored_state
@@ -35,12 +33,6 @@ from sekali.database import sql_cursor
 
 #: SQL that is true if ``later`` is a newer dead letter of the call that ``item`` follows.
 IS_LATER_LETTER = "later.operation_id = item.operation AND later.id > item.letter"
-#: The texts for a bulk action's ``pause_reason``, and the patterns that recognize them.
-PAUSED_BY = "By {}."
-KIND_IS_PAUSED = "The kind {} is paused. Resume it first."
-AWAITED_KIND = f"^{KIND_IS_PAUSED.format('([!-~]+)')}$"
-BREAKER_IS_OPEN = "The circuit breaker of {} is open."
-AWAITED_DEPENDENCY = f"^{BREAKER_IS_OPEN.format('(.+)')}$"
 
 
 def decision_of(action: str, selection: Selection) -> dict[str, Any]:
@@ -177,23 +169,17 @@ def undoes_cancel(run: ReplayRun) -> bool:
 
 
 def is_paused_by_person(run: ReplayRun) -> bool:
-    start = PAUSED_BY.partition("{")[0]
-    return run.state == RunState.PAUSED and run.pause_reason.startswith(start)
+    return pause_causes.subject_of(run, pause_causes.PERSON) is not None
 
 
 def awaited_kind(run: ReplayRun) -> str:
     """Return the paused task or operation that this bulk action is waiting for, or ``""``."""
-    return _named_in_pause(run, AWAITED_KIND)
+    return pause_causes.subject_of(run, pause_causes.KIND) or ""
 
 
 def awaited_dependency(run: ReplayRun) -> str:
     """Return the dependency whose circuit breaker has paused this bulk action, or ``""``."""
-    return _named_in_pause(run, AWAITED_DEPENDENCY)
-
-
-def _named_in_pause(run: ReplayRun, pattern: str) -> str:
-    named = re.match(pattern, run.pause_reason)
-    return named[1] if named and run.state == RunState.PAUSED else ""
+    return pause_causes.subject_of(run, pause_causes.DEPENDENCY) or ""
 
 
 _INSERT = "INSERT INTO operations_replayitem (run_id, letter, operation, seq, state, note)"

@@ -14,8 +14,9 @@ from sekali.database import sql_cursor
 #: Entries are inserted with raw SQL, because ``bulk_create()`` would be a large part of the cost of
 #: a bulk cancel.
 _INSERT = """
-INSERT INTO operations_auditentry (author_id, author_name, reason, action, subject, before, after)
-SELECT %(user)s, %(name)s, %(reason)s, entry.* FROM jsonb_to_recordset(%(entries)s::jsonb)
+INSERT INTO operations_auditentry
+    (author_id, author_name, reason, refused, action, subject, before, after)
+SELECT %(user)s, %(name)s, %(reason)s, false, entry.* FROM jsonb_to_recordset(%(entries)s::jsonb)
     AS entry(action text, subject text, before jsonb, after jsonb)
 """
 
@@ -51,6 +52,18 @@ def record(
     record_each(author, action, [subject], reason=reason, before=before, after=after)
 
 
+def record_refusal(author: Author, action: str, subject: str, *, reason: str) -> None:
+    """Add an entry for an action that didn't happen, because its author lacks a permission."""
+    AuditEntry.objects.create(
+        author_id=author.user,
+        author_name=author.name[:200],
+        action=action,
+        subject=subject,
+        reason=reason,
+        refused=True,
+    )
+
+
 def record_selection(author: Author, action: str, count: int, *, reason: str) -> Author:
     """Add a summary entry for an action on several ticked calls that needs no bulk action.
 
@@ -62,6 +75,7 @@ def record_selection(author: Author, action: str, count: int, *, reason: str) ->
         action=f"selection.{action}",
         subject=f"{count:,} selected calls",
         reason=reason.strip(),
+        refused=False,
     )
     return replace(author, part_of=entry.pk)
 

@@ -124,11 +124,8 @@ def pause(
     left = length.astimezone(UTC) - datetime.now(UTC) if isinstance(length, datetime) else length
     if left is not None and not SHORTEST <= left <= LONGEST:
         raise Invalid("length", f"A pause must last from one second to {LONGEST.days} days.")
-    try:
-        rate = None if resume_rate is ... else resume_rate
-        kind_controls.check_limits(rate=rate, max_running=None)
-    except ValueError as error:
-        raise Invalid("resume_rate", str(error).partition(" To start")[0]) from error
+    if resume_rate is not ... and (problem := kind_controls.problem_with_rate(resume_rate)):
+        raise Invalid("resume_rate", problem)
     names, patterns = _chosen(kinds, queue, reason), _patterns(kinds)
     with kind_controls.changing(names, author, reason) as found:
         made = found.hold(_key(kinds, queue), patterns, names)

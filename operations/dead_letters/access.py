@@ -45,6 +45,6 @@ def require(user: Any, permission: str, action: str, subject: str) -> Author:
     author = Author(user.get_username(), user.pk)
     if not user.has_perm(permission):
         reason = f"Refused: the permission {permission} is missing."
-        audit.record(author, action, subject[:200], reason=reason)
+        audit.record_refusal(author, action, subject[:200], reason=reason)
         raise PermissionDenied(reason)
     return author

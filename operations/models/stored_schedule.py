@@ -37,6 +37,8 @@ class StoredSchedule(PinnedModel):
     last_at = models.DateTimeField("last run", null=True)
     last_operation = models.UUIDField(null=True)
     problem = models.TextField(blank=True, help_text="Why the last tick created no operation.")
+    #: The start of ``problem`` that Sekali has written. The rest may be a user's text.
+    problem_start = models.TextField(db_default="", editable=False)
 
     class Meta(PinnedModel.Meta):
         # ``kind`` comes first, so that a dispatcher never reads the schedules of removed

@@ -61,6 +61,8 @@ class Outcome(NamedTuple):
     operation: uuid.UUID | None = None
     #: Why no call was created although the schedule was due.
     problem: str = ""
+    #: The text after ``problem``. It may come from the project's middleware, so pages may hide it.
+    detail: str = ""
 
 
 def kind_named(name: str) -> Kind:

@@ -99,11 +99,13 @@ def save(name: str, timetable: Timetable, overlap: str, submission: Submission) 
 
 _RECORD = """
 UPDATE operations_storedschedule AS s
-SET next_at = new.next_at, due_at = new.due_at, problem = new.problem,
+SET next_at = new.next_at, due_at = new.due_at,
+    problem = new.problem || new.detail, problem_start = new.problem,
     last_at = CASE WHEN new.operation IS NULL THEN s.last_at ELSE statement_timestamp() END,
     last_operation = COALESCE(new.operation, s.last_operation)
 FROM unnest(%(id)s::bigint[], %(next_at)s::timestamptz[], %(due_at)s::timestamptz[],
-    %(operation)s::uuid[], %(problem)s::text[]) AS new (id, next_at, due_at, operation, problem)
+    %(operation)s::uuid[], %(problem)s::text[], %(detail)s::text[])
+    AS new (id, next_at, due_at, operation, problem, detail)
 WHERE s.id = new.id AND s.id = ANY(%(id)s::bigint[])
 """
 

@@ -197,4 +197,4 @@ def _outcome_of(error: Exception, row: Locked) -> Outcome:
 def _postponed(row: Locked, why: str) -> Outcome:
     """Return an outcome that retries the same tick later, after the other due schedules."""
     log.info("tick_postponed", extra={"schedule": row.name})
-    return Outcome(row, row.next_at, row.now + POSTPONEMENT, problem=f"Postponed. {why}")
+    return Outcome(row, row.next_at, row.now + POSTPONEMENT, problem="Postponed. ", detail=why)

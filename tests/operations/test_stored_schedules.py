@@ -232,6 +232,7 @@ def test_one_schedule_does_not_stop_the_others(db, report, caplog):
     assert runs() == 1
     rows = StoredSchedule.objects.order_by("name")
     assert [row.problem[:7] for row in rows] == ["", "Postpon", "Failed ", "Skipped"]
+    assert [row.problem_start == row.problem for row in rows] == [True, False, True, True]
     assert [row.name for row in rows if row.next_at < datetime.now(UTC)] == ["newer"]
     assert {"tick_failed", "tick_refused"} <= {record.msg for record in caplog.records}
 

@@ -8,7 +8,7 @@ import pytest
 from django.db.models.functions import Now
 
 from inventory.operations import SUPPLIER
-from operations.bulk_actions import replay_runs, run_progress
+from operations.bulk_actions import holds, pause_causes, replay_runs, run_progress
 from operations.bulk_actions.letter_filter import LetterFilter, parse
 from operations.bulk_actions.runs import KeyReused, Pace, WrongState
 from operations.choices import RunAction
@@ -317,3 +317,24 @@ def test_a_start_that_makes_no_sense_is_refused(options: dict[str, Any]) -> None
         start(parse({"state": "any"}))
     assert not ReplayRun.objects.exists()
     assert not ReplayItem.objects.exists()
+
+
+@pytest.mark.parametrize(
+    ("sentence", "by_earlier_release", "resumes"),
+    [
+        ("Other words about {}.", {}, True),
+        ("Other words about {}.", {"pause_reason": "By ann."}, False),
+        ("The kind {} is paused. Resume it first.", {"pause_cause": None}, True),
+    ],
+)
+def test_a_code_says_what_a_paused_run_awaits(monkeypatch, sentence, by_earlier_release, resumes):
+    monkeypatch.setitem(pause_causes._SENTENCES, pause_causes.KIND, sentence)
+    dead_letter()
+    run = start()
+    kind_controls.change(KIND, operator(), "a test", paused=True)
+    assert advance(run, 2).pause_reason == sentence.format(KIND)
+    ReplayRun.objects.update(**by_earlier_release)
+    run.refresh_from_db()
+    assert holds.goes_on_by_itself(run) is resumes
+    kind_controls.change(KIND, operator(), "a test", paused=False)
+    assert (advance(run).state != "paused") is resumes
