@@ -28,6 +28,7 @@ LOOKBACK = timedelta(days=90)
 _NEW, _OLDER, _PASS_ENDED = 1, 2, 3
 
 
+# This declares no dependency, because it checks the stock even while the gateway is down.
 @operation(
     "purchases.reconciliation",
     every=timedelta(seconds=settings.SEKALI_RECONCILE_INTERVAL),

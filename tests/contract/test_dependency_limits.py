@@ -1,7 +1,9 @@
 """``rate`` and ``per`` of a ``Dependency`` have the same effect on tasks and operations."""
 
+from contextlib import suppress
 from datetime import timedelta
 
+import httpx
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db.models.functions import Now
@@ -156,3 +158,19 @@ def test_a_rate_that_comes_after_its_task_is_rejected(service, jobs):
     service.job(jobs)
     with pytest.raises(ValueError, match="must be imported before"):
         Dependency(Service.NAME, connect_timeout=1, total_timeout=1, rate="1/s")
+
+
+@per
+@pytest.mark.parametrize(("successes", "finished"), [(2, 4), (1, 2)])
+def test_an_attempt_with_mostly_successes_restarts_the_count(service, jobs, successes, finished):
+    service.declare(per="{account}")
+    service.responses["ann"] = 503
+
+    @jobs.declare(dependencies=["crm"])
+    def load(account: str):
+        with suppress(httpx.HTTPError):
+            for each in [*["page"] * successes, account]:
+                service.request(each)
+
+    states = [jobs.attempt(jobs.call(load, "ann")).state for _ in range(4)]
+    assert states.count("done") == finished

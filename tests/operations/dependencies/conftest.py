@@ -55,5 +55,7 @@ def pass_time(locks, monkeypatch, settings):
                     client.hkeys(key)
                 ):
                     client.hincrby(key, field, -round(seconds * 1000))
+            for key in client.keys("sekali:call-failure:*"):
+                client.pexpire(key, client.pttl(key) - round(seconds * 1000))
 
     return pass_time
