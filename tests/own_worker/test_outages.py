@@ -120,6 +120,32 @@ def test_the_service_is_down_and_recovers(shop, service, pool):
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("pool", ["-c 2", "-c 1 --threads 4"])
+def test_a_breaker_that_decides_before_the_start_does_as_well(shop, service, pool):
+    shop.project.append("mysite/settings.py", "SEKALI_DEFAULTS = '0.15'")
+    test_the_service_is_down_and_recovers(shop, service, pool)
+
+
+@pytest.mark.release
+def test_redis_fails_during_the_outage(shop, service, cache_server):
+    settings = f"SEKALI_DEFAULTS, LOCKS_URL = '0.15', {cache_server.url!r}"
+    shop.project.append("mysite/settings.py", settings)
+    service.mode = "down"
+    start_workers(shop, "-c 1 --threads 4")
+    run(shop, "call('healthy', retrying=20, operation=20)")
+    wait_until(lambda: "open" in run(shop, "CRM.status().state"), every=1)
+    cache_server.kill()
+    wait_for_end(shop, "plain")
+    # Each process now needs failures of its own to open its breaker.
+    wait_until(lambda: service.failed.count(("guarded", "waits")) >= 35)
+    service.mode = "up"
+    wait_for_end(shop, "guarded")
+    compare_dead_letters(shop, service)
+    requests = Counter(service.failed)
+    assert requests["guarded", "waits"] <= requests["plain", "waits"] / 3
+
+
+@pytest.mark.release
 def test_the_service_hangs(shop, service):
     service.mode, shop.env["SERVICE_TIMEOUT"] = "hangs", "0.4"
     start_workers(shop)
