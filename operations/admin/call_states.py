@@ -1,6 +1,6 @@
 """The states of calls as the admin shows them, and the count of each state above the list.
 
-The stored state ``pending`` is shown as queued, retrying, scheduled or waiting.
+The stored state ``pending`` is shown as queued, retrying, deferred, scheduled or waiting.
 """
 
 from collections import Counter
@@ -16,10 +16,10 @@ from operations.admin.pages import badge, capped
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.search import argument_filter, listed
 from operations.bulk_actions import call_filter
-from operations.celery.canvas.outline import CallRow
 from operations.controls.interrupted_calls import marks_of
 from operations.models import Operation
 from operations.search import bounded
+from operations.states.wait_reasons import STATE_FIELDS, state_of
 
 #: Milliseconds for counting the calls in one state. After that, the state is shown without a count.
 COUNT_TIME = 200
@@ -27,6 +27,7 @@ MEANINGS = {
     "queued": "Due, but not started yet",
     "running": "On a worker now",
     "retrying": "Waiting for another attempt",
+    "deferred": "Postponed without using a retry, as for a lease, a service or NotReady",
     "scheduled": "Due at a later time, or held by the rate of its rate_key",
     "waiting": "Between two steps, until a time, a signal or the end of its children",
     "dead": "Failed, with no retry left. It can be replayed",
@@ -35,26 +36,18 @@ MEANINGS = {
     "cancelled": "Cancelled, revoked, discarded or expired",
 }
 #: The columns that decide how a call's state is shown.
-STATUS_FIELDS = ("state", "asleep", "waiting", "attempts", "cancel_requested")
+STATUS_FIELDS = (*STATE_FIELDS, "cancel_requested")
 #: The values of the filter ``state`` that select several states.
 _SEVERAL = {
     "": tuple(MEANINGS),
-    "backlog": ("queued", "retrying"),
-    "pending": ("queued", "retrying", "scheduled", "waiting"),
+    "backlog": ("queued", "retrying", "deferred"),
+    "pending": ("queued", "retrying", "deferred", "scheduled", "waiting"),
 }
-
-
-def state_of(call: Operation | CallRow) -> str:
-    if call.state != "pending":
-        return call.state
-    if call.asleep:
-        return "waiting" if call.waiting else "scheduled"
-    return "retrying" if call.attempts else "queued"
 
 
 def states_of(calls: QuerySet[Operation]) -> dict[UUID, str]:
     """Return the displayed state of each call by its id, reading only the columns needed."""
-    rows: Any = calls.values_list("id", "state", "asleep", "waiting", "attempts", named=True)
+    rows: Any = calls.values_list("id", *STATE_FIELDS, named=True)
     return {call.id: state_of(call) for call in rows}
 
 

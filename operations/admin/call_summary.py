@@ -5,16 +5,24 @@
 
 from typing import Any
 
-from operations.admin.pages import address, relative
+from django.contrib.admin import AdminSite
+from django.http import HttpRequest
+
+from operations.admin.pages import relative
 from operations.bulk_actions import interventions, run_again
 from operations.celery.operators import terminating
 from operations.choices import UNSETTLED, State
-from operations.diagnostics.figures import hanging, history
+from operations.diagnostics.figures import hanging, history, waiting
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, Operation
 from operations.models.attempt import INTERRUPTION
 from operations.observability.durations import duration
+from operations.states.wait_reasons import REASONS
 from sekali import hidden_text
+from sekali.admin_links import permitted_address
+
+#: The reasons to whose headline the sentence in ``deferred_why`` adds something.
+_WITH_WHY = ("retry", "service", "lease_server")
 
 
 def situation(operation: Operation) -> dict[str, Any]:
@@ -25,14 +33,9 @@ def situation(operation: Operation) -> dict[str, Any]:
     has_ended_badly = operation.state in run_again.STATES
     obstacle = run_again.obstacle(operation) if has_ended_badly else ""
     return {
-        "waits": [
-            {"what": event.what, "address": address(event.about)}
-            for event in history.waits(operation)
-        ],
         "hangs": _hangs(operation),
         "cannot_terminate": terminating.obstacle(operation),
         "due": relative(operation.not_before),
-        "deferred_why": history.deferred_why(operation),
         "error": _error(operation, letter),
         "letter": letter,
         "signal": interventions.awaited_signal(operation),
@@ -41,6 +44,25 @@ def situation(operation: Operation) -> dict[str, Any]:
         "successor": not operation.is_open and run_again.successor(operation),
         "predecessor": run_again.predecessor(operation),
     }
+
+
+def waits(request: HttpRequest, site: AdminSite, operation: Operation) -> list[dict[str, str]]:
+    """Describe each reason why the call waits. The first is the page's headline."""
+    if operation.state != State.PENDING:
+        return []
+    if operation.waiting:
+        found = [waiting.Reason("suspended", history.waiting_text(operation))]
+    else:
+        found = sorted(waiting.reasons(operation), key=lambda one: list(REASONS).index(one.code))
+    return [
+        {
+            "what": reason.headline,
+            "address": permitted_address(request, site, reason.about),
+            "runbook": REASONS[reason.code].runbook,
+            "why": history.deferred_why(operation) if reason.code in _WITH_WHY else "",
+        }
+        for reason in found
+    ]
 
 
 def _hangs(operation: Operation) -> str:

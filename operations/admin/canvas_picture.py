@@ -6,7 +6,6 @@ from typing import Any
 
 from django.utils.text import Truncator
 
-from operations.admin.call_states import state_of
 from operations.celery.canvas.outline import Box, Outline
 from operations.templatetags.sekali_admin import state_label
 
@@ -76,7 +75,7 @@ def _drawn(box: Box, centre: int, top: int, shown: uuid.UUID) -> dict[str, Any]:
         "height": HEIGHT,
         "name": box.name,
         "label": Truncator(box.name.rpartition(".")[2]).chars(room // LETTER),
-        "summary": box.summary(lambda call: state_label(state_of(call))),
+        "summary": box.summary(lambda call: state_label(call.shown_state)),
         "state": "unsent" if box.unsent else next(iter(box.counts())),
         "is_shown": any(call.id == shown for call in box.calls),
         "call": box.calls[0] if len(box.calls) == 1 else None,

@@ -13,7 +13,8 @@ from operations.bulk_actions.stored import IS_LATER_LETTER, undoes_cancel
 from operations.kinds import registry
 from operations.models import ReplayRun
 from operations.states import rates
-from operations.states.shared_sql import BLOCKED_BY_DEAD, IS_READY, START_ORDER
+from operations.states.shared_sql import IS_READY, START_ORDER
+from operations.states.wait_reasons import NOT_DUE, condition
 from sekali.database import sql_cursor
 
 #: The note for an item whose new call starts later. The bulk action doesn't wait for that call.
@@ -48,8 +49,8 @@ _FOLLOW = f"""
 WITH seen AS (
     SELECT item.id, o.asleep, o.state = 'cancelled' AS is_cancelled,
         o.state = 'pending' AS is_pending,
-        o.state = 'pending' AND NOT o.parked AND (
-            o.sent_at IS NOT NULL OR o.throttled IS TRUE
+        o.state = 'pending' AND NOT {condition("resource")} AND (
+            o.sent_at IS NOT NULL OR {condition("limit")} IS TRUE
             OR GREATEST(o.due_at, o.not_before) <= statement_timestamp()
         ) AND (o.resource = '' OR o.id = (
             SELECT id FROM operations_operation
@@ -63,14 +64,15 @@ WITH seen AS (
             WHEN o.state = ANY(%(failing_states)s::text[]) THEN 'failed'
             WHEN o.state = 'cancelled' THEN 'skipped'
             WHEN o.id IS NULL OR o.state IN ('done', 'failed') THEN 'succeeded'
-            WHEN o.state = 'pending' AND {BLOCKED_BY_DEAD} THEN 'skipped'
+            WHEN o.state = 'pending' AND {condition("blocked")} THEN 'skipped'
             WHEN %(undoes_cancel)s AND o.state = 'pending' AND o.epoch IS NULL AND (
-                o.not_before > statement_timestamp() OR o.kind = ANY(%(held_by_rate)s::text[])
+                {NOT_DUE} OR o.kind = ANY(%(held_by_rate)s::text[])
                 OR EXISTS (
                     SELECT FROM operations_throttledkey WHERE kind = o.kind AND key = o.rate_key
                 )
             ) THEN 'succeeded'
-            WHEN o.asleep AND o.not_before > statement_timestamp() + interval '10 minutes'
+            WHEN {condition("scheduled")}
+                AND o.not_before > statement_timestamp() + interval '10 minutes'
                 THEN CASE WHEN o.epoch IS NULL AND o.run_after IS NOT NULL
                     THEN 'succeeded' ELSE 'skipped' END
         END AS state

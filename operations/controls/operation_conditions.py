@@ -12,20 +12,22 @@ from django.db.models import DateTimeField, Func, Q
 
 from operations.kinds import registry
 from operations.models.operation import HAS_ENDED, IS_READY, NOT_DONE
+from operations.states.wait_reasons import FILTERS
 from sekali.task_ids import timestamp_of
 
-_ACTIVE = ("backlog", "queued", "running", "retrying")
+_ACTIVE = ("backlog", "queued", "running", "retrying", "deferred")
 _BACKLOG = IS_READY & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False))
 _ASLEEP = Q(asleep=True, finished_at__isnull=True)
 #: The condition for each state, and for subdivisions of ``pending`` such as ``retrying``.
 STATES = {
     "pending": _BACKLOG | _ASLEEP,
     "backlog": _BACKLOG,
-    "queued": _BACKLOG & Q(attempts=0),
+    "queued": _BACKLOG & FILTERS["queued"],
     "running": Q(state="running", due_at__isnull=False),
-    "retrying": _BACKLOG & Q(attempts__gt=0),
-    "scheduled": _ASLEEP & Q(waiting__isnull=True),
-    "waiting": _ASLEEP & Q(waiting__isnull=False),
+    "retrying": _BACKLOG & FILTERS["retrying"],
+    "deferred": IS_READY & FILTERS["deferred"],
+    "scheduled": _ASLEEP & FILTERS["scheduled"],
+    "waiting": _ASLEEP & FILTERS["waiting"],
     **{state: HAS_ENDED & Q(state=state) for state in ("dead", "done", "failed", "cancelled")},
 }
 UNFINISHED = STATES["pending"] | STATES["running"]

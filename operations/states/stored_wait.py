@@ -5,7 +5,13 @@ attempt or deferral changes one of them, even in release 0.14, which doesn't kno
 value with another stamp is outdated, and is ignored.
 """
 
+from collections.abc import Sequence
 from typing import Any
+
+from django.db.models import Q, TextField, Value
+from django.db.models.fields.json import KT
+from django.db.models.functions import Concat
+from django.db.models.lookups import Exact, In
 
 from operations.database import fetch_one
 from operations.errors import Wait
@@ -16,8 +22,27 @@ def _has_stamp(epoch: str) -> str:
     return f"deferred_for ->> 'stamp' = concat(deferrals, ':', {epoch})"
 
 
-#: SQL for the code of a pending call's deferral, or NULL.
-CODE = f"CASE WHEN {_has_stamp('epoch')} THEN deferred_for ->> 'code' END"
+#: SQL for whether the column of a pending call describes its latest deferral.
+IS_CURRENT = _has_stamp("epoch")
+#: The condition of the index ``operations_deferred``.
+IS_INDEXED = "deferred_for IS NOT NULL AND finished_at IS NULL"
+#: The columns that :func:`of` reads.
+FIELDS = ("deferred_for", "deferrals", "epoch")
+#: The ``deferred_why`` of a call whose message has reached a worker that doesn't know its ``kind``.
+#: Release 0.14 stores and reads only this sentence.
+NOT_ON_WORKER = "A worker on its queue does not know its kind."
+IS_NOT_ON_WORKER = f"""CASE WHEN {IS_CURRENT} THEN deferred_for ->> 'code' = 'not_on_worker'
+    ELSE deferred_why = '{NOT_ON_WORKER}' END"""
+
+
+def has_code(codes: Sequence[str]) -> Q:
+    """Return a filter for the pending calls whose latest deferral has one of these codes."""
+    stamp = Concat("deferrals", Value(":"), "epoch", output_field=TextField())
+    return Q(
+        In(KT("deferred_for__code"), codes),
+        Exact(KT("deferred_for__stamp"), stamp),
+        deferred_for__isnull=False,
+    )
 
 
 def new_value(epoch_before: str, epoch_after: str) -> str:
@@ -34,8 +59,18 @@ def new_value(epoch_before: str, epoch_after: str) -> str:
             ELSE to_jsonb(date_part('epoch', statement_timestamp())) END)"""
 
 
-def read(deferred_for: dict[str, Any] | None, deferrals: int, epoch: int | None) -> Wait | None:
-    """Return the wait that these columns of a call describe, unless it is outdated."""
+def of(call: Any) -> Wait | None:
+    """Return what a pending call was deferred for, unless it has had an attempt since."""
+    return _read(call.deferred_for, call.deferrals, call.epoch)
+
+
+def is_not_on_worker(call: Any) -> bool:
+    if wait := of(call):
+        return wait.code == "not_on_worker"
+    return call.epoch is None and call.deferred_why == NOT_ON_WORKER
+
+
+def _read(deferred_for: dict[str, Any] | None, deferrals: int, epoch: int | None) -> Wait | None:
     if not deferred_for or deferred_for.get("stamp") != f"{deferrals}:{epoch or ''}":
         return None
     return Wait(*(deferred_for[name] for name in Wait._fields))
@@ -47,4 +82,4 @@ _OF_CALL = "SELECT deferred_for, deferrals FROM operations_operation WHERE id = 
 def before(claim: ClaimedRow) -> Wait | None:
     """Return what the call was deferred for just before this claim."""
     row = fetch_one(_OF_CALL, {"id": claim.id})
-    return read(**row, epoch=claim.prior_epoch) if row else None
+    return _read(**row, epoch=claim.prior_epoch) if row else None

@@ -24,6 +24,7 @@ from operations.states.shared_sql import (
     BLOCKED_BY_DEAD,
     IS_READY,
 )
+from operations.states.stored_wait import NOT_ON_WORKER
 from operations.states.undeliverable import GivenUp
 from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
@@ -42,8 +43,6 @@ REMEDY_FOR_TASKS = (
     "(in a receiver of on_after_finalize, if your project uses that signal). "
     "If it is gone for good, cancel its calls with 'manage.py sekali_tasks cancel'."
 )
-#: The ``deferred_why`` of a call whose message has reached a worker that doesn't know its ``kind``.
-NOT_ON_WORKER = "A worker on its queue does not know its kind."
 #: At most this many waiting calls are counted for each task or operation.
 MOST_COUNTED = 1000
 

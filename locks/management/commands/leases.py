@@ -11,12 +11,13 @@ from locks.leases.backends.interface import HeldLease
 from locks.leases.errors import LeaseError
 from locks.leases.forced_release import force_release
 from locks.leases.held_leases import held_leases, is_old
+from locks.leases.holding_calls import calls_of
 from locks.management.base import ReportCommand
 from locks.management.login_name import login_name
 from locks.management.table import aligned
 from sekali.one_line import one_line
 
-_COLUMNS = ("key", "owner", "host", "pid", "process", "age", "left", "fence")
+_COLUMNS = ("key", "owner", "host", "pid", "process", "age", "left", "fence", "call")
 
 
 class Command(ReportCommand):
@@ -55,17 +56,25 @@ class Command(ReportCommand):
             self.stdout.write(f"Released {key}, held by {owner} for {lease.age:.0f} s.")
 
     def _list(self, leases: list[HeldLease], *, as_json: bool) -> None:
+        calls = {
+            owner: {"task": call.name, "id": str(call.row.pk)}
+            for owner, call in calls_of(leases).items()
+        }
         if as_json:
-            rows = [{**asdict(lease), "old": is_old(lease)} for lease in leases]
+            rows = [
+                {**asdict(lease), "old": is_old(lease), "call": calls.get(lease.owner)}
+                for lease in leases
+            ]
             self.stdout.write(json.dumps(rows))
             return
-        header, *lines = aligned([_COLUMNS, *(_cells(lease) for lease in leases)])
+        cells = (_cells(lease, calls.get(lease.owner, {})) for lease in leases)
+        header, *lines = aligned([_COLUMNS, *cells])
         self.stdout.write(header)
         for lease, line in zip(leases, lines, strict=True):
             self.stdout.write(self.style.WARNING(f"{line}  OLD") if is_old(lease) else line)
 
 
-def _cells(lease: HeldLease) -> tuple[str, ...]:
+def _cells(lease: HeldLease, call: dict[str, str]) -> tuple[str, ...]:
     return (
         lease.key,
         lease.owner,
@@ -75,4 +84,5 @@ def _cells(lease: HeldLease) -> tuple[str, ...]:
         f"{lease.age:.1f} s",
         f"{lease.remaining:.1f} s",
         str(lease.fence or ""),
+        " ".join(call.values()),
     )

@@ -16,6 +16,7 @@ from operations.choices import State
 from operations.database import Row, fetch_all, fetch_one
 from operations.models import Operation
 from operations.observability.durations import duration
+from operations.states import wait_reasons
 from operations.states.chords import IN_CANVAS
 from operations.states.task_results import OF_TASK
 from sekali import celery_kinds
@@ -36,7 +37,7 @@ STATES = ("dead", "failed", "cancelled", "running", "pending", "done", NOT_SENT)
 _COLUMNS = f"""
 id, seq, state, COALESCE(canvas, '{{}}') AS place, payload #>> '{{celery,id}}' AS task_id,
 COALESCE(payload #>> '{{celery,task}}', substr(kind, {len(CELERY_PREFIX) + 1})) AS name,
-attempts, asleep, waiting IS NOT NULL AS waiting,
+attempts, {wait_reasons.STATE} AS shown_state,
 CASE WHEN state <> 'pending' THEN
     extract(epoch FROM COALESCE(finished_at, statement_timestamp()) - started_at)::float8
 END AS seconds
@@ -68,8 +69,7 @@ class CallRow:
     task_id: str | None
     name: str
     attempts: int
-    asleep: bool
-    waiting: bool
+    shown_state: str
     seconds: float | None
 
 

@@ -1,4 +1,4 @@
-"""Finds calls with ``order="fifo"`` that have waited long behind a call that is retrying.
+"""Finds calls that have waited long for a lease, or with ``order="fifo"`` behind a retrying call.
 
 More workers would not start such calls, so the checks of the backlog ignore them.
 """
@@ -12,11 +12,11 @@ from operations.database.index_order import fetch_in_index_order
 from operations.diagnostics.doctor.finding import Calls, Finding
 from operations.kinds import registry
 from operations.observability.durations import duration
-from operations.states import deployments, held_values
+from operations.states import deployments, held_values, stored_wait, wait_reasons
 from operations.states.shared_sql import IS_READY, START_ORDER
 from sekali import celery_kinds
 
-#: A call behind a retrying call is reported once it has been due for this many seconds.
+#: A call is reported once it has waited for this many seconds.
 STALLED_AFTER = 3600
 
 #: Selects the first call on the resource of ``o``. A running call counts, or the problem would seem
@@ -29,13 +29,17 @@ UNION ALL
     WHERE resource = o.resource AND resource <> '' AND {IS_READY} ORDER BY {START_ORDER} LIMIT 1)
 LIMIT 1
 """  # noqa: S608
-#: The call ``ahead`` has ended an attempt, and neither its rate key nor a pause holds it back.
-#: A customer's dead endpoint doesn't count either.
-_IS_RETRYING = f"""ahead.attempts > (ahead.state = 'running')::int
-AND ahead.throttled IS NOT TRUE AND NOT {held_values.is_failing("ahead")} AND NOT EXISTS (
+_IS_PAUSED = f"""EXISTS (
     SELECT FROM operations_kindcontrol
-    WHERE paused AND kind IN (ahead.kind, '{celery_kinds.QUEUE_CONTROL}' || ahead.queue)
+    WHERE paused AND kind IN (o.kind, '{celery_kinds.QUEUE_CONTROL}' || o.queue)
 )"""
+#: Selects that first call if it has ended an attempt, and neither its rate key nor a pause holds it
+#: back. A customer's dead endpoint doesn't count either.
+_RETRYING_AHEAD = f"""
+SELECT id, seq FROM ({_AHEAD}) AS o
+WHERE {wait_reasons.HAS_ENDED_ATTEMPT} AND {wait_reasons.condition("limit")} IS NOT TRUE
+    AND NOT {held_values.is_failing("o")} AND NOT {_IS_PAUSED}
+"""  # noqa: S608
 #: ``walk`` jumps through an index to the first parked call of each ``kind`` on each resource, so
 #: the cost doesn't grow with the number of calls behind that one.
 _STALLED = f"""
@@ -54,12 +58,52 @@ WITH RECURSIVE walk (resource, kind, seq, not_before, deployment) AS (
 )
 SELECT o.kind, count(*) AS resources, (array_agg(ahead.id ORDER BY o.not_before))[1] AS ahead,
     date_part('epoch', statement_timestamp() - min(o.not_before)) AS due_for
-FROM late AS o, LATERAL ({_AHEAD}) AS ahead
-WHERE ahead.seq < o.seq AND {_IS_RETRYING} GROUP BY o.kind
+FROM late AS o, LATERAL ({_RETRYING_AHEAD}) AS ahead
+WHERE ahead.seq < o.seq GROUP BY o.kind
+"""  # noqa: S608
+#: Finds the calls that were still refused their lease after an hour. A call that has just been
+#: claimed counts, or the problem would seem to end during each try.
+_WITHOUT_LEASE = f"""
+SELECT kind, count(*) AS calls, (array_agg(id ORDER BY since))[1] AS oldest,
+    date_part('epoch', statement_timestamp()) - min(since) AS waited
+FROM operations_operation AS o, LATERAL (SELECT (deferred_for -> 'since')::float8 AS since) AS wait
+WHERE {stored_wait.IS_INDEXED} AND deferred_for ->> 'code' IN {wait_reasons.FOR_HOLDER}
+    AND deferred_for -> 'since'
+        < to_jsonb(date_part('epoch', statement_timestamp()) - {STALLED_AFTER})
+    AND since < date_part('epoch', not_before) - {STALLED_AFTER}
+    AND ({stored_wait.IS_CURRENT}
+        OR state = 'running' AND started_at > statement_timestamp() - interval '2 minutes')
+    AND {deployments.IS_OURS} AND NOT {_IS_PAUSED}
+GROUP BY kind
 """  # noqa: S608
 
 
 def check_stalled_calls() -> Iterator[Finding]:
+    yield from _behind_retries()
+    if not wait_reasons.REASONS["lease"].is_limited():  # otherwise a dead letter reports the call
+        yield from _without_lease()
+
+
+def _without_lease() -> Iterator[Finding]:
+    """Report each task or operation with such calls, without the key, which may be personal."""
+    for row in fetch_in_index_order(_WITHOUT_LEASE, deployments.parameters()):
+        kind, count = row["kind"], row["calls"]
+        remedy = "See who holds the lease, and stop the holder if it hangs"
+        yield Finding(
+            f"{count:,} call{pluralize(count)} of {celery_kinds.task_name(kind)} "
+            f"{pluralize(count, 'is,are')} waiting for a lease, "
+            f"the oldest for {duration(row['waited'])}.",
+            f"{remedy}: manage.py operation {row['oldest']}",
+            wait_reasons.REASONS["lease"].runbook,
+            action_on_page=f"{remedy}.",
+            subject=f"{kind} lease",
+            page=("operation", str(row["oldest"])),
+            calls=Calls("backlog", kind),
+            tasks=(kind,),
+        )
+
+
+def _behind_retries() -> Iterator[Finding]:
     """Report each task or operation with a call that has been due for an hour behind a retry.
 
     The finding names no resource, because a resource's name is made from arguments.

@@ -15,9 +15,9 @@ def check_unclaimed_calls() -> Iterator[Finding]:
     """Report each task and queue with such calls, and name the likely cause."""
     found = delivery.find_not_claimed()
     running = workers.running() if found else []
-    for kind, queue, messages, why in found:
+    for kind, queue, messages, is_unknown in found:
         task = celery_kinds.task_name(kind)
-        if why == unknown_kinds.NOT_ON_WORKER:
+        if is_unknown:
             cause = "A worker on that queue does not have the task."
             action = unknown_kinds.REMEDY_FOR_TASKS
         elif any(worker.serves(workers.Role.CELERY_WORKER, queue or "") for worker in running):
@@ -44,5 +44,5 @@ def check_unclaimed_calls() -> Iterator[Finding]:
             subject=f"{kind} {queue}",
             tasks=(kind,),
             calls=Calls("pending", kind, queue or ""),
-            facts=(f"unknown {kind}",) if why == unknown_kinds.NOT_ON_WORKER else (),
+            facts=(f"unknown {kind}",) if is_unknown else (),
         )

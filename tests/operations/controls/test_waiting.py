@@ -10,14 +10,15 @@ from django.core.management import call_command
 from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
+from django.utils.html import escape
 
 from operations import operation, states
 from operations.controls import kind_controls
+from operations.diagnostics.figures import waiting
 from operations.models import Operation
 from operations.observability.running_workers import announce
 from operations.states import unknown_kinds
 from operations.states.ending_types import Defer
-from operations.templatetags.sekali_admin import reworded
 from tests.lab.accepting import accept, operator
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.states.steps import claim
@@ -45,9 +46,10 @@ def why(id: uuid.UUID) -> list[str]:
     with CaptureQueriesContext(connection) as queries:
         page = client.get(f"/admin/operations/operation/{id}/change/").text
     assert len(queries) < 30
-    assert page.count("It waits: ") == len(reasons)
-    for reason in map(reworded, reasons):
-        assert f"It waits: {reason.partition(': id ')[0]}" in page.partition("Timeline")[0]
+    top = page.partition("Timeline")[0]
+    assert top.count('class="headline"') == bool(reasons)
+    for reason in waiting.reasons(Operation.objects.get(pk=id)) if reasons else ():
+        assert escape(reason.headline) in top
     return reasons
 
 

@@ -1,0 +1,368 @@
+"""Every report and selection gives the same reason why a call waits."""
+
+import html
+import io
+import json
+import re
+from contextlib import ExitStack
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+from django.contrib.auth.models import Permission, User
+from django.core.management import call_command
+from django.db.models import F
+from django.db.models.functions import Now
+from django.test import Client
+from django.utils.html import strip_tags
+
+from locks import Lease, leased
+from locks.leases.backends.valkey.backend import ValkeyBackend
+from operations import DependencyError, NotReady, current_claim
+from operations.admin.overview import RUNBOOK
+from operations.attempts.release import call_prefix
+from operations.controls import backlog
+from operations.controls.operation_conditions import STATES
+from operations.database import fetch_one
+from operations.dependencies import Dependency
+from operations.diagnostics.doctor import examine
+from operations.diagnostics.exporter import operation_metrics
+from operations.diagnostics.figures import queues
+from operations.kinds import registry
+from operations.models import KindControl, Operation
+from operations.observability import metrics
+from operations.states import outbox, unknown_kinds, wait_reasons
+from operations.states.wait_reasons import LABELS, REASONS
+from tests.contract.jobs import fresh
+from tests.locks.leases.test_until_commit import unavailable
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("newest_defaults")]
+CALLS, LEASES = "/admin/operations/operation/", "/admin/locks/leaserow/"
+PENDING = ("queued", "retrying", "deferred", "scheduled", "waiting")
+HOUR = timedelta(hours=1)
+
+
+class Waits:
+    """Has a method for each reason, which returns a call that waits for it."""
+
+    def __init__(self, jobs, stack, monkeypatch):
+        self.jobs, self.stack, self.patch = jobs, stack, monkeypatch.setattr
+
+    def _call(self, error=None, wrap=lambda function: function, **options):
+        def job(sku: str):
+            if error:
+                raise error
+
+        self.job = self.jobs.declare(**options)(wrap(job))
+        return self.jobs.call(self.job, "pen")
+
+    def _try(self, *args, **options):
+        return self.jobs.attempt(self._call(*args, **options))
+
+    def _try_another(self):
+        return self.jobs.attempt(self.jobs.call(self.job, "pen"))
+
+    def suspended(self):
+        @self.jobs.declare(atomic=False, for_task={"sekali": {"steps": True}})
+        def job():
+            current_claim().sleep("nap", 3600)
+
+        return self.jobs.attempt(self.jobs.call(job))
+
+    def scheduled(self):
+        return self._call(unique="{sku}", debounce=3600)
+
+    def deployment(self):
+        return change(self._call(), deployment="elsewhere")
+
+    def expired(self):
+        return change(self._call(), expires_at=Now() - HOUR)
+
+    def blocked(self):
+        self._try(KeyError(), resource="r", on_dead="block", for_operation={"max_retries": 0})
+        return self._try_another()
+
+    def lease(self, **options):
+        self.stack.enter_context(Lease("stock:pen", ttl=600))
+        return postpone(self._try(wrap=leased("stock:{sku}", ttl=600), **options))
+
+    def earlier_attempt(self):
+        row = self._call(wrap=leased("stock:{sku}", ttl=600))
+        self.stack.enter_context(Lease("stock:pen", ttl=600, owner=f"{call_prefix(row.pk)}old"))
+        return postpone(self.jobs.attempt(row))
+
+    def lease_server(self):
+        self.patch(ValkeyBackend, "acquire", unavailable)
+        return postpone(self._try(resource="r"))
+
+    def service(self):
+        return self._try(NotReady(3600, "Closed at night.", dependency="supplier"))
+
+    def share(self):
+        error = NotReady(3600, dependency="supplier")
+        error.waits_for_share = True
+        return self._try(error)
+
+    def not_ready(self):
+        return self._try(NotReady(3600, "Not <b>paid</b> {yet}."))
+
+    def retry(self):
+        retried = {"autoretry_for": (DependencyError,)}
+        return postpone(self._try(DependencyError("mail"), for_task=retried))
+
+    def unknown(self):
+        row = self._call()
+        KindControl.objects.create(kind=f"{row.kind}_gone", unknown_since=Now())
+        return change(row, kind=f"{row.kind}_gone", sent_at=None)
+
+    def paused(self):
+        row = self._call()
+        KindControl.objects.update_or_create(kind=row.kind, defaults={"paused": True})
+        return row
+
+    def dependency(self):
+        row = self._call(dependencies=["supplier"])
+        real = Dependency.breaker_state
+        self.patch(Dependency, "breaker_state", lambda one: replace(real(one), state="open"))
+        return row
+
+    def limit(self):
+        self._try(rate="1/h")
+        return self._try_another()
+
+    def resource(self):
+        hold(self._call(resource="r"))
+        return self._try_another()
+
+    def batch(self):
+        @self.jobs.declare(batch=10, batch_wait=600)
+        def job(skus: list[str]): ...
+
+        return self.jobs.call(job, "pen")
+
+    def no_worker(self):
+        return self._call()
+
+    def worker(self):
+        self.patch(queues, "has_worker", lambda _: True)
+        return self._call()
+
+    def not_on_worker(self):
+        row = self.worker()
+        unknown_kinds.postpone(row.pk, row.kind)
+        return change(row, deferred_why="Any other words.")
+
+
+#: For each reason: the displayed state, the label in the backlog, and a part of the headline.
+EXPECTED = {
+    "suspended": ("waiting", None, "sleep nap until"),
+    "scheduled": ("scheduled", None, "debounced"),
+    "deployment": ("queued", "deployment", "another deployment, elsewhere"),
+    "expired": ("queued", None, "Expired"),
+    "blocked": ("queued", "blocked", "a dead call of contract.job"),
+    "lease": ("deferred", "lease", "Waiting for the lease stock:pen"),
+    "earlier_attempt": ("deferred", "lease", "stock:pen, held by an earlier attempt"),
+    "lease_server": ("deferred", "lease", "the lease server"),
+    "service": ("deferred", "dependency", "the service supplier"),
+    "share": ("deferred", "limit", "its turn to call supplier"),
+    "not_ready": ("deferred", "deferred", "Not <b>paid</b> {yet}."),
+    "retry": ("retrying", "retry", "next attempt"),
+    "unknown": ("queued", "unknown", "does not know its task"),
+    "paused": ("queued", "paused", "its task is paused"),
+    "dependency": ("queued", "dependency", "breaker of supplier is open"),
+    "limit": ("queued", "limit", "the rate 1/h"),
+    "resource": ("queued", "resource", "the resource r, behind contract.job"),
+    "batch": ("queued", "batch", "to fill"),
+    "not_on_worker": ("queued", None, "a worker that has its task"),
+    "no_worker": ("queued", None, "no worker serves"),
+    "worker": ("queued", None, "a free worker"),
+}
+
+
+@pytest.fixture
+def waits(jobs, monkeypatch):
+    with ExitStack() as stack:
+        yield Waits(jobs, stack, monkeypatch)
+
+
+@pytest.fixture
+def chief(database):
+    client = Client()
+    client.force_login(User.objects.create_superuser("chief"))
+    return client
+
+
+def viewer(*codenames):
+    user, client = User.objects.create(username="+".join(codenames), is_staff=True), Client()
+    user.user_permissions.set(Permission.objects.filter(codename__in=codenames))
+    client.force_login(user)
+    return client
+
+
+def change(row, **values):
+    Operation.objects.filter(pk=row.pk).update(**values)
+    return fresh(row)
+
+
+def postpone(row):
+    """Keep a short delay from ending during the test."""
+    return change(row, not_before=Now() + HOUR, due_at=Now() + HOUR)
+
+
+def hold(row):
+    return change(row, state="running", epoch=1, claimed_by="w", due_at=Now() + HOUR)
+
+
+def try_again_after(jobs, row, minutes):
+    earlier = row.deferred_for | {"since": row.deferred_for["since"] - minutes * 60}
+    since = Now() - timedelta(minutes=minutes)
+    change(row, deferred_for=earlier, deferred_since=since, not_before=Now(), due_at=Now())
+    return jobs.attempt(row)
+
+
+def command(*words):
+    call_command(*words, stdout=(out := io.StringIO()), stderr=io.StringIO())
+    return out.getvalue()
+
+
+def headline(client, row):
+    (found,) = re.findall('class="headline">(.*)</p>', client.get(f"{CALLS}{row.pk}/change/").text)
+    return found
+
+
+def states_of(row):
+    """Return the states that the filters, SQL and Python give the call."""
+    sql = f"SELECT {wait_reasons.STATE} AS state FROM operations_operation WHERE id = %(id)s"
+    (found,) = (name for name in PENDING if Operation.objects.filter(STATES[name], pk=row.pk))
+    return {found, fetch_one(sql, {"id": row.pk})["state"], wait_reasons.state_of(fresh(row))}
+
+
+def stalled():
+    return dict(examine(["stalled calls"]))["stalled calls"]
+
+
+def cases():
+    for kind in ("operation", "task"):
+        for code in REASONS:
+            if (kind, code) != ("task", "batch"):  # only operations have batches
+                yield pytest.param(kind, code, marks=[pytest.mark.quick] * (code == "lease"))
+
+
+@pytest.mark.parametrize(("jobs", "code"), list(cases()), indirect=["jobs"])
+def test_all_reports_agree(jobs, waits, chief, code):
+    row, (state, label, words) = getattr(waits, code)(), EXPECTED[code]
+    assert states_of(row) == {state}
+    assert words in html.unescape(strip_tags(headline(chief, row)))
+    assert (RUNBOOK / f"{REASONS[code].runbook or 'README'}.md").exists()
+    (listed,) = chief.get(f"{CALLS}?state={state}").context["cl"].result_list
+    assert (listed.pk, f"state-{state}" in listed.shown_status) == (row.pk, True)
+
+    for chosen in {"queued", "pending", state}:
+        options = ["--operations"] * (not jobs.is_task) + ["--state", chosen, "--dry-run", "--json"]
+        preview = command("sekali_tasks", "cancel", row.kind.removeprefix("celery:"), *options)
+        assert json.loads(preview)["count"] == (chosen in (state, "pending")), preview
+
+    held = {label: 1} if label else {}
+    assert backlog.held(backlog.count()) == held
+    # Doctor asks for a worker only if one would start the call.
+    lacks_worker = state == "queued" and not label
+    assert any(group.startable for group in backlog.sample()) == lacks_worker
+    assert not stalled()
+    if registry.find(row.kind):
+        samples = [one for one in operation_metrics.backlog() if one.metric is metrics.HELD]
+        assert {one.labels[1]: one.value for one in samples} == held
+        (line,) = (one for one in command("kinds", "list").splitlines() if "contract.job" in one)
+        assert [name for name in LABELS if f"1 {LABELS[name]}" in line] == list(held)
+
+
+@pytest.mark.parametrize(
+    ("written", "state", "label"),
+    [
+        ({"deferred_for": None}, "queued", "retry"),
+        ({"deferrals": F("deferrals") + 1}, "queued", "retry"),
+        ({"epoch": F("epoch") + 1, "attempts": 1}, "retrying", "retry"),
+    ],
+    ids=["deferred", "deferred again", "retried"],
+)
+def test_a_row_that_the_previous_release_wrote_reads_as_before(waits, written, state, label):
+    assert states_of(change(waits.not_ready(), **written)) == {state}
+    assert backlog.held(backlog.count()) == {label: 1}
+
+
+def test_a_call_is_deferred_until_it_is_due_even_after_a_change_of_limits(waits, chief):
+    row = waits.not_ready()
+    outbox.requeue(row.kind, 10)
+    assert states_of(row) == {"deferred"}
+    counts = chief.get("/admin/operations/overview/").context["counts"]
+    assert [one["state"] for one in counts if one["number"] != "0"] == ["deferred"]
+    assert states_of(change(row, not_before=Now() - HOUR)) == {"queued"}
+
+
+@pytest.mark.parametrize("options", [{}, {"resource": "stock:{sku}"}])
+def test_a_call_outwaits_the_holder_and_is_reported_after_an_hour(jobs, waits, settings, options):
+    row = try_again_after(jobs, waits.lease(**options), minutes=50)
+    assert not stalled()
+    row = try_again_after(jobs, row, minutes=11)
+    (finding,) = stalled()
+    assert "1 call of contract.job is waiting for a lease, the oldest for 1" in finding.problem
+    assert finding.page == ("operation", str(row.pk))
+    row = try_again_after(jobs, row, minutes=120)
+    assert row.state == "pending"
+    settings.SEKALI_LEASES_AS_LOCKS = False
+    assert try_again_after(jobs, row, minutes=120).state == "dead"
+
+
+def test_the_pauses_grow_although_the_wait_is_not_limited(jobs, waits):
+    row = waits.lease()
+    earlier = row.deferred_for | {"since": row.deferred_for["since"] - 600}
+    row = change(row, deferred_for=earlier, not_before=Now(), due_at=Now())
+    assert jobs.attempt(row).not_before >= row.not_before + timedelta(seconds=15)
+
+
+def test_an_outage_of_the_lease_server_counts_towards_the_limit(jobs, waits):
+    assert try_again_after(jobs, waits.lease_server(), minutes=120).state == "dead"
+
+
+@pytest.mark.parametrize("personal", [[], ["sku"]])
+def test_pages_name_the_holder_and_link_only_for_those_who_may_follow(jobs, waits, chief, personal):
+    @jobs.declare()
+    def recount(): ...
+
+    holder = hold(jobs.call(recount))
+    with Lease("stock:pen", ttl=600, owner=f"{call_prefix(holder.pk)}1"):
+        row = postpone(waits._try(wrap=leased("stock:{sku}", ttl=600), personal=personal))
+        link, key = f'<a href="{CALLS}{holder.pk}/change/">', row.deferred_for["subject"]
+        assert key == ("stock:[hidden]" if personal else "stock:pen")
+        words = f"Waiting for the lease {key}, held by contract.recount"
+        assert headline(chief, row) == f"{link}{words}</a>"
+        assert f"{link}contract.recount" in chief.get(LEASES).text
+        assert "<td>contract.recount</td>" in viewer("view_leaserow").get(LEASES).text
+        assert f"contract.recount {holder.pk}" in command("leases")
+    assert LEASES in headline(chief, row)
+    assert "<a" not in headline(viewer("view_operation"), row)
+
+
+def test_a_lease_key_is_hidden_text(waits, settings):
+    settings.SEKALI_HIDE_TEXT = True
+    assert headline(viewer("view_operation"), waits.lease()).endswith("lease stock:[hidden]")
+
+
+@pytest.mark.parametrize("backend", ["valkey", "postgres"])
+@pytest.mark.parametrize("personal", [[], ["sku"]])
+def test_no_work_is_repeated_while_an_earlier_attempt_holds_the_lease(jobs, backend, personal):
+    runs = []
+
+    @jobs.declare(atomic=False, personal=personal)
+    def job(sku: str):
+        runs.append(sku)
+        with Lease(f"stock:{sku}", ttl=600, backend=backend):
+            pass
+
+    row = jobs.call(job, "pen")
+    with Lease("stock:pen", ttl=600, owner=f"{call_prefix(row.pk)}old", backend=backend):
+        row = change(jobs.attempt(row), deferred_why="Any other words.")
+        row = try_again_after(jobs, row, minutes=120)
+        assert (row.state, row.deferrals, len(runs)) == ("pending", 2, 1)
+        assert json.loads(command("leases", "--json", "--backend", backend))[0]["call"]
+    row = try_again_after(jobs, row, minutes=1)
+    assert (row.state, row.deferred_for) == ("done", None)
