@@ -53,7 +53,7 @@ class ClaimedRow:
     counted: list[int] = field(default_factory=list)
     #: True if an operator has set a rate or ``max_running`` for the call's task or operation.
     is_limited: bool = False
-    #: What the call was deferred for just before this claim. It is read only if leases need it.
+    #: What the call was deferred for just before this claim. A later statement reads it.
     last_wait: Wait | None = None
     received_at: float = field(default_factory=time.monotonic, compare=False)
     #: The other calls of the batch, if this call is the first of a batch.

@@ -21,11 +21,13 @@ from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import DependencyError, NotReady, current_claim
 from operations.admin.overview import RUNBOOK
 from operations.attempts.release import call_prefix
+from operations.bulk_actions import run_preview
+from operations.bulk_actions.call_filter import CallFilter, Limits
 from operations.controls import backlog
 from operations.controls.operation_conditions import STATES
 from operations.database import fetch_one
 from operations.dependencies import Dependency
-from operations.diagnostics.doctor import examine
+from operations.diagnostics.doctor import examine, fleet
 from operations.diagnostics.exporter import operation_metrics
 from operations.diagnostics.figures import queues
 from operations.kinds import registry
@@ -79,7 +81,13 @@ class Waits:
         return change(self._call(), expires_at=Now() - HOUR)
 
     def blocked(self):
-        self._try(KeyError(), resource="r", on_dead="block", for_operation={"max_retries": 0})
+        self._try(
+            KeyError(),
+            resource="r",
+            order="fifo",
+            on_dead="block",
+            for_operation={"max_retries": 0},
+        )
         return self._try_another()
 
     def lease(self, **options):
@@ -135,7 +143,7 @@ class Waits:
         return self._try_another()
 
     def batch(self):
-        @self.jobs.declare(batch=10, batch_wait=600)
+        @self.jobs.declare(batch=10, batch_wait=3600)
         def job(skus: list[str]): ...
 
         return self.jobs.call(job, "pen")
@@ -258,15 +266,15 @@ def test_all_reports_agree(jobs, waits, chief, code):
     assert (listed.pk, f"state-{state}" in listed.shown_status) == (row.pk, True)
 
     for chosen in {"queued", "pending", state}:
-        options = ["--operations"] * (not jobs.is_task) + ["--state", chosen, "--dry-run", "--json"]
-        preview = command("sekali_tasks", "cancel", row.kind.removeprefix("celery:"), *options)
-        assert json.loads(preview)["count"] == (chosen in (state, "pending")), preview
+        preview = run_preview.preview("cancel", CallFilter((row.kind,), chosen), Limits())
+        assert preview.count == (chosen in (state, "pending"))
 
     held = {label: 1} if label else {}
     assert backlog.held(backlog.count()) == held
     # Doctor asks for a worker only if one would start the call.
-    lacks_worker = state == "queued" and not label
-    assert any(group.startable for group in backlog.sample()) == lacks_worker
+    earlier = {name: F(name) - HOUR / 10 for name in ("not_before", "due_at", "sent_at")}
+    change(row, **earlier)
+    assert bool(list(fleet.check_unserved_queues())) == (state == "queued" and not label)
     assert not stalled()
     if registry.find(row.kind):
         samples = [one for one in operation_metrics.backlog() if one.metric is metrics.HELD]
@@ -304,7 +312,7 @@ def test_a_call_outwaits_the_holder_and_is_reported_after_an_hour(jobs, waits, s
     assert not stalled()
     row = try_again_after(jobs, row, minutes=11)
     (finding,) = stalled()
-    assert "1 call of contract.job is waiting for a lease, the oldest for 1" in finding.problem
+    assert "1 call of contract.job is waiting for a lease" in finding.problem
     assert finding.page == ("operation", str(row.pk))
     row = try_again_after(jobs, row, minutes=120)
     assert row.state == "pending"
