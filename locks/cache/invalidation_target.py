@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from locks.cache.keys import Keys
+from sekali.type_markers import without_markers
 
 
 class Target:
@@ -57,6 +58,10 @@ class Target:
     def key_for(self, _tenant: str | None, fields: Mapping[str, Any], /) -> str:
         # Return the key for a result of ``current_tenant()``, or for all tenants if it is None.
         return self.key(fields)
+
+    def keys_for_task(self, tenant: str | None, fields: dict[str, Any], /) -> list[str]:
+        # Return the keys for a task's arguments, which are JSON data with kombu's markers.
+        return [self.key_for(tenant, without_markers(fields))]
 
     @contextmanager
     def _explaining(self, fields: Mapping[str, Any]) -> Iterator[None]:

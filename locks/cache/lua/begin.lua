@@ -16,6 +16,8 @@
 -- ARGV[6]  for how long an unused version is kept, ms
 -- ARGV[7]  the name and revision of the entry
 -- ARGV[8]  '1' if KEYS[2] may lengthen ARGV[2]
+-- ARGV[9]  '1' to replace a version that doesn't begin with run_id(). Such a version may come from
+--          a snapshot or a replica, which has missed invalidations
 --
 -- Returns  {'fresh', value}     another reader has loaded it meanwhile
 --          {'mine', version}    the caller loads it, then calls fill.lua with token and version
@@ -37,10 +39,11 @@ local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
 local version = '-'
 if KEYS[6] then
   version = text(KEYS[6])
-  if version and string.match(version, '^%x+$') then
+  local run = ARGV[9] == '1' and run_id() or ''
+  if version and string.match(version, '^' .. run .. '%x+$') then
     redis.call('PEXPIRE', KEYS[6], ARGV[6])
   else
-    version = ARGV[5]
+    version = run .. ARGV[5]
     redis.call('SET', KEYS[6], version, 'PX', ARGV[6])
   end
 end

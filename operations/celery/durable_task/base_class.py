@@ -7,6 +7,7 @@ from typing import Any
 from celery.contrib.django.task import DjangoTask
 from django.db import connection
 
+from locks.cache import running_calls
 from operations.celery.caller import call_path, hooks, left_out, revoking
 from operations.celery.caller.results import DurableResult
 from operations.celery.calls import routes, running
@@ -55,6 +56,7 @@ class DurableTask(DjangoTask):
         call = partial(super().apply_async, args, kwargs)
         if durability.runs_on_celery_worker(self):
             return call(**options)
+        running_calls.before_call()
         own = call_path.take_own_options(options)
         publishing: AbstractContextManager[None] = nullcontext()
         if self.app.conf.task_always_eager:
