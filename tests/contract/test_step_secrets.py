@@ -145,3 +145,35 @@ def test_the_export_omits_the_result_and_an_erasure_finds_it(
     assert (hit.call, hit.columns) == (call.pk, {"result"})
     page = admin_client.get(f"/admin/operations/operation/{call.pk}/change/").text
     assert ("(encrypted)" in page, KEY in page) == (encrypts, False)
+
+
+URL = f"postgres://shop:{KEY}@db.example.com/shop"
+
+
+@pytest.mark.parametrize("result", [URL, {"dsn": [URL]}, Object(url=f"redis://:{KEY}@cache")])
+@pytest.mark.parametrize("defaults", ["0.14", "0.15"])
+def test_only_the_newest_defaults_encrypt_a_password_in_a_url(settings, defaults, result):
+    settings.SEKALI_DEFAULTS = defaults
+    text = encoding.to_text(result, 10_000)
+    stored = step_secrets.protect(text, "bill")
+    assert KEY not in stored if defaults == "0.15" else stored == text
+    assert step_secrets.decrypted(json.loads(stored)) == json.loads(text)
+
+
+@pytest.mark.usefixtures("newest_defaults")
+def test_a_url_without_a_password_stays_readable():
+    text = json.dumps(["https://example.com:8443/@zoe", "ssh://git@example.com", ADDRESS])
+    assert step_secrets.protect(text, "bill") == text
+
+
+@pytest.mark.usefixtures("newest_defaults")
+@feature("`steps`")
+def test_an_encrypted_url_is_restored_after_a_crash(jobs):
+    @with_steps(jobs)
+    def provision():
+        assert current_claim().call("database", lambda _: URL) == URL
+
+    call = jobs.call(provision)
+    drain(crash=True)
+    assert fresh(call).state == "done"
+    assert KEY not in Step.objects.get().result

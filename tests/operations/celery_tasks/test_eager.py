@@ -329,3 +329,29 @@ def test_an_error_that_a_retry_overcomes_is_not_raised(db):
     handle = divide.enqueue()
     testing.drain(skip_waits=True)
     assert handle.wait() == 1
+
+
+@pytest.mark.parametrize(
+    ("defaults", "send", "end", "warns"),
+    [
+        ("0.15", lambda child: child.delay(), fail, True),
+        ("0.15", lambda child: (child.si() | child.si()).delay(), fail, True),
+        ("0.15", lambda child: child.delay(), lambda: transaction.set_rollback(True), True),
+        ("0.15", lambda child: child.delay(), create, False),
+        ("0.15", lambda child: transaction.on_commit(child.delay), fail, False),
+        ("0.15", lambda child: child(), fail, False),
+        ("0.14", lambda child: child.delay(), fail, False),
+    ],
+)
+@pytest.mark.usefixtures("db")
+def test_a_rollback_after_a_child_has_run_warns(app, settings, recwarn, defaults, send, end, warns):
+    settings.SEKALI_DEFAULTS = defaults
+    child = task(app, name="count")(count)
+
+    @task(app, sekali={"atomic": True})
+    def parent():
+        send(child)
+        end()
+
+    parent.delay()
+    assert any("rolled back after count had run" in str(each.message) for each in recwarn) == warns

@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 
 from celery import Celery, group
 from celery.exceptions import Reject
-from django.db import connection, transaction
+from django.db import Error, connection, transaction
 from django.utils import translation
 
 from operations.celery import make_durable
@@ -218,5 +218,17 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
         while "go" not in notes.of(self.request.id):
             time.sleep(0.02)
         return app.tasks["echo"].delay(7).id
+
+    @task(sekali={"atomic": True, "resource": "ledger", "order": "fifo"})
+    def post_entry(number):
+        from django.contrib.auth.models import Group
+
+        select("SELECT 1")
+        notes.add("ledger", "started")
+        while "go" not in notes.of("ledger"):
+            time.sleep(0.02)
+        with suppress(Error):
+            Group.objects.create(name=f"entry {number}")
+        notes.add("ledger", "returned")
 
     return app

@@ -1,0 +1,125 @@
+"""With ``rerun_lost="declared"``, a lost call runs again only if its task allows that."""
+
+import json
+from io import StringIO
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
+
+from inventory import tasks as inventory
+from operations import testing
+from operations.celery import make_durable
+from operations.celery.tasks import durability
+from operations.models import DeadLetter, Operation
+from operations.states import rescue
+from purchases.tasks import handle_stripe_event
+from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.test_finished_letters import command
+from tests.operations.celery_tasks.test_outcomes import child, claim, replay
+
+pytestmark = pytest.mark.slow
+
+__all__ = ["child"]
+
+
+@pytest.fixture
+def app(durable_app):
+    make_durable(durable_app, rerun_lost="declared")
+    return durable_app
+
+
+def listed(*options):
+    call_command("sekali_tasks", *options, stdout=(out := StringIO()))
+    return out.getvalue()
+
+
+@pytest.mark.parametrize("end", [rescue.rescue_claims_of, rescue.end_stopped_claims_of])
+@pytest.mark.parametrize(
+    ("options", "reruns", "why"),
+    [
+        pytest.param({}, False, "no rerun is declared", marks=pytest.mark.quick),
+        ({"autoretry_for": (Exception,)}, False, "no rerun is declared"),
+        ({"acks_late": True, "sekali": {"rerun_lost": False}}, False, "its own rerun_lost=False"),
+        ({"sekali": {"rerun_lost": True}}, True, "its own rerun_lost=True"),
+        ({"sekali": {"atomic": True}}, True, "atomic"),
+        ({"sekali": {"steps": True}}, True, "steps"),
+        ({"acks_late": True}, True, "acks_late"),
+        ({"retry_on_worker_lost": True}, True, "retry_on_worker_lost"),
+    ],
+)
+def test_a_lost_call_ends_as_the_list_of_tasks_says(db, app, end, options, reruns, why):
+    declare(app, lambda: None, name="pay", **options).delay()
+    claim()
+    end("gone")
+    testing.drain()
+    assert Operation.objects.get().state == ("done" if reruns else "dead")
+    outcome = "runs again" if reruns else "dead letter"
+    assert f"pay: durable, queue celery; after a lost worker: {outcome} ({why})" in listed()
+    (task,) = (each for each in json.loads(listed("--json")) if each["name"] == "pay")
+    assert (task["rerun_lost"], task["rerun_lost_reason"]) == (reruns, why)
+
+
+@pytest.mark.parametrize(("own", "state"), [({}, "pending"), ({"acks_late": False}, "dead")])
+def test_the_applications_acks_late_counts(db, app, own, state):
+    app.conf.task_acks_late = True
+    declare(app, lambda: None, name="pay", **own).delay()
+    claim()
+    rescue.rescue_claims_of("gone")
+    assert Operation.objects.get().state == state
+
+
+def test_the_newest_defaults_do_not_choose_it(db, durable_app, newest_defaults):
+    declare(durable_app, lambda: None, name="pay").delay()
+    claim()
+    rescue.rescue_claims_of("gone")
+    assert Operation.objects.get().state == "pending"
+
+
+def test_celerys_loops_are_not_declared_but_the_shops_tasks_are(app):
+    shop = [task.name for task in (handle_stripe_event, inventory.restock)]
+    safe = ["celery.chord_unlock", "celery.accumulate", "celery.backend_cleanup", *shop]
+    for name in (*safe, "celery.map", "celery.starmap"):
+        assert durability.rerun_after_loss(app.tasks[name])[0] == (name in safe), name
+
+
+@pytest.mark.parametrize("rescuer_knows_task", [True, False])
+def test_the_letter_says_how_to_allow_a_rerun(db, app, monkeypatch, rescuer_knows_task):
+    declare(app, lambda: "paid", name="pay").delay()
+    claim()
+    if not rescuer_knows_task:
+        monkeypatch.setattr(rescue, "_final_kinds", list)
+    rescue.rescue_claims_of("gone")
+    testing.drain()
+    assert 'sekali={"rerun_lost": True}' in DeadLetter.objects.get().message
+    replay()
+    testing.drain()
+    assert Operation.objects.get().result == "paid"
+
+
+def test_a_poison_call_gets_no_such_advice(db, app, settings):
+    settings.SEKALI_MAX_LOSSES = 1
+    declare(app, lambda: None, name="pay", acks_late=True).delay()
+    claim()
+    rescue.rescue_claims_of("gone")
+    assert "rerun_lost" not in DeadLetter.objects.get().message
+
+
+@pytest.mark.parametrize("finishes", [True, False])
+def test_the_letter_says_that_a_silent_worker_has_finished(app, child, finishes):
+    def pay():
+        rescue.rescue_claims_of("contract")
+        assert finishes
+
+    link = declare(app, lambda: None, name="thank").si()
+    declare(app, pay, name="pay").apply_async(link=link)
+    child.work()
+    shown = command("show", DeadLetter.objects.get(state="open").pk)
+    assert ("has finished after all" in shown) == ("The links were sent" in shown) == finishes
+
+
+def test_other_values_are_rejected(db, app):
+    with pytest.raises(TypeError, match='or "declared"'):
+        make_durable(app, rerun_lost="declare")
+    with pytest.raises(ImproperlyConfigured, match="True or False"):
+        declare(app, lambda: None, name="pay", sekali={"rerun_lost": "declared"}).delay()

@@ -1,0 +1,194 @@
+"""An atomic call loses its database connection before its commit."""
+
+from contextlib import suppress
+from functools import partial
+
+import psycopg
+import pytest
+from celery.exceptions import Ignore
+from django.contrib.auth.models import Group
+from django.db import Error, OperationalError, connection, transaction
+
+from operations import operation
+from operations.attempts import executor
+from operations.celery import DurableTask, make_durable
+from operations.celery.child import claiming
+from operations.celery.child.handing_over import NotRun
+from operations.celery.child.session import ProjectSession
+from operations.models import Attempt, DeadLetter, Operation
+from operations.states import rescue
+from tests.lab.waiting import wait_until
+from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.test_failed_commits import (
+    RETRYING,
+    lose_session,
+    outcomes,
+    rows,
+    run,
+)
+from tests.operations.celery_tasks.test_outcomes import child
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("newest_defaults")]
+
+__all__ = ["child"]
+
+
+@pytest.fixture(autouse=True)
+def _main_process(monkeypatch):
+    """Rescue what the child hands over. The last test has a real main process."""
+    deliver = claiming._deliver
+
+    def deliver_and_rescue(delivery):
+        if (left := deliver(delivery)) is NotRun.CONNECTION_LOST:
+            rescue.rescue_claims_of(delivery.ticket.claimed_by)
+        return left
+
+    monkeypatch.setattr(claiming, "_deliver", deliver_and_rescue)
+
+
+def idle_too_long():
+    pid = connection.connection.info.backend_pid
+    connection.cursor().execute("SET LOCAL idle_in_transaction_session_timeout = 1")
+    with psycopg.connect(**connection.get_connection_params(), autocommit=True) as other:
+        find = partial(other.execute, "SELECT FROM pg_stat_activity WHERE pid = %s", [pid])
+        wait_until(lambda: not find().rowcount)
+
+
+def returns():
+    pass
+
+
+def raises():
+    Group.objects.create(name="more")
+
+
+def swallows():
+    with suppress(Error):
+        raises()
+
+
+def swallows_with_savepoint():
+    with suppress(Error), transaction.atomic():
+        raises()
+
+
+def closes():
+    swallows()
+    connection.close()
+
+
+def ignores():
+    swallows()
+    raise Ignore
+
+
+def raises_another():
+    swallows()
+    raise KeyError
+
+
+every_reaction = pytest.mark.parametrize(
+    "react", [returns, raises, swallows, swallows_with_savepoint, closes, ignores, raises_another]
+)
+
+
+@every_reaction
+@pytest.mark.parametrize("defaults", ["0.14", "0.15"])
+def test_the_call_is_never_done_without_its_rows(child, settings, react, defaults):
+    settings.SEKALI_DEFAULTS = defaults
+    run(child, lambda: lose_session() or react())
+    assert (outcomes(), rows()) == ((["lost", "done"], 1) if defaults == "0.15" else (["dead"], 0))
+
+
+@every_reaction
+def test_a_timeout_of_the_server_repeats_nothing(child, react):
+    run(child, lambda: idle_too_long() or react())
+    assert outcomes() == ["dead"]
+
+
+def test_an_error_that_has_not_come_from_the_connection_stays_a_failure(child):
+    run(child, lambda: idle_too_long() or {}["payment"])
+    assert (outcomes(), DeadLetter.objects.get().error_type) == (["dead"], "KeyError")
+
+
+@pytest.mark.quick
+def test_the_losses_are_limited(child):
+    run(child, lambda: lose_session() or swallows(), times=9)
+    assert (outcomes(), DeadLetter.objects.get().category) == (["lost"] * 3, "worker_lost")
+
+
+@pytest.mark.parametrize("react", [raises, swallows])
+def test_the_tasks_own_retry_comes_first(child, react):
+    run(child, lambda: lose_session() or react(), **RETRYING)
+    assert outcomes() == ["retry", "done"]
+
+
+@pytest.mark.parametrize("react", [raises, swallows])
+def test_rerun_lost_forbids_the_rerun(child, react):
+    make_durable(child.app, rerun_lost=False)
+    run(child, lambda: lose_session() or react())
+    assert (outcomes(), DeadLetter.objects.get().error_type) == (["dead"], "OperationalError")
+
+
+def test_a_transaction_that_could_not_begin_runs_again(child, monkeypatch):
+    begin = ProjectSession.transaction
+
+    def fail_once(*_):
+        monkeypatch.setattr(ProjectSession, "transaction", begin)
+        raise OperationalError("the database system is shutting down")
+
+    monkeypatch.setattr(ProjectSession, "transaction", fail_once)
+    assert (len(run(child)), outcomes()) == (1, ["lost", "done"])
+
+
+@pytest.mark.parametrize("has_hook", [False, True])
+def test_a_commit_in_doubt_neither_repeats_nor_skips_silently(child, monkeypatch, has_hook):
+    commit = psycopg.Connection.commit
+
+    def lose_response(session):
+        commit(session)
+        monkeypatch.setattr(psycopg.Connection, "commit", commit)
+        session.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    def fault():
+        monkeypatch.setattr(psycopg.Connection, "commit", lose_response)
+        if has_hook:
+            transaction.on_commit(print)
+
+    assert len(run(child, fault)) == rows() == 1
+    assert outcomes() == (["dead"] if has_hook else ["lost", "done"])
+
+
+@pytest.mark.parametrize("is_task", [True, False])
+def test_a_swallowed_loss_is_no_success_on_sekali_worker(database, durable_app, is_task):
+    def write():
+        lose_session()
+        swallows()
+
+    if is_task:
+        make_durable(durable_app, only=[])
+        declare(durable_app, write, base=DurableTask, sekali={"atomic": True}).delay()
+    else:
+        operation("t.write")(write).enqueue()
+    call = Operation.objects.get()
+    executor.execute(call.id, call.kind, process="test")
+    assert outcomes() == ["retry"]
+
+
+@pytest.mark.new_database
+def test_calls_keep_their_order_through_a_restart_of_postgresql(site, postgres):
+    site.env["SEKALI_DEFAULTS"] = "0.15"
+    site.worker("-c 1")
+    with site.app() as app:
+        for number in range(3):
+            app.tasks["post_entry"].delay(number)
+        wait_until(lambda: site.notes.of("ledger"))
+        connection.close()
+        postgres.shut_down()
+        site.notes.add("ledger", "go")
+        wait_until(lambda: "returned" in site.notes.of("ledger"))
+        postgres.start()
+        wait_until(lambda: not Operation.objects.filter(finished_at=None).exists())
+    entries = Group.objects.filter(name__startswith="entry").order_by("pk")
+    assert [entry.name for entry in entries] == ["entry 0", "entry 1", "entry 2"]
+    assert "connection was lost" in Attempt.objects.get(outcome="lost").message
