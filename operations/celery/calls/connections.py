@@ -19,6 +19,9 @@ TIMEOUT = 10
 _last_node: dict[str, str] = {}
 #: Seconds for which the dispatcher keeps a connection that it does not use.
 KEPT_FOR = 300.0
+#: Seconds after which a kept channel is replaced. After a failover, its server may not know yet
+#: that another one has taken over.
+CHANNEL_AGE = 60.0
 
 
 class _Kept(NamedTuple):
@@ -53,6 +56,29 @@ def close_kept(idle_for: float = 0) -> None:
     for key, kept in list(_kept.items()):
         if time.monotonic() - kept.used_at >= idle_for and (taken := _kept.pop(key, None)):
             taken.closing.close()
+
+
+def kept_channel(producer: Any, *, renew: bool = False) -> Any:
+    """Return a channel to Redis that is kept with the producer, since connecting by TLS is costly.
+
+    After a failover, that channel could still lead to the former server. So it is replaced if its
+    server fails or rejects writes, and after ``CHANNEL_AGE``.
+    """
+    channel, opened_at = vars(producer).pop("sekali_channel", (None, 0))
+    if channel and (renew or time.monotonic() - opened_at > CHANNEL_AGE or not _is_usable(channel)):
+        with suppress(Exception):  # its server may be gone
+            channel.close()
+        channel = None
+    if channel is None:
+        channel, opened_at = producer.connection.channel(), time.monotonic()
+    producer.sekali_channel = channel, opened_at
+    return channel
+
+
+def _is_usable(channel: Any) -> bool:
+    with suppress(Exception), channel.conn_or_acquire() as client:
+        return not (channel.closed or why_no_writes(client))
+    return False
 
 
 def _timeouts(seconds: float) -> dict[str, Any]:

@@ -1,0 +1,73 @@
+"""Private names of libraries, without which Sekali would go on silently with a worse result.
+
+Each test fails if the library renames one.
+"""
+
+import io
+from unittest import mock
+
+import httpx
+import pytest
+from celery import Celery
+from django.core.handlers.wsgi import WSGIRequest
+from django.db import connection, transaction
+
+from operations.celery.calls import arguments
+from operations.database import forks
+from operations.dependencies import http_client
+from operations.http import view_writes
+from operations.idempotency import content
+from tests.lab.closed_port import CLOSED_PORT
+
+
+def request_with(body, length):
+    environment = {"REQUEST_METHOD": "POST", "CONTENT_LENGTH": str(length)}
+    return WSGIRequest(environment | {"wsgi.input": io.BytesIO(body)})
+
+
+def test_a_request_reads_its_body_from_stream():
+    request = request_with(b"sent", 4)
+    request._stream = io.BytesIO(request._stream.read().upper())
+    assert request.body == b"SENT"
+
+
+@pytest.mark.parametrize(("length", "is_cut_off"), [(4, False), (9, True)])
+def test_pos_shows_that_a_body_was_cut_off(length, is_cut_off):
+    request = request_with(b"sent", length)
+    request.read()
+    assert content._was_cut_off(request._stream) == is_cut_off
+
+
+def test_non_atomic_requests_marks_a_view():
+    view = transaction.non_atomic_requests(lambda _request: None)
+    assert view_writes.is_marked_non_atomic(view)
+    assert not view_writes.is_marked_non_atomic(view, "other")
+
+
+def test_connection_pools_has_the_open_pool(db):
+    pooled = connection.copy("pooled")
+    pooled.settings_dict.update(CONN_MAX_AGE=0, OPTIONS={"pool": {"min_size": 0, "max_size": 1}})
+    try:
+        pooled.pool.open()
+        assert forks._pool_of(pooled) is pooled.pool
+    finally:
+        pooled.close_pool()
+
+
+def test_orig_run_is_the_function_behind_autoretry():
+    def send():
+        pass
+
+    with Celery(set_as_current=False, fixups=[]) as app:
+        task = app.task(send, autoretry_for=[OSError], shared=False, lazy=False)
+        assert arguments.function_of(task) is send
+        assert task.run is not send
+
+
+def test_httpx_connects_through_network_backend():
+    with (
+        mock.patch.object(http_client._Network, "connect_tcp", side_effect=httpx.HTTPError("own")),
+        http_client._make_client({"trust_env": False}) as client,
+        pytest.raises(httpx.HTTPError, match=r"^own$"),
+    ):
+        client.get(f"http://127.0.0.1:{CLOSED_PORT}/")
