@@ -5,13 +5,12 @@ import signal
 import sys
 from typing import Any
 
-from django.core.management.base import BaseCommand
-
+from locks.management.repeated_flags import FlagCheckingCommand
 from sekali import discovery
 from sekali.database import is_outage
 
 
-class ReportCommand(BaseCommand):
+class ReportCommand(FlagCheckingCommand):
     """A command that exits quietly on a broken pipe, as in ``manage.py ... | head``.
 
     If the database is unavailable, the command prints a message instead of a traceback, since

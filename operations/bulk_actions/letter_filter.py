@@ -112,6 +112,13 @@ class LetterFilter:
             return []
         return self.calls.remarks(self._dead_calls())
 
+    def remarks_on_ids(self) -> list[str]:
+        """Return a remark that names the ids without a matching dead letter, if there are any."""
+        found = set(self.letters().values_list("pk", flat=True)) if self.id else set()
+        missing = ", ".join(str(id) for id in self.id if id and id not in found)
+        state = "" if self.state == ANY_STATE else f"{self.state} "
+        return [f"No {state}dead letter matches these ids: {missing}."] if missing else []
+
     def _dead_calls(self) -> QuerySet[Operation]:
         """Return the calls of the matching dead letters, before their arguments are compared."""
         return Operation.objects.filter(pk__in=self._candidates().values("operation"))

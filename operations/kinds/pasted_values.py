@@ -12,12 +12,10 @@ from typing import Any
 
 from django import forms
 
+from operations.kinds import pasted_lists
 from operations.kinds.value_reader import Ambiguous
 from operations.kinds.value_text import parsed, printed, straightened
 
-#: The characters to strip: whitespace, including no-break and zero-width spaces, and the byte order
-#: mark.
-_PADDING = " \t\r\n\u00a0\u202f\u200b\u3000\ufeff"
 #: One word with a digit or an @, such as a number, a code, a UUID or an email address.
 _IDENTIFIER = re.compile(r"(?=.*[0-9@])[-+.@#\w]+")
 _WITH_THOUSANDS = re.compile(r"(?<![0-9])[0-9]{1,3}[, ][0-9]{3}(?![0-9])")
@@ -44,7 +42,7 @@ class PastedValues:
 
         :raises forms.ValidationError: the text is no value of the parameter, or is ambiguous
         """
-        cell = text.strip(_PADDING)
+        cell = text.strip(pasted_lists.PADDING)
         if cell.lower() in ("true", "false"):
             flag = self._tried(cell.lower())
             if isinstance(flag, bool):
@@ -55,7 +53,7 @@ class PastedValues:
         if value is _REFUSED and straightened(text) != text:
             return self.read_exactly(straightened(text))
         if value is _REFUSED:
-            items = None if self._may_be_one_number(cell) else self._as_list(_items_in(cell))
+            items = None if self._may_be_one_number(cell) else self._read_list(cell)
             return items or self.read_exactly(text)
         if value == text:
             self._check_that_text_is_meant(text, cell)
@@ -85,6 +83,19 @@ class PastedValues:
             return True
         return bool(re.search("[0-9],[0-9]", cell) and self._as_list(["0.5"]))
 
+    def _read_list(self, cell: str) -> list[Any] | None:
+        """Read a row or a column. A header is left out only if the parameter can't take it."""
+        items = _items_in(cell)
+        has_header = pasted_lists.without_header(cell) != cell and all(
+            map(_IDENTIFIER.fullmatch, items[1:])
+        )
+        whole = self._as_list(items)
+        values = whole or (self._as_list(items[1:]) if has_header else None)
+        if values and has_header and self.warn:
+            fate = "but is passed as an item" if whole else "and is left out"
+            self.warn(f"The first line looks like a header, {fate}.")
+        return values
+
     def _as_list(self, items: list[str]) -> list[Any] | None:
         """Read the items as numbers, or else as texts. None if the parameter takes neither."""
         for spelled in (items, map(printed, items)) if items else ():
@@ -94,7 +105,7 @@ class PastedValues:
         return None
 
     def _check_that_text_is_meant(self, text: str, cell: str) -> None:
-        items = _items_in(cell)
+        items = [] if '"' in cell else _items_in(cell)
         if len(items) > 2 and not _IDENTIFIER.fullmatch(items[0]):
             del items[0]  # drop what seems to be a column's heading
         as_list = self._as_list(items) if all(map(_IDENTIFIER.fullmatch, items)) else None
@@ -120,17 +131,9 @@ def _items_in(cell: str) -> list[str]:
     """Split a pasted column, row or list of ids into items. Return ``[]`` for fewer than two."""
     if parsed(cell) is not cell:
         return []
-    if cell[:1] + cell[-1:] in ("()", "[]"):
-        cell = cell[1:-1]
-    if re.search(r'[][{}"]', cell):  # this is JSON with a typo
-        return []
-    is_digits = re.fullmatch("[0-9 ]+", cell)
-    items = _split(" " if is_digits else "[,;\t\r\n]", cell)
+    is_digits = re.fullmatch(r"[(\[]?[0-9 ]+[])]?", cell)
+    items = pasted_lists.split(cell, pasted_lists.WORDS if is_digits else pasted_lists.CELLS, '"')
     if not all(map(_IDENTIFIER.fullmatch, items)):  # don't split "Smith, Ada" at its comma
-        items = _split("[\t\r\n]", cell)
-    return items if len(items) > 1 else []
-
-
-def _split(separator: str, text: str) -> list[str]:
-    parts = (part.strip(_PADDING) for part in re.split(separator, text))
-    return [part for part in parts if part]
+        items = pasted_lists.split(cell, r"\t\r\n", '"')
+    is_json_with_typo = cell.startswith("{") or re.search(r'[][{}"]', "".join(items))
+    return items if len(items) > 1 and not is_json_with_typo else []

@@ -2,34 +2,62 @@
 
 from collections import defaultdict
 from collections.abc import Collection
+from itertools import chain
+from typing import NamedTuple
 from uuid import UUID
 
 from django.db.models import Q
 from django.db.models.fields.json import KT
 
+from operations.kinds import pasted_lists
 from operations.models import Operation
 from sekali.task_ids import operation_id_of, request_id_of
-
-
-def split(text: str) -> list[str]:
-    """Return the ids in a text that separates them with commas, blanks or line ends."""
-    return text.replace(",", " ").split()
 
 
 def calls_by_id(texts: Collection[str]) -> dict[str, set[UUID]]:
     """Return each task id in these texts, with the primary keys of its calls in any state.
 
-    A caller may choose a task id that contains a separator. So a text is split only if no call has
-    the whole text as its id. The text must also contain a UUID, or consist only of known ids, or a
-    mistyped "order 7" would select the call "7".
+    A caller may choose a task id that contains a separator or a quote. So each text is split in
+    the way in which known ids cover most of it.
+
+    :raises Unclear: an unknown id looks like a number with a thousands separator
     """
-    found = _look_up({id for text in texts for id in (text, text.strip(), *split(text))})
-    ids: list[str] = []
-    for text in texts:
-        whole, parts = text if found[text] else text.strip(), split(text)
-        is_list = any(map(operation_id_of, parts)) or all(found[part] for part in parts)
-        ids += parts if is_list and not found[whole] else [whole]
-    return {id: found[id] for id in ids}
+    readings = [_readings(text) for text in texts]
+    found = _look_up({id for each in readings for ids in chain(*each) for id in ids})
+    chosen = {id: found[id] for each in readings for id in _best(each, found)}
+    pasted_lists.refuse_grouped_digits(" ".join(id for id in chosen if not found[id]))
+    return chosen
+
+
+class _Readings(NamedTuple):
+    """The ways to split a text, by what the narrowest separator is."""
+
+    lines: list[list[str]]
+    cells: list[list[str]]
+    words: list[list[str]]
+
+
+def _readings(text: str) -> _Readings:
+    return _Readings(
+        [[text], [text.strip()], text.splitlines(), pasted_lists.split(text, pasted_lists.LINES)],
+        [pasted_lists.split(text, pasted_lists.CELLS)],
+        [pasted_lists.split_plainly(text), pasted_lists.split(text)],
+    )
+
+
+def _best(readings: _Readings, found: dict[str, set[UUID]]) -> list[str]:
+    """Choose a reading, but none where a mistyped "order 7" or "order,7" selects the call "7"."""
+    safe = [
+        *readings.lines,
+        *(ids for ids in readings.cells if not any(found[id] and id.isdigit() for id in ids)),
+        *(
+            ids
+            for ids in (*readings.cells, *readings.words)
+            if any(map(operation_id_of, ids)) or all(found[id] for id in ids)
+        ),
+    ]
+    # Of equal readings, take the last, which names the unknown ids one by one.
+    return max(filter(None, safe[::-1]), key=lambda ids: sum(len(id) for id in ids if found[id]))
 
 
 def _look_up(ids: set[str]) -> dict[str, set[UUID]]:

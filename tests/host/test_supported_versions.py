@@ -25,9 +25,13 @@ VERSIONS = {
     "newest": {"python": "3.14", "postgresql": "18", "django": "6.1", "celery": "5.7"},
 }
 FOLDERS = ("tests/contract", "tests/operations/idempotent")
-#: The tests to repeat from each suite. That of the single file kills a child of a real worker.
+#: The tests to repeat from each suite. ``test_project_worker.py`` kills a child of a real worker.
 TESTS = {
-    "quick": (*FOLDERS, "tests/operations/celery_tasks/test_project_worker.py"),
+    "quick": (
+        *FOLDERS,
+        "tests/operations/celery_tasks/test_project_worker.py",
+        "tests/sekali/test_private_names.py",
+    ),
     "slow": FOLDERS,
 }
 SHOW_VERSIONS = """

@@ -28,15 +28,19 @@ class Command(ReportCommand):
         parser.add_argument(
             "--older-than", type=float, default=0, metavar="SECONDS", help="only those held longer"
         )
-        parser.add_argument("--release", metavar="KEY", help="release this key, whoever holds it")
+        parser.add_argument(
+            "--release", action="append", metavar="KEY", help="release this key, whoever holds it"
+        )
         parser.add_argument("--reason", default="", help="why it is released, for the log")
         parser.add_argument("--backend", choices=["valkey", "postgres"], default=None)
 
     def handle(self, *_args: Any, **options: Any) -> None:
+        given = options["release"] or ()  # call_command() may pass one key instead of a list
+        keys = dict.fromkeys(filter(None, [given] if isinstance(given, str) else given))
         try:
-            if options["release"]:
-                self._release(options["release"], options["reason"], options["backend"])
-            else:
+            for key in keys:
+                self._release(key, options["reason"], options["backend"])
+            if not keys:
                 leases = held_leases(options["backend"])
                 self._list(
                     [lease for lease in leases if lease.age >= options["older_than"]],

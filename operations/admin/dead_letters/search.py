@@ -13,6 +13,7 @@ from operations.bulk_actions.letter_filter import LetterFilter
 from operations.controls import kind_names
 from operations.dead_letters import groups
 from operations.diagnostics.figures import history
+from operations.kinds import pasted_lists
 from operations.models import Operation
 from operations.search import argument_search, copied_text
 
@@ -44,7 +45,17 @@ def narrowed(letters: LetterFilter, text: str) -> LetterFilter:
     if ids:
         return replace(letters, id=tuple(sorted(ids)))
     # The id 0 matches nothing, whereas an empty tuple would match every dead letter.
-    return _of_short_name(letters, text) or replace(letters, id=(0,))
+    return _of_short_name(letters, text) or _of_list(letters, text) or replace(letters, id=(0,))
+
+
+def _of_list(letters: LetterFilter, text: str) -> LetterFilter | None:
+    """Read the text as pasted ids. This comes last, because ``[1, 2]`` may be an argument."""
+    try:
+        return _if_any(letters, "id", ",".join(pasted_lists.numbers(text)))
+    except pasted_lists.Unclear as error:
+        raise InvalidFilter({"q": [str(error)]}) from error
+    except ValueError:
+        return None
 
 
 def _if_any(letters: LetterFilter, name: str, value: str) -> LetterFilter | None:
@@ -76,7 +87,9 @@ def _readings(letters: LetterFilter, text: str) -> Iterator[tuple[str, str]]:
     yield "kind", kind_names.resolved(text)
     yield "owner", text
     yield "category", text
-    yield "id", text
+    with suppress(pasted_lists.Unclear):
+        pasted_lists.refuse_grouped_digits(text)
+        yield "id", text
     if len(argument_search.pairs_in(text)) == 1 and not text.endswith(copied_text.CUT):
         yield "where", text
     yield "error", text

@@ -7,6 +7,7 @@ cancels them. ``settle`` finishes a compensation after the effects were undone b
 
 import argparse
 import json
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -34,14 +35,14 @@ from operations.dead_letters.representation import (
     LetterSummary,
 )
 from operations.dead_letters.skip_reasons import CannotReplay
-from operations.kinds import Payload, registry
+from operations.kinds import Payload, pasted_lists, registry
 from operations.kinds.hidden import Filter
 from operations.kinds.pasted_values import PastedValues
 from operations.kinds.serializer_fields import fields_of, shape_of
 from operations.kinds.value_fields import accepts, read_for, with_type
 from operations.kinds.value_reader import FROM_TEXT, Reader
 from operations.kinds.value_text import loaded, printed
-from operations.management import letter_runs, pasted_ids, rate_option, selecting, typed_values
+from operations.management import letter_runs, rate_option, selecting, typed_values
 from operations.management.author import add_author_arguments
 from operations.management.names import check_name, whole_name
 from operations.management.single_value import SingleValue
@@ -162,7 +163,7 @@ class Command(ReportCommand):
 
     def _list(self, options: dict[str, Any]) -> None:
         chosen = _filter(options)
-        selecting.write_remarks(self, chosen.remarks())
+        selecting.write_remarks(self, chosen.remarks_on_ids() + chosen.remarks())
         letters = LetterSummary.rows(chosen.letters()).order_by("-pk")
         rows = LetterSummary(letters[: max(0, options["limit"])], many=True).data
         if options["json"]:
@@ -199,6 +200,9 @@ class Command(ReportCommand):
             payload = payload_edit.settled_by_hand(letter, options["reference"])
         else:
             members, unset = _members(options["set"]), set(options["unset"])
+            for name, count in Counter(t.partition("=")[0].strip() for t in options["set"]).items():
+                if count > 1:
+                    typed_values.warn(self, name, "Only the last of its values counts.")
             changed = _changed(letter, members, unset, partial(typed_values.warn, self))
             payload = payload_edit.edited(letter, changed)
             typed_values.write(self, _with_types(letter, payload, list(members)))
@@ -218,6 +222,7 @@ class Command(ReportCommand):
         letters = _filter(options, is_bulk_action=True)
         if (letters == LetterFilter()) != options["all"]:
             raise CommandError("Use either ids and filters, or --all.")
+        selecting.write_remarks(self, letters.remarks_on_ids())
         if limit := selecting.limit_of(options):
             letters = letters.first(limit)
         if options["dry_run"]:
@@ -253,9 +258,7 @@ def _add_filter(parser: argparse.ArgumentParser) -> None:
 
 
 def _filter(options: dict[str, Any], *, is_bulk_action: bool = False) -> LetterFilter:
-    # Keep a text without any id, so that the filter rejects it instead of selecting everything.
-    ids = [id for text in map(str, options["id"]) for id in pasted_ids.split(text) or [text]]
-    given = {**options, "id": ",".join(ids) or None}
+    given = {**options, "id": _ids([*map(str, options["id"])])}
     given["kind"] = given["kind"] and whole_name(given["kind"], is_bulk_action=is_bulk_action)
     given["group"] = given["group"] and _whole_signature(given["group"])
     names = (name for name in FilterForm.base_fields if given[name] is not None)
@@ -270,6 +273,15 @@ def _filter(options: dict[str, Any], *, is_bulk_action: bool = False) -> LetterF
     if letters.owner and find_user(letters.owner) is None:
         raise CommandError(f"There is no user {letters.owner!r}.")
     return letters
+
+
+def _ids(texts: list[str]) -> str | None:
+    if "" in texts:  # probably an unset shell variable
+        raise CommandError("id: Enter a value, or leave it out.")
+    try:
+        return ",".join(pasted_lists.numbers(" ".join(texts))) if texts else None
+    except ValueError as error:
+        raise CommandError(f"id: {error}") from error
 
 
 def _check_column(column: str, name: str, declared: list[str], listed_by: str) -> None:

@@ -25,7 +25,7 @@ from operations.management import rate_option
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name, whole_name
 from operations.management.single_value import SingleValue
-from operations.models import KindControl
+from operations.models import KindControl, Pause
 from operations.observability.durations import duration
 from sekali.celery_kinds import QUEUE_CONTROL
 from sekali.one_line import one_line
@@ -115,11 +115,16 @@ class Command(ReportCommand):
         options["kinds"] = [whole_name(name) for name in options.get("kinds", ())]
         names: list[str] = []
         notes: list[str] = []
+        before = None if action == "list" else _decisions()
         if action in ("pause", "resume"):
             names, notes = self._pause_or_resume(options)
         elif action != "list":
             names = self._names(options)
             self._change(names, _values(options), options)
+        if before and before == _decisions():
+            self.stderr.write("Nothing was changed.", str)
+        if action == "limit" and any(_values(options).values()) and _may_be_several(options):
+            self.stderr.write("Each task gets the whole limit. The tasks don't share it.", str)
         kinds = kind_status.list_kinds()
         found = [kind for kind in kinds if not names or kind.kind in names]
         if options["json"]:
@@ -168,7 +173,7 @@ class Command(ReportCommand):
         if bool(options["kinds"]) == options["all"]:
             raise CommandError("Name one or more kinds, or use --all.")
         for name in options["kinds"]:
-            if not set(name) & set("*?["):
+            if not _is_pattern(name):
                 known = (kind.name for kind in registry.kinds())
                 check_name("kind", kind_names.resolved(name), known, "kinds list")
         try:
@@ -207,6 +212,20 @@ class Command(ReportCommand):
         for row in KindControl.objects.filter(kind__startswith=QUEUE_CONTROL).order_by("kind"):
             if row.kind in names or (row.paused and not names):
                 self.stdout.write(f"{row.kind}\t{pauses.describe(row) or 'not paused'}")
+
+
+def _is_pattern(name: str) -> bool:
+    return bool(set(name) & set("*?["))
+
+
+def _may_be_several(options: dict[str, Any]) -> bool:
+    return len(options["kinds"]) != 1 or _is_pattern(options["kinds"][0])
+
+
+def _decisions() -> tuple[object, ...]:
+    """Return all that this command can change."""
+    refused = KindControl.objects.filter(accepting=False).values_list("kind")
+    return kind_controls.held_kinds(), set(refused), list(Pause.objects.order_by("key").values())
 
 
 def _values(options: dict[str, Any]) -> dict[str, Any]:

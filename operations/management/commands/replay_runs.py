@@ -22,6 +22,8 @@ from operations.management.run_output import (
 )
 from operations.models import ReplayRun
 
+#: The columns that this command can change.
+_CONTROLS = "state", "rate", "pause_reason", "succeeded_before", "failed_before"
 _HELP = {
     "pause": "Pause a bulk action.",
     "resume": "Resume a bulk action. Earlier failures no longer count towards its limit.",
@@ -63,6 +65,8 @@ class Command(ReportCommand):
             latest = list(ReplayRun.objects.order_by("-pk")[:100])
             write_runs(self.stdout, latest, as_json=options["json"])
             return
+        controls = ReplayRun.objects.filter(pk=options["run"]).values(*_CONTROLS)
+        before = None if options["action"] == "show" else controls.first()
         try:
             run = self._run(options)
         except ReplayRun.DoesNotExist as error:
@@ -71,6 +75,8 @@ class Command(ReportCommand):
             ) from error
         except (WrongState, ValueError) as error:
             raise CommandError(str(error)) from error
+        if before and before == controls.first():
+            self.stderr.write("Nothing was changed.", str)
         write_run(self.stdout, run, as_json=options["json"])
         if options.get("wait"):
             exit_unless_complete(run)

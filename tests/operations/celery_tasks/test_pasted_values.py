@@ -85,7 +85,7 @@ def test_only_a_command_keeps_the_white_space_around_a_text(text):
 
 
 @pytest.mark.parametrize(
-    ("item", "text"), [(int, "1,234"), (int, "1 234"), (Decimal, "19,90"), (int, "id\n1\n2")]
+    ("item", "text"), [(int, "1,234"), (int, "1 234"), (Decimal, "19,90"), (int, "1x\n1\n2")]
 )
 def test_a_number_is_never_split_and_no_item_is_dropped(item, text):
     with pytest.raises(forms.ValidationError):

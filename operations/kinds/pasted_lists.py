@@ -1,0 +1,74 @@
+"""Splits a list of ids or values as spreadsheets, shells and query tools write it."""
+
+import re
+
+#: The characters to strip: whitespace, including no-break and zero-width spaces, and the byte order
+#: mark.
+PADDING = " \t\r\n\u00a0\u202f\u200b\u3000\ufeff"
+#: Sets of separators, each as the inside of a regular expression's character class.
+LINES = r"\r\n\v\x85\u2028\u2029"
+CELLS = rf"{LINES}\t,;"
+WORDS = rf"{CELLS}\s"
+_QUOTES = "\"'“”\u2018\u2019"
+_GROUPED = re.compile(r"(?<![\w-])[0-9]+[,\u00a0\u202f]0[0-9]+(?![\w-])")
+
+
+class Unclear(ValueError):
+    """A text has several readings, of which the wrong one would select other things."""
+
+
+def split(text: str, separators: str = WORDS, quotes: str = _QUOTES) -> list[str]:
+    """Return the items, without padding, quotes and the list's brackets. Quoted ones stay whole."""
+    text = text.strip(PADDING)
+    if text[:1] + text[-1:] in ("()", "[]", "{}"):
+        text = text[1:-1]
+    quoted = rf"[{quotes}]([^{quotes}]*)[{quotes}](?=[{PADDING}]*(?:[{separators}]|$))"
+    found = re.findall(rf"{quoted}|([^{separators}{PADDING}][^{separators}]*)", text)
+    return [inside or bare.strip(PADDING) for inside, bare in found if inside or bare]
+
+
+def split_plainly(text: str) -> list[str]:
+    """Split only at commas and whitespace, since an id may contain any other character."""
+    return text.replace(",", " ").split()
+
+
+def without_header(text: str) -> str:
+    """Drop the header of a column of numbers, which is a first line of words without a digit.
+
+    A shell or a search box turns line ends into blanks. Only "id" counts as a header then.
+    """
+    header = rf'"?(?:[^\W\d][^0-9{CELLS}]*+[,;\t]*[{LINES}]|(?i:id)"?\s)'
+    return re.sub(rf"\A{header}", "", text.strip(PADDING))
+
+
+def refuse_grouped_digits(text: str) -> None:
+    """Raise :class:`Unclear` for a number such as 1,002, which is not the list of 1 and 2."""
+    if found := _GROUPED.search(text):
+        raise Unclear(
+            f"{found[0]} looks like one number with a thousands separator. "
+            "Write each number without separators and leading zeros."
+        )
+
+
+def numbers(text: str) -> list[str]:
+    """Return the whole numbers of a row, a column or a list.
+
+    :raises ValueError: an item is no number, or the text is :class:`Unclear`
+    """
+    items = split(body := without_header(text))
+    for item in items or [text]:
+        if re.fullmatch(r"[0-9]{1,3}([,.' \u00a0\u202f][0-9]{3})+", item):
+            raise ValueError(f"Write {item[:50]} without a thousands separator.")
+        if not re.fullmatch("[0-9]+", item):
+            raise ValueError(
+                f"{item[:50]!r} is not a number. Enter one row or column of ids, "
+                "with at most one header line and no other columns."
+            )
+    refuse_grouped_digits(text)
+    # Plain numbers may mix separators, since a shell script may join several lists.
+    if items != split_plainly(text) and not body.startswith(("[", "(")):
+        rows = split(body, f"{LINES};" if "," in body else LINES)
+        is_column = len(rows) > 1 or len(split(text, LINES)) > 1
+        if is_column and any(len(split(row)) > 1 for row in rows):
+            raise Unclear("This has several columns, or thousands separators. Enter only the ids.")
+    return items
