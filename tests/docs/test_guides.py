@@ -138,4 +138,4 @@ def test_the_example_tests_pass(reader, lab):
     project = reader.project
     assert "Found 3 test(s)" in project.manage("test", "--noinput", "--keepdb", "shop_declaring")
     arguments = ("-p", "no:schemathesis", "--reuse-db", "shop_testing", "shop_endpoints")
-    assert "4 passed" in project.run("-m", "pytest", *arguments)
+    assert "5 passed" in project.run("-m", "pytest", *arguments)
