@@ -14,9 +14,11 @@ from operations.bulk_actions.call_filter import CallFilter
 from operations.bulk_actions.letter_filter import with_error
 from operations.controls import kind_names
 from operations.controls.interrupted_calls import (
+    DESPITE_LOST_LEASE,
     LOST_LEASE,
     MARKED_STATES,
     MARKS,
+    SURVIVED_LOST_LEASE,
     repeated_after_lost_lease,
 )
 from operations.controls.operation_conditions import STATES, UNFINISHED
@@ -119,6 +121,8 @@ def _printed_states() -> dict[str, Q]:
         **{text: is_marked for mark in MARKS.values() for text in (mark, f"done {mark}")},
         **{f"{state_label(state)} {LOST_LEASE}": is_repeated for state in MARKED_STATES},
         LOST_LEASE: is_repeated,
+        DESPITE_LOST_LEASE: _has_attempt(SURVIVED_LOST_LEASE),
+        f"done {DESPITE_LOST_LEASE}": _has_attempt(SURVIVED_LOST_LEASE),
         CANCELLING: Q(UNFINISHED, cancel_requested=True),
     }
 

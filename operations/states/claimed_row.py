@@ -55,6 +55,8 @@ class ClaimedRow:
     is_limited: bool = False
     #: What the call was deferred for just before this claim. A later statement reads it.
     last_wait: Wait | None = None
+    #: What has undone each attempt since the last step or replay; see ``attempts.repeats``.
+    undone_by: Sequence[str] = ()
     received_at: float = field(default_factory=time.monotonic, compare=False)
     #: The other calls of the batch, if this call is the first of a batch.
     others: Sequence["ClaimedRow"] = ()

@@ -8,6 +8,7 @@ from celery import states
 from celery.app.task import Context
 from django.db import transaction
 
+from locks import LeaseLost
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.celery.caller.on_commit import store_calls_on_commit
@@ -30,7 +31,10 @@ def run(task: Any, claim: Claim) -> Done:
     # set in a ``celery worker``, which may receive a call that was stored before
     # ``make_durable()``, and runs it in its usual way.
     if claim.kind.atomic and not delivered.get():
-        return tracing.run(task, claim, _run_in_transaction)
+        try:
+            return tracing.run(task, claim, _run_in_transaction)
+        except LeaseLost as error:  # from the commit of a call that may not run again
+            raise Decided(error) from error
     return tracing.run(task, claim)
 
 
