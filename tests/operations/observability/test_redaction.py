@@ -424,3 +424,24 @@ def test_the_work_for_a_line_does_not_grow_with_the_number_of_values():
         return len(calls)
 
     assert steps(5000) < 2 * steps(100)
+
+
+@pytest.mark.parametrize("host", ["https://chat.test", "Max retries exceeded with url: "])
+@pytest.mark.parametrize(
+    ("path", "is_secret"),
+    [
+        ("/services/T01234567/B0123456789/{}", True),
+        ("/workflows/T01234567/A01234567/123456789012345678/{}", True),
+        ("/triggers/E01234567/1234567890123/{}", True),
+        ("/api/v10/webhooks/111111111111111111/{}?wait=true", True),
+        ("/bot7654321:{}/sendMessage", True),
+        ("/file/bot7654321%3A{}/photo", True),
+        ("/services/orders/{}", False),
+        ("/webhooks/7/{}", False),
+    ],
+)
+def test_the_token_in_the_url_of_a_chat_is_hidden(host, path, is_secret):
+    token = "notReal_0-" * 3
+    assert redact(host + path.format(token)) == host + path.format(
+        "[hidden]" if is_secret else token
+    )
