@@ -12,10 +12,10 @@ def local(moment: datetime) -> datetime:
 
 
 def local_text(value: object) -> str:
-    """Return a value as text. An ISO time with an offset is converted to the current zone."""
+    """Return a value as text. A time with an offset gets the admin's format and zone."""
     with suppress(ValueError, OverflowError):
-        if (moment := datetime.fromisoformat(str(value))).tzinfo:
-            return local(moment).isoformat(" ", "seconds")
+        if (moment := datetime.fromisoformat(str(value))).tzinfo or isinstance(value, datetime):
+            return f"{local(moment):%Y-%m-%d %H:%M:%S %Z}"
     return str(value)
 
 

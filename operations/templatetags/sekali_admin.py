@@ -12,11 +12,12 @@ from django import template
 from django.utils.html import format_html
 
 from operations.controls.kind_names import label
-from operations.observability.durations import duration, local
+from operations.observability.durations import duration, local_text
 
 register = template.Library()
 register.filter("kind_label", label)
 register.filter("duration", duration)
+register.filter("local_text", local_text)
 
 #: Phrases of Sekali's own messages, each with its wording in the admin.
 _REWORDED = {
@@ -52,7 +53,7 @@ def relative(moment: datetime | None) -> str:
         return "-"
     seconds = round(moment.timestamp() - time.time())
     text = f"in {duration(seconds)}" if seconds > 0 else f"{duration(-seconds)} ago"
-    return format_html('<time title="{}">{}</time>', local(moment).isoformat(" ", "seconds"), text)
+    return format_html('<time title="{}">{}</time>', local_text(moment), text)
 
 
 @register.filter

@@ -64,6 +64,7 @@ OVERDUE = "sekali_schedules_overdue"
 STRANDED = "sekali_calls_stranded"
 UNKNOWN = "sekali_requests_outcome_unknown"
 HANGING = 'sekali_attempts_hanging{kind="k"}'
+HELD_VALUES = 'sekali_problems{check="held values"}'
 UNKNOWN_KINDS = 'sekali_problems{check="unknown kinds"}'
 
 STUCK = {
@@ -111,6 +112,7 @@ CASES = {
         # It is over, although the last half hour was bad. And one operation is tried again.
         {RUNNING: "0+10x60", RETRIES: "0+20x50 1000x10", FEW_RETRIES: "0x54 1+1x4 5x2"},
     ),
+    "SekaliCommonOutage": Case({HELD_VALUES: "0x50 1x10"}, {HELD_VALUES: "0x58 1x2"}),
     "SekaliBreakerOpen": Case({CLOSED: "1x50 0x10"}, {CLOSED: "1x58 0x2"}),
     "SekaliRetryBudgetSpent": Case({BUDGET: "60x50 0x10"}, {BUDGET: "60x58 0x2"}),
     "SekaliRunTime": Case(
@@ -184,6 +186,7 @@ OWN_ALERTS = {
     "leases": "SekaliLeaseOld",
     "invalidations": "SekaliInvalidationsLate",
     "dependencies": "SekaliBreakerOpen",
+    "held values": "SekaliCommonOutage",
 }
 NOT_ALERTED_TWICE = {*OWN_ALERTS, "paused queues"}
 

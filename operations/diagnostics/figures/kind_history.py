@@ -73,6 +73,10 @@ def recent() -> dict[str, Activity]:
     return _read("kind", span=60, since=time.time() - 360, kind="")
 
 
+def last_hour() -> dict[str, Activity]:
+    return _read("kind", span=60, since=time.time() - 3600, kind="")
+
+
 def last_day() -> tuple[float, dict[str, Activity]]:
     """Return the seconds in this hour and the 24 before it, and each task's activity in them."""
     since = (time.time() // 3600 - 24) * 3600

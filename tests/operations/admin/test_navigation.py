@@ -68,8 +68,8 @@ def one_in_each_state(kind=KIND, **payload):
         Operation.objects.filter(pk=new()).update(**columns)
 
 
-def test_seven_tabs_lead_to_every_page(chief):
-    assert len(links(read(chief, LIST), "Sekali")) == 7
+def test_eight_tabs_lead_to_every_page(chief):
+    assert len(links(read(chief, LIST), "Sekali")) == 8
     others = "overview", "operation", "queue", "worker", "service"
     assert reachable(chief, "worker") == {*GUARDED, *others}
     index = read(chief, ADMIN)

@@ -100,3 +100,8 @@ def test_no_time_is_shown_for_a_breaker_that_an_earlier_release_has_opened(couri
     with locks.client() as client:
         client.hset(f"sekali:dependency:{NAME}", "open_until", 1)
     assert courier.status().changed_ago is None
+
+
+def test_the_page_that_closes_a_breaker_is_guarded_like_the_others(courier, chief):
+    assert "Content-Security-Policy" in chief.get(CLOSE)
+    assert chief.get(f"{CLOSE}%00").status_code == 400

@@ -93,6 +93,33 @@ def test_each_attempt_step_and_wait_is_one_row(chief):
     assert "style=" not in page, "the content policy would block it"
 
 
+def test_repeats_of_one_error_are_folded(chief, monkeypatch):
+    messages = ["down"] * 5 + ["busy"] + ["down"] * 4
+
+    @operation("shop.ask", autoretry_for=[OSError], max_retries=20)
+    def ask() -> None:
+        if messages:
+            raise OSError(messages.pop(0))
+
+    handle = ask.enqueue()
+    testing.drain(skip_waits=True)
+    one, done = "Attempt retry", "Attempt done"
+    assert rows_of(chief, handle)[1:] == [
+        "4 attempts retry",
+        one,
+        one,
+        "3 attempts retry",
+        one,
+        done,
+    ]
+    rows, _, legend = page_of(chief, handle).partition("legend")
+    assert rows.count('<rect class="state-dead"') == 10
+    colours = re.compile(r'<rect class="state-(\w+)"')
+    assert set(colours.findall(rows)) == set(colours.findall(legend))
+    monkeypatch.setattr(timeline, "ENDS", 3)
+    assert rows_of(chief, handle)[1:] == ["2 attempts retry", one, one, one, done]
+
+
 def test_a_caught_error_is_shown_without_personal_values(staff):
     @operation("shop.pay", atomic=False, personal=["name"])
     def pay(claim, name: str) -> None:

@@ -197,3 +197,15 @@ def test_failures_need_attention_only_while_a_call_is_open_or_dead(ingest, chief
     assert ingest.run(row).state == "done"
     assert not needs_attention()
     assert [finding.advice for finding in health_of(row).findings()] == [True]  # for doctor
+
+
+def test_a_repaired_error_makes_no_task_failing(ingest, chief):
+    ingest.errors.append(BadPayload("No such file."))
+    row = ingest.run(ingest.call())
+    assert dead_letters.replay(DeadLetter.objects.get().pk, by=None)
+    assert "state-failing" in read(chief, f"{ADMIN}overview/")
+    ingest.run(row)
+    ingest.call()
+    page = read(chief, f"{ADMIN}overview/")
+    assert "state-failing" not in page
+    assert "recent attempts" not in page

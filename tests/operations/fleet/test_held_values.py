@@ -8,9 +8,10 @@ from django.contrib.auth.models import Permission, User
 from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 
+from operations.admin.audit_text import sentence
 from operations.diagnostics.exporter import operation_metrics
 from operations.diagnostics.figures import waiting
-from operations.models import AuditEntry, HeldValue, Operation
+from operations.models import Attempt, AuditEntry, HeldValue, Operation
 from operations.observability import metrics
 from tests.contract.jobs import Operations
 from tests.lab.closed_port import CLOSED_PORT
@@ -121,3 +122,66 @@ def test_a_dead_endpoint_is_only_a_note(service):
     assert [(each.labels, each.value) for each in samples] == [(("crm",), 1)]
     HeldValue.objects.all().delete()
     assert all(findings(check) for check in checks)
+
+
+@pytest.mark.parametrize(
+    ("account", "personal", "is_logged"),
+    [
+        ("4711", [], True),
+        ("0198c0de-0000-7000-8000-00000000abcd", [], True),
+        ("4711", ["account"], False),
+        ("4915123456789", [], False),
+        ("ann@example.com", [], False),
+    ],
+)
+def test_the_audit_log_identifies_a_value_by_an_id_or_a_call(service, account, personal, is_logged):
+    service.held(JOBS, waiting=2, account=account, personal=personal, **IN_ORDER)
+    call_command("dependencies", "release", "crm", account, "--reason=Back")
+    entry, oldest = AuditEntry.objects.get(), Operation.objects.earliest("seq")
+    assert sentence(entry).endswith(f"for {account}." if is_logged else f"call {oldest.pk}.")
+    assert (account in entry.before.values()) == is_logged
+
+
+@pytest.mark.parametrize(("cause", "sent"), [("crm", ["ann"] * 2), ("", ["ann"])])
+def test_a_release_starts_only_the_retries_that_the_value_has_caused(service, cause, sent):
+    job = service.held(JOBS, waiting=1, for_operation={"retry_backoff": [900]})
+    job.using(run_after=timedelta(hours=1)).enqueue("ann")
+    Attempt.objects.exclude(dependency=cause).update(dependency="")
+    service.responses["bob"] = 503
+    service.send(job, "bob")
+    service.work()
+    Operation.objects.exclude(epoch=None).update(not_before=Now() + timedelta(hours=1))
+    service.responses.clear()
+    call_command("dependencies", "release", "crm", "ann", "--reason=Back")
+    assert service.work() == sent
+    assert Operation.objects.filter(rate_key="bob", not_before__gt=Now()).exists()
+
+
+def test_a_password_in_a_value_is_hidden(service, admin_client, capsys):
+    service.held(JOBS, waiting=1, account="https://ann:hunter2@hooks.test/in")
+    call = f"/admin/operations/operation/{Operation.objects.latest('seq').pk}/change/"
+    for text in (read(admin_client, PAGE), read(admin_client, call), listing(capsys, "--json")):
+        assert "hooks.test" in text
+        assert "hunter2" not in text
+
+
+def test_a_value_without_calls_has_no_row(service, admin_client):
+    service.held(JOBS, waiting=0)
+    assert 'data-label="Value"' not in read(admin_client, PAGE)
+
+
+@pytest.mark.parametrize("limits", [{"rate": "9/s"}, {"per": "{account}"}])
+def test_a_service_with_limits_has_one_row_and_can_be_released(service, admin_client, limits):
+    service.declare(**limits)
+    service.responses["ann"], service.retry_after = 429, "900"
+    service.send(service.job(JOBS), "ann", "ann")
+    page = read(admin_client, PAGE)
+    assert page.count(">crm<") == page.count('data-label="Service"') == page.count("Release") == 1
+
+
+def test_only_the_page_stops_counting(service, admin_client, capsys, monkeypatch):
+    monkeypatch.setattr("operations.admin.services.COUNTED", 2)
+    job = service.held(JOBS, waiting=0)
+    job.enqueue_many([{"account": "ann"}] * 5)
+    assert '"Waiting calls">2+ (' in read(admin_client, PAGE)
+    assert "5 waiting" in listing(capsys)
