@@ -1,0 +1,31 @@
+from celery import Celery, signals
+
+from tests.differential.twins.project import settings
+from tests.differential.twins.world import world
+
+app = Celery("twins", include=[settings.CODE])
+app.set_default()  # for the web server's threads
+
+if settings.USES_SEKALI:
+    from operations.celery import make_durable
+
+    # Each side has the line that the README of its release shows.
+    if settings.SEKALI_DEFAULTS == "0.14":
+        make_durable(app)
+    else:
+        make_durable(app, rerun_lost="declared")
+else:
+    # Plain Celery keeps no list of calls, so these receivers write one for the test.
+
+    @signals.before_task_publish.connect
+    def note_call(headers, **_):
+        world.note("sent", headers["id"])
+
+    @signals.task_prerun.connect
+    def note_start(task_id, task, **_):
+        if not task.acks_late:
+            world.note("acknowledged early", task_id)
+
+    @signals.task_postrun.connect
+    def note_ending(task_id, state, **_):
+        world.note(state, task_id)

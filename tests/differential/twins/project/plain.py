@@ -1,0 +1,167 @@
+"""Each need on plain Celery, Django and redis-py. ``with_sekali`` has the same names.
+
+A function without ``@shared_task`` is a helper, or a view under ``ATOMIC_REQUESTS``.
+"""
+
+import os
+
+import httpx
+from celery import shared_task
+from django.core.cache import cache
+from django.db import transaction
+from redis import Redis
+
+from tests.differential.twins.project import work
+from tests.differential.twins.project.models import Account, Document, Product
+from tests.differential.twins.world import world
+
+redis = Redis.from_url(os.environ["REDIS_URL"])
+
+# Lost workers
+
+
+@shared_task
+def send_mails(addresses):
+    for address in addresses:
+        work.mail(address)
+
+
+@shared_task
+def send_reminders(pks):
+    work.remind(pks)
+
+
+@shared_task(acks_late=True)
+@transaction.atomic
+def import_with_acks_late(pk, entries, announcement):
+    work.import_entries(pk, entries, announcement)
+
+
+@shared_task
+@transaction.atomic
+def import_entries(pk, entries, announcement):
+    work.import_entries(pk, entries, announcement)
+
+
+# Leases
+
+
+@shared_task
+def debit(pk, entry):
+    with redis.lock(f"account:{pk}", timeout=30):
+        work.book(pk, entry)
+
+
+def book(pk, entry):
+    with redis.lock(f"account:{pk}", timeout=30):
+        work.book(pk, entry)
+
+
+@shared_task
+def debit_through_helper(pk, entry):
+    book(pk, entry)
+
+
+def book_with_row_lock(pk, entry):
+    Account.objects.select_for_update().get(pk=pk)
+    work.book(pk, entry)
+
+
+@shared_task
+@transaction.atomic
+def debit_atomically(pk, entry):
+    book_with_row_lock(pk, entry)
+
+
+@shared_task
+@transaction.atomic
+def transfer(source, target):
+    book_with_row_lock(source, "out")
+    book_with_row_lock(target, "in")
+
+
+def transfer_in_view(source, target):
+    book_with_row_lock(source, "out")
+    book_with_row_lock(target, "in")
+
+
+def check_out(pk, order):
+    with redis.lock(f"account:{pk}", timeout=30):
+        world.note("charge", order)
+        work.book(pk, order)
+    world.gate(f"responding to {order}")
+
+
+def edit(pk, version):
+    Document.objects.filter(pk=pk).update(version=version)
+    render_preview.apply_async_on_commit([pk, version], countdown=0.2)
+
+
+@shared_task
+def render_preview(pk, version):
+    with redis.lock(f"preview:{pk}", timeout=30):
+        if Document.objects.get(pk=pk).version == version:
+            work.render(version)
+
+
+# The cache
+
+
+def ask_provider(pk):
+    if not work.is_accepted(cache.get_or_set(f"token:{pk}", work.log_in, 600)):
+        cache.delete(f"token:{pk}")
+        raise PermissionError("The provider has rejected the token.")
+
+
+def plan(pk):
+    return cache.get_or_set(f"plan:{pk}", lambda: work.load_plan(pk), 600)
+
+
+def set_plan(pk, name):
+    Account.objects.filter(pk=pk).update(plan=name)
+    transaction.on_commit(lambda: cache.delete(f"plan:{pk}"))
+
+
+@shared_task
+def upgrade(pk):
+    Account.objects.filter(pk=pk).update(plan="pro")
+    cache.delete(f"plan:{pk}")
+    work.mail(plan(pk))
+    send_invoice.delay(pk)
+    world.gate("upgraded")
+
+
+@shared_task
+def send_invoice(pk):
+    work.mail(plan(pk))
+
+
+# The README's task. Its backoff ends at a second here, so that an outage can outlast the retries.
+
+
+def stock(sku):
+    return cache.get_or_set(f"stock:{sku}", lambda: Product.objects.get(sku=sku).available, 600)
+
+
+@shared_task(
+    autoretry_for=(httpx.HTTPError,),
+    retry_backoff=5,
+    retry_backoff_max=1,
+    retry_jitter=True,
+    max_retries=10,
+)
+def refresh_stock(sku):
+    with redis.lock(f"stock:{sku}", timeout=30):
+        quantity = work.offered_quantity()
+        Product.objects.filter(sku=sku).update(available=quantity)
+        world.gate("saved")
+        cache.delete(f"stock:{sku}")
+
+
+def show_offer():
+    return work.offered_quantity()
+
+
+def count_stock(sku):
+    with redis.lock(f"stock:{sku}", timeout=30):
+        world.gate("counting")

@@ -1,0 +1,174 @@
+"""Each need with Sekali, as the manual teaches it. ``plain`` has the same names.
+
+A function without ``@shared_task`` is a helper, or a view under ``ATOMIC_REQUESTS``.
+"""
+
+import httpx
+from celery import shared_task
+from django.db import transaction
+
+from locks import Lease, leased
+from locks.cache import cached
+from operations import Dependency
+from operations.celery import task_options
+from tests.differential.twins.project import work
+from tests.differential.twins.project.models import Account, Document, Product
+from tests.differential.twins.world import world
+
+# Lost workers
+
+
+@shared_task
+def send_mails(addresses):
+    for address in addresses:
+        work.mail(address)
+
+
+@shared_task
+def send_reminders(pks):
+    work.remind(pks)
+
+
+@shared_task(acks_late=True)
+@transaction.atomic
+def import_with_acks_late(pk, entries, announcement):
+    work.import_entries(pk, entries, announcement)
+
+
+@shared_task(sekali={"atomic": True})
+def import_entries(pk, entries, announcement):
+    work.import_entries(pk, entries, announcement)
+
+
+# Leases
+
+
+@shared_task
+@leased("account:{pk}", ttl=30)
+def debit(pk, entry):
+    work.book(pk, entry)
+
+
+@leased("account:{pk}", ttl=30)
+def book(pk, entry):
+    work.book(pk, entry)
+
+
+@shared_task
+def debit_through_helper(pk, entry):
+    book(pk, entry)
+
+
+@shared_task(sekali={"atomic": True})
+@leased("account:{pk}", ttl=30)
+def debit_atomically(pk, entry):
+    work.book(pk, entry)
+
+
+@shared_task(sekali={"atomic": True})
+def transfer(source, target):
+    book(source, "out")
+    book(target, "in")
+
+
+def transfer_in_view(source, target):
+    with Lease(f"account:{source}", ttl=30, wait=600):
+        work.book(source, "out")
+    with Lease(f"account:{target}", ttl=30, wait=600):
+        work.book(target, "in")
+
+
+def check_out(pk, order):
+    with Lease(f"account:{pk}", ttl=30, wait=600):
+        world.note("charge", order)
+        work.book(pk, order)
+    world.gate(f"responding to {order}")
+
+
+def edit(pk, version):
+    Document.objects.filter(pk=pk).update(version=version)
+    render_preview.delay_on_commit(pk, version)
+
+
+@shared_task(sekali={"unique": "document:{pk}", "debounce": 0.2})
+@leased("preview:{pk}", ttl=30)
+def render_preview(pk, version):
+    work.render(version)
+
+
+# The cache
+
+
+@cached(ttl=600)
+def token(pk):
+    return work.log_in()
+
+
+def ask_provider(pk):
+    if not work.is_accepted(token(pk)):
+        token.invalidate(pk)
+        raise PermissionError("The provider has rejected the token.")
+
+
+@cached(ttl=600)
+def plan(pk):
+    return work.load_plan(pk)
+
+
+def set_plan(pk, name):
+    Account.objects.filter(pk=pk).update(plan=name)
+    plan.invalidate(pk)
+
+
+@shared_task(sekali={"invalidates": [plan.on(pk="{pk}")]})
+def upgrade(pk):
+    Account.objects.filter(pk=pk).update(plan="pro")
+    work.mail(plan(pk))
+    send_invoice.delay(pk)
+    world.gate("upgraded")
+
+
+@shared_task
+def send_invoice(pk):
+    work.mail(plan(pk))
+
+
+# The README's task. Its backoff ends at a second here, so that an outage can outlast the retries.
+
+SUPPLIER = Dependency("supplier", connect_timeout=2, total_timeout=10, failures=[httpx.HTTPError])
+
+
+@cached(ttl=600)
+def stock(sku):
+    return Product.objects.get(sku=sku).available
+
+
+@shared_task(
+    autoretry_for=(httpx.HTTPError,),
+    retry_backoff=5,
+    retry_backoff_max=1,
+    retry_jitter=True,
+    max_retries=10,
+    **task_options(rerun_lost=True, dependencies=["supplier"], invalidates=[stock.on(sku="{sku}")]),
+)
+@leased("stock:{sku}", ttl=30)
+def refresh_stock(sku):
+    with SUPPLIER.call():
+        quantity = work.offered_quantity()
+    Product.objects.filter(sku=sku).update(available=quantity)
+    world.gate("saved")
+
+
+def show_offer():
+    with SUPPLIER.call():
+        return work.offered_quantity()
+
+
+def count_stock(sku):
+    with Lease(f"stock:{sku}", ttl=30):
+        world.gate("counting")
+
+
+def breaker_state():
+    """Only for the test, which must know that a fault has opened the breaker."""
+    return SUPPLIER.status().state

@@ -1,0 +1,63 @@
+"""The code that both twins share, because it needs neither Celery, a lock nor a cache."""
+
+import httpx
+
+from tests.differential.twins.project.models import Account
+from tests.differential.twins.world import world
+
+
+def mail(text):
+    world.note("mail", text)
+    world.gate(f"mailed {text}")
+
+
+def remind(pks):
+    for account in Account.objects.filter(pk__in=pks, is_reminded=False).order_by("pk"):
+        mail(account.pk)
+        account.is_reminded = True
+        account.save()
+
+
+def book(pk, entry):
+    """Read, change and write a row. Without a lock, that loses updates."""
+    account = Account.objects.get(pk=pk)
+    world.gate(f"booking {entry}")
+    account.entries.append(entry)
+    account.save()
+
+
+def import_entries(pk, entries, announcement):
+    if announcement:
+        mail(announcement)
+    for entry in entries:
+        book(pk, entry)
+
+
+def render(version):
+    world.gate(f"rendering {version}")
+    world.note("preview", version)
+
+
+def load_plan(pk):
+    plan = Account.objects.get(pk=pk).plan
+    world.note("load", plan)
+    world.gate("loaded")
+    return plan
+
+
+def log_in():
+    """Return a provider's token, which is valid until the provider revokes it."""
+    return f"token {len(world.noted('revocation'))}"
+
+
+def is_accepted(token):
+    return token == log_in()
+
+
+def offered_quantity():
+    """Ask the supplier, whose quantity the test has set. With None, the supplier is down."""
+    quantity = world.noted("supplier")[-1]
+    if quantity is None:
+        raise httpx.ConnectError("The supplier is down.")
+    world.gate("supplier")
+    return quantity

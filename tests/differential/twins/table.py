@@ -1,0 +1,146 @@
+"""Every twin, with the harm on plain Celery and Django, and with Sekali's newest defaults."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from tests.differential.twins.harm import Harm
+from tests.differential.twins.scenarios import cache, leases, lost_workers, readme
+from tests.differential.twins.scenarios.faults import (
+    cold_shutdown,
+    database_restart,
+    kill,
+    redis_restart,
+)
+
+
+class Twin(NamedTuple):
+    scenario: Callable
+    #: None if the scenario brings its own fault.
+    fault: Callable | None
+    plain: Harm
+    sekali: Harm
+    #: With "0.14", Sekali does worse than the plain twin, which makes a negative control.
+    is_control: bool = False
+    #: Why Sekali may do worse here.
+    exception: str = ""
+    #: The scenario lets real time pass, so CI's sample leaves it out.
+    is_long: bool = False
+
+    @property
+    def feature(self):
+        return self.scenario.__module__.rpartition(".")[2]
+
+    @property
+    def name(self):
+        functions = filter(None, [self.scenario, self.fault])
+        return "-".join([self.feature, *(function.__name__ for function in functions)])
+
+    def __call__(self, site):
+        return self.scenario(site, self.fault) if self.fault else self.scenario(site)
+
+
+def twins(scenario, *faults, **columns):
+    return [Twin(scenario, fault, **columns) for fault in faults or [None]]
+
+
+# The named exceptions
+
+ATOMIC_ALLOWS_RERUN = """`atomic` declares that a task may run again. The rerun saves the rows that
+plain Celery loses, and repeats what the task did outside the database."""
+
+LOST_LEASE_ROLLS_BACK = """A transaction holds its lease until the commit, and rolls back if the
+lease is lost, since another holder may have read the old rows. redis-py's lock has ended by then,
+which loses updates without any fault; see `lock_ends_before_commit`."""
+
+OTHER_CLIENTS_RESEND = """After a lost lease the status stays 503, which programs rely on. The
+response invites no repeat, but a client that resends every 5xx repeats what the view did outside
+the database."""
+
+NONE = Harm()
+LOST_WORKER = kill, cold_shutdown
+
+# fmt: off
+TABLE = [
+    *twins(lost_workers.mail, *LOST_WORKER,
+           plain=Harm(failed=1), sekali=Harm(failed=1), is_control=True),
+    *twins(lost_workers.loop_of_mails, *LOST_WORKER,
+           plain=Harm(lost=2, failed=1), sekali=Harm(lost=2, failed=1), is_control=True),
+    *twins(lost_workers.periodic_sweep, *LOST_WORKER,
+           plain=Harm(repeated=1, failed=1), sekali=Harm(repeated=1, failed=1), is_control=True),
+    *twins(lost_workers.atomic_import, *LOST_WORKER,
+           plain=Harm(lost=3, failed=1), sekali=NONE),
+    *twins(lost_workers.import_with_acks_late, *LOST_WORKER,
+           plain=NONE, sekali=NONE),
+    *twins(lost_workers.atomic_import_that_mails, kill,
+           plain=Harm(lost=3, failed=1), sekali=Harm(repeated=1), exception=ATOMIC_ALLOWS_RERUN),
+    *twins(lost_workers.atomic_import, database_restart,
+           plain=Harm(lost=3, failed=1), sekali=NONE, is_long=True),
+
+    *twins(leases.lease_on_task,
+           plain=NONE, sekali=NONE),
+    *twins(leases.lease_on_helper,
+           plain=NONE, sekali=NONE, is_control=True),
+    *twins(leases.debounce,
+           plain=NONE, sekali=NONE, is_control=True),
+    *twins(leases.opposite_orders_in_tasks,
+           plain=Harm(lost=2, failed=1), sekali=NONE),
+    *twins(leases.opposite_orders_in_views,
+           plain=Harm(lost=2, failed=1), sekali=Harm(lost=2, failed=1)),
+    *twins(leases.lock_ends_before_commit,
+           plain=Harm(lost=1), sekali=NONE),
+    *twins(leases.work_outlasts_ttl,
+           plain=Harm(lost=1, failed=1), sekali=NONE, is_long=True),
+    *twins(leases.long_wait_for_holder,
+           plain=NONE, sekali=NONE, is_control=True),
+    *twins(leases.lone_holder, redis_restart,
+           plain=Harm(failed=1), sekali=NONE),
+    *twins(leases.holder_and_rival, redis_restart,
+           plain=Harm(lost=1, failed=1), sekali=Harm(lost=1)),
+    *twins(leases.atomic_holder_and_rival, redis_restart,
+           plain=NONE, sekali=NONE),
+    *twins(leases.view_in_its_lock, redis_restart,
+           plain=Harm(lost=1, failed=1), sekali=Harm(lost=1, failed=1)),
+    *twins(leases.view_after_its_lock, redis_restart,
+           plain=NONE, sekali=Harm(lost=1, failed=1), exception=LOST_LEASE_ROLLS_BACK),
+    *twins(leases.client_resends_any_5xx, redis_restart,
+           plain=NONE, sekali=Harm(repeated=1, failed=1), exception=OTHER_CLIENTS_RESEND),
+
+    *twins(cache.rejected_token,
+           plain=Harm(failed=1), sekali=Harm(failed=1), is_control=True),
+    *twins(cache.task_reads_own_change,
+           plain=NONE, sekali=NONE, is_control=True),
+    *twins(cache.constant_invalidation,
+           plain=NONE, sekali=NONE, is_long=True),
+    *twins(cache.slow_reader,
+           plain=Harm(stale=1), sekali=NONE),
+    *twins(cache.restart_with_older_snapshot,
+           plain=Harm(stale=1), sekali=NONE),
+    *twins(cache.change_during_restart,
+           plain=Harm(failed=1, stale=1), sekali=NONE),
+
+    *twins(readme.calls_for_one_product,
+           plain=NONE, sekali=NONE),
+    *twins(readme.during_request, *LOST_WORKER,
+           plain=Harm(lost=1, failed=1), sekali=NONE),
+    *twins(readme.before_invalidation, *LOST_WORKER,
+           plain=Harm(failed=1, stale=1), sekali=NONE),
+    *twins(readme.during_request, redis_restart,
+           plain=Harm(failed=1), sekali=NONE),
+    *twins(readme.during_request, database_restart,
+           plain=NONE, sekali=NONE, is_long=True),
+    *twins(readme.before_invalidation, database_restart,
+           plain=NONE, sekali=NONE, is_long=True),
+    *twins(readme.call_while_redis_is_down,
+           plain=Harm(lost=1, failed=1), sekali=NONE),
+    *twins(readme.broker_loses_call,
+           plain=Harm(lost=1, failed=1), sekali=NONE, is_long=True),
+    *twins(readme.outage_outlasts_retries,
+           plain=Harm(lost=6, failed=6), sekali=NONE, is_long=True),
+    *twins(readme.trial_waits_for_lease,
+           plain=NONE, sekali=NONE),
+    *twins(readme.during_trial, *LOST_WORKER,
+           plain=Harm(lost=1, failed=1), sekali=NONE, is_long=True),
+    *twins(readme.during_trial, redis_restart,
+           plain=Harm(failed=1), sekali=NONE),
+]
+# fmt: on
