@@ -8,7 +8,7 @@ import pytest
 from django.db.models.functions import Now
 
 from locks import Lease, LeaseHeld, leased
-from operations import Dependency, DependencyError, NotReady
+from operations import Dependency, DependencyError, NotReady, testing
 from operations.attempts.lease_waits import WaitsForHolder
 from operations.dependencies import BreakerPolicy, RetryBudget, bulkhead, dependency, hanging
 from operations.models import Attempt, DeadLetter, Operation
@@ -179,6 +179,14 @@ def test_a_call_that_waits_for_a_lease_passes_the_trial_on(crm, jobs):
         raise WaitsForHolder(1)
     assert crm.state == "half-open"
     assert (crm.again(row).state, crm.state) == ("done", "closed")
+
+
+@BREAKERS
+def test_drain_holds_no_call(crm):
+    crm.ignoring_errors(503, 503, 503)
+    assert crm.job()(200).state == "pending"
+    testing.drain(skip_waits=True)
+    assert (crm.starts, crm.state) == (1, "open")
 
 
 @BREAKERS

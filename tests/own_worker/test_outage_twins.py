@@ -17,7 +17,7 @@ TWINS = "shop.service_twins"
 
 
 class Providers(Service):
-    def do_GET(self):
+    def do_GET(self):  # noqa: N802
         self.server.requests.append(self.path)
         number = self.server.requests.count(self.path)
         statuses = {
