@@ -49,6 +49,10 @@ def is_waiting(row):
     return (row.state, row.attempts, row.history.count()) == ("pending", 0, 0)
 
 
+def is_undone(row):
+    return (row.state, row.attempts, row.history.get().is_interruption) == ("pending", 0, True)
+
+
 def is_due_soon(row):
     return row.not_before <= timezone.now() + timedelta(seconds=30)
 
@@ -245,7 +249,7 @@ def test_a_former_holder_leaves_the_lease_of_another_thread_alone(jobs):
         assert has_kept.wait(PATIENCE)
 
     with ThreadPoolExecutor(1) as pool:
-        assert is_waiting(jobs.attempt(jobs.call(work)))
+        assert is_undone(jobs.attempt(jobs.call(work)))
         has_ended.set()
     assert (successors[0].exception(), held()) == (None, [])
 
@@ -312,7 +316,7 @@ def test_a_helpers_lease_covers_the_commit(jobs, request, take, in_step):
 
     last.append(take_away)
     row = jobs.attempt(jobs.call(work))
-    assert (is_waiting(row), Counter.objects.count()) == (True, 0)
+    assert (is_undone(row), Counter.objects.count()) == (True, 0)
     last[:] = [lambda: seen.append(held())]
     jobs.skip_wait()
     assert (jobs.attempt(row).state, seen) == ("done", [["a"], []])

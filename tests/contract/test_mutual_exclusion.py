@@ -131,6 +131,24 @@ def command(holder):
     return lambda pk: call_command(Command(), pk=pk)
 
 
+def savepoints(holder, *, plan):
+    """A transaction in which one savepoint adds one, and others take the lease and roll back."""
+
+    @transaction.atomic
+    def call(pk):
+        for action in plan.split("-"):
+            with transaction.atomic(), Lease(NAME.format(pk=pk), ttl=600, wait=PATIENCE):
+                if action == "add":
+                    holder.add(pk)
+                else:
+                    Counter.objects.update(value=100)
+                    transaction.set_rollback(True)
+        holder.reach("left")
+
+    return call
+
+
+SAVEPOINTS = {plan: partial(savepoints, plan=plan) for plan in ("undo-add", "add-undo")}
 HOLDERS = {each.__name__: each for each in (step, operation, resource, command)} | {
     "atomic " * atomic + name: partial(make, atomic=atomic)
     for name, make in {
@@ -142,6 +160,7 @@ HOLDERS = {each.__name__: each for each in (step, operation, resource, command)}
     }.items()
     for atomic in (False, True)
 }
+HOLDERS |= SAVEPOINTS
 UUID = uuid.UUID(int=7)
 IDS = {
     "integers": (7, 7),
@@ -159,7 +178,8 @@ def cases():
         sample = set(zip(HOLDERS, chance.sample(list(HOLDERS), len(HOLDERS)), strict=True))
         for pair in itertools.product(HOLDERS, repeat=2):
             marks = () if pair in sample else pytest.mark.release
-            yield pytest.param(*pair, chance.choice(list(IDS)), moment, marks=marks)
+            defaults = "0.15" if SAVEPOINTS.keys() & pair else chance.choice(["0.14", "0.15"])
+            yield pytest.param(*pair, chance.choice(list(IDS)), moment, defaults, marks=marks)
 
 
 @pytest.fixture
@@ -197,8 +217,9 @@ def count(world, first, second, ids, moment):
 
 
 @feature(COVERS)
-@pytest.mark.parametrize(("first", "second", "ids", "moment"), list(cases()))
-def test_no_pair_loses_an_update(jobs, world, new_defaults, first, second, ids, moment):
+@pytest.mark.parametrize(("first", "second", "ids", "moment", "defaults"), list(cases()))
+def test_no_pair_loses_an_update(jobs, world, settings, first, second, ids, moment, defaults):
+    settings.SEKALI_DEFAULTS = defaults
     assert count(world, first, second, ids, moment) == 2
 
 
@@ -210,6 +231,7 @@ def test_no_pair_loses_an_update(jobs, world, new_defaults, first, second, ids, 
         ("atomic helper", "form", "UUIDs", "left"),
         ("step", "operation", "integers", "left"),
         ("command", "keyed view", "integers", "left"),
+        ("undo-add", "view", "integers", "left"),
         ("resource", "view", "UUIDs", "read"),
         ("resource", "resource", "UUID and text", "read"),
     ],

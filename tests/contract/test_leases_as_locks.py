@@ -1,0 +1,327 @@
+"""A call waits for its leases, and runs again a limited number of times if a lease undoes it."""
+
+import random
+import threading
+from contextlib import suppress
+from functools import partial
+
+import pytest
+
+from locks import Lease, LeaseHeld, LeaseLost, leased
+from locks.leases import deadlocks
+from locks.leases.backends.valkey.backend import ValkeyBackend
+from operations import current_claim
+from operations.attempts.heartbeat import Heartbeat
+from operations.controls.interrupted_calls import DESPITE_LOST_LEASE, marks_of
+from operations.models import Operation
+from operations.states import dead_letters, debounced_order
+from tests.contract import feature
+from tests.contract.jobs import fresh
+from tests.contract.test_lease_defaults import HELD, STEPS, is_waiting
+from tests.contract.test_leases import COVERS, held
+from tests.lab.scripted.models import Counter
+from tests.lab.waiting import PATIENCE, wait_until
+from tests.locks.leases.conftest import pass_time
+from tests.locks.leases.test_deadlocks import take, together
+from tests.locks.leases.test_until_commit import take_away
+from tests.operations.admin.conftest import chief, staff
+from tests.operations.admin.test_operations import LIST
+from tests.operations.idempotent.site import elsewhere
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("newest_defaults")]
+
+__all__ = ["chief", "pass_time", "staff"]
+
+
+def both(**options):
+    return {"for_operation": options, "for_task": options}
+
+
+def hold_elsewhere():
+    assert elsewhere(Lease("a", ttl=600).acquire)
+
+
+def attempt_now(jobs, row):
+    times = {"not_before": row.created_at, "due_at": row.created_at, "asleep": False}
+    Operation.objects.filter(pk=row.pk, state="pending").update(**times)
+    return jobs.attempt(row)
+
+
+def finish(jobs, row):
+    for _ in range(30):
+        if (row := attempt_now(jobs, row)).state != "pending":
+            break
+    return row
+
+
+@pytest.fixture
+def waits(monkeypatch):
+    """The ``wait`` of each acquisition."""
+    seen, acquire = [], Lease.acquire
+    monkeypatch.setattr(Lease, "acquire", lambda lease: seen.append(lease.wait) or acquire(lease))
+    return seen
+
+
+@pytest.mark.quick
+@feature(HELD)
+def test_a_helper_waits(jobs, monkeypatch):
+    monkeypatch.setattr(ValkeyBackend, "wait", lambda *_: take_away())
+
+    @jobs.declare(atomic=True)
+    def work():
+        return leased("a", ttl=600)(lambda: "debited")()
+
+    hold_elsewhere()
+    assert jobs.attempt(jobs.call(work)).result == "debited"
+
+
+@feature(HELD)
+@pytest.mark.parametrize(
+    ("defaults", "options", "least", "most"),
+    [
+        ("0.15", {"time_limit": 900}, 60, 60),
+        ("0.15", {"time_limit": 900, "soft_time_limit": 100}, 1, 50),
+        ("0.15", {"autoretry_for": (LeaseHeld,)}, 0, 0),
+        ("0.14", {}, 0, 0),
+    ],
+)
+def test_how_long_a_helper_waits(jobs, settings, waits, defaults, options, least, most):
+    settings.SEKALI_DEFAULTS = defaults
+
+    @jobs.declare(**both(**options))
+    @leased("own", ttl=600)
+    def work():
+        for given in {"wait": 0}, {"if_held": "skip"}, {"if_held": "raise"}:
+            leased("a", ttl=600, until_commit=False, **given)(lambda: None)()
+        with suppress(LeaseHeld), Lease("block", ttl=600):
+            leased("own", ttl=600)(lambda: None)()
+        leased("b", ttl=600)(lambda: None)()
+
+    assert jobs.attempt(jobs.call(work)).state == "done"
+    assert waits[:-1] == [0] * 6
+    assert least <= waits[-1] <= most
+
+
+def debounced(jobs, ran, by="decorator"):
+    def render(version: int):
+        ran.append(version)
+
+    declare = partial(jobs.declare, unique="page", debounce=600)
+    return (
+        declare(resource="a")(render)
+        if by == "resource"
+        else declare()(leased("a", ttl=600)(render))
+    )
+
+
+@feature(HELD)
+@pytest.mark.parametrize("by", ["decorator", "resource"])
+def test_a_debounced_call_waits_and_keeps_merging(jobs, by):
+    job = debounced(jobs, ran := [], by)
+    row = jobs.call(job, 1)
+    with Lease("a", ttl=600):
+        for version in 2, 3:
+            assert is_waiting(attempt_now(jobs, row))
+            assert jobs.call(job, version).id == row.id
+    assert (finish(jobs, row).state, ran) == ("done", [3])
+
+
+@feature(HELD)
+@pytest.mark.parametrize(
+    ("by", "keeps_order"), [("decorator", True), ("resource", True), ("decorator", False)]
+)
+def test_edits_during_the_tries_run_last(jobs, monkeypatch, by, keeps_order):
+    job, take_turn = debounced(jobs, ran := [], by), debounced_order.take_turn
+    rows = [jobs.call(job, 1)]
+
+    def edit_meanwhile(claim):
+        may_start = take_turn(claim) or not keeps_order
+        if len(rows) < 3:
+            rows.append(elsewhere(partial(jobs.call, job, len(rows) + 1)))
+        return may_start
+
+    monkeypatch.setattr(debounced_order, "take_turn", edit_meanwhile)
+    with Lease("a", ttl=600):
+        attempt_now(jobs, rows[0])
+        attempt_now(jobs, rows[1])
+    for row in [*reversed(rows), *rows]:
+        attempt_now(jobs, row)
+    assert ran == ([1, 2, 3] if keeps_order else [3, 2, 1])
+
+
+@feature(HELD)
+def test_a_debounced_retry_neither_takes_nor_delays_a_new_call(jobs):
+    @jobs.declare(unique="page", debounce=600, **both(autoretry_for=(ZeroDivisionError,)))
+    @leased("a", ttl=600)
+    def render(version: int):
+        return 1 / version
+
+    first = attempt_now(jobs, jobs.call(render, 0))
+    assert (attempt_now(jobs, jobs.call(render, 1)).result, fresh(first).state) == (1, "pending")
+
+
+@feature(COVERS)
+@pytest.mark.parametrize("options", [{}, {"resource": "a"}], ids=["own", "shared"])
+@pytest.mark.parametrize("loss", ["vanished", "new holder"])
+def test_a_finished_function_survives_if_its_lease_only_vanished(jobs, chief, options, loss):
+    @jobs.declare(atomic=False, **options, **both(max_retries=0))
+    @leased("a", ttl=600)
+    def mail():
+        take_away()
+        if loss == "new holder":
+            hold_elsewhere()
+
+    row = jobs.attempt(jobs.call(mail))
+    found = str(row.pk) in chief.get(LIST, {"q": DESPITE_LOST_LEASE}).text
+    seen = row.state, marks_of([row]).get(row.pk), found, held()
+    survived = "done", DESPITE_LOST_LEASE, True, []
+    assert seen == (survived if loss == "vanished" else ("dead", None, False, ["a"]))
+
+
+@feature(COVERS)
+@pytest.mark.parametrize("why", ["expired", "fenced", "retried"])
+def test_other_losses_stay_errors(jobs, pass_time, why):
+    def plain():
+        return pass_time(700) if why == "expired" else take_away()
+
+    def fenced(*, lease):
+        take_away()
+
+    declare = jobs.declare(atomic=False, **both(autoretry_for=(LeaseLost,) * (why == "retried")))
+    job = declare(leased("a", ttl=600)(fenced if why == "fenced" else plain))
+    assert jobs.attempt(jobs.call(job)).history.get().error_type == "LeaseLost"
+
+
+@pytest.fixture(params=[("LeaseLost", 3), ("LeaseHeld", 10)], ids=["lost", "deadlock"])
+def undoing(request, jobs, monkeypatch):
+    """A function that undoes its attempt, the error at the limit, and that limit."""
+
+    def give_way(*_):
+        raise deadlocks.Deadlock
+
+    def lose():
+        take("a")
+        take_away()
+
+    if request.param[0] == "LeaseLost":
+        return lose, *request.param
+    hold_elsewhere()
+    monkeypatch.setattr(ValkeyBackend, "wait", give_way)
+    return partial(take, "a"), *request.param
+
+
+@feature(COVERS)
+def test_repeats_are_bounded_apart_from_lost_workers_until_a_replay(jobs, undoing):
+    (undo, error, limit), runs = undoing, []
+
+    @jobs.declare(atomic=True, **both(max_retries=0))
+    def work():
+        runs.append(Counter.objects.create(name="a"))
+        undo()
+
+    row = finish(jobs, jobs.call(work))
+    letter = row.letters.get()
+    assert (len(runs), letter.error_type, row.losses, Counter.objects.count()) == (
+        limit,
+        error,
+        0,
+        0,
+    )
+    dead_letters.replay(letter.pk, by=None)
+    assert (finish(jobs, row).state, len(runs)) == ("dead", 2 * limit)
+
+
+@feature(COVERS)
+def test_each_step_has_its_own_repeats(jobs, undoing):
+    (undo, _, limit), runs = undoing, []
+
+    def write(name):
+        runs.append(name)
+        if runs.count(name) < limit:
+            undo()
+
+    @jobs.declare(**STEPS, for_operation={"max_retries": 0})
+    def work():
+        for name in "xy":
+            current_claim().step(name, write, name)
+
+    assert (finish(jobs, jobs.call(work)).state, len(runs)) == ("done", 2 * limit)
+
+
+@feature(COVERS)
+@pytest.mark.parametrize("jobs", ["task"], indirect=True)
+def test_rerun_lost_false_forbids_a_repeat(jobs, undoing):
+    undo, error, _ = undoing
+
+    @jobs.declare(atomic=True, rerun_lost=False)
+    def work():
+        undo()
+
+    assert jobs.attempt(jobs.call(work)).letters.get().error_type == error
+
+
+@feature(COVERS)
+def test_an_atomic_call_that_notices_its_loss_runs_again(jobs, pass_time):
+    pauses = [0, 700]
+
+    @jobs.declare(atomic=True, **both(max_retries=0))
+    @leased("a", ttl=600)
+    def work():
+        Counter.objects.create(name=str(len(pauses)))
+        pass_time(pauses.pop())
+
+    assert (finish(jobs, jobs.call(work)).state, Counter.objects.get().name) == ("done", "1")
+
+
+@feature(COVERS)
+def test_repeats_after_other_code_took_the_resource_are_bounded(jobs, monkeypatch, settings):
+    settings.SEKALI_LEASE_TTL = 600
+    runs, claims, enter = [], [], Heartbeat.__enter__
+    monkeypatch.setattr(Heartbeat, "__enter__", lambda it: claims.append(it.claim) or enter(it))
+
+    @jobs.declare(resource="a", **STEPS, for_operation={"max_retries": 0})
+    def work():
+        runs.append("mailed")
+        take_away()
+        hold_elsewhere()
+        with suppress(LeaseLost):
+            claims[-1].lease.renew()
+        assert claims[-1].lost.wait(PATIENCE)
+        take_away()
+        current_claim().step("write", list)
+
+    letter = finish(jobs, jobs.call(work)).letters.get()
+    assert (len(runs), letter.error_type) == (3, "LeaseLost")
+
+
+@leased("account:{name}", ttl=600, wait=PATIENCE)
+def book(name, amount):
+    rows = Counter.objects.filter(name=name)
+    rows.update(value=rows.get().value + amount)
+
+
+@feature(COVERS)
+@pytest.mark.parametrize("count", [4, pytest.param(200, marks=pytest.mark.release)])
+def test_transfers_in_any_order_all_finish(jobs, count):
+    Counter.objects.bulk_create(Counter(name=name, value=1000) for name in "abcd")
+    chance, barrier, begun = random.Random(15), threading.Barrier(4, timeout=PATIENCE), set()
+    pairs = ["ab", "ba", "cd", "dc", *(chance.sample("abcd", 2) for _ in range(count - 4))]
+
+    @jobs.declare(atomic=True, **both(max_retries=0))
+    def transfer(source: str, target: str):
+        book(source, -1)
+        if source not in begun:
+            begun.add(source)
+            barrier.wait()
+        book(target, 1)
+
+    def work(own):
+        for row in own:
+            wait_until(lambda row=row: jobs.attempt(row).state != "pending")
+
+    rows = [jobs.call(transfer, *pair) for pair in pairs]
+    together([partial(work, rows[start::4]) for start in range(4)])
+    assert set(Operation.objects.values_list("state", flat=True)) == {"done"}
+    assert Operation.objects.filter(deferrals__gt=0).count() >= 2
+    for name, value in Counter.objects.values_list("name", "value"):
+        assert value == 1000 + sum((to == name) - (of == name) for of, to in pairs)
