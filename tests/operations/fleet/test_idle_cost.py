@@ -4,14 +4,19 @@ import time
 
 import pytest
 
+from tests.lab.waiting import wait_until
 from tests.operations.fleet.test_real_nodes import use_defaults
 
 pytestmark = pytest.mark.slow
 
-SECONDS = 20
+#: Some of the dispatcher's work is due once a minute, so shorter periods differ by a third.
+SECONDS = 60
 #: A local setting travels with the statement that it is for.
 _USE = """
-SELECT sum(calls)::int, (SELECT count(*) FROM pg_stat_activity WHERE datname = %(name)s)
+SELECT sum(calls)::int,
+    sum(calls) FILTER (WHERE query ~ 'INSERT INTO operations_node')::int,
+    sum(calls) FILTER (WHERE query ~ 'INSERT INTO operations_brokermark')::int,
+    (SELECT count(*) FROM pg_stat_activity WHERE datname = %(name)s)
 FROM pg_stat_statements WHERE dbid = (SELECT oid FROM pg_database WHERE datname = %(name)s)
   AND NOT starts_with(query, 'SET LOCAL') AND NOT starts_with(query, 'SELECT set_config')
 """
@@ -20,17 +25,26 @@ FROM pg_stat_statements WHERE dbid = (SELECT oid FROM pg_database WHERE datname 
 @pytest.mark.release
 @pytest.mark.timeout(600)
 def test_twelve_idle_workers_cost_little_more_than_one(site, lab):
+    """Further workers only renew their rows, and one of them dispatches.
+
+    A busy machine slows the dispatcher down, so its statements are counted for each of its rounds.
+    """
     use_defaults(site)
-    rates, database = {}, {"name": site.env["PGDATABASE"]}
+    per_round, database = {}, {"name": site.env["PGDATABASE"]}
     with lab.postgres.connect() as session:
         session.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
-        for count in (1, 4, 12):
+        for count in (1, 12):
             while len(site.started) < count:
                 site.worker(f"-c 1 -n {len(site.started)}@h")
-            time.sleep(2)
-            before, _ = session.execute(_USE, database).fetchone()
+            wait_until(lambda: all(session.execute(_USE, database).fetchone()))
+            *before, _ = session.execute(_USE, database).fetchone()
             time.sleep(SECONDS)
-            after, held = session.execute(_USE, database).fetchone()
-            rates[count] = (after - before) / SECONDS
-            print(f"{count} workers: {rates[count]} statements/s, {held} connections")  # noqa: T201
-    assert rates[12] < 2 * rates[1]
+            *after, held = session.execute(_USE, database).fetchone()
+            total, renewals, rounds = (
+                (new - old) / SECONDS for old, new in zip(before, after, strict=True)
+            )
+            per_round[count] = (total - renewals) / rounds
+            print(f"{count} workers: {total:.1f} statements/s, {held} connections")  # noqa: T201
+    assert renewals < 5  # three workers renew every 1.25 seconds, and the others every five
+    assert rounds < 1.5
+    assert per_round[12] < 1.5 * per_round[1]
