@@ -128,6 +128,13 @@ def test_a_view_that_blocks_itself_keeps_its_500(send, locks):
     assert send(writing(nest)).status_code == 500
 
 
+def test_a_test_can_hold_a_lease_to_see_the_409(send, locks):
+    view = leased("seat", ttl=30)(lambda request: HttpResponse())
+    with Lease("seat", ttl=30):
+        assert send(view).status_code == 409
+    assert send(view).status_code == 200
+
+
 @pytest.mark.parametrize("asgi", [False, True])
 @pytest.mark.parametrize(
     "wrap",
