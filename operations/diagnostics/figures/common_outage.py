@@ -29,10 +29,12 @@ WITH done AS MATERIALIZED (
         finished_at DESC
     LIMIT {CHECKED}
 ), successes AS MATERIALIZED (
-    SELECT rate_key, max(finished_at) AS at FROM done WHERE rate_key <> '' AND (
-        SELECT details -> 'calls' @> %(success)s::jsonb FROM operations_attempt
+    SELECT rate_key, max((
+        SELECT finished_at FROM operations_attempt
         WHERE operation_id = done.id AND epoch = done.epoch
-    ) GROUP BY rate_key
+          AND details -> 'calls' @> %(success)s::jsonb
+    )) AS at
+    FROM done WHERE rate_key <> '' GROUP BY rate_key
 ), period AS MATERIALIZED (
     SELECT LEAST(statement_timestamp(), (SELECT max(at) FROM successes), (
         SELECT min(began_at) FROM operations_notice WHERE subject = %(subject)s AND ended_at IS NULL

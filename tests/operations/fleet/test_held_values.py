@@ -185,3 +185,12 @@ def test_only_the_page_stops_counting(service, admin_client, capsys, monkeypatch
     job.enqueue_many([{"account": "ann"}] * 5)
     assert '"Waiting calls">2+ (' in read(admin_client, PAGE)
     assert "5 waiting" in listing(capsys)
+
+
+def test_a_large_backlog_hides_no_other_value(service, admin_client, monkeypatch):
+    monkeypatch.setattr("operations.admin.services.COUNTED", 2)
+    service.responses["bob"] = 503
+    service.send(service.held(JOBS, waiting=3), "bob", "bob")
+    service.work()
+    page = read(admin_client, PAGE)
+    assert '"Waiting calls">1+ (' in page.partition("<strong>bob</strong>")[2]
