@@ -234,8 +234,8 @@ class Site(ABC):
         """Return how many calls have ended without success."""
 
     @abstractmethod
-    def wait_for_rival(self, lock, tries=1):
-        """Wait until somebody has found this lock taken so many times, or has given up."""
+    def wait_for_rival(self, tries=1):
+        """Wait until somebody has found a lock taken so many times, or has given up."""
 
     @abstractmethod
     def _forget_calls(self):
@@ -256,8 +256,7 @@ class PlainSite(Site):
     def failed_calls(self):
         return len(set(self.world.noted("sent")) - set(self.world.noted("SUCCESS")))
 
-    def wait_for_rival(self, lock, tries=1):
-        assert self.redis.ask("EXISTS", lock)
+    def wait_for_rival(self, tries=1):
         before = self.redis.count_of("set")  # with which redis-py polls
         wait_until(lambda: self.redis.count_of("set") >= before + tries)
 
@@ -286,17 +285,17 @@ class SekaliSite(Site):
     def failed_calls(self):
         return len(self._calls("state <> 'done'"))
 
-    def wait_for_rival(self, lock, tries=1):
-        wait_until(lambda: self.has_rival(lock, tries))
+    def wait_for_rival(self, tries=1):
+        wait_until(lambda: self.has_rival(tries))
 
-    def has_rival(self, lock, tries=1):
+    def has_rival(self, tries=1):
         """Return whether a process waits for a lease, or the newest call has found it taken."""
         has_tried = """
             seq = (SELECT max(seq) FROM operations_operation)
-            AND (state = 'dead' OR strpos(deferred_why, %s) > 0 AND deferrals >= %s)
+            AND (state = 'dead' OR deferred_for ->> 'code' = 'lease' AND deferrals >= %s)
         """
         is_blocked = self.redis.ask("INFO", "clients")["blocked_clients"]
-        return is_blocked or self._calls(has_tried, lock, tries)
+        return is_blocked or self._calls(has_tried, tries)
 
     def deferred_calls(self):
         return self._calls("deferrals > 0")

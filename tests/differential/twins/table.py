@@ -23,7 +23,7 @@ class Twin(NamedTuple):
     is_control: bool = False
     #: Why Sekali may do worse here.
     exception: str = ""
-    #: The scenario lets real time pass, so CI's sample leaves it out.
+    #: The scenario waits for a real time-out or restarts PostgreSQL, so CI's sample leaves it out.
     is_long: bool = False
 
     @property
@@ -51,6 +51,9 @@ plain Celery loses, and repeats what the task did outside the database."""
 LOST_LEASE_ROLLS_BACK = """A transaction holds its lease until the commit, and rolls back if the
 lease is lost, since another holder may have read the old rows. redis-py's lock has ended by then,
 which loses updates without any fault; see `lock_ends_before_commit`."""
+
+LOST_LEASE_REPEATS = """An atomic task that has lost its lease rolls back and runs again, so that it
+loses no update. A row lock doesn't depend on Redis, and is the better choice for one row."""
 
 OTHER_CLIENTS_RESEND = """After a lost lease the status stays 503, which programs rely on. The
 response invites no repeat, but a client that resends every 5xx repeats what the view did outside
@@ -82,6 +85,8 @@ TABLE = [
            plain=NONE, sekali=NONE, is_control=True),
     *twins(leases.debounce,
            plain=NONE, sekali=NONE, is_control=True),
+    *twins(leases.debounced_holder, kill,
+           plain=Harm(failed=1), sekali=Harm(failed=1)),
     *twins(leases.opposite_orders_in_tasks,
            plain=Harm(lost=2, failed=1), sekali=NONE),
     *twins(leases.opposite_orders_in_views,
@@ -94,6 +99,10 @@ TABLE = [
            plain=NONE, sekali=NONE, is_control=True),
     *twins(leases.lone_holder, redis_restart,
            plain=Harm(failed=1), sekali=NONE),
+    *twins(leases.lone_helper, redis_restart,
+           plain=Harm(failed=1), sekali=Harm(failed=1)),
+    *twins(leases.atomic_holder_that_mails, redis_restart,
+           plain=NONE, sekali=Harm(repeated=1), exception=LOST_LEASE_REPEATS),
     *twins(leases.holder_and_rival, redis_restart,
            plain=Harm(lost=1, failed=1), sekali=Harm(lost=1)),
     *twins(leases.atomic_holder_and_rival, redis_restart,

@@ -75,6 +75,13 @@ def debit_atomically(pk, entry):
 
 @shared_task
 @transaction.atomic
+def debit_with_receipt(pk, entry):
+    book_with_row_lock(pk, entry)
+    work.mail("receipt")
+
+
+@shared_task
+@transaction.atomic
 def transfer(source, target):
     book_with_row_lock(source, "out")
     book_with_row_lock(target, "in")

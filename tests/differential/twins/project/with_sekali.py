@@ -66,6 +66,13 @@ def debit_atomically(pk, entry):
 
 
 @shared_task(sekali={"atomic": True})
+@leased("account:{pk}", ttl=30)
+def debit_with_receipt(pk, entry):
+    work.book(pk, entry)
+    work.mail("receipt")
+
+
+@shared_task(sekali={"atomic": True})
 def transfer(source, target):
     book(source, "out")
     book(target, "in")

@@ -13,7 +13,7 @@ def lease_on_task(site, task="debit", tries=1):
     with site.paused_at("booking a", site.delay, task, pk, "a"):
         for entry in "bcd":
             site.delay(task, pk, entry)
-        site.wait_for_rival(f"account:{pk}", tries)
+        site.wait_for_rival(tries)
     site.finish()
     return harm_of(site, wanted="abcd", happened=site.entries(pk))
 
@@ -23,10 +23,10 @@ def lease_on_helper(site):
 
 
 def long_wait_for_holder(site):
-    """Four tries span at least 0.75 seconds, which is beyond the limit that is usually an hour."""
+    """Five tries span at least a second. That exceeds the limit, which is usually an hour."""
     if site.uses_sekali:
         site.restart_with(SEKALI_DEFER_LIMIT="0.5")
-    return lease_on_task(site, tries=4)
+    return lease_on_task(site, tries=5)
 
 
 def work_outlasts_ttl(site):
@@ -34,9 +34,7 @@ def work_outlasts_ttl(site):
     with site.paused_at("booking a", site.delay, "debit", pk, "a"):
         time.sleep(LOCK_TTL + 1)  # skipping this time would also skip the renewals
         site.delay("debit", pk, "b")
-        wait_until(
-            lambda: site.entries(pk) or (site.uses_sekali and site.has_rival(f"account:{pk}"))
-        )
+        wait_until(lambda: site.entries(pk) or (site.uses_sekali and site.has_rival()))
     site.finish()
     return harm_of(site, wanted="ab", happened=site.entries(pk))
 
@@ -47,10 +45,25 @@ def debounce(site):
     with site.paused_at("rendering 1", site.request, "edit", pk, 1):
         for version in (2, 3, 4):
             site.request("edit", pk, version)
-            site.wait_for_rival(f"preview:{pk}")
+            site.wait_for_rival()
+    return _harm_of_previews(site, newest=4)
+
+
+def debounced_holder(site, fault):
+    """The fault hits a preview, and then the document is edited again."""
+    pk = site.create("document")
+    with site.paused_at("rendering 1", site.request, "edit", pk, 1):
+        fault(site)
+        site.request("edit", pk, 2)
+    return _harm_of_previews(site, newest=2)
+
+
+def _harm_of_previews(site, newest):
+    """Earlier versions may be skipped, but the newest must be rendered last."""
     site.finish()
     previews = site.world.noted("preview")
-    return harm_of(site, wanted={*previews, 4}, happened=previews, stale=int(previews[-1] != 4))
+    stale = int(previews[-1:] != [newest])
+    return harm_of(site, wanted={*previews, newest}, happened=previews, stale=stale)
 
 
 def opposite_orders_in_tasks(site):
@@ -88,19 +101,33 @@ def lock_ends_before_commit(site):
     gate = site.world.close_gate("booking b")
     with site.paused_at("responding to a", site.begin_request, "check_out", pk, "a") as first:
         second = site.begin_request("check_out", pk, "b")
-        wait_until(lambda: gate.waiting() or (site.uses_sekali and site.has_rival(f"account:{pk}")))
+        wait_until(lambda: gate.waiting() or (site.uses_sekali and site.has_rival()))
     first.result()
     gate.open()
     second.result()
     return harm_of(site, wanted="ab", happened=site.entries(pk))
 
 
-def lone_holder(site, fault):
+def lone_holder(site, fault, task="debit"):
     pk = site.create("account")
-    with site.paused_at("booking a", site.delay, "debit", pk, "a"):
+    with site.paused_at("booking a", site.delay, task, pk, "a"):
         fault(site)
     site.finish()
     return harm_of(site, wanted="a", happened=site.entries(pk))
+
+
+def lone_helper(site, fault):
+    return lone_holder(site, fault, task="debit_through_helper")
+
+
+def atomic_holder_that_mails(site, fault):
+    """The plain twin uses ``select_for_update()``, which needs no Redis."""
+    pk = site.create("account")
+    with site.paused_at("mailed receipt", site.delay, "debit_with_receipt", pk, "a"):
+        fault(site)
+    site.finish()
+    happened = site.entries(pk) + site.world.noted("mail")
+    return harm_of(site, wanted=["a", "receipt"], happened=happened)
 
 
 def holder_and_rival(site, fault, task="debit"):

@@ -27,7 +27,7 @@ def calls_for_one_product(site):
     [sku] = _cached_products(site, 1)
     with site.paused_at("supplier", site.delay, "refresh_stock", sku):
         site.delay("refresh_stock", sku)
-        site.wait_for_rival(f"stock:{sku}")
+        site.wait_for_rival()
     return _harm(site, [sku])
 
 
@@ -67,7 +67,7 @@ def trial_waits_for_lease(site):
     _outage_in_views(site)
     with site.paused_at("counting", site.begin_request, "count_stock", locked) as holder:
         site.delay("refresh_stock", locked)
-        site.wait_for_rival(f"stock:{locked}")
+        site.wait_for_rival()
         assert _is_breaker_open(site) == site.uses_sekali
         for sku in others:
             site.delay("refresh_stock", sku)
