@@ -21,7 +21,6 @@ from operations.bulk_actions.runs import pause
 from operations.controls import needed_servers
 from operations.dependencies import calling
 from operations.diagnostics.doctor import examine, servers, work
-from operations.diagnostics.doctor.finding import Check
 from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, Operation
@@ -107,7 +106,7 @@ def an_open_breaker(_: pytest.MonkeyPatch) -> None:
 )
 def test_a_problem_is_found_and_only_then(
     cause: Callable[[pytest.MonkeyPatch], None],
-    check: Check,
+    check,
     problem: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
