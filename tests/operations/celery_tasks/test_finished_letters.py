@@ -133,7 +133,9 @@ def test_the_preview_names_a_letter_that_its_sample_has_missed(tasks):
         tasks.part.delay("a")
     testing.drain()
     with mock.patch.object(run_preview, "EXAMINED", 1):
-        assert f"had finished for letter {letter.pk}," in command("replay", "--all", "--dry-run")
+        assert f"had finished for dead letter {letter.pk}," in command(
+            "replay", "--all", "--dry-run"
+        )
 
 
 def test_the_preview_of_a_discard_names_what_will_not_go_on(tasks, chief):
@@ -167,6 +169,6 @@ def test_a_preview_says_that_a_replay_loses_the_arguments_of_a_retry(
         read(chief, f"{LETTERS}decide/?action=replay&id={letter.pk}"),
         command("replay", letter.pk),
     ]
-    warning = f"be compared, for letter {letter.pk}. A replay starts with the first ones"
+    warning = f"be compared, for dead letter {letter.pk}. A replay starts with the first ones"
     warnings = [warning, warning.replace("letter", "dead letter"), warning]
     assert [each in text for each, text in zip(warnings, reports, strict=True)] == [is_warned] * 3
