@@ -65,9 +65,9 @@ class Waits:
         return self.jobs.attempt(self.jobs.call(self.job, "pen"))
 
     def suspended(self):
-        @self.jobs.declare(atomic=False, for_task={"sekali": {"steps": True}})
+        @self.jobs.declare(atomic=False)
         def job():
-            current_claim().sleep("nap", 3600)
+            current_claim().sleep(3600, name="nap")
 
         return self.jobs.attempt(self.jobs.call(job))
 
@@ -252,7 +252,7 @@ def stalled():
 def cases():
     for kind in ("operation", "task"):
         for code in REASONS:
-            if (kind, code) != ("task", "batch"):  # only operations have batches
+            if kind == "operation" or code not in ("batch", "suspended"):  # tasks have neither
                 yield pytest.param(kind, code, marks=[pytest.mark.quick] * (code == "lease"))
 
 
