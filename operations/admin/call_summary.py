@@ -5,10 +5,7 @@
 
 from typing import Any
 
-from django.contrib.admin import AdminSite
-from django.http import HttpRequest
-
-from operations.admin.pages import relative
+from operations.admin.pages import address, relative
 from operations.bulk_actions import interventions, run_again
 from operations.celery.operators import terminating
 from operations.choices import UNSETTLED, State
@@ -19,7 +16,6 @@ from operations.models.attempt import INTERRUPTION
 from operations.observability.durations import duration
 from operations.states.wait_reasons import REASONS
 from sekali import hidden_text
-from sekali.admin_links import permitted_address
 
 #: The reasons to whose headline the sentence in ``deferred_why`` adds something.
 _WITH_WHY = ("retry", "service", "lease_server")
@@ -33,6 +29,7 @@ def situation(operation: Operation) -> dict[str, Any]:
     has_ended_badly = operation.state in run_again.STATES
     obstacle = run_again.obstacle(operation) if has_ended_badly else ""
     return {
+        "waits": _waits(operation),
         "hangs": _hangs(operation),
         "cannot_terminate": terminating.obstacle(operation),
         "due": relative(operation.not_before),
@@ -46,7 +43,7 @@ def situation(operation: Operation) -> dict[str, Any]:
     }
 
 
-def waits(request: HttpRequest, site: AdminSite, operation: Operation) -> list[dict[str, str]]:
+def _waits(operation: Operation) -> list[dict[str, str]]:
     """Describe each reason why the call waits. The first is the page's headline."""
     if operation.state != State.PENDING:
         return []
@@ -57,7 +54,7 @@ def waits(request: HttpRequest, site: AdminSite, operation: Operation) -> list[d
     return [
         {
             "what": reason.headline,
-            "address": permitted_address(request, site, reason.about),
+            "address": address(reason.about),
             "runbook": REASONS[reason.code].runbook,
             "why": history.deferred_why(operation) if reason.code in _WITH_WHY else "",
         }

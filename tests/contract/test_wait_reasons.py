@@ -67,7 +67,7 @@ class Waits:
     def suspended(self):
         @self.jobs.declare(atomic=False)
         def job():
-            current_claim().sleep(3600, name="nap")
+            current_claim().sleep("nap", 3600)
 
         return self.jobs.attempt(self.jobs.call(job))
 
@@ -344,15 +344,15 @@ def test_pages_name_the_holder_and_link_only_for_those_who_may_follow(jobs, wait
         words = f"Waiting for the lease {key}, held by contract.recount"
         assert headline(chief, row) == f"{link}{words}</a>"
         assert f"{link}contract.recount" in chief.get(LEASES).text
-        assert "<td>contract.recount</td>" in viewer("view_leaserow").get(LEASES).text
+        assert "<a>contract.recount</a>" in viewer("view_leaserow").get(LEASES).text
         assert f"contract.recount {holder.pk}" in command("leases")
     assert LEASES in headline(chief, row)
-    assert "<a" not in headline(viewer("view_operation"), row)
+    assert "href" not in headline(viewer("view_operation"), row)
 
 
 def test_a_lease_key_is_hidden_text(waits, settings):
     settings.SEKALI_HIDE_TEXT = True
-    assert headline(viewer("view_operation"), waits.lease()).endswith("lease stock:[hidden]")
+    assert "lease stock:[hidden]<" in headline(viewer("view_operation"), waits.lease())
 
 
 @pytest.mark.parametrize("backend", ["valkey", "postgres"])
@@ -371,6 +371,11 @@ def test_no_work_is_repeated_while_an_earlier_attempt_holds_the_lease(jobs, back
         row = change(jobs.attempt(row), deferred_why="Any other words.")
         row = try_again_after(jobs, row, minutes=120)
         assert (row.state, row.deferrals, len(runs)) == ("pending", 2, 1)
+        if backend == "valkey" and not personal:  # as release 0.14 leaves the row
+            why = "An earlier attempt at this call still holds the lease on stock:pen."
+            change(row, deferred_for=None, deferred_why=why, not_before=Now(), due_at=Now())
+            row = jobs.attempt(row)
+            assert (row.deferrals, len(runs)) == (3, 1)
         assert json.loads(command("leases", "--json", "--backend", backend))[0]["call"]
     row = try_again_after(jobs, row, minutes=1)
     assert (row.state, row.deferred_for) == ("done", None)

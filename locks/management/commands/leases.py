@@ -17,7 +17,7 @@ from locks.management.login_name import login_name
 from locks.management.table import aligned
 from sekali.one_line import one_line
 
-_COLUMNS = ("key", "owner", "host", "pid", "process", "age", "left", "fence", "call")
+_COLUMNS = ("key", "owner", "host", "pid", "process", "age", "left", "fence")
 
 
 class Command(ReportCommand):
@@ -72,7 +72,7 @@ class Command(ReportCommand):
             self.stdout.write(json.dumps(rows))
             return
         cells = (_cells(lease, calls.get(lease.owner, {})) for lease in leases)
-        header, *lines = aligned([_COLUMNS, *cells])
+        header, *lines = aligned([(*_COLUMNS, "call" if calls else ""), *cells])
         self.stdout.write(header)
         for lease, line in zip(leases, lines, strict=True):
             self.stdout.write(self.style.WARNING(f"{line}  OLD") if is_old(lease) else line)

@@ -2,8 +2,6 @@
 
 from collections.abc import Sequence
 
-from django.db import Error
-
 from locks.leases.backends.interface import HeldLease
 from locks.leases.holding_calls import HoldingCall
 from operations.attempts.release import call_prefix
@@ -32,7 +30,7 @@ def calls_holding(leases: Sequence[HeldLease]) -> dict[str, HoldingCall]:
     try:
         with deadline.within(PATIENCE):
             rows = fetch_all(_CANDIDATES, {}, indexed=True)
-    except Error as error:
+    except Exception as error:  # noqa: BLE001  (the leases are then listed without their calls)
         log.warning("lease_holders_unknown", extra={"reason": str(error)})
         return {}
     # The token of a resource's lease begins with the call's id, and any other with a digest of it.

@@ -170,5 +170,4 @@ def test_a_preview_says_that_a_replay_loses_the_arguments_of_a_retry(
         command("replay", letter.pk),
     ]
     warning = f"be compared, for dead letter {letter.pk}. A replay starts with the first ones"
-    warnings = [warning, warning.replace("letter", "dead letter"), warning]
-    assert [each in text for each, text in zip(warnings, reports, strict=True)] == [is_warned] * 3
+    assert [warning in text for text in reports] == [is_warned] * 3
