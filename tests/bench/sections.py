@@ -519,12 +519,17 @@ def cache_hits(side, options):
     one, cases, comparisons = side("sekali"), {}, []
     readers = {"`@cached`": "cached", "`get_or_set()`": "django", "`CacheEntry`": "entry"}
 
-    def measure(reader, items, count, side):
-        return {CPU: 1000 * side.call("cache_hits", reader, items, _size(options, count))}
+    def measure(reader, items, count, keys, side):
+        return {CPU: 1000 * side.call("cache_hits", reader, items, _size(options, count), keys)}
 
-    for size, items, count, targets in ("small", 1, 5000, (1.4, 1.0)), ("large", 1000, 300, ()):
+    for size, items, count, keys, targets in (
+        ("small", 1, 5000, 1, (1.1, 0.8)),
+        # More keys than a process remembers the hashes and signatures of.
+        ("small, many keys", 1, 5000, _size(options, 1000), ()),
+        ("large", 1000, 300, 1, ()),
+    ):
         for name, reader in readers.items():
-            cases[f"{name}, {size}"] = Case(one, partial(measure, reader, items, count))
+            cases[f"{name}, {size}"] = Case(one, partial(measure, reader, items, count, keys))
         comparisons += [
             Comparison(f"{name}, {size}", f"`get_or_set()`, {size}", *targets, unit=CPU)
             for name in ("`@cached`", "`CacheEntry`")

@@ -147,10 +147,10 @@ def of_tool(function, *arguments):
     return getattr(tool(), function)(*arguments)
 
 
-def cache_hits(reader, items, count):
+def cache_hits(reader, items, count, keys):
     from tests.bench.shop.cache_hits import measure
 
-    return measure(reader, items, count)
+    return measure(reader, items, count, keys)
 
 
 def work():
