@@ -63,3 +63,10 @@ def counter(source, cache_server, own_entries, monkeypatch):
     counter = CounterFunction()
     counter.put()
     return counter
+
+
+@pytest.fixture(params=[True, False], ids=["strict", "not strict"])
+def is_strict(request, settings):
+    """Runs a test with ``SEKALI_STRICT_INVALIDATION``, and without it as the negative control."""
+    settings.SEKALI_STRICT_INVALIDATION = request.param
+    return request.param

@@ -8,6 +8,7 @@ from django.db import transaction
 
 from locks import Lease
 from locks.cache import budget, load_renewal, waiting
+from locks.cache.server import CacheServer
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.cache.cached_counter import CachedCounter, Failure, in_thread
@@ -138,3 +139,24 @@ def test_a_loader_that_reads_its_own_value_does_not_wait_for_itself(counter):
         return options() if is_new else "found"
 
     assert elsewhere(options) == "found"
+
+
+@pytest.mark.parametrize("is_function", [True, False])
+@pytest.mark.parametrize(("most", "expected"), [(waiting._MOST_LOADS, 4), (100, 9)])
+def test_a_reader_waits_for_three_invalidated_loads_at_most(
+    counter, monkeypatch, settings, is_function, most, expected
+):
+    monkeypatch.delenv("CACHE_LOAD_WAIT")  # the lab's own limit
+    settings.CACHE_LOAD_WAIT = None
+    begin_loads, rivals = CacheServer.begin_loads, []
+
+    def behind_a_rival(server, keys, token, *args, **kwargs):
+        server.delete(keys)
+        if len(rivals) < 9:
+            rivals.append(begin_loads(server, keys, f"{len(rivals)}", *args, **kwargs))
+        return begin_loads(server, keys, token, *args, **kwargs)
+
+    monkeypatch.setattr(CacheServer, "begin_loads", behind_a_rival)
+    monkeypatch.setattr(waiting, "_MOST_LOADS", most)
+    reader = counter if is_function else CachedCounter(wait=500)
+    assert (reader.get(), len(rivals)) == (1, expected)
