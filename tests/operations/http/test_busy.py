@@ -129,7 +129,7 @@ def test_a_view_that_blocks_itself_keeps_its_500(send, locks):
 
 
 def test_a_test_can_hold_a_lease_to_see_the_409(send, locks):
-    view = leased("seat", ttl=30)(lambda request: HttpResponse())
+    view = leased("seat", ttl=30)(lambda _: HttpResponse())
     with Lease("seat", ttl=30):
         assert send(view).status_code == 409
     assert send(view).status_code == 200
