@@ -68,3 +68,18 @@ def test_a_waiting_call_keeps_its_chain_and_calls_no_on_failure(either_app, lock
         assert seen == []
     drain(skip_waits=True)
     assert (seen, held_leases()) == (["polled"], [])
+
+
+@pytest.mark.parametrize("defaults", ["0.14", "0.15"])
+def test_a_task_that_always_loses_its_lease_ends(either_app, locks, settings, defaults):
+    settings.SEKALI_DEFAULTS, mails = defaults, []
+
+    @either_app.task(shared=False, sekali={"atomic": True})
+    @leased("a", ttl=600, fenced=False)
+    def report():
+        mails.append("sent")
+        locks.flush()
+
+    report.delay()
+    drain(skip_waits=True)
+    assert (len(mails), DeadLetter.objects.get().error_type) == (3, "LeaseLost")
