@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from locks import Lease, LeaseHeld, LeaseLost, leased
-from locks.leases import deadlocks
+from locks.leases.backends.interface import Deadlock
 from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import current_claim
 from operations.attempts.heartbeat import Heartbeat
@@ -197,7 +197,7 @@ def undoing(request, jobs, monkeypatch):
     """A function that undoes its attempt, the error at the limit, and that limit."""
 
     def give_way(*_):
-        raise deadlocks.Deadlock
+        raise Deadlock
 
     def lose():
         take("a")

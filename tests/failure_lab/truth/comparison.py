@@ -146,6 +146,8 @@ def each_outcome_is_that_of_its_run(evidence):
             possible = {"returned": ["done"], "raised": ["dead"], "": []}[run.ending]
             if run.ending == "returned" and run.job.endswith("leased"):
                 possible.append("dead")
+            if run.job.endswith("atomic_leased") and run.id not in evidence.committed:
+                possible.append("interrupted")
             if attempt.outcome not in possible:
                 yield f"{run.job} has {run.ending or 'not ended'}, and is called {attempt.outcome}"
 

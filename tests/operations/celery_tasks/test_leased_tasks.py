@@ -81,5 +81,5 @@ def test_a_task_that_always_loses_its_lease_ends(either_app, locks, settings, de
         locks.flush()
 
     report.delay()
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert (len(mails), DeadLetter.objects.get().error_type) == (3, "LeaseLost")
