@@ -19,6 +19,8 @@ from operations.search import argument_search, copied_text
 
 #: The most dead letters that a filter names by id, so that the ids fit into a URL.
 NAMED = 200
+#: The most characters in a pasted list. The search box cuts a longer one, perhaps within an id.
+_LONGEST_LIST = 500
 
 
 def narrowed(letters: LetterFilter, text: str) -> LetterFilter:
@@ -51,11 +53,14 @@ def narrowed(letters: LetterFilter, text: str) -> LetterFilter:
 def _of_list(letters: LetterFilter, text: str) -> LetterFilter | None:
     """Read the text as pasted ids. This comes last, because ``[1, 2]`` may be an argument."""
     try:
-        return _if_any(letters, "id", ",".join(pasted_lists.numbers(text)))
+        ids = pasted_lists.numbers(text)
     except pasted_lists.Unclear as error:
         raise InvalidFilter({"q": [str(error)]}) from error
     except ValueError:
         return None
+    if len(ids) > 1 and len(text) > _LONGEST_LIST:
+        raise InvalidFilter({"q": ["This list is too long. Paste fewer ids, or use the command."]})
+    return _if_any(letters, "id", ",".join(ids))
 
 
 def _if_any(letters: LetterFilter, name: str, value: str) -> LetterFilter | None:

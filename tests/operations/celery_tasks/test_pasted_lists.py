@@ -96,6 +96,9 @@ def test_the_command_and_the_search_read_ids_of_dead_letters_alike(push, admin_c
     assert missing in page.text
     assert f"{missing}\n2 match" in manage("dead_letters", "replay", text, "--dry-run")
 
+    cut = admin_client.get("/admin/operations/deadletter/", {"q": (f"{first} " * 300)[:512]})
+    assert "too long" in cut.text
+
     grouped = f"{first},00{second}"
     page = admin_client.get("/admin/operations/deadletter/", {"q": grouped}, follow=True)
     assert "thousands separator" in page.text
