@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -203,6 +204,16 @@ while not execute("SELECT FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking
 fork_gate.PATIENCE = 60
 seen.append(fork())
 """
+SHORT_LIVED_CHILDREN = """
+import os, signal, threading
+from celery import signals
+from shop.notes import note
+
+@signals.worker_process_init.connect
+def die_soon(**_):
+    note("child", os.getpid())
+    threading.Timer(1, os.kill, [os.getpid(), signal.SIGKILL]).start()
+"""
 
 
 @pytest.fixture
@@ -257,3 +268,15 @@ def test_a_stalled_step_delays_one_fork_and_the_next_step_is_awaited_again(run):
 
 def test_a_fork_does_not_wait_for_a_silent_database(run):
     assert run(SILENT_DATABASE) == [[0], []]
+
+
+@pytest.mark.release
+def test_all_threads_of_a_worker_rest_while_the_database_hangs(new_shop):
+    shop = new_shop("durable")
+    (shop.path / "shop/mortal.py").write_text(SHORT_LIVED_CHILDREN)
+    with Proxy(shop.database) as proxy:
+        worker = shop.worker("-c 1 -I shop.mortal", PGPORT=str(proxy.port))
+        wait_until(lambda: len(shop.notes("child")) >= 4 and proxy.requests)
+        proxy.black_hole()
+        wait_until(lambda: len(shop.notes("child")) >= 20 and proxy.swallowed)
+        assert "fork_not_safe" not in worker.output()
