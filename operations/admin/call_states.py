@@ -108,6 +108,7 @@ def row(values: dict[str, Any], ids: list[UUID], *, is_complete: bool) -> list[d
             "is_current": state in covered if chosen else not state,
         }
         for state, count in {"": Count(sum(numbers), all(exact)), **counts}.items()
+        if state != "deferred" or count.number or state == chosen  # most projects defer no call
     ]
 
 

@@ -18,7 +18,7 @@ from django.utils.html import strip_tags
 
 from locks import Lease, leased
 from locks.leases.backends.valkey.backend import ValkeyBackend
-from operations import DependencyError, NotReady, current_claim
+from operations import DependencyError, NotReady
 from operations.admin.overview import RUNBOOK
 from operations.attempts.release import call_prefix
 from operations.bulk_actions import run_preview
@@ -66,8 +66,8 @@ class Waits:
 
     def suspended(self):
         @self.jobs.declare(atomic=False)
-        def job():
-            current_claim().sleep("nap", 3600)
+        def job(claim):
+            claim.sleep("nap", 3600)
 
         return self.jobs.attempt(self.jobs.call(job))
 

@@ -37,7 +37,7 @@ STATES = ("dead", "failed", "cancelled", "running", "pending", "done", NOT_SENT)
 _COLUMNS = f"""
 id, seq, state, COALESCE(canvas, '{{}}') AS place, payload #>> '{{celery,id}}' AS task_id,
 COALESCE(payload #>> '{{celery,task}}', substr(kind, {len(CELERY_PREFIX) + 1})) AS name,
-attempts, {wait_reasons.STATE} AS shown_state,
+{wait_reasons.STATE} AS shown_state,
 CASE WHEN state <> 'pending' THEN
     extract(epoch FROM COALESCE(finished_at, statement_timestamp()) - started_at)::float8
 END AS seconds
@@ -68,7 +68,6 @@ class CallRow:
     place: dict[str, Any]
     task_id: str | None
     name: str
-    attempts: int
     shown_state: str
     seconds: float | None
 
