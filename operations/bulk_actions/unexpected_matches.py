@@ -16,7 +16,7 @@ NOTES = {
     "repeats": "It is itself a repeat of an earlier call.",
     "revoked": "The application has revoked it.",
 }
-OWN_REPEAT = "It is itself a repeat, made by a bulk action that was stopped or limited."
+OWN_REPEAT = "It is itself a repeat, made by a run that was stopped or limited."
 #: The wording in a preview for each sort of unexpected match, in the singular and the plural.
 _COUNTED = {
     "repeats": ("is itself a repeat of an earlier call", "are themselves repeats of earlier calls"),

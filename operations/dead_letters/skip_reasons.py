@@ -20,7 +20,7 @@ _ONLY_ON_WORKERS = (
     "Only the workers import this task. Use manage.py dead_letters, or add its module to Celery's "
     "setting imports."
 )
-_NO_OPERATION = "There is no call to replay. Discard this dead letter."
+_NO_OPERATION = "There is no operation to replay. Discard this dead letter."
 
 
 class CannotReplay(Exception):
@@ -64,7 +64,7 @@ def find_obstacles(
 
     def obstacle(letter: DeadLetter) -> str:
         if letter.operation_id in outdated:
-            return "The same user has a newer call on the same resource."
+            return "The same user has a newer operation on the same resource."
         if not force and _key_has_expired(letter):
             return "The idempotency key has expired, so the client does not expect the effect."
         return _replay_obstacle(letter)
@@ -102,7 +102,7 @@ def _replay_obstacle(letter: DeadLetter) -> str:
         if not conf.SEKALI_MIDDLEWARE:  # middleware may be needed to load a tenant's rows
             load(kind, operation)
     except UnknownKind:
-        return f"This version does not know the task {operation.kind}."
+        return f"This version does not know the kind {operation.kind}."
     except BadPayload as error:
         return f"{error} Edit the payload, or discard this dead letter."
     return ""
@@ -121,8 +121,8 @@ def _discard_obstacle(letter: DeadLetter) -> str:
                 "still have its task. Discard it there, or adopt that deployment's calls first."
             )
         return (
-            f"This version does not know the task {letter.kind}, so it cannot undo its effects. "
-            "Discard it in the version that has the task."
+            f"This version does not know the kind {letter.kind}, so it cannot undo its effects. "
+            "Discard it in the version that has the kind."
         )
     if kind.compensates:
         return (

@@ -92,7 +92,7 @@ def test_what_should_not_be_replayed_is_skipped_with_the_reason(
     DeadLetter.objects.filter(pk=unknown.pk).update(kind="no.such")
     run = start()
     assert advance(run, 3).state == "done"
-    expected = ["has expired", "is not valid", "does not know", "newer call"]
+    expected = ["has expired", "is not valid", "does not know", "newer operation"]
     assert len(notes(run)) == 4
     for note, part in zip(notes(run), expected, strict=True):
         assert part in note
@@ -132,7 +132,7 @@ def test_a_run_outlives_its_letters_and_operations() -> None:
     Operation.objects.all().delete()
     assert advance(run, 3).state == "done"
     assert counts(run) == (0, 0, 1, 0, 1)
-    assert notes(run) == ["Its call has been pruned."]
+    assert notes(run) == ["Its operation has been pruned."]
 
 
 def test_a_run_ends_though_its_items_are_pruned() -> None:
