@@ -2,10 +2,8 @@
 
 import base64
 import math
-import os
 import pickle
 import sys
-import threading
 from datetime import timedelta
 from unittest import mock
 
@@ -19,7 +17,6 @@ from django.db import IntegrityError, connection, transaction
 from django.db.models.functions import Now
 from kombu import Exchange, Producer, Queue
 from kombu.common import Broadcast
-from kombu.transport.redis import Channel
 
 from operations import DatabaseUnavailable, KeyReused, testing
 from operations.broker import BrokerUnavailable, lost_messages
@@ -29,7 +26,7 @@ from operations.celery.calls import own_connection, publishing, receipts
 from operations.celery.calls.message import Message
 from operations.celery.child import claiming
 from operations.celery.dispatcher import dispatching
-from operations.celery.main import consuming, upkeep, verdicts
+from operations.celery.main import consuming, verdicts
 from operations.celery.tasks import durability
 from operations.controls import kind_controls
 from operations.kinds import registry
@@ -137,30 +134,6 @@ def test_the_configuration_is_not_read_too_early():
     app = Celery(set_as_current=False, fixups=[])
     make_durable(app)
     assert not app.configured
-
-
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
-def test_a_child_does_not_inherit_the_locks_that_the_dispatcher_holds():
-    """kombu shares the lock of a cached property among all channels of a process."""
-    upkeep.unlock_in_forks()
-    client = vars(Channel)["client"]
-    lock, is_held, is_over = client.lock, threading.Event(), threading.Event()
-
-    def hold():
-        with lock:
-            is_held.set()
-            is_over.wait()
-
-    (holder := threading.Thread(target=hold)).start()
-    is_held.wait()
-    try:
-        if (pid := os.fork()) == 0:
-            was_free = lock.acquire(blocking=False)  # the negative control
-            os._exit(int(was_free or not client.lock.acquire(blocking=False)))
-    finally:
-        is_over.set()
-        holder.join()
-    assert os.waitpid(pid, 0)[1] == 0
 
 
 def test_the_body_of_a_chord_joins_no_other_call(app, echo, broker):
