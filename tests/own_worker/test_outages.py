@@ -127,14 +127,15 @@ def test_a_breaker_that_decides_before_the_start_does_as_well(shop, service, poo
 
 
 @pytest.mark.release
-def test_redis_fails_during_the_outage(shop, service, cache_server):
-    settings = f"SEKALI_DEFAULTS, LOCKS_URL = '0.15', {cache_server.url!r}"
+def test_redis_fails_during_the_outage(shop, service, broker, locks):
+    shop.env["REDIS_URL"] = broker.url  # results and messages must outlive the lease server
+    settings = f"SEKALI_DEFAULTS, SEKALI_LOCKS_URL = '0.15', {locks.url!r}"
     shop.project.append("mysite/settings.py", settings)
     service.mode = "down"
     start_workers(shop, "-c 1 --threads 4")
     run(shop, "call('healthy', retrying=20, operation=20)")
     wait_until(lambda: "open" in run(shop, "CRM.status().state"), every=1)
-    cache_server.kill()
+    locks.kill()
     wait_for_end(shop, "plain")
     # Each process now needs failures of its own to open its breaker.
     wait_until(lambda: service.failed.count(("guarded", "waits")) >= 35)
