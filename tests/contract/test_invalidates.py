@@ -1,4 +1,5 @@
 import inspect
+from contextvars import Context
 from typing import Any
 from unittest.mock import Mock
 
@@ -135,7 +136,8 @@ def test_nobody_hears_of_the_ending_before_the_invalidation(jobs, monkeypatch, i
         original = getattr(owner, name)
 
         def call(*args, **kwargs):
-            seen.append(COUNTER.get(name="a"))
+            # In an empty context, since the running call itself reads past the value.
+            seen.append(Context().run(COUNTER.get, name="a"))
             return original(*args, **kwargs)
 
         monkeypatch.setattr(owner, name, call)

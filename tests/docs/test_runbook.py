@@ -68,6 +68,7 @@ def test_every_command_works(stack: Stack) -> None:
         "KIND": "scripted.local",
         "OPERATION": str(letter.operation_id),
         "KEY": "forgotten",
+        "ENTRY": "product",
         "LETTER": str(letter.pk),
         "RUN": str(run.pk),
         "NAME": "number",
