@@ -47,14 +47,19 @@ def _has_locked_rows() -> bool:
 
 
 def _select(query: str) -> list[Any]:
-    """Return a query's only column, or nothing after an error, which spares the transaction."""
+    """Return a query's only column, or nothing if the query fails, which spares the transaction.
+
+    An error of the savepoint itself is raised, because the transaction can then no longer commit.
+    """
     db: Any = connections[DEFAULT_DB_ALIAS]
     if db.connection and db.connection.info.transaction_status == _IN_TRANSACTION:
-        with suppress(db.Database.Error), db.connection.cursor() as cursor:
+        with db.wrap_database_errors, db.connection.cursor() as cursor:
             cursor.execute("SAVEPOINT sekali_deadlock")
             try:
-                cursor.execute(query)
-                return [value for (value,) in cursor]
+                with suppress(db.Database.Error):
+                    cursor.execute(query)
+                    return [value for (value,) in cursor]
             finally:
-                cursor.execute("ROLLBACK TO sekali_deadlock; RELEASE sekali_deadlock")
+                cursor.execute("ROLLBACK TO sekali_deadlock")
+                cursor.execute("RELEASE sekali_deadlock")
     return []
