@@ -261,6 +261,18 @@ def test_a_lost_lease_gives_503_only_if_it_rolls_back(send, locks, wrap, expecte
     assert response.status_code == 500 or response.json()["resend"] is False
 
 
+def as_link(view):
+    def link(request):
+        request.method = "GET"
+        view(request)
+
+    return link
+
+
+def logging_out(_):
+    return transaction.atomic(lambda request: request.session.flush() or fail())
+
+
 @pytest.mark.parametrize("engine", ["db", "signed_cookies"])
 @pytest.mark.parametrize("saves_always", [False, True])
 @pytest.mark.parametrize(
@@ -269,6 +281,8 @@ def test_a_lost_lease_gives_503_only_if_it_rolls_back(send, locks, wrap, expecte
         (transaction.atomic, "book"),
         (lambda view: in_drf(transaction.atomic(view), error_handlers.exception_handler), "book"),
         (in_class, None),
+        (as_link, None),
+        (logging_out, None),
     ],
 )
 @pytest.mark.usefixtures("send")
