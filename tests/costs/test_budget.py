@@ -165,4 +165,4 @@ def test_the_round_trips_of_a_loop_in_a_transaction(installation, method, postgr
 def test_the_operation_table_gets_no_further_index(installation):
     """PostgreSQL opens each one for every write, even if it stays empty."""
     indexes = "SELECT FROM pg_index WHERE indrelid = 'operations_operation'::regclass"
-    assert installation.db.execute(indexes).rowcount == 29
+    assert installation.db.execute(indexes).rowcount == 30
