@@ -21,7 +21,7 @@ from operations.bulk_actions.call_filter import CallFilter, Found, Limits
 from operations.bulk_actions.filter_fields import CallFields, Instant, InvalidFilter, KindName
 from operations.choices import Category, LetterState, State
 from operations.controls.users import find_user
-from operations.kinds import drf
+from operations.kinds import drf, pasted_lists
 from operations.models import DeadLetter, Operation
 from operations.models.canvas_lookups import in_canvas
 from operations.search import copied_text
@@ -204,7 +204,16 @@ class Ids(forms.CharField):
         text = super().clean(value)
         if text and not re.fullmatch(IDS, text):
             raise forms.ValidationError("Enter up to 1000 numbers, separated by commas.")
-        return tuple(sorted({int(part) for part in text.split(",") if part}))
+        return tuple(sorted(set(map(int, pasted_lists.split_plainly(text)))))
+
+
+def with_pasted_ids(values: dict[str, str]) -> dict[str, str]:
+    """Rewrite a pasted ``id`` for :class:`Ids`, which takes only the REST API's strict form."""
+    try:
+        text = values.get("id", "").strip()
+        return values | {"id": ",".join(pasted_lists.numbers(text))} if text else values
+    except ValueError as error:
+        raise InvalidFilter({"id": [str(error)]}) from error
 
 
 _STATES = [*LetterState.choices, (ANY_STATE, "Any")]

@@ -35,7 +35,7 @@ from operations.dead_letters.representation import (
     LetterSummary,
 )
 from operations.dead_letters.skip_reasons import CannotReplay
-from operations.kinds import Payload, pasted_lists, registry
+from operations.kinds import Payload, registry
 from operations.kinds.hidden import Filter
 from operations.kinds.pasted_values import PastedValues
 from operations.kinds.serializer_fields import fields_of, shape_of
@@ -258,11 +258,13 @@ def _add_filter(parser: argparse.ArgumentParser) -> None:
 
 
 def _filter(options: dict[str, Any], *, is_bulk_action: bool = False) -> LetterFilter:
-    given = {**options, "id": _ids([*map(str, options["id"])])}
+    if "" in options["id"]:  # probably an unset shell variable
+        raise CommandError("id: Enter a value, or leave it out.")
+    given = {**options, "id": " ".join(map(str, options["id"])) or None}
     given["kind"] = given["kind"] and whole_name(given["kind"], is_bulk_action=is_bulk_action)
     given["group"] = given["group"] and _whole_signature(given["group"])
     names = (name for name in FilterForm.base_fields if given[name] is not None)
-    texts = {name: given[name] for name in names if name != "where"}
+    texts = letter_filter.with_pasted_ids({name: given[name] for name in names if name != "where"})
     letters = replace(letter_filter.parse(texts, given["where"] or ()), limits=Limits())
     if letters.kind:
         kinds = [kind.name for kind in registry.kinds()]
@@ -273,15 +275,6 @@ def _filter(options: dict[str, Any], *, is_bulk_action: bool = False) -> LetterF
     if letters.owner and find_user(letters.owner) is None:
         raise CommandError(f"There is no user {letters.owner!r}.")
     return letters
-
-
-def _ids(texts: list[str]) -> str | None:
-    if "" in texts:  # probably an unset shell variable
-        raise CommandError("id: Enter a value, or leave it out.")
-    try:
-        return ",".join(pasted_lists.numbers(" ".join(texts))) if texts else None
-    except ValueError as error:
-        raise CommandError(f"id: {error}") from error
 
 
 def _check_column(column: str, name: str, declared: list[str], listed_by: str) -> None:

@@ -106,6 +106,18 @@ def test_the_command_and_the_search_read_ids_of_dead_letters_alike(push, admin_c
         manage("dead_letters", "discard", grouped, "--reason=Obsolete")
     assert not ReplayRun.objects.exists()
 
+    letters = "/admin/operations/deadletter/"
+    for ids in (text, f"{first},{second}, 999999", f"[{first}, {second}, 999999]"):
+        page = admin_client.get(letters, {"id": ids})
+        assert [letter.pk for letter in page.context["cl"].result_list] == [second, first]
+        assert missing in page.text
+        page = admin_client.get(f"{letters}decide/", {"action": "discard", "id": ids})
+        assert page.context["preview"].count == 2
+    for ids, error in {grouped: "thousands separator", "[]": "not a", "<b>": "&lt;b&gt;"}.items():
+        for address in (f"{letters}?", f"{letters}decide/?action=discard&"):
+            page = admin_client.get(f"{address}id={ids}")
+            assert (page.status_code, error in page.text) == (400, True)
+
 
 @pytest.mark.parametrize(
     ("text", "rate"),
