@@ -23,6 +23,8 @@ from operations.states.wait_reasons import STATE_FIELDS, state_of
 
 #: Milliseconds for counting the calls in one state. After that, the state is shown without a count.
 COUNT_TIME = 200
+#: How many deferred calls the lists of other states count. Each may cost one read of a page.
+DEFERRED_COUNTED = 100
 MEANINGS = {
     "queued": "Due, but not started yet",
     "running": "On a worker now",
@@ -130,6 +132,8 @@ def _count_each(states: list[str], values: dict[str, Any]) -> dict[str, Count]:
 def _count(values: dict[str, Any], wanted: call_filter.CallFilter) -> Count:
     calls, _ = listed(wanted.rows(), values | {"where": ""})
     if not wanted.where:
-        return Count(bounded_count(calls), is_exact=True)
+        most = DEFERRED_COUNTED if values["state"] == "deferred" else COUNTED
+        number = bounded_count(calls, most)
+        return Count(most) if most < number <= COUNTED else Count(number, is_exact=True)
     found = call_filter.find(calls, wanted, call_filter.Limits(COUNTED, COUNT_TIME / 1000))
     return Count(len(found.ids + found.mixed), found.is_complete)
