@@ -14,7 +14,7 @@ from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, Operation
 from operations.models.attempt import INTERRUPTION
 from operations.observability.durations import duration
-from operations.states.wait_reasons import REASONS
+from operations.states.wait_reasons import REASONS, rank
 from sekali import hidden_text
 
 #: The reasons to whose headline the sentence in ``deferred_why`` adds something.
@@ -50,7 +50,7 @@ def _waits(operation: Operation) -> list[dict[str, str]]:
     if operation.waiting:
         found = [waiting.Reason("suspended", history.waiting_text(operation))]
     else:
-        found = sorted(waiting.reasons(operation), key=lambda one: list(REASONS).index(one.code))
+        found = sorted(waiting.reasons(operation), key=lambda one: rank(one.code))
     return [
         {
             "what": reason.headline,

@@ -19,6 +19,7 @@ from django.utils.html import strip_tags
 from locks import Lease, leased
 from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import DependencyError, NotReady
+from operations.admin import call_states
 from operations.admin.overview import RUNBOOK
 from operations.attempts.release import call_prefix
 from operations.bulk_actions import run_preview
@@ -29,7 +30,8 @@ from operations.database import fetch_one
 from operations.dependencies import Dependency
 from operations.diagnostics.doctor import examine, fleet
 from operations.diagnostics.exporter import operation_metrics
-from operations.diagnostics.figures import queues
+from operations.diagnostics.figures import queues, waiting
+from operations.diagnostics.notifications import rounds
 from operations.kinds import registry
 from operations.models import KindControl, Operation
 from operations.observability import metrics
@@ -37,6 +39,7 @@ from operations.states import outbox, unknown_kinds, wait_reasons
 from operations.states.wait_reasons import LABELS, REASONS
 from tests.contract.jobs import fresh
 from tests.locks.leases.test_until_commit import unavailable
+from tests.operations.erasure.test_text import ERIN, erase, tables_with
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("newest_defaults")]
 CALLS, LEASES = "/admin/operations/operation/", "/admin/locks/leaserow/"
@@ -73,6 +76,10 @@ class Waits:
 
     def scheduled(self):
         return self._call(unique="{sku}", debounce=3600)
+
+    def rate_key(self, **options):
+        self._try(rate="1/h", rate_key="{sku}", **options)
+        return self._try_another()
 
     def deployment(self):
         return change(self._call(), deployment="elsewhere")
@@ -134,8 +141,8 @@ class Waits:
         self.patch(Dependency, "breaker_state", lambda one: replace(real(one), state="open"))
         return row
 
-    def limit(self):
-        self._try(rate="1/h")
+    def limit(self, **options):
+        self._try(rate="1/h", **options)
         return self._try_another()
 
     def resource(self):
@@ -164,6 +171,7 @@ class Waits:
 #: For each reason: the displayed state, the label in the backlog, and a part of the headline.
 EXPECTED = {
     "suspended": ("waiting", None, "sleep nap until"),
+    "rate_key": ("scheduled", None, "its key 'pen' has used up the rate 1/h"),
     "scheduled": ("scheduled", None, "debounced"),
     "deployment": ("queued", "deployment", "another deployment, elsewhere"),
     "expired": ("queued", None, "Expired"),
@@ -260,6 +268,7 @@ def cases():
 def test_all_reports_agree(jobs, waits, chief, code):
     row, (state, label, words) = getattr(waits, code)(), EXPECTED[code]
     assert states_of(row) == {state}
+    assert code in [reason.code for reason in waiting.reasons(row)]
     assert words in html.unescape(strip_tags(headline(chief, row)))
     assert (RUNBOOK / f"{REASONS[code].runbook or 'README'}.md").exists()
     (listed,) = chief.get(f"{CALLS}?state={state}").context["cl"].result_list
@@ -281,6 +290,28 @@ def test_all_reports_agree(jobs, waits, chief, code):
         assert {one.labels[1]: one.value for one in samples} == held
         (line,) = (one for one in command("kinds", "list").splitlines() if "contract.job" in one)
         assert [name for name in LABELS if f"1 {LABELS[name]}" in line] == list(held)
+        assert ("1 waiting for a rate_key" in line) == (code == "rate_key")
+
+
+@pytest.mark.parametrize(("code", "options"), [("limit", {}), ("rate_key", {"order": "fifo"})])
+def test_a_rate_ranks_above_a_busy_resource_everywhere(jobs, waits, chief, code, options):
+    row = getattr(waits, code)(resource="r", **options)
+    hold(jobs.call(waits.job, "ink"))
+    assert states_of(row) == {"queued"}
+    assert backlog.held(backlog.count()) == {"limit": 1}
+    assert "the rate 1/h" in headline(chief, row)
+
+
+def test_other_lists_count_only_the_first_deferred_calls(waits, chief, monkeypatch):
+    def count(query):
+        text = " ".join(strip_tags(chief.get(f"{CALLS}?state={query}").text).split())
+        return re.search(r"Deferred ?([0-9]+\+?)", text)[1]
+
+    monkeypatch.setattr(call_states, "DEFERRED_COUNTED", 1)
+    waits.not_ready()
+    assert count("done") == "1"
+    waits._try_another()
+    assert (count("done"), count("deferred")) == ("1+", "2")
 
 
 @pytest.mark.parametrize(
@@ -320,6 +351,21 @@ def test_a_call_outwaits_the_holder_and_is_reported_after_an_hour(jobs, waits, s
     assert try_again_after(jobs, row, minutes=120).state == "dead"
 
 
+def test_a_stalled_call_is_told_once_without_its_key(jobs, waits, settings, mailoutbox):
+    settings.SEKALI_NOTIFY = ["ops@example.com"]
+    row = waits.lease()
+    for minutes, mails in ((50, 0), (11, 1), (5, 1)):
+        row = try_again_after(jobs, row, minutes)
+        rounds.notify_now({"stalled calls": stalled()})
+        assert len(mailoutbox) == mails
+    (mail,) = mailoutbox
+    assert "contract.job is waiting for a lease" in mail.subject
+    assert str(row.pk) in mail.body
+    assert "stock:" not in mail.subject + mail.body
+    command("kinds", "pause", "contract.job", "--reason=Deploy")
+    assert not stalled()
+
+
 def test_the_pauses_grow_although_the_wait_is_not_limited(jobs, waits):
     row = waits.lease()
     earlier = row.deferred_for | {"since": row.deferred_for["since"] - 600}
@@ -353,6 +399,52 @@ def test_pages_name_the_holder_and_link_only_for_those_who_may_follow(jobs, wait
 def test_a_lease_key_is_hidden_text(waits, settings):
     settings.SEKALI_HIDE_TEXT = True
     assert "lease stock:[hidden]<" in headline(viewer("view_operation"), waits.lease())
+
+
+@pytest.mark.parametrize("code", ["lease", "earlier_attempt", "not_ready", "rate_key"])
+def test_no_page_shows_the_hidden_text_of_a_wait(waits, chief, settings, code):
+    settings.SEKALI_HIDE_TEXT = True
+    row, client = getattr(waits, code)(), viewer("view_operation", "view_leaserow")
+    private = re.compile(r"\b(pen|paid)\b")
+    assert private.search(headline(chief, row))
+    for page in map(client.get, (f"{CALLS}{row.pk}/change/", CALLS, LEASES)):
+        assert (page.status_code, private.search(page.text)) == (200, None)
+
+
+@pytest.fixture
+def erins_call(jobs):
+    """A call that was refused a lease whose key has an address. The lease is free again."""
+
+    @jobs.declare()
+    @leased("mail:{to}", ttl=600)
+    def job(to: str): ...
+
+    with Lease(f"mail:{ERIN}", ttl=600):
+        row = jobs.attempt(jobs.call(job, ERIN))
+    assert ERIN in row.deferred_for["subject"]
+    return row
+
+
+@pytest.mark.parametrize("whom", ["erin", f"--text={ERIN}"])
+def test_the_key_of_a_lease_is_erased_with_the_call(erins_call, whom):
+    owner = User.objects.create(username="erin")
+    change(erins_call, owner=owner, payload={}, validated="", deferred_why="")
+    assert "in open calls" in erase("--text", ERIN)
+    change(erins_call, state="cancelled", due_at=None, finished_at=Now())
+    erase(whom)
+    assert not tables_with()
+
+
+def test_the_structure_of_a_wait_is_nobodys_text(waits):
+    waits.earlier_attempt()
+    for word in ("subject", "backend", "valkey", "earlier_attempt"):
+        assert "contract.job" not in erase("--text", word, "--dry-run")
+
+
+def test_a_success_drops_the_key_of_the_lease(jobs, erins_call):
+    row = try_again_after(jobs, erins_call, minutes=1)
+    assert (row.state, row.deferred_for) == ("done", None)
+    assert bool(tables_with()) != jobs.is_task  # an operation keeps its arguments
 
 
 @pytest.mark.parametrize("backend", ["valkey", "postgres"])

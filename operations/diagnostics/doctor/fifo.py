@@ -29,16 +29,12 @@ UNION ALL
     WHERE resource = o.resource AND resource <> '' AND {IS_READY} ORDER BY {START_ORDER} LIMIT 1)
 LIMIT 1
 """  # noqa: S608
-_IS_PAUSED = f"""EXISTS (
-    SELECT FROM operations_kindcontrol
-    WHERE paused AND kind IN (o.kind, '{celery_kinds.QUEUE_CONTROL}' || o.queue)
-)"""
 #: Selects that first call if it has ended an attempt, and neither its rate key nor a pause holds it
 #: back. A customer's dead endpoint doesn't count either.
 _RETRYING_AHEAD = f"""
 SELECT id, seq FROM ({_AHEAD}) AS o
 WHERE {wait_reasons.HAS_ENDED_ATTEMPT} AND {wait_reasons.condition("limit")} IS NOT TRUE
-    AND NOT {held_values.is_failing("o")} AND NOT {_IS_PAUSED}
+    AND NOT {held_values.is_failing("o")} AND {wait_reasons.condition("paused")} IS NOT TRUE
 """  # noqa: S608
 #: ``walk`` jumps through an index to the first parked call of each ``kind`` on each resource, so
 #: the cost doesn't grow with the number of calls behind that one.
@@ -73,7 +69,7 @@ WHERE {stored_wait.IS_INDEXED} AND deferred_for ->> 'code' IN {wait_reasons.FOR_
     AND since < date_part('epoch', not_before) - {STALLED_AFTER}
     AND ({stored_wait.IS_CURRENT}
         OR state = 'running' AND started_at > statement_timestamp() - interval '2 minutes')
-    AND {deployments.IS_OURS} AND NOT {_IS_PAUSED}
+    AND {deployments.IS_OURS} AND {wait_reasons.condition("paused")} IS NOT TRUE
 GROUP BY kind
 """  # noqa: S608
 
