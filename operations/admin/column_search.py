@@ -116,7 +116,9 @@ def _printed_states() -> dict[str, Q]:
     # A mark is a note such as "done after a lost attempt". Searching for one mark finds the calls
     # with any mark, since an operator must check them all for the same reason.
     is_marked = Q(STATES["done"], _has_attempt(Q(outcome__in=MARKS)))
-    is_repeated = Q(_has_attempt(repeated_after_lost_lease()), state__in=MARKED_STATES)
+    # A lost lease interrupts an atomic call instead of raising ``LeaseLost``.
+    is_undone = Q(details__undone_by="lost lease")
+    is_repeated = Q(_has_attempt(repeated_after_lost_lease() | is_undone), state__in=MARKED_STATES)
     return {state_label(state): condition for state, condition in STATES.items()} | {
         **{text: is_marked for mark in MARKS.values() for text in (mark, f"done {mark}")},
         **{f"{state_label(state)} {LOST_LEASE}": is_repeated for state in MARKED_STATES},

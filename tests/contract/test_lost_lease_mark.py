@@ -38,3 +38,24 @@ def test_the_list_marks_a_call_that_ran_again(jobs, locks, chief, losses, retrie
     assert (str(row.pk) in chief.get(LIST, {"q": f"{state} {LOST_LEASE}"}).text) == bool(retries)
     if state == "dead":
         assert "function had finished" in finished.described(row.letters.get())
+
+
+@feature("Retries and dead letters")
+@pytest.mark.parametrize("atomic", [True, False])
+def test_the_admin_shows_a_loss_that_raised_no_error(jobs, locks, chief, settings, atomic):
+    settings.SEKALI_DEFAULTS = "0.15"
+    losses = [locks.flush]
+
+    @jobs.declare(atomic=atomic)
+    @leased("mail", ttl=600)
+    def mail():
+        if losses:
+            losses.pop()()
+
+    row = jobs.attempt(jobs.call(mail))
+    if atomic:
+        jobs.skip_wait()
+        row = jobs.attempt(row)
+    assert row.state == "done"
+    assert (str(row.pk) in chief.get(LIST, {"q": LOST_LEASE}).text) == atomic
+    assert ("was lost during this attempt" in read(chief, f"{LIST}{row.pk}/change/")) != atomic

@@ -120,6 +120,22 @@ def test_repeats_of_one_error_are_folded(chief, monkeypatch):
     assert rows_of(chief, handle)[1:] == ["2 attempts retry", one, one, one, done]
 
 
+def test_folded_attempts_show_their_run_time_without_the_waits():
+    starts = START, START + DAY
+    runs = [timeline.Row("Attempt", start, start + timedelta(seconds=2)) for start in starts]
+    assert timeline.Row("2 attempts", START, runs[-1].end, repeats=runs).took == "4 s"
+
+
+def test_the_legend_does_not_blame_workers_for_a_held_call(chief):
+    @operation("shop.ask")
+    def ask() -> None:
+        pass
+
+    call_command("kinds", "pause", "shop.ask", reason="An outage")
+    legend = page_of(chief, ask.enqueue()).partition("legend")[2].partition("</p>")[0]
+    assert re.findall(r"</svg>([^<]+)", legend) == ["Queued"]
+
+
 def test_a_caught_error_is_shown_without_personal_values(staff):
     @operation("shop.pay", atomic=False, personal=["name"])
     def pay(claim, name: str) -> None:

@@ -62,6 +62,7 @@ def test_queues_lists_a_queue_whose_calls_are_not_due_yet(mail_task, admin_clien
     mail_task.apply_async(queue="reminders", countdown=86400)
     page = read(admin_client, QUEUES)
     assert page.count("1 scheduled for later") == 2
+    assert "for later, retrying, deferred or held" in page
     assert {"reminders", "retries"} <= set(queues.known())
     assert [queue.name for queue in queues.statuses()] == ["celery"]
     assert not problems("unserved queues")
