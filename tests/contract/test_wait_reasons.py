@@ -37,6 +37,7 @@ from operations.models import KindControl, Operation
 from operations.observability import metrics
 from operations.states import outbox, unknown_kinds, wait_reasons
 from operations.states.wait_reasons import LABELS, REASONS
+from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.locks.leases.test_until_commit import unavailable
 from tests.operations.erasure.test_text import ERIN, erase, tables_with
@@ -44,6 +45,7 @@ from tests.operations.erasure.test_text import ERIN, erase, tables_with
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("newest_defaults")]
 CALLS, LEASES = "/admin/operations/operation/", "/admin/locks/leaserow/"
 PENDING = ("queued", "retrying", "deferred", "scheduled", "waiting")
+HELD = "A call waits while its `@leased` is held"
 HOUR = timedelta(hours=1)
 
 
@@ -264,6 +266,7 @@ def cases():
                 yield pytest.param(kind, code, marks=[pytest.mark.quick] * (code == "lease"))
 
 
+@feature("`NotReady`")
 @pytest.mark.parametrize(("jobs", "code"), list(cases()), indirect=["jobs"])
 def test_all_reports_agree(jobs, waits, chief, code):
     row, (state, label, words) = getattr(waits, code)(), EXPECTED[code]
@@ -293,6 +296,7 @@ def test_all_reports_agree(jobs, waits, chief, code):
         assert ("1 waiting for a rate_key" in line) == (code == "rate_key")
 
 
+@feature("`rate` and `rate_key`")
 @pytest.mark.parametrize(("code", "options"), [("limit", {}), ("rate_key", {"order": "fifo"})])
 def test_a_rate_ranks_above_a_busy_resource_everywhere(jobs, waits, chief, code, options):
     row = getattr(waits, code)(resource="r", **options)
@@ -337,6 +341,7 @@ def test_a_call_is_deferred_until_it_is_due_even_after_a_change_of_limits(waits,
     assert states_of(change(row, not_before=Now() - HOUR)) == {"queued"}
 
 
+@feature(HELD)
 @pytest.mark.parametrize("options", [{}, {"resource": "stock:{sku}"}])
 def test_a_call_outwaits_the_holder_and_is_reported_after_an_hour(jobs, waits, settings, options):
     row = try_again_after(jobs, waits.lease(**options), minutes=50)
@@ -351,6 +356,7 @@ def test_a_call_outwaits_the_holder_and_is_reported_after_an_hour(jobs, waits, s
     assert try_again_after(jobs, row, minutes=120).state == "dead"
 
 
+@feature(HELD)
 def test_a_stalled_call_is_told_once_without_its_key(jobs, waits, settings, mailoutbox):
     settings.SEKALI_NOTIFY = ["ops@example.com"]
     row = waits.lease()
@@ -366,6 +372,7 @@ def test_a_stalled_call_is_told_once_without_its_key(jobs, waits, settings, mail
     assert not stalled()
 
 
+@feature(HELD)
 def test_the_pauses_grow_although_the_wait_is_not_limited(jobs, waits):
     row = waits.lease()
     earlier = row.deferred_for | {"since": row.deferred_for["since"] - 600}
@@ -373,10 +380,12 @@ def test_the_pauses_grow_although_the_wait_is_not_limited(jobs, waits):
     assert jobs.attempt(row).not_before >= row.not_before + timedelta(seconds=15)
 
 
+@feature(HELD)
 def test_an_outage_of_the_lease_server_counts_towards_the_limit(jobs, waits):
     assert try_again_after(jobs, waits.lease_server(), minutes=120).state == "dead"
 
 
+@feature(HELD)
 @pytest.mark.parametrize("personal", [[], ["sku"]])
 def test_pages_name_the_holder_and_link_only_for_those_who_may_follow(jobs, waits, chief, personal):
     @jobs.declare()
@@ -441,12 +450,14 @@ def test_the_structure_of_a_wait_is_nobodys_text(waits):
         assert "contract.job" not in erase("--text", word, "--dry-run")
 
 
+@feature(HELD)
 def test_a_success_drops_the_key_of_the_lease(jobs, erins_call):
     row = try_again_after(jobs, erins_call, minutes=1)
     assert (row.state, row.deferred_for) == ("done", None)
     assert bool(tables_with()) != jobs.is_task  # an operation keeps its arguments
 
 
+@feature("A call waits for the lease of its own lost attempt")
 @pytest.mark.parametrize("backend", ["valkey", "postgres"])
 @pytest.mark.parametrize("personal", [[], ["sku"]])
 def test_no_work_is_repeated_while_an_earlier_attempt_holds_the_lease(jobs, backend, personal):
