@@ -22,8 +22,8 @@ test coverage: PROCESSES = 3
 PARALLEL ?= --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 PYTEST = -m pytest $(PARALLEL) $(TESTS)
 
-.PHONY: help up down logs demo test test-slow test-full test-release test-celery coverage chaos \
-	soak bench docs schema format lint system-tools lock clean
+.PHONY: help up down logs demo test test-slow test-full test-release test-celery test-old-defaults \
+	coverage chaos soak bench docs schema format lint system-tools lock clean
 .DEFAULT_GOAL := up
 
 help: ## list the targets
@@ -55,9 +55,15 @@ test-full: $(INSTALLED_DEV) ## the quick and the slow tests
 test-celery: $(INSTALLED_DEV) ## Celery's own tests, plain and durable; CELERY_TESTS="-k chord" selects
 	$(BIN)/python -m tests.celery_suite $(CELERY_TESTS)
 
+test-old-defaults: TESTS = tests/contract tests/failure_lab
+test-old-defaults: $(INSTALLED_DEV) ## the contract suite and the failure lab with older SEKALI_DEFAULTS
+	TEST_DEFAULTS=0.14 $(BIN)/python $(PYTEST) --suite quick --suite slow
+	TEST_DEFAULTS= $(BIN)/python $(PYTEST) --suite quick --suite slow
+
 # One after another, because each of them needs the whole machine.
 test-release: $(INSTALLED_DEV) ## what is too long for CI: matrices, Celery's own tests, chaos, soak
 	$(BIN)/python $(PYTEST) --suite release
+	$(MAKE) test-old-defaults
 	$(MAKE) test-celery
 	$(MAKE) chaos
 	$(MAKE) soak

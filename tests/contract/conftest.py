@@ -6,11 +6,6 @@ from tests.contract.site import Site
 from tests.operations.celery_tasks.conftest import _own_applications, durable_app  # noqa: F401
 
 
-@pytest.fixture(autouse=True)
-def _defaults(either_defaults):
-    """The release suite runs these tests again, with ``SEKALI_DEFAULTS``."""
-
-
 @pytest.fixture
 def site(database, cache_server, settings):
     """Serves a job through a ``SubmitView``."""

@@ -17,7 +17,7 @@ from tests.contract.test_exceptions import retrying
 from tests.lab.closed_port import CLOSED_PORT
 from tests.operations.dependencies.conftest import pass_time  # noqa: F401
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
 
 BREAKERS = feature("Circuit breakers and `dependencies`")
 COOLDOWN = 200
@@ -76,7 +76,7 @@ class Crm:
 
 
 @pytest.fixture
-def crm(jobs, newest_defaults, monkeypatch, request):
+def crm(jobs, monkeypatch, request):
     monkeypatch.setattr(dependency, "_registered", {})
     monkeypatch.setattr(bulkhead, "_pool", None)
     return Crm(jobs, request.getfixturevalue("pass_time"))

@@ -168,7 +168,7 @@ def test_attempts_and_letters_have_the_category_and_dependency_of_their_error(jo
     [{"dependencies": ["courier"]}, retrying(DependencyError), {}],
     ids=["declared", "retrying", "neither"],
 )
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_an_open_breaker_makes_a_call_wait_if_it_may_start_again(jobs, courier, options):
     @jobs.declare(**options)
     def label():
@@ -243,7 +243,8 @@ def test_an_unexpected_error_is_logged_although_a_breaker_counts_it(jobs, courie
 
 @pytest.mark.quick
 @feature("Circuit breakers and `dependencies`")
-def test_only_a_call_that_cannot_wait_passes_an_open_breaker(jobs, courier, new_defaults):
+@pytest.mark.defaults("0.15", "0.14")
+def test_only_a_call_that_cannot_wait_passes_an_open_breaker(jobs, courier):
     @jobs.declare()
     def label():
         with courier.call():

@@ -26,7 +26,7 @@ from tests.locks.leases.test_until_commit import take_away, unavailable
 from tests.operations.attempts.conftest import as_worker  # noqa: F401
 from tests.operations.idempotent.site import closing
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("new_defaults")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15", "0.14")]
 HELD = "A call waits while its `@leased` is held"
 STEPS = {"atomic": False, "for_task": {"sekali": {"steps": True}}}
 

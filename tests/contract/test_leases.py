@@ -42,7 +42,7 @@ def before_commit(monkeypatch):
 
 @pytest.mark.quick
 @feature(COVERS)
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_only_the_jobs_own_leases_last_until_the_commit(jobs, before_commit):
     seen = []
     before_commit.append(lambda: seen.append(held()))
@@ -166,7 +166,7 @@ def test_code_after_the_function_shares_its_lease(jobs, before_commit):
 @feature(WAITS)
 @pytest.mark.parametrize("backend", ["valkey", "postgres"])
 @pytest.mark.parametrize("as_block", [False, True])
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_a_call_waits_for_its_old_lease_and_another_call_does_not(
     jobs, monkeypatch, backend, as_block
 ):
@@ -218,7 +218,7 @@ def test_the_owner_token_has_the_same_form_as_outside_a_job(jobs):
 
 
 @feature(COVERS)
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_a_function_that_releases_its_lease_itself_commits(jobs):
     @jobs.declare(atomic=True)
     @leased("a", ttl=600)
@@ -232,7 +232,7 @@ def test_a_function_that_releases_its_lease_itself_commits(jobs):
 
 
 @feature(COVERS)
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_the_lease_of_a_step_lasts_until_its_commit(jobs, before_commit):
     seen = []
     before_commit.append(lambda: seen.append(held()))

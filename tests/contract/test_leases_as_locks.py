@@ -28,7 +28,7 @@ from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST
 from tests.operations.idempotent.site import elsewhere
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("newest_defaults")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
 
 __all__ = ["chief", "pass_time", "staff"]
 

@@ -237,7 +237,7 @@ def test_no_pair_loses_an_update(jobs, world, settings, first, second, ids, mome
     ],
     ids="-".join,
 )
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_without_the_setting_an_update_is_lost(jobs, world, settings, case):
     settings.SEKALI_DEFAULTS = ""
     assert count(world, *case) == 1

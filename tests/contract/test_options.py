@@ -86,7 +86,7 @@ def test_a_resource_admits_so_many_calls_at_once(jobs, concurrency, second):
 
 
 @feature("`resource` and `concurrency`")
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_only_an_operation_takes_a_uuid_and_its_text_for_one_resource(jobs):
     """A new spelling for tasks would let calls overtake those that an earlier release stored."""
     job, id = jobs.declare(resource="order:{value}")(echo), uuid.uuid4()

@@ -57,7 +57,7 @@ def test_the_resource_outlasts_a_step_or_helper_that_shares_it(jobs):
 
 @feature(RESOURCE)
 @pytest.mark.parametrize(("concurrency", "backend"), [(2, "valkey"), (1, "postgres")])
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_a_lease_that_the_job_does_not_hold_is_not_shared(jobs, concurrency, backend):
     @jobs.declare(resource="a", concurrency=concurrency, atomic=False)
     @leased("a", ttl=600, backend=backend)
@@ -110,7 +110,7 @@ def test_a_second_lease_with_the_name_of_the_jobs_resource_says_who_holds_it(job
 
 @feature(RESOURCE)
 @pytest.mark.parametrize("value", [UUID(int=7), Decimal("1.5"), date(2026, 1, 2)], ids=repr)
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_a_name_that_differs_from_its_text_gets_one_warning(jobs, value, caplog, monkeypatch):
     monkeypatch.setattr(payload, "_warned_of_names", set())
 

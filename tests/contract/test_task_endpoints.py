@@ -131,7 +131,7 @@ def test_a_logged_error_has_no_personal_argument(tasks, site, caplog):
     assert "Wilhelmina" not in caplog.text
 
 
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_in_eager_mode_the_view_refuses_and_a_key_logs_a_warning(tasks, site, caplog):
     runs = []
 

@@ -42,7 +42,7 @@ from tests.contract.jobs import fresh
 from tests.locks.leases.test_until_commit import unavailable
 from tests.operations.erasure.test_text import ERIN, erase, tables_with
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("newest_defaults")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
 CALLS, LEASES = "/admin/operations/operation/", "/admin/locks/leaserow/"
 PENDING = ("queued", "retrying", "deferred", "scheduled", "waiting")
 HELD = "A call waits while its `@leased` is held"

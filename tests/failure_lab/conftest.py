@@ -9,10 +9,5 @@ __all__ = ["platform", "pytest_runtest_makereport", "rabbit_server"]
 
 
 @pytest.fixture(autouse=True)
-def _defaults(either_defaults):
-    """The release suite runs these tests again, with ``SEKALI_DEFAULTS``."""
-
-
-@pytest.fixture(autouse=True)
 def _production(as_in_production):
     """Faults meet the limits that users have."""

@@ -15,7 +15,6 @@ from pytest_django import DjangoDbBlocker
 from deploy.local.server_account import server_account
 from locks.cache.breaker import _breakers
 from operations.observability import process_counts
-from sekali.defaults import RELEASES
 from tests.lab import plugin
 from tests.lab.fork_server import hash_passwords_quickly
 from tests.lab.pgbouncer import PoolerServer, pgbouncer
@@ -308,27 +307,3 @@ def pytest_runtest_makereport(
                     if process.log.exists():
                         report.sections.append((process.name, process.output()[-6000:]))
     return report
-
-
-@pytest.fixture
-def new_defaults(settings, monkeypatch):
-    """``SEKALI_DEFAULTS = "0.14"``, in this process and in those that the test starts later."""
-    settings.SEKALI_DEFAULTS = "0.14"
-    monkeypatch.setenv("SEKALI_DEFAULTS", "0.14")
-
-
-@pytest.fixture
-def newest_defaults(settings, monkeypatch):
-    """``SEKALI_DEFAULTS = "0.15"``, in this process and in those that the test starts later."""
-    settings.SEKALI_DEFAULTS = "0.15"
-    monkeypatch.setenv("SEKALI_DEFAULTS", "0.15")
-
-
-@pytest.fixture
-def either_defaults(request):
-    """``new_defaults``, in the release suite's repeat of a test. See ``suites``."""
-    if getattr(request, "param", None) == "new_defaults":
-        request.getfixturevalue("new_defaults")
-        # These tests inspect the dead letters that drain() leaves.
-        quiet = RELEASES["0.14"]._replace(raise_errors=False)
-        request.getfixturevalue("monkeypatch").setitem(RELEASES, "0.14", quiet)

@@ -40,17 +40,6 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     for name, meaning in SUITES.items():
         config.addinivalue_line("markers", f"{name}: {meaning}")
-    config.addinivalue_line("markers", "old_defaults: holds only without SEKALI_DEFAULTS")
-
-
-def pytest_generate_tests(metafunc):
-    """Let the release suite repeat CI's tests that have ``either_defaults``, with the setting."""
-    names, markers = metafunc.fixturenames, {m.name for m in metafunc.definition.iter_markers()}
-    is_repeated = "either_defaults" in names and "new_defaults" not in names
-    is_wanted = "release" in (metafunc.config.getoption("suite") or ())
-    if is_wanted and is_repeated and not markers & {"release", "old_defaults"}:
-        cases = ["as_given", pytest.param("new_defaults", marks=pytest.mark.release)]
-        metafunc.parametrize("either_defaults", cases, indirect=True)
 
 
 def pytest_ignore_collect(collection_path, config):

@@ -126,7 +126,8 @@ def test_an_unknown_release_stops_the_start(start, apps):
     assert "SEKALI_DEFAULTS must be" in done.stderr
 
 
-def test_the_command_shows_the_chosen_values_as_not_set(new_defaults, capsys):
+@pytest.mark.defaults("0.14")
+def test_the_command_shows_the_chosen_values_as_not_set(capsys):
     call_command("settings")
     lines = capsys.readouterr().out.splitlines()
     assert {"* SEKALI_DEFAULTS = 0.14", "  SEKALI_HIDE_TEXT = True"} <= set(lines)

@@ -8,7 +8,7 @@ from tests.own_worker.drill import Drill
 from tests.own_worker.shop import Shop
 from tests.upgrade.releases import PREVIOUS, check_out
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.defaults("")]
 
 
 def previous_release(tmp_path, tmp_path_factory, commit=PREVIOUS):

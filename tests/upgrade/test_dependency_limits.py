@@ -10,7 +10,7 @@ from tests.own_worker.shop import Shop
 from tests.upgrade.releases import COMMITS
 from tests.upgrade.test_celery_workers import previous_release
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(600), pytest.mark.defaults("")]
 
 TASKS = """
 import os

@@ -10,7 +10,7 @@ from deploy.local import TREE
 from tests.host.installation import WHEEL, Project
 from tests.upgrade.releases import COMMITS, check_out
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
 
 PROJECT = Path(__file__).parent / "keyed"
 

@@ -10,7 +10,7 @@ from tests.lab.waiting import wait_until
 from tests.own_worker.shop import Shop
 from tests.upgrade.test_celery_workers import previous_release
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.defaults("")]
 
 ACCOUNT = UUID(int=7)
 NEW = {"SEKALI_DEFAULTS": "0.15"}

@@ -13,7 +13,7 @@ from operations.celery.child import tracing
 from tests.contract.conftest import _own_applications, durable_app, jobs, site
 from tests.locks.cache.cached_counter import CachedCounter
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
 
 __all__ = ["_own_applications", "durable_app", "jobs", "site"]
 

@@ -24,7 +24,7 @@ from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
 from tests.operations.celery_tasks.test_argument_filters import preview
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
 
 __all__ = ["_own_applications", "courier", "durable_app", "jobs", "tasks"]
 

@@ -16,7 +16,7 @@ from tests.host.installation import WHEEL, Project
 from tests.lab.services import ROLE
 from tests.upgrade.releases import PREVIOUS, check_out
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
 
 PROJECT = Path(__file__).parent / "compared"
 

@@ -10,7 +10,7 @@ from tests.host.installation import WHEEL, Project
 from tests.upgrade.releases import check_out
 from tests.upgrade.test_same_results import PROJECT, differences
 
-pytestmark = pytest.mark.release
+pytestmark = [pytest.mark.release, pytest.mark.defaults("")]
 ACTIONS = {"cancel", "run_again", "replay", "discard"}
 
 

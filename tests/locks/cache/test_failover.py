@@ -161,7 +161,7 @@ def test_with_a_token_from_a_snapshot_an_old_value_is_stored_for_one_ttl_at_most
     assert cached.get() == 2
 
 
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_a_version_from_a_snapshot_is_as_old_as_its_values(
     server: ValkeyServer, way: Proxy
 ) -> None:

@@ -41,9 +41,8 @@ def test_a_test_sees_a_forgotten_invalidation(db, django_assert_num_queries):
 
 
 @pytest.mark.parametrize("is_new", [True, False])
-def test_an_entry_is_cached_only_with_the_new_defaults(db, request, is_new):
-    if is_new:
-        request.getfixturevalue("new_defaults")
+def test_an_entry_is_cached_only_with_the_new_defaults(db, settings, is_new):
+    settings.SEKALI_DEFAULTS = "0.14" if is_new else "0.13"
     counter = CachedCounter()
     counter.put()
     counter.get()

@@ -31,7 +31,7 @@ def test_a_reader_stores_a_value_and_a_hit_costs_no_query(cached, django_assert_
 
 
 @pytest.mark.quick
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_only_what_the_transaction_has_invalidated_is_read_from_the_source(cached):
     both = [{"name": "a"}, {"name": "b"}]
     cached.entry.get_many(both)

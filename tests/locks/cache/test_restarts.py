@@ -12,7 +12,7 @@ from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.cache.cached_counter import CachedCounter, in_thread
 from tests.locks.cache.cached_function import declare
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("newest_defaults")]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def read(counter, newest_defaults):
+def read(counter):
     """A function whose cached value is 1, while its source has 2."""
     counter.get()
     counter.put(value=2)

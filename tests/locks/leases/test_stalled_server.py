@@ -9,7 +9,6 @@ from tests.lab.waiting import PATIENCE
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.production_timeouts,
-    pytest.mark.usefixtures("newest_defaults"),
 ]
 
 

@@ -28,7 +28,7 @@ from tests.locks.leases.test_keyed_request import (
 )
 from tests.locks.test_transaction_end import FAILURES
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("locks", "new_defaults")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("locks")]
 WAYS = [block, decorator, method, function]
 
 

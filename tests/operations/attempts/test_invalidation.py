@@ -77,7 +77,7 @@ def test_every_fenced_transaction_invalidates(counter: None) -> None:
     assert COUNTER.get(name="a") == 4
 
 
-@pytest.mark.old_defaults
+@pytest.mark.defaults("")
 def test_a_savepoint_that_is_rolled_back_in_a_handler_invalidates_nothing(counter: None) -> None:
 
     @operation("scripted.savepoint", serializer=Script)

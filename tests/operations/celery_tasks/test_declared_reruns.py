@@ -69,7 +69,7 @@ def test_the_applications_acks_late_counts(db, app, own, state):
     assert Operation.objects.get().state == state
 
 
-def test_the_newest_defaults_do_not_choose_it(db, durable_app, newest_defaults):
+def test_the_newest_defaults_do_not_choose_it(db, durable_app):
     declare(durable_app, lambda: None, name="pay").delay()
     claim()
     rescue.rescue_claims_of("gone")

@@ -23,7 +23,7 @@ from tests.locks.cache.cached_function import declare
 from tests.locks.cache.test_cached_tenants import SEPARATE, tenant
 from tests.operations.celery_tasks.conftest import closing
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("new_defaults")]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

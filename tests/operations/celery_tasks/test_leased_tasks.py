@@ -50,7 +50,7 @@ def test_a_chain_goes_on_after_a_skip_and_an_unstored_retry_is_not_skipped(eithe
     assert seen == [None]
 
 
-def test_a_waiting_call_keeps_its_chain_and_calls_no_on_failure(either_app, locks, new_defaults):
+def test_a_waiting_call_keeps_its_chain_and_calls_no_on_failure(either_app, locks):
     seen = []
 
     @either_app.task(shared=False, sekali={"atomic": True}, on_failure=lambda *_: seen.append(0))

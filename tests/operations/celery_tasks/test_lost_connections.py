@@ -28,7 +28,7 @@ from tests.operations.celery_tasks.test_failed_commits import (
 )
 from tests.operations.celery_tasks.test_outcomes import child
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("newest_defaults")]
+pytestmark = pytest.mark.slow
 
 __all__ = ["child"]
 

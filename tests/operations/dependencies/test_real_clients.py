@@ -150,7 +150,6 @@ def error_of(dependency, send, url, timeout=PATIENCE):
         (with_botocore, "400/RequestLimitExceeded", "bad"),
     ],
 )
-@pytest.mark.usefixtures("new_defaults")
 def test_only_an_outage_opens_the_breaker(locks, make, service, send, response, result):
     dependency = make(AT_ONCE, failures=[Exception], fail_fast=True)
     with calling(retry=False, waited=0) as attempt:
@@ -186,7 +185,7 @@ def test_retry_after_is_read_from_the_error(locks, make, service, send):
 @pytest.mark.parametrize("send", HANDLERS)
 @pytest.mark.parametrize("connects", [True, False])
 def test_a_views_handler_can_read_the_error_of_a_request_that_was_not_sent(
-    locks, make, new_defaults, service, monkeypatch, send, connects
+    locks, make, service, monkeypatch, send, connects
 ):
     monkeypatch.setattr(hanging, "SLOW", 0)
     dependency = make(AT_ONCE, failures=[Exception])
@@ -203,7 +202,7 @@ def test_a_views_handler_can_read_the_error_of_a_request_that_was_not_sent(
     assert "secret" not in json.dumps([shown, repr(error), vars(error)])
 
 
-def test_a_slow_response_is_no_hang(locks, make, new_defaults, service, monkeypatch):
+def test_a_slow_response_is_no_hang(locks, make, service, monkeypatch):
     """A handler of such an error reads the response, so it gets a real one."""
     monkeypatch.setattr(hanging, "SLOW", 0)
     dependency = make(AT_ONCE, failures=[httpx.HTTPError])

@@ -33,7 +33,7 @@ BUSY = "operations.http.busy.BusyMiddleware"
 
 
 @pytest.fixture
-def send(database, new_defaults, settings):
+def send(database, settings):
     settings.MIDDLEWARE = [BUSY]
 
     def send(view, method="post", *, asgi=False, **headers):

@@ -164,7 +164,6 @@ def test_a_caller_waits_anew_for_each_short_transaction(monkeypatch, options, lo
         assert len({first.id, caller.result().id}) == calls
 
 
-@pytest.mark.usefixtures("new_defaults")
 @pytest.mark.parametrize("options", [{"expires": 3600}, {"debounce": 60}])
 def test_with_the_new_defaults_a_long_burst_makes_one_call(monkeypatch, options):
     test_a_caller_waits_anew_for_each_short_transaction(
