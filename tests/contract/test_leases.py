@@ -10,6 +10,7 @@ from locks.leases.held_leases import held_leases
 from operations import current_claim
 from operations.attempts import fence
 from operations.states import cancellation, rescue
+from sekali.conf import conf
 from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.lab.scripted.models import Counter
@@ -95,11 +96,11 @@ def test_a_held_lease_reaches_autoretry_for(jobs):
 @pytest.mark.quick
 @feature(COVERS)
 @pytest.mark.parametrize("has_returned", [False, True])
-def test_a_lost_lease_rolls_the_job_back(jobs, before_commit, settings, has_returned):
+def test_a_lost_lease_rolls_the_job_back(jobs, before_commit, has_returned):
     retrying = {"autoretry_for": (LeaseLost,)}
 
     def lose(lease):
-        if getattr(settings, "SEKALI_DEFAULTS", ""):
+        if conf.defaults.until_commit:
             take_away()  # the holder's own release would wait for the commit
         else:
             release(lease.key, lease.owner)
