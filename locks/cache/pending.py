@@ -70,11 +70,13 @@ def of_this_thread() -> list[Pending]:
     return [each for db in used if (each := transaction_end.first_at_end(db))]
 
 
-def drop_unrecorded(keys: Collection[str]) -> None:
-    """Delete keys, and only log a failure, which must not hide the reason for a rollback."""
+def drop_unrecorded(keys: Collection[str]) -> bool:
+    """Delete keys, or else return False, since an error would hide the reason for a rollback."""
     try:
         CacheServer().delete(list(keys))
     except EntryDefinition.never_hides:
         raise
     except Exception as error:  # noqa: BLE001  (the project's ``KEY_FUNCTION`` may raise anything)
         log.warning("invalidation_failed", extra={"keys": len(keys), "reason": str(error)})
+        return False
+    return True
