@@ -107,6 +107,8 @@ class Outcome(models.TextChoices):
 
 #: The ``error_type`` of a revoked attempt that a stopping worker or a lost lease has interrupted.
 INTERRUPTED = "Interrupted"
+#: The key in the details of an attempt that went on after one of its leases was lost.
+LOST_LEASE_KEY = "lost_lease"
 
 
 class Category(models.TextChoices):

@@ -30,7 +30,7 @@ MEANINGS = {
     "running": "On a worker now",
     "retrying": "Waiting for another attempt",
     "deferred": "Postponed without using a retry, as for a lease, a service or NotReady",
-    "scheduled": "Due at a later time, or held by the rate of its rate_key",
+    "scheduled": "Due at a later time, or held by the rate or breaker of its key",
     "waiting": "Between two steps, until a time, a signal or the end of its children",
     "dead": "Failed, with no retry left. It can be replayed",
     "done": "Succeeded",

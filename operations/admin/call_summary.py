@@ -28,8 +28,10 @@ def situation(operation: Operation) -> dict[str, Any]:
         letter = letters.order_by("-pk").first()
     has_ended_badly = operation.state in run_again.STATES
     obstacle = run_again.obstacle(operation) if has_ended_badly else ""
+    waits = _waits(operation)
     return {
-        "waits": _waits(operation),
+        "waits": waits,
+        "blocked_by": next((one["about"] for one in waits if one["code"] == "blocked"), None),
         "hangs": _hangs(operation),
         "cannot_terminate": terminating.obstacle(operation),
         "due": relative(operation.not_before),
@@ -43,7 +45,7 @@ def situation(operation: Operation) -> dict[str, Any]:
     }
 
 
-def _waits(operation: Operation) -> list[dict[str, str]]:
+def _waits(operation: Operation) -> list[dict[str, Any]]:
     """Describe each reason why the call waits. The first is the page's headline."""
     if operation.state != State.PENDING:
         return []
@@ -53,6 +55,8 @@ def _waits(operation: Operation) -> list[dict[str, str]]:
         found = sorted(waiting.reasons(operation), key=lambda one: rank(one.code))
     return [
         {
+            "code": reason.code,
+            "about": reason.about,
             "what": reason.headline,
             "address": address(reason.about),
             "runbook": REASONS[reason.code].runbook,

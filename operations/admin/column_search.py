@@ -10,6 +10,7 @@ from typing import Any
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
+from operations.attempts import repeats
 from operations.bulk_actions.call_filter import CallFilter
 from operations.bulk_actions.letter_filter import with_error
 from operations.controls import kind_names
@@ -117,7 +118,7 @@ def _printed_states() -> dict[str, Q]:
     # with any mark, since an operator must check them all for the same reason.
     is_marked = Q(STATES["done"], _has_attempt(Q(outcome__in=MARKS)))
     # A lost lease interrupts an atomic call instead of raising ``LeaseLost``.
-    is_undone = Q(details__undone_by="lost lease")
+    is_undone = Q(details__undone_by=repeats.LOST_LEASE)
     is_repeated = Q(_has_attempt(repeated_after_lost_lease() | is_undone), state__in=MARKED_STATES)
     return {state_label(state): condition for state, condition in STATES.items()} | {
         **{text: is_marked for mark in MARKS.values() for text in (mark, f"done {mark}")},

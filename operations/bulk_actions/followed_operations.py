@@ -13,8 +13,12 @@ from operations.bulk_actions.stored import IS_LATER_LETTER, undoes_cancel
 from operations.kinds import registry
 from operations.models import ReplayRun
 from operations.states import rates
-from operations.states.shared_sql import IS_READY, START_ORDER
-from operations.states.wait_reasons import NOT_DUE, condition
+from operations.states.wait_reasons import (
+    NEEDS_WORKER_OR_LIMIT,
+    NOT_DUE,
+    RATE_IS_USED_UP,
+    condition,
+)
 from sekali.database import sql_cursor
 
 #: The note for an item whose new call starts later. The bulk action doesn't wait for that call.
@@ -49,14 +53,7 @@ _FOLLOW = f"""
 WITH seen AS (
     SELECT item.id, o.asleep, o.state = 'cancelled' AS is_cancelled,
         o.state = 'pending' AS is_pending,
-        o.state = 'pending' AND NOT {condition("resource")} AND (
-            o.sent_at IS NOT NULL OR {condition("limit")} IS TRUE
-            OR GREATEST(o.due_at, o.not_before) <= statement_timestamp()
-        ) AND (o.resource = '' OR o.id = (
-            SELECT id FROM operations_operation
-            WHERE resource = o.resource AND resource <> '' AND {IS_READY}
-            ORDER BY {START_ORDER} LIMIT 1
-        )) AS queued,
+        o.state = 'pending' AND {NEEDS_WORKER_OR_LIMIT} AS queued,
         o.started_at > %(last_step)s AS begun,
         CASE
             WHEN EXISTS (SELECT 1 FROM operations_deadletter AS later WHERE {IS_LATER_LETTER})
@@ -65,12 +62,8 @@ WITH seen AS (
             WHEN o.state = 'cancelled' THEN 'skipped'
             WHEN o.id IS NULL OR o.state IN ('done', 'failed') THEN 'succeeded'
             WHEN o.state = 'pending' AND {condition("blocked")} THEN 'skipped'
-            WHEN %(undoes_cancel)s AND o.state = 'pending' AND o.epoch IS NULL AND (
-                {NOT_DUE} OR o.kind = ANY(%(held_by_rate)s::text[])
-                OR EXISTS (
-                    SELECT FROM operations_throttledkey WHERE kind = o.kind AND key = o.rate_key
-                )
-            ) THEN 'succeeded'
+            WHEN %(undoes_cancel)s AND o.state = 'pending' AND o.epoch IS NULL
+                AND ({NOT_DUE} OR {RATE_IS_USED_UP}) THEN 'succeeded'
             WHEN {condition("scheduled")}
                 AND o.not_before > statement_timestamp() + interval '10 minutes'
                 THEN CASE WHEN o.epoch IS NULL AND o.run_after IS NOT NULL

@@ -7,8 +7,9 @@ from datetime import datetime
 from operations.controls import worker_tasks, workers
 from operations.database import array, fetch_all
 from operations.kinds import registry
-from operations.states import deployments, map_calls, outbox, rates
-from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD, QUEUE
+from operations.states import deployments, map_calls, outbox
+from operations.states.shared_sql import BACKLOG, QUEUE
+from operations.states.wait_reasons import condition
 from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
 
@@ -24,14 +25,14 @@ _WAITING = f"""
 SELECT DISTINCT kind, {QUEUE} AS queue, {map_calls.INNER_KIND} AS inner_kind FROM {_DUE}
 WHERE kind = ANY(%(kinds)s::text[])
 """
-_IS_PAUSED = f"({QUEUE} = ANY(%(paused_queues)s::text[]) OR {rates.IS_PAUSED_LOOP}) IS TRUE"
 _LEFT = f"""
 SELECT name FROM unnest(%(kinds)s::text[], %(since)s::timestamptz[]) AS pile (name, since),
 LATERAL (
     SELECT FROM {_DUE}
-    WHERE kind = name AND not_before <= since AND ({_IS_PAUSED}) = %(paused)s
+    WHERE kind = name AND not_before <= since AND ({condition("paused")} IS TRUE) = %(paused)s
       AND (%(paused)s OR {outbox.IS_UNTAKEN} IS NOT TRUE)
-      AND (deployment IS NULL OR deployment = ANY(%(alive)s::text[])) AND NOT {BLOCKED_BY_DEAD}
+      AND (deployment IS NULL OR deployment = ANY(%(alive)s::text[]))
+      AND NOT {condition("blocked")}
     LIMIT 1
 ) AS first
 """
@@ -61,7 +62,7 @@ def left(since: Mapping[str, datetime], *, paused: bool) -> set[str]:
     Stuck calls don't count, such as those blocked by a dead call or of a stopped deployment.
 
     :param since: for each name, the time by which a call must have been due to count
-    :param paused: look only at calls whose queue or mapped task is paused, or else only at others
+    :param paused: look only at calls that a pause holds, or else only at others
     """
     if not since:
         return set()
@@ -69,7 +70,6 @@ def left(since: Mapping[str, datetime], *, paused: bool) -> set[str]:
         "kinds": array(since),
         "since": array(since.values()),
         "paused": paused,
-        "paused_queues": array(rates.paused_queues()),
         "alive": array({*deployments.served(), *workers.running_deployments()}),
         "blockable_kinds": array(registry.blockable()),
     }

@@ -39,8 +39,11 @@ from operations.states import outbox, unknown_kinds, wait_reasons
 from operations.states.wait_reasons import LABELS, REASONS
 from tests.contract import feature
 from tests.contract.jobs import fresh
+from tests.lab.limited_service import service
 from tests.locks.leases.test_until_commit import unavailable
 from tests.operations.erasure.test_text import ERIN, erase, tables_with
+
+__all__ = ["service"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
 CALLS, LEASES = "/admin/operations/operation/", "/admin/locks/leaserow/"
@@ -52,7 +55,8 @@ HOUR = timedelta(hours=1)
 class Waits:
     """Has a method for each reason, which returns a call that waits for it."""
 
-    def __init__(self, jobs, stack, monkeypatch):
+    def __init__(self, jobs, stack, monkeypatch, request):
+        self.fixture = request.getfixturevalue
         self.jobs, self.stack, self.patch = jobs, stack, monkeypatch.setattr
 
     def _call(self, error=None, wrap=lambda function: function, **options):
@@ -78,6 +82,16 @@ class Waits:
 
     def scheduled(self):
         return self._call(unique="{sku}", debounce=3600)
+
+    def scheduled_and_due(self):
+        return change(self.scheduled(), not_before=Now() - HOUR, due_at=Now() - HOUR)
+
+    def held_value(self, **options):
+        self.fixture("service").held(self.jobs, waiting=1, name="job", **options)
+        return Operation.objects.get(state="pending")
+
+    def held_value_in_order(self):
+        return self.held_value(resource="r", order="fifo")
 
     def rate_key(self, **options):
         self._try(rate="1/h", rate_key="{sku}", **options)
@@ -175,6 +189,9 @@ EXPECTED = {
     "suspended": ("waiting", None, "sleep nap until"),
     "rate_key": ("scheduled", None, "its key 'pen' has used up the rate 1/h"),
     "scheduled": ("scheduled", None, "debounced"),
+    "scheduled_and_due": ("scheduled", None, "the dispatcher"),
+    "held_value": ("scheduled", None, "breaker of crm for 'ann' is open"),
+    "held_value_in_order": ("queued", "dependency", "breaker of crm for 'ann' is open"),
     "deployment": ("queued", "deployment", "another deployment, elsewhere"),
     "expired": ("queued", None, "Expired"),
     "blocked": ("queued", "blocked", "a dead call of contract.job"),
@@ -195,12 +212,14 @@ EXPECTED = {
     "no_worker": ("queued", None, "no worker serves"),
     "worker": ("queued", None, "a free worker"),
 }
+#: Further ways into a wait, each with its reason.
+VARIANTS = {"scheduled_and_due": "scheduled", "held_value_in_order": "held_value"}
 
 
 @pytest.fixture
-def waits(jobs, monkeypatch):
+def waits(jobs, monkeypatch, request):
     with ExitStack() as stack:
-        yield Waits(jobs, stack, monkeypatch)
+        yield Waits(jobs, stack, monkeypatch, request)
 
 
 @pytest.fixture
@@ -261,7 +280,7 @@ def stalled():
 
 def cases():
     for kind in ("operation", "task"):
-        for code in REASONS:
+        for code in REASONS | EXPECTED:
             if kind == "operation" or code not in ("batch", "suspended"):  # tasks have neither
                 yield pytest.param(kind, code, marks=[pytest.mark.quick] * (code == "lease"))
 
@@ -270,6 +289,7 @@ def cases():
 @pytest.mark.parametrize(("jobs", "code"), list(cases()), indirect=["jobs"])
 def test_all_reports_agree(jobs, waits, chief, code):
     row, (state, label, words) = getattr(waits, code)(), EXPECTED[code]
+    code = VARIANTS.get(code, code)
     assert states_of(row) == {state}
     assert code in [reason.code for reason in waiting.reasons(row)]
     assert words in html.unescape(strip_tags(headline(chief, row)))
@@ -292,8 +312,26 @@ def test_all_reports_agree(jobs, waits, chief, code):
         samples = [one for one in operation_metrics.backlog() if one.metric is metrics.HELD]
         assert {one.labels[1]: one.value for one in samples} == held
         (line,) = (one for one in command("kinds", "list").splitlines() if "contract.job" in one)
-        assert [name for name in LABELS if f"1 {LABELS[name]}" in line] == list(held)
-        assert ("1 waiting for a rate_key" in line) == (code == "rate_key")
+        named = ["dependency"] if code == "held_value" else list(held)
+        assert [name for name in LABELS if f"1 {LABELS[name]}" in line] == named
+        assert ("rate_key" in line) == (code == "rate_key")
+
+
+@pytest.mark.parametrize("code", ["held_value", "service"])
+def test_no_age_is_given_if_it_covers_none_of_the_waiting_calls(waits, code):
+    getattr(waits, code)()
+    (line,) = (one for one in command("kinds", "list").splitlines() if "contract.job" in one)
+    assert "oldest" not in line
+
+
+def test_doctor_lists_the_calls_that_a_breaker_has_kept_from_starting(jobs, waits, monkeypatch):
+    retried = {"autoretry_for": (DependencyError,)}
+    postpone(waits._try(DependencyError("supplier"), dependencies=["supplier"], for_task=retried))
+    jobs.call(waits.job, "ink")
+    real = Dependency.breaker_state
+    monkeypatch.setattr(Dependency, "breaker_state", lambda one: replace(real(one), state="open"))
+    (finding,) = dict(examine(["operations"]))["operations"]
+    assert Operation.objects.filter(STATES[finding.calls.state]).count() == 2
 
 
 @feature("`rate` and `rate_key`")

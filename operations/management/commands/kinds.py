@@ -203,11 +203,14 @@ class Command(ReportCommand):
             held = f" ({kind.why_held})" if kind.held else ""
             words += [f"declared rate {kind.declared_rate}"] if kind.declared_rate else []
             if kind.throttled:
-                words.append(f"{kind.throttled} waiting for a rate_key")
-                held += " (not counting due calls that wait for their rate_key)"
+                words.append(f"{kind.throttled} waiting for a {kind.throttled_by}")
+                held += f" (not counting due calls that wait for their {kind.throttled_by})"
+            # The age leaves out throttled calls, and those that have had an attempt.
+            has_age = kind.oldest or not (kind.pending or kind.throttled)
+            oldest = f", oldest {duration(kind.oldest)}" if has_age else ""
             self.stdout.write(
-                f"{kind.kind}\t{kind.pending} pending{held}, {kind.running} running, "
-                f"oldest {duration(kind.oldest)}\t{', '.join(words)}"
+                f"{kind.kind}\t{kind.pending} pending{held}, {kind.running} running"
+                f"{oldest}\t{', '.join(words)}"
             )
         for row in KindControl.objects.filter(kind__startswith=QUEUE_CONTROL).order_by("kind"):
             if row.kind in names or (row.paused and not names):
