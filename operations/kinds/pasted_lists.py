@@ -27,6 +27,12 @@ def split(text: str, separators: str = WORDS, quotes: str = _QUOTES) -> list[str
     return [inside or bare.strip(PADDING) for inside, bare in found if inside or bare]
 
 
+def is_enclosed(text: str) -> bool:
+    """Return whether the text begins and ends with a bracket or a quote, as a list in code does."""
+    text = text.strip(PADDING)
+    return text.startswith((*"([{", *_QUOTES)) and text.endswith((*")]}", *_QUOTES))
+
+
 def split_plainly(text: str) -> list[str]:
     """Split only at commas and whitespace, since an id may contain any other character."""
     return text.replace(",", " ").split()

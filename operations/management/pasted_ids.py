@@ -30,31 +30,34 @@ def calls_by_id(texts: Collection[str]) -> dict[str, set[UUID]]:
 
 
 class _Readings(NamedTuple):
-    """The ways to split a text, by what the narrowest separator is."""
+    """The ways to split a text."""
 
-    lines: list[list[str]]
-    cells: list[list[str]]
-    words: list[list[str]]
+    clear: list[list[str]]
+    #: At separators that could also be part of one mistyped id.
+    doubtful: list[list[str]]
 
 
 def _readings(text: str) -> _Readings:
-    return _Readings(
-        [[text], [text.strip()], text.splitlines(), pasted_lists.split(text, pasted_lists.LINES)],
-        [pasted_lists.split(text, pasted_lists.CELLS)],
-        [pasted_lists.split_plainly(text), pasted_lists.split(text)],
-    )
+    lines = [
+        [text],
+        [text.strip()],
+        text.splitlines(),
+        pasted_lists.split(text, pasted_lists.LINES),
+    ]
+    cells = pasted_lists.split(text, pasted_lists.CELLS)
+    words = [pasted_lists.split_plainly(text), pasted_lists.split(text)]
+    # In "[1,002]", a known number may be the first digits of another.
+    if pasted_lists.is_enclosed(text) and not any(map(str.isdigit, cells)):
+        return _Readings([*lines, cells], words)
+    return _Readings(lines, [cells, *words])
 
 
 def _best(readings: _Readings, found: dict[str, set[UUID]]) -> list[str]:
-    """Choose a reading, but none where a mistyped "order 7" or "order,7" selects the call "7"."""
-    safe = [
-        *readings.lines,
-        *(ids for ids in readings.cells if not any(found[id] and id.isdigit() for id in ids)),
-        *(
-            ids
-            for ids in (*readings.cells, *readings.words)
-            if any(map(operation_id_of, ids)) or all(found[id] for id in ids)
-        ),
+    """Choose a reading, but none where a mistyped "order 7" or "order,7" selects another call."""
+    safe = readings.clear + [
+        ids
+        for ids in readings.doubtful
+        if any(map(operation_id_of, ids)) or all(found[id] for id in ids)
     ]
     # Of equal readings, take the last, which names the unknown ids one by one.
     return max(filter(None, safe[::-1]), key=lambda ids: sum(len(id) for id in ids if found[id]))

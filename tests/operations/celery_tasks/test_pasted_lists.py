@@ -17,9 +17,9 @@ stored = pytest.mark.usefixtures("database", "locks")
 
 __all__ = ["push"]
 
+BARE_ROWS = ["{}, {}", "{};{};"]
 FORMS = [
-    "{}, {}",
-    "{};{};",
+    *BARE_ROWS,
     "\ufeff{}\r\n{}\r",
     "{}\r{}",
     "{}\u2028{}",
@@ -66,6 +66,8 @@ def test_a_table_or_a_word_is_no_list_of_numbers(text):
 def test_task_ids_are_read_in_each_form_and_unknown_ones_are_named(push, own):
     spared = push.delay(1, 1).id
     for number, form in enumerate(FORMS_OF_IDS):
+        if own and form in BARE_ROWS:
+            continue  # the row could be one unknown id
         id = push.apply_async([1, 1], task_id=own.format(number) or None).id
         said = manage(*CANCEL, "--id", form.format(id, "gone"))
         assert said.endswith("gone: No such call is waiting.\nCancelled calls: 1.\n"), form
@@ -78,10 +80,11 @@ def test_an_exact_task_id_wins_and_no_part_of_another_is_selected(push):
     for id in ("a", "b", "1", "a;b", "[a]", '"b"'):
         push.apply_async([1, 1], task_id=id)
     manage(*CANCEL, "--id=a;b", '--id=[a]\n"b"')
-    for text, error in {"1,002": "thousands", "order,1": "No such", "[]": "No such"}.items():
-        with pytest.raises(CommandError, match=error):
+    for text in ("1,002", "[1,002]", "order,1", "[]", "a,eu", "a;42", "a, b[0]"):
+        with pytest.raises(CommandError, match="thousands" if "002" in text else "No such"):
             manage(*CANCEL, "--id", text)
     assert {call.task_id for call in Operation.objects.filter(state="pending")} == {"a", "b", "1"}
+    assert manage(*CANCEL, "--id=b;a;").endswith("Cancelled calls: 2.\n")
 
 
 @stored
