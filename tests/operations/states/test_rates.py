@@ -275,7 +275,8 @@ def test_an_operator_can_lower_the_rate():
     ids = many(declare(rate="100/s"), "ab")
     kind_controls.change(KIND, operator(), "a test", rate=0.001)
     assert [bool(claim(id, KIND)) for id in ids] == [True, False]
-    assert 900 < rates.wait_for_room(registry.get(KIND)) <= 1000
+    (reason,) = waiting.reasons(Operation.objects.get(pk=ids[1]))
+    assert reason.text == "its kind is limited to 0.001 attempts a second"
     kind_controls.change(KIND, operator(), "a test", rate=1)
     assert claim(ids[1], KIND), "a start under the slow rate does not hold up the fast one"
 
