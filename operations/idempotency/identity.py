@@ -15,6 +15,7 @@ from operations.http import idempotency_key
 from operations.http.problem import ApiProblem
 from operations.idempotency.options import Options
 from operations.kinds import seals
+from operations.middleware import chain
 from operations.observability.stored_text import storable
 
 #: The minimum length of an idempotency key from a client without a user. All such clients share one
@@ -140,6 +141,4 @@ def _name_of(user: Any) -> str:
 def _scope_of(request: Any, options: Options) -> str:
     with idempotency_key.refusing_missing_scope():
         scope = options.scope(request) if options.scope else None
-    if isinstance(scope, Model):
-        scope = scope.pk
-    return idempotency_key.checked_scope(str(scope) if isinstance(scope, int | UUID) else scope)
+    return idempotency_key.checked_scope(chain.as_scope(scope))

@@ -12,10 +12,12 @@ from functools import cache
 from types import SimpleNamespace
 from typing import Any
 from urllib.parse import quote
+from uuid import UUID
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection
+from django.db.models import Model
 from django.utils.module_loading import import_string
 
 from operations.errors import NotReady
@@ -64,6 +66,12 @@ def _instances(paths: tuple[str, ...]) -> dict[str, Any]:
     return instances
 
 
+def as_scope(tenant: Any) -> Any:
+    """Return the text for a tenant's row or id. Any other value stays as it is, to be checked."""
+    id = tenant.pk if isinstance(tenant, Model) else tenant
+    return str(id) if isinstance(id, int | UUID) else id
+
+
 def default_scope() -> Any:
     """Return the scope that middleware gives to a call whose caller names none.
 
@@ -72,7 +80,7 @@ def default_scope() -> Any:
     scoping = [each for each in installed().values() if hasattr(each, "scope")]
     if scoping and (inherited := _inherited.get()):
         return inherited[1]
-    parts = [each.scope() or "" for each in scoping]
+    parts = [as_scope(each.scope() or "") for each in scoping]
     if len(parts) == 1:
         return parts[0]
     return "/".join(quote(part, safe="") for part in parts).rstrip("/")

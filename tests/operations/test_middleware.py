@@ -2,6 +2,7 @@
 # ruff: noqa: ARG002, ARG005
 
 import datetime as dt
+import uuid
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
@@ -247,6 +248,14 @@ def test_a_value_that_cannot_be_stored_is_refused(who, use, value):
     with inside(value), pytest.raises(ValueError, match=r"Uncounted\.capture\(\)"):
         who.enqueue()
     assert not Operation.objects.exists()
+
+
+@pytest.mark.parametrize("id", [7, uuid.UUID(int=7)])
+def test_the_id_of_a_tenant_is_a_scope(who, admin_user, id):
+    with inside(id):
+        assert post("t.who", admin_user).status_code == 202
+        who.enqueue()
+    assert [call.scope for call in Operation.objects.all()] == [str(id)] * 2
 
 
 def test_a_scope_that_cannot_be_stored_is_refused(who, admin_user):

@@ -10,10 +10,11 @@ from django.core import checks
 
 from locks.leases import marks
 from operations.celery.tasks import declaration, durability
+from operations.middleware import chain
 
 
 def misplaced_options(app: Any) -> Iterator[checks.CheckMessage]:
-    """Warn of options and leases that are written where they have no effect.
+    """Warn of options, leases and middleware that have no effect on a task.
 
     Only a worker runs this check, because system checks don't import the modules of tasks.
     """
@@ -32,6 +33,18 @@ def misplaced_options(app: Any) -> Iterator[checks.CheckMessage]:
                 hint="Put @leased below @shared_task or @app.task.",
                 id="operations.W061",
             )
+    if chain.surrounds_attempts() and (names := _left_to_celery(app)):
+        yield checks.Warning(
+            "SEKALI_MIDDLEWARE skips tasks that are not durable. These tasks, and those that they "
+            f"start, run without the caller's context, such as its tenant: {', '.join(names)}.",
+            hint="Make them durable, or pass the context as an argument.",
+            id="operations.W062",
+        )
+
+
+def _left_to_celery(app: Any) -> list[str]:
+    tasks = filter(durability.is_of_project, app.tasks.values())
+    return sorted({task.name for task in tasks if not durability.is_durable(task)})
 
 
 def _options_outside(task: Any) -> list[str]:

@@ -1,5 +1,6 @@
 """The warnings of a worker about options and leases that have no effect."""
 
+import pytest
 from celery import Task
 
 from locks import leased
@@ -25,6 +26,14 @@ def test_an_option_outside_sekali(durable_app):
 def test_a_lease_above_the_task(durable_app, monkeypatch):
     monkeypatch.setitem(globals(), "export", leased("export", ttl=30)(declare(durable_app)))
     assert warnings_of(durable_app) == ["operations.W061"]
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_a_task_that_middleware_skips(durable_app, settings, is_durable):
+    declare(durable_app, sekali={} if is_durable else False)
+    assert warnings_of(durable_app) == []
+    settings.SEKALI_MIDDLEWARE = ["operations.middleware.Locale"]
+    assert warnings_of(durable_app) == ([] if is_durable else ["operations.W062"])
 
 
 def test_a_correct_task_with_keywords_of_celery_and_of_its_base_class(durable_app, monkeypatch):
