@@ -21,7 +21,9 @@ def per_second(text: str, read_number: Callable[[str], float] = float) -> float:
     """Convert a text such as ``5,000/h``, ``100 per minute`` or ``2`` to a number per second."""
     found = _PRINTED.fullmatch(" ".join(text.split()))
     if found and (unit := parse_rate(f"1/{found['period']}")):
-        if re.fullmatch(r"[1-9][0-9]{0,2}\.[0-9]{3}", count := found["count"]):
+        count = found["count"]
+        # Scripts compute rates such as 16.667/s, which mean the same as the bare number.
+        if unit.period != 1 and re.fullmatch(r"[1-9][0-9]{0,2}\.[0-9]{3}", count):
             raise argparse.ArgumentTypeError(
                 f"The point in {text!r} could be a thousands separator. "
                 f"Write {count.replace('.', '')} if it is, and otherwise {count}0."

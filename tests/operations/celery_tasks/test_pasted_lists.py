@@ -130,7 +130,8 @@ def test_the_command_and_the_search_read_ids_of_dead_letters_alike(push, admin_c
         "100 per minute": 100 / 60,
         "900 requests per 15 minutes": 1,
         "0.125/s": 0.125,
-        "1.2000/s": 1.2,
+        "16.667/s": 16.667,
+        "1.2000/min": 1.2 / 60,
         "1.200": 1.2,
     }.items(),
 )
