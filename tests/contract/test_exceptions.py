@@ -22,6 +22,9 @@ from tests.contract.jobs import fresh
 
 pytestmark = pytest.mark.slow
 
+#: With these defaults, a dependency also stops calls that don't list it, or that are running.
+interrupting = pytest.mark.defaults("0.14", "")
+
 
 def retrying(*errors, times=1):
     options = {"autoretry_for": errors, "max_retries": times}
@@ -243,7 +246,7 @@ def test_an_unexpected_error_is_logged_although_a_breaker_counts_it(jobs, courie
 
 @pytest.mark.quick
 @feature("Circuit breakers and `dependencies`")
-@pytest.mark.defaults("0.15", "0.14")
+@pytest.mark.defaults("0.14")
 def test_only_a_call_that_cannot_wait_passes_an_open_breaker(jobs, courier):
     @jobs.declare()
     def label():
@@ -256,7 +259,14 @@ def test_only_a_call_that_cannot_wait_passes_an_open_breaker(jobs, courier):
 
 @feature("Bulkheads")
 @pytest.mark.parametrize("share", [0.75, None])
-@pytest.mark.parametrize("options", [retrying(OSError), {}], ids=["retrying", "plain"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({"dependencies": ["bank"]}, id="declared"),
+        pytest.param(retrying(OSError), id="retrying", marks=interrupting),
+        pytest.param({}, id="plain", marks=interrupting),
+    ],
+)
 def test_a_full_bulkhead_makes_a_call_wait(jobs, courier, monkeypatch, share, options):
     bank = Dependency("bank", connect_timeout=1, total_timeout=60, share=share)
 
@@ -282,7 +292,11 @@ def wait_twice(jobs, row):
 
 
 @feature("Bulkheads")
-@pytest.mark.parametrize("options", [{"dependencies": ["bank"]}, retrying(Exception)], ids=min)
+@pytest.mark.parametrize(
+    "options",
+    [{"dependencies": ["bank"]}, pytest.param(retrying(Exception), marks=interrupting)],
+    ids=min,
+)
 def test_only_the_wait_for_a_share_is_left_out_of_the_defer_limit(
     jobs, courier, monkeypatch, settings, options
 ):
@@ -310,19 +324,18 @@ def test_only_the_wait_for_a_share_is_left_out_of_the_defer_limit(
 @pytest.mark.parametrize("jobs", ["task"], indirect=True)
 @pytest.mark.parametrize(
     ("options", "state"),
-    [
-        ({}, "pending"),
-        ({"sekali": {"dependencies": ["courier"]}}, "pending"),
-        ({"max_retries": 9}, "dead"),
-        ({"retry_kwargs": {"max_retries": 9}}, "dead"),
-    ],
+    [({}, "pending"), ({"max_retries": 9}, "dead"), ({"retry_kwargs": {"max_retries": 9}}, "dead")],
 )
+@pytest.mark.parametrize("declared", [pytest.param([], marks=interrupting), ["courier"]], ids=len)
 def test_endless_retries_outlast_an_open_breaker_but_not_the_tasks_own_wait(
-    jobs, courier, locks, settings, options, state
+    jobs, courier, locks, settings, declared, options, state
 ):
     settings.SEKALI_DEFER_LIMIT = 1
 
-    @jobs.declare(for_task={"autoretry_for": (Exception,), "max_retries": None} | options)
+    @jobs.declare(
+        dependencies=declared,
+        for_task={"autoretry_for": (Exception,), "max_retries": None} | options,
+    )
     def label():
         with courier.call():
             raise NotReady(600, dependency="courier")
@@ -338,6 +351,7 @@ def test_endless_retries_outlast_an_open_breaker_but_not_the_tasks_own_wait(
 
 @feature("Circuit breakers and `dependencies`")
 @pytest.mark.parametrize("declared", [[], ["courier"]], ids=len)
+@interrupting
 def test_a_call_sleeps_through_the_cooldown_unless_the_dispatcher_holds_it(jobs, courier, declared):
     @jobs.declare(dependencies=declared, **retrying(DependencyError))
     def ship():

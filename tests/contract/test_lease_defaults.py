@@ -16,6 +16,7 @@ from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import Handle, current_claim
 from operations.models import Operation
 from operations.states import rescue
+from sekali.conf import conf
 from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.contract.test_leases import COVERS, WAITS, before_commit, held  # noqa: F401
@@ -93,6 +94,9 @@ DEBOUNCED = {"unique": "{name}", "debounce": 600}
         ("0.14", DEBOUNCED, False),
         ("0.14", DEBOUNCED | {"if_held": "wait"}, True),
         ("0.14", DEBOUNCED | {"resource": "other"}, True),
+        ("0.15", {"if_held": "raise"}, False),
+        ("0.15", {"retrying": (LeaseHeld,)}, False),
+        ("0.15", {"retrying": (LeaseUnavailable, Exception)}, True),
     ],
 )
 def test_which_calls_wait(jobs, settings, defaults, options, waits):
@@ -127,18 +131,23 @@ def test_a_waiting_call_has_not_begun(jobs):
 
 
 @feature(HELD)
-def test_a_call_looks_every_30_seconds_until_the_limit(jobs):
+def test_a_call_looks_every_30_seconds_and_only_old_defaults_limit_its_wait(jobs):
     row = jobs.call(declare(jobs, retrying=(Exception,)))
     with Lease("a", ttl=600):
         age(row, 3000)
         assert is_due_soon(jobs.attempt(row))
         jobs.skip_wait()
         age(row, 7000)
-        assert jobs.attempt(row).history.get().error_type == "DeferredTooLong"
+        row = jobs.attempt(row)
+    if conf.SEKALI_LEASES_AS_LOCKS:
+        assert is_waiting(row)
+        assert is_due_soon(row)
+    else:
+        assert row.history.get().error_type == "DeferredTooLong"
 
 
 @feature(WAITS)
-@pytest.mark.parametrize("defaults", ["", "0.14"])
+@pytest.mark.parametrize("defaults", ["", "0.14", "0.15"])
 def test_a_call_looks_for_its_own_old_lease_every_30_seconds(jobs, settings, monkeypatch, defaults):
     settings.SEKALI_DEFAULTS = defaults
 
@@ -155,7 +164,7 @@ def test_a_call_looks_for_its_own_old_lease_every_30_seconds(jobs, settings, mon
 
 
 @feature(WAITS)
-@pytest.mark.parametrize("defaults", ["", "0.14"])
+@pytest.mark.parametrize("defaults", ["", "0.14", "0.15"])
 def test_looking_for_its_own_old_lease_repeats_no_work(jobs, settings, monkeypatch, defaults):
     settings.SEKALI_DEFAULTS, mails = defaults, []
 
@@ -214,7 +223,7 @@ def test_a_release_by_the_owner_token_waits_for_the_commit(jobs):
 
 
 @feature(COVERS)
-@pytest.mark.parametrize("defaults", ["", "0.14"])
+@pytest.mark.parametrize("defaults", ["", "0.14", "0.15"])
 def test_without_the_setting_only_a_block_gets_the_functions_lease(jobs, settings, defaults):
     settings.SEKALI_DEFAULTS = defaults
     function = leased("a", ttl=600)(lambda: None)

@@ -167,7 +167,6 @@ def test_code_after_the_function_shares_its_lease(jobs, before_commit):
 @feature(WAITS)
 @pytest.mark.parametrize("backend", ["valkey", "postgres"])
 @pytest.mark.parametrize("as_block", [False, True])
-@pytest.mark.defaults("")
 def test_a_call_waits_for_its_old_lease_and_another_call_does_not(
     jobs, monkeypatch, backend, as_block
 ):
@@ -179,7 +178,8 @@ def test_a_call_waits_for_its_old_lease_and_another_call_does_not(
                 rescue.rescue_claims_of("contract")
             runs.append("built")
 
-    job = jobs.declare(atomic=False)(build if as_block else leased("a", **options)(build))
+    with_lease = leased("a", if_held="raise", **options)
+    job = jobs.declare(atomic=False)(build if as_block else with_lease(build))
     with monkeypatch.context() as killed:
         killed.setattr(Lease, "release", lambda _: False)
         row = jobs.attempt(jobs.call(job))
@@ -233,7 +233,6 @@ def test_a_function_that_releases_its_lease_itself_commits(jobs):
 
 
 @feature(COVERS)
-@pytest.mark.defaults("")
 def test_the_lease_of_a_step_lasts_until_its_commit(jobs, before_commit):
     seen = []
     before_commit.append(lambda: seen.append(held()))
@@ -249,7 +248,8 @@ def test_the_lease_of_a_step_lasts_until_its_commit(jobs, before_commit):
         current_claim().step("helper", lambda: [add()])
 
     assert jobs.attempt(jobs.call(work)).state == "done"
-    assert seen == [["a"], [], ["a"], [], [], []]
+    of_helper = ["a"] if conf.defaults.until_commit else []
+    assert seen == [["a"], [], ["a"], [], of_helper, []]
 
 
 @feature(COVERS)

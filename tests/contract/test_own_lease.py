@@ -168,10 +168,9 @@ def test_a_reentrant_block_shares_the_resource_with_no_other_thread(jobs):
 
 
 @feature(RESOURCE)
-@pytest.mark.defaults("")
 def test_a_job_does_not_share_the_lease_of_the_code_that_runs_it(jobs):
     @jobs.declare(atomic=False)
-    @leased("a", ttl=600, reentrant=True)
+    @leased("a", ttl=600, reentrant=True, if_held="raise")
     def work():
         pass
 

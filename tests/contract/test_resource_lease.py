@@ -57,10 +57,9 @@ def test_the_resource_outlasts_a_step_or_helper_that_shares_it(jobs):
 
 @feature(RESOURCE)
 @pytest.mark.parametrize(("concurrency", "backend"), [(2, "valkey"), (1, "postgres")])
-@pytest.mark.defaults("")
 def test_a_lease_that_the_job_does_not_hold_is_not_shared(jobs, concurrency, backend):
     @jobs.declare(resource="a", concurrency=concurrency, atomic=False)
-    @leased("a", ttl=600, backend=backend)
+    @leased("a", ttl=600, backend=backend, if_held="raise")
     def work():
         pass
 

@@ -11,10 +11,11 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     ("defaults", "options", "merges"),
     [
-        pytest.param("0.14", {}, False, marks=pytest.mark.quick),
-        ("0.14", {"expires": 600}, False),
-        ("0.14", {"debounce": 60}, True),
-        ("0.14", {"resource": "index", "order": "fifo"}, True),
+        pytest.param("0.15", {}, False, marks=pytest.mark.quick),
+        ("0.15", {"expires": 600}, False),
+        ("0.15", {"debounce": 60}, True),
+        ("0.15", {"resource": "index", "order": "fifo"}, True),
+        ("0.14", {}, False),
         ("0.13", {}, True),
     ],
 )

@@ -66,7 +66,8 @@ def run(tmp_path: Path, postgres: PostgresServer, locks: ValkeyServer) -> Iterat
         "reports/models.py": _MODELS,
     }.items():
         (tmp_path / name).write_text(text)
-    kept = {name: os.environ[name] for name in ("PATH", "HOME", "TMPDIR") if name in os.environ}
+    names = "PATH", "HOME", "TMPDIR", "SEKALI_DEFAULTS"
+    kept = {name: os.environ[name] for name in names if name in os.environ}
     env = {
         **kept,
         "PYTHONPATH": str(tmp_path),

@@ -8,7 +8,7 @@ from django.db import transaction
 from locks import Lease, leased
 from locks.leases import early_release
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
 
 
 @pytest.fixture

@@ -13,8 +13,16 @@ from locks.cache import invalidation
 from locks.leases import side_thread
 from locks.leases.held_leases import held_leases
 from locks.leases.requests import keyed_request
+from sekali.conf import conf
+from sekali.defaults import NEWEST
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True, params=[NEWEST, ""], ids=["newest", "no setting"])
+def _either_defaults(request, settings):
+    """With ``until_commit``, the transaction would keep most leases even without the request."""
+    settings.SEKALI_DEFAULTS = request.param
 
 
 def elsewhere(function):
@@ -77,10 +85,10 @@ def test_a_lease_lasts_until_the_commit_and_can_be_taken_again(store, take, capl
     assert "lease_released_before_commit" not in caplog.text
 
 
-def test_an_ordinary_transaction_keeps_no_lease(fences, locks):
+def test_an_ordinary_transaction_keeps_a_lease_only_with_until_commit(fences, locks):
     with transaction.atomic():
         method()
-        assert held() == []
+        assert held() == (["a"] if conf.defaults.until_commit else [])
 
 
 def test_a_release_before_the_transaction_is_not_postponed(fences, locks):
@@ -126,6 +134,7 @@ def test_a_lost_lease_forbids_the_commit(store, is_taken_again):
             block()
         with pytest.raises(LeaseLost, match="'a' ended before the commit"):
             leases.confirm()
+        transaction.set_rollback(True)
     assert held() == []
 
 

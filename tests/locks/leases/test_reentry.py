@@ -111,6 +111,7 @@ def test_an_inner_block_gets_a_fence_that_the_outer_one_lacks(fences):
 
 
 @pytest.mark.parametrize("backend", ["valkey", "postgres"])
+@pytest.mark.defaults("")
 def test_sharing_inside_a_transaction_is_no_early_release(database, backend, caplog):
     other = "postgres" if backend == "valkey" else "valkey"
     with lease(backend=backend) as outer:

@@ -54,7 +54,7 @@ def test_it_can_be_taken_again_and_ends_before_the_callbacks(database, take, cap
     assert "lease_released_before_commit" not in caplog.text
 
 
-@pytest.mark.parametrize("defaults", ["", "0.14"])
+@pytest.mark.parametrize("defaults", ["", "0.14", "0.15"])
 @pytest.mark.parametrize("keyword", [None, False, True])
 def test_the_keyword_wins_over_the_setting(database, settings, defaults, keyword):
     take = leased("a", ttl=600, until_commit=keyword)(lambda: None)
@@ -65,12 +65,15 @@ def test_the_keyword_wins_over_the_setting(database, settings, defaults, keyword
 
 
 @pytest.mark.parametrize("failure", FAILURES)
-def test_it_outlasts_a_savepoint_but_no_end_of_its_transaction(database, failure):
+@pytest.mark.parametrize(
+    "is_undone", [False, pytest.param(True, marks=pytest.mark.defaults("0.14"))]
+)
+def test_it_outlasts_a_savepoint_but_no_end_of_its_transaction(database, failure, is_undone):
     seen = []
     with suppress(Exception), transaction.atomic():
         with transaction.atomic():
             block()
-            transaction.set_rollback(True)
+            transaction.set_rollback(is_undone)
         seen += held()
         FAILURES[failure]()
     assert (seen, held()) == (["a"], [])
