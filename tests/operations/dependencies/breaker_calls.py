@@ -1,12 +1,13 @@
 """Calls of a dependency whose circuit breaker opens quickly."""
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 from operations import DependencyError, NotReady
 from operations.dependencies import (
     BreakerPolicy,
     Dependency,
+    calling,
 )
 from tests.lab.services import ValkeyServer
 
@@ -25,12 +26,29 @@ PATIENT = BreakerPolicy(window=600, minimum=5, cooldown=200, longest_cooldown=10
 Make = Callable[..., Dependency]
 
 
-def fail(dependency: Dependency, times: int = 1, error: BaseException | None = None) -> int:
+@contextmanager
+def attempt(dependency, *, retry=False, waited=0):
+    """Run the block as an attempt of an operation that lists the dependency."""
+    with calling(retry=retry, waited=waited) as running, ExitStack() as stack:
+        if dependency._decides_before_start:
+            admitted = dependency._admitted(retry=retry, waited=waited)
+            running.admissions[dependency.name] = stack.enter_context(admitted)
+        yield
+
+
+@contextmanager
+def listed_call(dependency, **options):
+    """Run the block as the only request of an :func:`attempt`."""
+    with attempt(dependency, **options), dependency.call():
+        yield
+
+
+def fail(dependency, times=1, error=None, *, call=listed_call):
     """Make calls that raise this error. Returns how many were allowed."""
     raised = error or DependencyError(dependency.name, "down")
     made = 0
     for _ in range(times):
-        with suppress(NotReady, type(raised)), dependency.call():
+        with suppress(NotReady, type(raised)), call(dependency):
             made += 1
             raise raised
     return made
@@ -42,10 +60,10 @@ def keep_open(dependency: Dependency, locks: ValkeyServer) -> None:
         client.hincrby(f"sekali:dependency:{dependency.name}", "open_until", 600_000)
 
 
-def succeed(dependency: Dependency) -> bool:
+def succeed(dependency, *, call=listed_call, **options):
     """Make a successful call. Returns whether it was allowed."""
     try:
-        with dependency.call():
+        with call(dependency, **options):
             return True
     except NotReady:
         return False

@@ -38,6 +38,16 @@ def either(request: pytest.FixtureRequest, locks: ValkeyServer, settings: Settin
         settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
 
 
+@pytest.fixture(
+    params=[
+        "before the start",
+        pytest.param("at the request", marks=[pytest.mark.slow, pytest.mark.defaults("", "0.14")]),
+    ]
+)
+def refused_either_way():
+    """Repeat a test with the old defaults, which refuse an attempt only when it makes a request."""
+
+
 @pytest.fixture
 def pass_time(locks, monkeypatch, settings):
     """``pass_time(30)`` ages all breakers by 30 seconds, the shared ones and this process's."""

@@ -10,9 +10,10 @@ from operations import NotReady
 from operations.dependencies import Dependency, calling
 from tests.lab.services import ValkeyServer
 from tests.lab.threads import together
+from tests.operations.dependencies.breaker_calls import listed_call
 from tests.operations.dependencies.bulkhead_places import a_full_bulkhead, a_pool, holders
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("refused_either_way")]
 
 
 @pytest.fixture
@@ -34,7 +35,7 @@ def test_the_delay_after_a_full_bulkhead_does_not_grow(
     """Places are free again soon, and other operations would take them."""
     with a_full_bulkhead(dependency), calling(retry=False, waited=waited):
         refusal = dependency.refusal(waited)
-        with pytest.raises(NotReady) as raised, dependency.call():
+        with pytest.raises(NotReady) as raised, listed_call(dependency, waited=waited):
             pytest.fail("There is no place.")
     assert refusal is not None
     assert 0.5 <= refusal.delay <= 1.5
@@ -51,7 +52,7 @@ def test_a_call_waits_for_a_place_that_is_soon_free(
             assert dependency.refusal(0) is not None
         for _ in range(10):
             assert dependency.refusal(0) is None
-        with dependency.call():
+        with listed_call(dependency):
             assert dependency.refusal(0) is None, "this process has a place"
             with holders(dependency, 3) as held:
                 assert held == 2, "refusal() released the place of the call"
@@ -65,9 +66,9 @@ def test_each_attempt_on_a_thread_needs_a_place(locks, share, places):
     all_have_tried = threading.Barrier(40, lambda: seen.append(dependency.status()))
 
     def attempt(_):
-        with calling(retry=False, waited=0), ExitStack() as call:
+        with ExitStack() as call:
             try:
-                call.enter_context(dependency.call())
+                call.enter_context(listed_call(dependency))
             except NotReady:
                 return False
             finally:
@@ -85,7 +86,7 @@ def test_each_attempt_on_a_thread_needs_a_place(locks, share, places):
 def test_the_calls_of_one_attempt_share_its_place(locks):
     name = f"test-{secrets.token_hex(4)}"
     dependency = Dependency(name, connect_timeout=1, total_timeout=60, share=0.5)
-    with a_pool(1, threads=2), calling(retry=False, waited=0), dependency.call():
+    with a_pool(1, threads=2), listed_call(dependency):
         with dependency.call():
             pass
         with calling(retry=False, waited=0):

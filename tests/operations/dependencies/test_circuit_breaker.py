@@ -13,16 +13,22 @@ from operations import DependencyError, NotReady, Refused
 from operations.dependencies import (
     BreakerPolicy,
     Dependency,
-    calling,
 )
 from operations.dependencies.dependency import _registered
 from sekali.conf import conf
 from tests.lab.proxy import Proxy
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
-from tests.operations.dependencies.breaker_calls import PATIENT, QUICK, Make, fail, succeed
+from tests.operations.dependencies.breaker_calls import (
+    PATIENT,
+    QUICK,
+    Make,
+    fail,
+    listed_call,
+    succeed,
+)
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("refused_either_way")]
 
 
 @pytest.mark.quick
@@ -33,7 +39,7 @@ def test_it_opens_when_the_ratio_of_failures_is_reached(either: None, make: Make
     assert fail(dependency, 5) == 5
     assert succeed(dependency)
     assert fail(dependency, 10) == 2  # seven of fourteen
-    with pytest.raises(NotReady) as refusal, dependency.call():
+    with pytest.raises(NotReady) as refusal, listed_call(dependency):
         pass
     assert refusal.value.dependency == dependency.name
     assert refusal.value.delay > 0
@@ -61,7 +67,7 @@ def test_only_failures_of_the_dependency_open_it(
 @pytest.mark.quick
 def test_named_failures_open_it_and_reach_the_caller_unchanged(either, make):
     dependency, error = make(failures=[ConnectionError]), ConnectionRefusedError("down")
-    with pytest.raises(ConnectionRefusedError) as raised, dependency.call():
+    with pytest.raises(ConnectionRefusedError) as raised, listed_call(dependency):
         raise error
     assert raised.value is error
     assert vars(error) == {}
@@ -122,7 +128,7 @@ def test_a_half_open_breaker_allows_one_call_and_closes_if_it_succeeds(either, m
     assert not succeed(dependency)
     pass_time(PATIENT.cooldown)
     assert dependency.breaker_state().state == "half-open"
-    with dependency.call():
+    with listed_call(dependency):
         assert not succeed(dependency)
         pass_time(0.8 * dependency.total_timeout)
         assert not succeed(dependency), "a second probe while the first may still run"
@@ -158,7 +164,7 @@ def test_calls_increase_during_the_recovery(locks, make, pass_time):
     fail(dependency, 5)
     pass_time(PATIENT.cooldown)
     for limit in (4, 8, 16):
-        while calling(retry=False, waited=0)(succeed)(dependency):
+        while succeed(dependency):
             pass
         with locks.client() as client:
             seconds = client.hscan_iter(f"sekali:dependency:{dependency.name}", "ramp:*")
@@ -186,7 +192,7 @@ def _one_of_many(
     order.release()
     start.wait(60)
     try:
-        with dependency.call():
+        with listed_call(dependency):
             with called.get_lock():
                 called.value += 1
             # Until all others were refused: after the end of this probe, another one may call.

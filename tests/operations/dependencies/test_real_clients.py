@@ -160,6 +160,7 @@ def test_only_an_outage_opens_the_breaker(locks, make, service, send, response, 
 
 @pytest.mark.parametrize("send", HANDLERS)
 @pytest.mark.parametrize("status", [401, 403, 404])
+@pytest.mark.defaults("")
 def test_without_the_setting_a_denied_request_counts_as_in_0_13(locks, make, service, send, status):
     dependency = make(AT_ONCE, failures=[Exception])
     error_of(dependency, send, f"{service}/{status}/No")

@@ -11,30 +11,33 @@ from operations import NotReady
 from operations.dependencies import (
     Dependency,
     RetryBudget,
-    calling,
     circuit_breaker_local,
 )
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
-from tests.operations.dependencies.breaker_calls import QUICK, Make, fail, succeed
+from tests.operations.dependencies.breaker_calls import (
+    QUICK,
+    Make,
+    attempt,
+    fail,
+    listed_call,
+    succeed,
+)
+
+pytestmark = pytest.mark.usefixtures("refused_either_way")
 
 
 def test_retries_beyond_the_budget_are_refused(either: None, make: Make) -> None:
     """It is a fifth of the first attempts, and the floor. An attempt counts once."""
     dependency = make(budget=RetryBudget(share=0.2, floor=0.1, window=60))
-    with calling(retry=True, waited=0):
-        assert [succeed(dependency) for _ in range(10)] == [True] * 10
+    with attempt(dependency, retry=True):
+        assert [succeed(dependency, call=Dependency.call) for _ in range(10)] == [True] * 10
     for _ in range(20):
-        with calling(retry=False, waited=0):
-            assert succeed(dependency)
-    made = 0
-    for _ in range(30):
-        with calling(retry=True, waited=0):
-            made += succeed(dependency)
-    assert made == 6 + 4 - 1
-    with calling(retry=False, waited=0):
         assert succeed(dependency)
+    made = sum(succeed(dependency, retry=True) for _ in range(30))
+    assert made == 6 + 4 - 1
+    assert succeed(dependency)
 
 
 def test_the_local_budget_forgets_old_attempts_without_any_retry(monkeypatch):
@@ -49,11 +52,7 @@ def refusals(dependency: Dependency, waited: float) -> list[float]:
     """The delays of five calls that are refused."""
     delays = []
     for _ in range(5):
-        with (
-            calling(retry=False, waited=waited),
-            pytest.raises(NotReady) as refusal,
-            dependency.call(),
-        ):
+        with pytest.raises(NotReady) as refusal, listed_call(dependency, waited=waited):
             pass
         delays.append(refusal.value.delay)
     assert len(set(delays)) == len(delays), "operations must not all come back at once"
@@ -76,7 +75,7 @@ def test_the_delay_after_a_refusal_is_short_while_the_dispatcher_paces(
     wait_until(lambda: succeed(dependency))
     with pytest.raises(NotReady) as refusal:
         while True:
-            with calling(retry=False, waited=waited), dependency.call():
+            with listed_call(dependency, waited=waited):
                 pass
     assert refusal.value.delay <= 3
 
@@ -97,13 +96,11 @@ def test_the_delay_grows_without_the_server_of_the_shared_state(
 def test_the_delay_of_retries_beyond_the_budget_grows(either: None, make: Make) -> None:
     """Since the dispatcher does not know which operations are retries."""
     dependency = make(budget=RetryBudget(share=0, floor=0.1, window=10))
-    with calling(retry=True, waited=0):
-        assert succeed(dependency)
+    assert succeed(dependency, retry=True)
     for waited, least, most in ((0, 1, 1.5), (10, 5, 7.5), (600, 30, 45)):
         with (
-            calling(retry=True, waited=waited),
             pytest.raises(NotReady, match="retries") as refusal,
-            dependency.call(),
+            listed_call(dependency, retry=True, waited=waited),
         ):
             pass
         assert least <= refusal.value.delay <= most

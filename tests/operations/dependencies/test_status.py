@@ -17,12 +17,12 @@ from operations.dependencies import (
     Dependency,
     RetryBudget,
     SharedStateUnavailable,
-    calling,
     list_statuses,
 )
 from tests.lab.processes import Stack
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
+from tests.operations.dependencies.breaker_calls import listed_call
 from tests.operations.dependencies.bulkhead_places import a_pool
 from tests.operations.dependencies.fake_supplier import FakeSupplier
 from tests.operations.dependencies.test_outage import many
@@ -44,11 +44,7 @@ def dependency(locks: ValkeyServer) -> Dependency:
 
 
 def call(dependency: Dependency, *, fails: bool = False, retry: bool = False) -> None:
-    with (
-        suppress(NotReady, DependencyError),
-        calling(retry=retry, waited=0),
-        dependency.call(),
-    ):
+    with suppress(NotReady, DependencyError), listed_call(dependency, retry=retry):
         if fails:
             raise DependencyError(dependency.name)
 
