@@ -37,13 +37,15 @@ def operator(api: Client, grant: Grant) -> Client:
     return api
 
 
-def test_letters_are_listed_by_the_shared_filter_and_shown(operator: Client) -> None:
+def test_letters_are_listed_by_the_shared_filter_and_shown(operator: Client, grant: Grant) -> None:
     """Personal data is hidden without a permission."""
     letter = dead_letter(
         "scripted.personal", failure("c" * 64, "odd trouble"), label="Ada Lovelace"
     )
+    grant(*OPERATOR, "view_sensitive")
     (row,) = operator.get(f"{LETTERS}?text=odd+trouble&kind=scripted.personal").json()["results"]
     assert (row["id"], row["group"], row["owner"]) == (letter.pk, "c" * 64, "tester")
+    grant(*OPERATOR)
     details = operator.get(f"{LETTERS}/{letter.pk}").json()
     assert details["payload"]["label"] == "[hidden]"
     assert details["history"][0]["outcome"] == "dead"

@@ -76,7 +76,12 @@ def test_each_marker_is_shown_with_the_permission(chief):
 
 
 @pytest.mark.parametrize(
-    ("setting", "in_admin", "in_rest"), [(None, False, True), (False, True, True)]
+    ("setting", "in_admin", "in_rest"),
+    [
+        pytest.param(None, False, True, marks=pytest.mark.defaults("")),
+        (None, False, False),
+        (False, True, True),
+    ],
 )
 def test_the_setting_says_where_a_viewer_reads_text(staff, settings, setting, in_admin, in_rest):
     settings.SEKALI_HIDE_TEXT = setting

@@ -123,10 +123,11 @@ def test_the_note_of_a_run_quotes_nothing():
 @pytest.mark.parametrize(
     ("urls", "setting", "is_given"),
     [
-        ("operations.api.staff_urls", None, True),
+        pytest.param("operations.api.staff_urls", None, True, marks=pytest.mark.defaults("")),
+        ("operations.api.staff_urls", None, False),
         ("operations.api.staff_urls", True, False),
         ("operations.api.staff_urls", False, False),
-        ("operations.api.status_urls", None, False),
+        pytest.param("operations.api.status_urls", None, False, marks=pytest.mark.defaults("")),
     ],
 )
 @pytest.mark.django_db

@@ -83,6 +83,7 @@ def test_content_is_compared_and_not_its_encoding(site):
 
 
 @pytest.mark.quick
+@pytest.mark.defaults("")
 def test_stored_requests_keep_their_ids_and_fingerprints(site):
     """A change of these values would refuse or repeat requests across a deploy."""
     site.serve()
