@@ -1,14 +1,18 @@
 """What the log, the timeline and the dead letter say about a soft time limit."""
 
 import sys
+import threading
 from contextlib import suppress
 
 import pytest
+from billiard.exceptions import SoftTimeLimitExceeded
 
+from locks.leases.renewal_thread import RenewalThread
 from operations import operation
 from operations.attempts import safe_points, soft_time_limit
 from operations.diagnostics.figures.history import history
 from operations.models import DeadLetter
+from tests.lab.waiting import PATIENCE
 from tests.operations.attempts.running import attempt
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
@@ -54,3 +58,22 @@ def test_no_exception_is_injected_into_a_finalizer_which_would_ignore_it():
 
     Finalized().look()
     assert suitable == [True, False]
+
+
+@pytest.mark.parametrize("method", ["add", "remove"])
+def test_an_interrupted_handler_leaves_the_renewal_of_leases_unlocked(method):
+    """Python can raise at the start of any function, such as ``Condition.__exit__()``."""
+    ended = threading.Event()
+    renewer = RenewalThread(lambda items: [(item, None) for item in items], at_end=ended.set)
+    renewer.add("a", 600)
+
+    def interrupt(frame, event, _):
+        if event == "call" and frame.f_code.co_name == "__exit__":
+            raise SoftTimeLimitExceeded
+
+    with suppress(SoftTimeLimitExceeded):
+        sys.setprofile(interrupt)
+        renewer.add("a", 600) if method == "add" else renewer.remove("a")
+        sys.setprofile(None)
+    renewer.add("a", 0)
+    assert ended.wait(PATIENCE)
