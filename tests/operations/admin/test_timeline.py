@@ -225,7 +225,11 @@ def test_a_cancelled_wait_ends_with_its_operation(chief):
     assert "Sleep night interrupted" in rows_of(chief, handle)
 
 
-def test_results_need_a_permission_and_hide_secrets_and_personal_values(chief, staff):
+def test_results_need_a_permission_and_hide_secrets_and_personal_values(chief, staff, settings):
+    settings.SEKALI_ENCRYPT_STEPS = (
+        False  # or the page would show no part of a result with a secret
+    )
+
     @operation("shop.greet", atomic=False, personal=["name", "number"])
     def greet(claim, name: str, number: int) -> None:
         claim.step(f"price for {name}", lambda: {"total": Decimal("9.50"), "number": number})

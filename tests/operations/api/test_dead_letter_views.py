@@ -38,7 +38,7 @@ def operator(api: Client, grant: Grant) -> Client:
 
 
 def test_letters_are_listed_by_the_shared_filter_and_shown(operator: Client, grant: Grant) -> None:
-    """Personal data is hidden without a permission."""
+    """Searching and reading users' text needs a permission."""
     letter = dead_letter(
         "scripted.personal", failure("c" * 64, "odd trouble"), label="Ada Lovelace"
     )

@@ -51,6 +51,7 @@ def test_while_other_code_holds_the_lease_an_operation_waits_uncounted(work, set
     assert (attempt(kept).attempts, written()) == (1, ["x"])
 
 
+@pytest.mark.defaults("0.14", "")
 def test_an_operation_whose_lease_is_never_free_becomes_a_dead_letter(work):
     assert Lease("r", ttl=600).acquire()
     handle = work.enqueue()

@@ -331,7 +331,8 @@ def test_a_librarys_task_that_needs_pickle_is_left_to_celery(task, left_to_celer
 def test_eager_mode_and_direct_calls_need_no_database(app, add, django_assert_num_queries):
     app.conf.task_always_eager = True
     with django_assert_num_queries(0), mock.patch.object(connection, "vendor", "sqlite"):
-        result = add.apply_async([1], key="k")
+        with pytest.warns(RuntimeWarning, match="ignores its key"):
+            result = add.apply_async([1], key="k")
         assert isinstance(result, EagerResult)
         assert result.get() == add(1) == add.apply([1]).get() == 2
 

@@ -59,8 +59,15 @@ def outcomes():
     return [outcome for outcome, _ in attempts()]
 
 
-@pytest.mark.parametrize("fault", [break_foreign_key, lose_session])
-@pytest.mark.parametrize("is_listed", [True, False])
+@pytest.mark.parametrize(
+    ("fault", "is_listed"),
+    [
+        (break_foreign_key, True),
+        (break_foreign_key, False),
+        (lose_session, True),
+        pytest.param(lose_session, False, marks=pytest.mark.defaults("0.14", "")),
+    ],
+)
 def test_autoretry_for_covers_the_commit(child, fault, is_listed):
     run(child, fault, **RETRYING if is_listed else {"autoretry_for": (KeyError,)})
     assert outcomes() == (["retry", "done"] if is_listed else ["dead"])

@@ -177,7 +177,6 @@ def test_a_swallowed_loss_is_no_success_on_sekali_worker(database, durable_app, 
 
 @pytest.mark.new_database
 def test_calls_keep_their_order_through_a_restart_of_postgresql(site, postgres):
-    site.env["SEKALI_DEFAULTS"] = "0.15"
     site.worker("-c 1")
     with site.app() as app:
         for number in range(3):

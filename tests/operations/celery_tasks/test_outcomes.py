@@ -122,7 +122,8 @@ def test_not_ready_fails_a_call_that_is_not_stored(task):
         raise NotReady(1)
 
     result = task(name="outer")(lambda: fetch.apply().state).delay()
-    testing.drain()
+    with pytest.warns(RuntimeWarning, match="ignores the meaning of NotReady"):
+        testing.drain()
     assert result.get() == "FAILURE"
 
 

@@ -93,6 +93,7 @@ def test_a_retry_with_a_changed_list_warns_if_the_task_has_steps(
 
 
 @pytest.mark.parametrize("how", ["directly", "eagerly", "itself"])
+@pytest.mark.filterwarnings("ignore:.*ignores steps in an eager call")
 def test_a_task_inside_another_gets_no_steps(task, how):
     inner = task(double)
 
@@ -226,16 +227,16 @@ def test_a_wrong_declaration_is_refused(task, options):
         declaration.declare(task(double, sekali=options))
 
 
-def test_without_a_stored_call_only_steps_raise(task):
+@pytest.mark.parametrize("is_eager", [False, pytest.param(True, marks=pytest.mark.defaults(""))])
+def test_without_a_stored_call_only_steps_raise(task, is_eager):
     @task
     def report(self):
         current_claim().progress(1, 2)
         current_claim().check_cancelled()
         current_claim().call("send", str)
 
-    for run in (report, lambda: report.apply(throw=True)):
-        with pytest.raises(RuntimeError, match=r"operations\.testing\.drain\(\)"):
-            run()
+    with pytest.raises(RuntimeError, match=r"operations\.testing\.drain\(\)"):
+        report.apply(throw=True) if is_eager else report()
 
 
 @pytest.mark.parametrize("keeps", [False, True])

@@ -21,7 +21,6 @@ def differing(one, other):
 
 
 def test_all_ways_agree_unless_the_eager_call_warns(site):
-    site.env["SEKALI_DEFAULTS"] = "0.14"
     in_memory = {"SEKALI_CACHE_URL": "memory://", "SEKALI_LOCKS_URL": "memory://"}
     eager, drained = run(site, "eager", **in_memory), run(site, "drain", **in_memory)
     control = run(site, "eager", **in_memory, SEKALI_DEFAULTS="0.13")

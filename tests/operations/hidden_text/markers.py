@@ -1,6 +1,7 @@
 """Puts a different marker into each place at which users' text enters Sekali."""
 
 import re
+import warnings
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -59,7 +60,9 @@ def _tasks(task, stack):
 
     context = {"name": "zqnested", "zqkey@example.com": 1}
     mail.delay(90417, "zqargument", ["zqitem@example.com"], context, reply_to="zqkeyword")
-    mail.chunks([(1, "zqchunk", ["x"])], 1).apply_async()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*ignores resource inside chunks")
+        mail.chunks([(1, "zqchunk", ["x"])], 1).apply_async()
     (greet.si("zqerased") | mail.si(2, "zqlink", ["x"])).delay()
     (mail.si(3, "zqwaiting", ["x"]) | greet.si("x")).apply_async(countdown=3600)
     stack.enter_context(Lease("feed:zqskipped", ttl=600, fenced=False))

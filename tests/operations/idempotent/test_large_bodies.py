@@ -12,6 +12,7 @@ from rest_framework.response import Response
 
 from operations.idempotency import canonical_json
 from operations.idempotency.content import Content, fingerprint
+from operations.kinds import seals
 from operations.models import StoredResponse
 from tests.operations.idempotent.site import JSON, is_replay
 
@@ -141,7 +142,7 @@ def test_a_view_that_streams_a_larger_body_keeps_its_fingerprint(site, settings,
     settings.DATA_UPLOAD_MAX_MEMORY_SIZE = 4
     site.serve(handler, atomic=atomic)
     assert site.send("[1, 2]").json() == [1, 2]
-    assert StoredResponse.objects.get().fingerprint == released(b"[1, 2]")
+    assert seals.matches(StoredResponse.objects.get().fingerprint, released(b"[1, 2]"))
     assert is_replay(site.send("[1, 2]"))
     assert is_replay(site.send("[1.0,2]"))
     assert site.send("[1, 3]").status_code == 422

@@ -199,7 +199,11 @@ def test_the_repeat_gets_the_success_if_a_commit_hook_fails(site, either_mode):
     assert (site.statuses(), saved()) == ([500, 201], 1)
 
 
-@pytest.mark.parametrize("is_guarded", [True, False])
+@pytest.mark.parametrize(
+    "is_guarded",
+    [True, *(pytest.param(each, marks=pytest.mark.defaults("")) for each in (True, False))],
+    ids=["newest defaults", "no setting", "control"],
+)
 def test_a_lease_lasts_until_the_commit(site, either_mode, locks, monkeypatch, is_guarded):
     if not is_guarded:
         monkeypatch.setattr(keyed, "keyed_request", nullcontext)

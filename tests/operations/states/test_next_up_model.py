@@ -101,9 +101,12 @@ class Model:
             return not Operation.objects.get(pk=job.id).throttled
         return self.has_room(job)
 
-    def to_merge_into(self, kind, on, scope):
-        for job in self.having("scheduled", "due"):
-            same = kind == "m.debounced" or (kind == "m.unique" and job.resource == on)
+    def to_merge_into(self, kind, on, scope, priority=0, later=False):
+        """Of several calls, the oldest one whose start need not move is chosen."""
+        waiting = self.having("scheduled", "due")
+        for job in sorted(waiting, key=lambda job: job.state != "due" and not later):
+            serves = job.resource == on and job.priority >= priority
+            same = kind == "m.debounced" or (kind == "m.unique" and serves)
             same = same and not job.is_closed
             if same and (job.kind, job.scope) == (kind, scope) and not job.has_begun:
                 return job
@@ -161,7 +164,7 @@ class NextUp(RuleBasedStateMachine):
         on = "" if kind == "m.plain" else on
         options = {"priority": priority, "scope": scope, "run_after": DAY if later else None}
         id = DECLARED[kind].using(**options).enqueue(on).id
-        job = self.model.to_merge_into(kind, on, scope)
+        job = self.model.to_merge_into(kind, on, scope, priority, later)
         if job is None:
             assert id not in [job.id for job in self.model.jobs]
             state = "scheduled" if later or kind == "m.debounced" else "due"

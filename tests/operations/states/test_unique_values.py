@@ -138,6 +138,7 @@ def test_transactions_in_random_orders_all_commit_and_get_their_results(options)
 
 @pytest.mark.parametrize("options", [{"expires": 3600}, {"debounce": 60}])
 @pytest.mark.parametrize(("longest_wait", "calls"), [(10, 1), (1, 2)])
+@pytest.mark.defaults("")
 def test_a_caller_waits_anew_for_each_short_transaction(monkeypatch, options, longest_wait, calls):
     """Each of five transactions holds the call for 0.4 seconds of the caller's clock."""
     job, pauses, goes_on = declare(**options), Queue(), Semaphore(0)

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 def test_no_update_is_lost_and_no_lease_is_left(stack):
     Counter.objects.create(name="a")
     calls = jobs("keeping", 6, name="a") | jobs("leased", 6, name="a")
-    start(stack, "--threads", "8", "--connections", "3", SEKALI_DEFAULTS="0.14")
+    start(stack, "--threads", "8", "--connections", "3")
     attempts = Attempt.objects.filter(operation__in=ended(calls))
     assert set(attempts.values_list("outcome", "message")) == {("done", "")}
     assert (Counter.objects.get().value, held_leases()) == (6 * 2 + 6, [])
