@@ -45,7 +45,7 @@ def new_sqs_queue(sqs):
 
 
 @pytest.mark.parametrize("is_durable", [True])
-@pytest.mark.parametrize("server", ["sqs", "rabbit"])
+@pytest.mark.parametrize("server", ["sqs", pytest.param("rabbit", marks=pytest.mark.release)])
 def test_tasks_doctor_and_metrics_need_no_redis(request, new_service, server):
     found = request.getfixturevalue(server)
     shop = on_sqs(new_service, found) if server == "sqs" else new_service("shop", found.url)

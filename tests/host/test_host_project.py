@@ -42,7 +42,7 @@ SERVERS = {
     "uvicorn": "-m uvicorn shop.asgi:application --port {port}",
 }
 #: Each environment with the web server that CI gives it. The first two have the locked versions.
-ENVIRONMENTS = {"locked": None, "replica": "gunicorn", "oldest": "runserver", "newest": "uvicorn"}
+ENVIRONMENTS = {"locked": None, "replica": "gunicorn", "oldest": None, "newest": "uvicorn"}
 #: With this, the project's TestCase also fails on any query that reaches the replica.
 REPLICA_SETTINGS = """
 DATABASES["default"] |= {"OPTIONS": {"server_side_binding": True}, "TEST": {"MIGRATE": False}}

@@ -157,7 +157,7 @@ def test_flower_shows_the_worker_and_its_tasks(new_shop, lab):
     assert len(stored_tasks(durable)) == 3
 
 
-@pytest.mark.parametrize("transport", ["memory", "redis"])
+@pytest.mark.parametrize("transport", ["memory", pytest.param("redis", marks=pytest.mark.release)])
 def test_the_pytest_fixtures_of_celery_work(new_shop, postgres, shop_template, transport):
     # With a real broker, a call waits for a commit, which the fixture ``db`` never makes.
     env, selection, count = {}, ["-k", "not rolled_back"], 2

@@ -35,6 +35,7 @@ def new_drill(request, new_shop, broker):
     return make
 
 
+@in_ci_on("redis", "new_drill")
 def test_killed_tasks_run_again_and_what_follows_them_runs_once(new_drill):
     drill = new_drill(**SHORT_CLAIMS)
     worker = drill.shop.worker("-c 2")

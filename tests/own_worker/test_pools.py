@@ -34,7 +34,9 @@ def observe(shop, pool):
     return seen | {"warm shutdown": [worker.returncode, state]}
 
 
-@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize(
+    "pool", ["prefork", pytest.param("threads", marks=pytest.mark.release), "gevent"]
+)
 def test_the_project_behaves_as_it_did(new_shop, pool):
     plain = new_shop("absent")
     expected = observe(plain, pool)

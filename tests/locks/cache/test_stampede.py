@@ -152,7 +152,9 @@ def loading(lab: Lab, seconds: float = 30) -> Iterator[Process]:
 
 @pytest.mark.req("E7")
 @pytest.mark.usefixtures("cache_server")
-@pytest.mark.parametrize("what", ["stop", "kill", "restart", "flush"])
+@pytest.mark.parametrize(
+    "what", ["stop", pytest.param("kill", marks=pytest.mark.release), "restart", "flush"]
+)
 def test_the_cache_fails_in_the_middle_of_a_stampede(lab: Lab, what: str) -> None:
     """Every answer is right and in time, and the load on the database is limited."""
     slots = 4

@@ -137,6 +137,7 @@ def test_of_valkey(stack: Stack, name: str) -> None:
     goes_on(stack, server.url, changed_in_valkey(server))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("platform", ["rabbitmq"], indirect=True)
 def test_of_rabbitmq(platform: Platform) -> None:
     assert isinstance(platform.server, RabbitServer)

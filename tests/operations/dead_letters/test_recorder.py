@@ -10,6 +10,7 @@ from django.db.models.functions import Now
 from operations.models import DeadLetter, Operation
 from tests.lab.accepting import accept
 from tests.lab.crash import Crash
+from tests.lab.suites import in_ci_on
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, Bad, everywhere, message_of
 from tests.operations.broker.conftest import Platform
@@ -44,7 +45,7 @@ def test_messages_wait_while_no_dispatcher_runs(platform: Platform) -> None:
 @pytest.mark.new_database
 @pytest.mark.req("C5")
 @pytest.mark.parametrize("point", ["letters.read", "letters.stored"])
-@pytest.mark.parametrize("platform", ["redis", "rabbitmq"], indirect=True)
+@in_ci_on("redis")
 def test_a_dispatcher_is_killed_while_it_records(platform: Platform, point: str) -> None:
     """Before it stores the messages, and before it removes them from the queue."""
     crash = Crash(platform.stack)

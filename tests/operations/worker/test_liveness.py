@@ -21,7 +21,7 @@ def test_a_file_that_cannot_be_written_stops_nobody(settings: Any, tmp_path: Pat
 @pytest.mark.parametrize(
     ("role", "outage"),
     [
-        ("worker", "kill"),
+        pytest.param("worker", "kill", marks=pytest.mark.release),
         ("dispatcher", "kill"),
         # They are frozen: connections stay open, and nobody answers.
         ("worker", "stop"),
