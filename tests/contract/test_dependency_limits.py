@@ -132,7 +132,7 @@ def test_drain_ignores_rates_and_holds(service, jobs):
     job = service.job(jobs)
     for _ in range(3):
         jobs.call(job, "ann")
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert (len(service.requests), HeldValue.objects.count()) == (3, 0)
 
 

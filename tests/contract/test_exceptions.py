@@ -75,7 +75,7 @@ def test_a_call_that_is_never_ready_becomes_a_dead_letter(jobs, settings):
         raise NotReady(600, dependency="bank")
 
     jobs.call(export)
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     cause = DeadLetter.objects.values_list("error_type", "category", "dependency").get()
     assert cause == ("DeferredTooLong", "dependency", "bank")
 
@@ -118,7 +118,7 @@ def test_a_retry_waits_as_long_as_the_service_has_asked(jobs, backoff):
 
     row = jobs.attempt(jobs.call(refund))
     assert hours_until_retry(row) == 1
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert (fresh(row).state, fresh(row).attempts) == ("dead", 2)
 
 
@@ -158,7 +158,7 @@ def test_attempts_and_letters_have_the_category_and_dependency_of_their_error(jo
         raise causes[number][0]
 
     rows = [jobs.call(fail, number) for number in range(len(causes))]
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     for row, (error, *cause) in zip(rows, causes, strict=True):
         for records in (row.history, DeadLetter.objects.filter(operation=row)):
             assert set(records.values_list("category", "dependency")) == {tuple(cause)}, error
@@ -219,7 +219,7 @@ def test_a_counted_error_names_its_service_and_gets_no_more_retries(jobs, courie
             httpx.Response(status, request=httpx.Request("GET", "/")).raise_for_status()
 
     failed, rejected = jobs.call(pay, 503), jobs.call(pay, 401)
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     letter = DeadLetter.objects.get(operation=failed)
     assert (letter.category, letter.dependency) == ("dependency", "bank")
     assert DeadLetter.objects.get(operation=rejected).dependency == ""

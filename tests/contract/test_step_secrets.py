@@ -119,7 +119,7 @@ def test_a_lost_secret_key_makes_a_dead_letter(jobs, bill, settings):
     jobs.call(bill)
     drain()
     settings.SECRET_KEY = "another-made-up-value"
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert "SECRET_KEY_FALLBACKS" in DeadLetter.objects.get().message
     assert text_search.search(PersonalText([ADDRESS])) == []
 

@@ -134,7 +134,7 @@ def test_a_replay_repeats_a_timed_out_step_unless_a_fallback_has_replaced_it(
         check_limit()
 
     row = jobs.call(pay)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert dead_letters.replay(DeadLetter.objects.get().pk, by=None)
     assert jobs.attempt(row).state == "done"
     assert [counter.name for counter in Counter.objects.all()] == [paid_by]
@@ -180,7 +180,7 @@ def mailing(jobs, **options):
 def test_a_retry_runs_a_caught_step_again_only_with_the_option(jobs, is_on, state, sent):
     mail, tries = mailing(jobs, retry_failed_steps=is_on)
     row = jobs.call(mail)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert (fresh(row).state, [name for name, _ in tries]) == (state, list(sent))
 
 
@@ -188,7 +188,7 @@ def test_a_retry_runs_a_caught_step_again_only_with_the_option(jobs, is_on, stat
 def test_a_replay_runs_a_step_that_failed_before_the_option_was_added(jobs):
     mail, tries = mailing(jobs)
     row = jobs.call(mail)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     registry._kinds[row.kind] = replace(jobs.kind_of(mail), retry_failed_steps=True)
     assert dead_letters.replay(DeadLetter.objects.get().pk, by=None)
     assert (jobs.attempt(row).state, tries[3:]) == ("done", [tries[1]])

@@ -333,7 +333,7 @@ def test_a_client_reads_no_reported_error_in_the_progress(tasks, site, state, me
 
     site.serve(locate)
     status = site.post()["Location"]
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert "sesame" in str(Operation.objects.get().progress)
     for response in site.get(status), site.post(), site.get("/api/operations"):
         assert (b"sesame" in response.content) == is_shown

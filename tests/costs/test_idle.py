@@ -41,7 +41,7 @@ def idle_minute(database, broker, durable_app, monkeypatch):
     task = declare(durable_app, lambda: 1 / 0, name="remind")
     task.apply_async(countdown=86_400)
     task.delay()
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert DeadLetter.objects.count() == 1
 
     def count(url=database, own_broker=None):

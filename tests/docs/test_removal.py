@@ -46,7 +46,7 @@ def use_it(user):
 
     for order, owner in ((0, None), (1, None), (2, user)):
         pay.using(key=f"order-{order}", owner=owner, scope="shop").enqueue(order)
-    testing.drain()
+    testing.drain(raise_errors=False)
     pay.using(run_after=timedelta(days=1)).enqueue(3)
     pay.schedule("daily", every=timedelta(days=1), arguments={"order": 4})
     groups.count_changes()

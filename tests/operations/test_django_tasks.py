@@ -78,7 +78,7 @@ def interrupt(code=None):
 
 
 def ended(result):
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     result.refresh()
     return result
 
@@ -194,7 +194,7 @@ def test_enqueued_lists_the_calls_of_one_task_on_all_queues():
     return_an_object.enqueue()
     echo.enqueue(a=2)
     assert testing.enqueued(echo) == [{"args": [1], "kwargs": {}}, {"args": [], "kwargs": {"a": 2}}]
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert testing.enqueued(echo) == []
 
 

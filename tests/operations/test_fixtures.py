@@ -23,7 +23,7 @@ def test_new_operations_follow_the_loaded_ones(database, tmp_path, is_counted):
 
     for name in ("done", "dead"):
         ordered.enqueue(name)
-    testing.drain()
+    testing.drain(raise_errors=False)
     ordered.enqueue("loaded")
     if is_counted:
         groups.count_changes()

@@ -163,7 +163,7 @@ def test_children_and_both_compensations_run_for_the_tenant(who):
 
     with inside("b"):
         parent.enqueue(dies=True)
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     seen.clear()
     review.discard(DeadLetter.objects.get(), by=Author("ops"), reason="a test")
     testing.drain()
@@ -197,7 +197,7 @@ def test_around_is_outside_the_transaction_and_sees_the_exception(use):
 
     with inside("a"):
         handle = breaks.enqueue()
-    testing.drain()
+    testing.drain(raise_errors=False)
     depth = len(connection.atomic_blocks)
     assert seen == [(None, depth, "a"), (ZeroDivisionError, depth)]
     assert (row(handle).state, written()) == ("dead", [])
@@ -296,7 +296,7 @@ def test_an_edited_payload_is_validated_for_the_tenant():
 
     with inside("a"):
         handle = edited.enqueue(text="typo")
-    testing.drain()
+    testing.drain(raise_errors=False)
     review.replay(DeadLetter.objects.get(), by=Author("ops"), payload={"text": "fixed"})
     testing.drain()
     assert row(handle).result == "fixed for a"

@@ -65,7 +65,7 @@ def claim(handle):
 )
 def test_it_commits_once_with_the_arguments_and_the_problem(export, told, how, state, crash):
     handle = export.enqueue(Decimal("1.50"), how)
-    testing.drain(skip_waits=True, crash=crash)
+    testing.drain(skip_waits=True, crash=crash, raise_errors=False)
     assert (row(handle).state, written()) == (state, ["told"]), failures()
     assert told[-1][:2] == (Decimal("1.50"), how)
     assert told[-1][2].items() >= row(handle).error.items()
@@ -88,7 +88,7 @@ def test_it_learns_the_cause_and_clients_do_not(told, raised, why):
         raise raised
 
     handle = print_it.enqueue()
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert [(error["code"], error["error_type"], error["message"]) for error in told] == [why]
     assert "paper" not in str(row(handle).error)
 
@@ -98,15 +98,15 @@ def test_success_a_retry_and_a_cancellation_create_none(export):
     export.enqueue(Decimal(1), "works")
     export.enqueue(Decimal(1)).cancel()
     retried = export.enqueue(Decimal(1))
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert (row(retried).attempts, follow_ups().count()) == (1, 0)
 
 
 def test_a_second_death_after_a_replay_creates_none(export, told):
     handle = export.enqueue(Decimal(1))
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     review.replay(DeadLetter.objects.get(), by=Author("ops"))
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert (row(handle).state, DeadLetter.objects.count()) == ("dead", 2)
     assert [how for _, how, _ in told] == ["dies"]  # the handler's default
 
@@ -163,7 +163,7 @@ def refuse(n: int):
 
 def test_its_own_failure_is_retried_and_becomes_a_dead_letter():
     operation("t.refuses", on_failure=lambda n, error: 1 / 0, max_retries=0)(refuse).enqueue(1)
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     letter = DeadLetter.objects.get()
     assert (letter.kind, letter.attempts) == ("t.refuses.on_failure", 3)
 

@@ -95,7 +95,7 @@ def test_skipped_deferrals_reach_their_limit():
         raise NotReady(1000)
 
     never.enqueue()
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert DeadLetter.objects.get().error_type == "DeferredTooLong"
 
 
@@ -147,13 +147,13 @@ def test_a_crash_reaches_each_fenced_block_although_earlier_ones_are_skipped():
 @pytest.mark.parametrize("atomic", [True, False])
 def test_a_database_error_does_not_break_the_test(atomic):
     operation("t.broken", atomic=atomic)(lambda claim: write(claim, None)).enqueue()
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert DeadLetter.objects.get().error_type == "IntegrityError"
 
 
 def test_a_deferred_constraint_fails_as_at_a_real_commit():
     operation("t.orphan")(lambda: Operation.objects.update(owner_id=-1)).enqueue()
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert failures()[0][0] == "IntegrityError"
 
 

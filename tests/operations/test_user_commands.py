@@ -74,7 +74,7 @@ def test_nothing_personal_stays_in_a_compensation_or_its_children(db, ending):
         return str([list(model.objects.values()) for model in models])
 
     deliver.using(owner=owner("jane")).enqueue(address)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     if ending == "discarded":
         states.discard(
             DeadLetter.objects.get().pk,
@@ -84,7 +84,7 @@ def test_nothing_personal_stays_in_a_compensation_or_its_children(db, ending):
             by=None,
             reason="asked",
         )
-        drain(skip_waits=True)
+        drain(skip_waits=True, raise_errors=False)
     assert states.replay(DeadLetter.objects.get(state="open").pk, by=None)
     drain()
     (exported,) = json.loads(run(export_user, "jane"))["operations"]

@@ -70,7 +70,7 @@ def test_a_dead_operation_shows_its_error_and_replay_first(chief, staff):
         raise KeyError(f"<b>no paper</b> for {name}")
 
     id = print_label.enqueue("Lovelace").id
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     shown = top(chief, id)
     assert "KeyError" in shown
     assert "&lt;b&gt;no paper&lt;/b&gt;" in shown
@@ -90,7 +90,7 @@ def test_a_discard_is_said_to_undo_effects_only_if_the_kind_can(chief, compensat
         raise KeyError("no courier")
 
     book.enqueue(1)
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     letter = DeadLetter.objects.get().pk
     with pytest.raises(CommandError) as edit:
         run("dead_letters", "edit", letter, "--set", "seat=2", "--reason", "x")
@@ -105,7 +105,7 @@ def test_an_operation_that_is_being_retried_shows_its_last_error_and_can_run_now
         raise ConnectionError("No printer.")
 
     id = print_label.enqueue().id
-    testing.drain()
+    testing.drain(raise_errors=False)
     for text in ("not due yet", "failed: ConnectionError: No printer.", "Run now"):
         assert text in top(chief, id)
     run("operation", id, "--run-now", "--reason", "plugged in")

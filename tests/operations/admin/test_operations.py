@@ -122,11 +122,11 @@ def test_scheduled_and_retrying_operations_run_now(chief, remind):
         remind(fail=True)
 
     retrying = fail.enqueue().id
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert found(chief, state="scheduled") == {chosen, other}
     assert "&lt;b&gt;no paper" in read(chief, f"{LIST}?state=retrying")
     assert "Applied to 2 calls" in confirmation(chief, "run_now", chosen, retrying)()
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert found(chief, state__exact="done") == {chosen}
     assert Operation.objects.get(pk=retrying).attempts == 2
     assert "Run now requested" in read(chief, f"{LIST}{chosen}/change/")

@@ -72,7 +72,7 @@ def test_each_attempt_step_and_wait_is_one_row(chief):
 
     handle = ship.enqueue()
     assert rows_of(chief, handle) == ["Accepted", "Queued"]
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert rows_of(chief, handle)[-1] == "Delayed"
     testing.drain(skip_waits=True)
     assert rows_of(chief, handle)[-1] == "Wait for receipt waiting"
@@ -163,7 +163,7 @@ def test_the_command_shows_the_traceback_of_each_failed_attempt():
         raise ValueError(f"Nobody is called {name}")
 
     handle = greet.enqueue("Lovelace")
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     call_command("operation", str(handle.id), stdout=(printed := io.StringIO()))
     text = printed.getvalue()
     assert (
@@ -273,7 +273,7 @@ def test_an_invalidated_key_is_shown_once(chief):
         raise OSError
 
     handle = fail.enqueue()
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert Attempt.objects.update(details={"invalidated": ["stock:7"] * 3}) == 2
     assert page_of(chief, handle).count("stock:7") == 1
 

@@ -263,7 +263,7 @@ def test_after_a_timeout_around_a_step_only_that_step_may_follow(how, then):
             await method(then, lambda *_: write(claim, then))
 
     handle = start(work, retry_backoff=[600])
-    drain()
+    drain(raise_errors=False)
     if then == "card":
         assert (row(handle).state, written()) == ("done", ["card"]), failures()
     else:
@@ -289,7 +289,7 @@ def test_mistakes_are_explained(mistake, message):
         await mistake(claim)
 
     start(work)
-    drain()
+    drain(raise_errors=False)
     assert message in failures()[0][1]
 
 

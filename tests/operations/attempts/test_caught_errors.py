@@ -63,7 +63,7 @@ def fail_once(error):
 def test_every_later_run_takes_the_fallback(how, later):
     then = fail_once(later) if later else lambda claim: claim.sleep("pause", 1)
     handle = with_fallback(how, then, [ConnectionError()])
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     if isinstance(later, BadPayload):
         replay()
         drain()
@@ -129,7 +129,7 @@ def test_an_error_that_is_raised_again_is_retried_up_to_the_limit(wrapped, faili
             raise
 
     handle = start(body, max_retries=3)
-    drain(skip_waits=True, crash=state == "done")
+    drain(skip_waits=True, crash=state == "done", raise_errors=False)
     assert (row(handle).state, written()) == (state, ["noted", "card"][: 1 + (state == "done")])
     assert len(errors) == max(failing - 4, 0)
 
@@ -168,7 +168,7 @@ def test_a_replay_calls_again_after_the_handler_gave_up():
             raise DependencyError("bank")  # noqa: B904
 
     handle = start(body)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert (row(handle).state, errors) == ("dead", [])
     replay()
     drain()
@@ -226,7 +226,7 @@ def test_an_error_of_the_fallback_leaves_the_first_step_alone(fallback):
             fallback(claim, debit)
 
     start(body)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert written() == ["debit"]
 
 
@@ -262,7 +262,7 @@ def test_no_fallback_follows_a_step_that_took_effect(how, transactional_db):
             pay(claim, how, "debit", [])
 
     handle = start(body)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert (row(handle).state, written()) == ({"call": "dead", "step": "done"}[how], ["card"])
 
 
@@ -272,7 +272,7 @@ def test_an_error_whose_class_has_gone_does_not_repeat_the_step():
     step = Step.objects.get(type="error")
     step.result = step.result.replace("builtins:ConnectionError", "gone:Error")
     step.save()
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert "Restore its class, gone:Error" in DeadLetter.objects.get().traceback
     assert written() == ["debit"]
 
@@ -375,5 +375,5 @@ def test_a_compensation_cannot_cancel_itself():
         raise Cancelled
 
     handle = start(cancel, compensate=cancel)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert (row(handle).waiting["dead"], DeadLetter.objects.get().error_type) == (1, "Cancelled")

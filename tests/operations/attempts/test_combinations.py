@@ -52,7 +52,7 @@ def test_a_resumed_handler_may_refuse_before_it_reaches_its_steps(db, compensate
         claim.sleep("b", 60)
 
     handle = start(body, compensate=compensate)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert row(handle).state == state
 
 
@@ -130,7 +130,7 @@ def test_a_handler_waits_as_long_as_its_error_asks(db, make):
 )
 def test_odd_arguments_of_an_error_do_not_look_like_a_lost_worker(db, make, outcome, error_type):
     start(raising(make), max_retries=0)
-    drain()
+    drain(raise_errors=False)
     assert Attempt.objects.values_list("outcome", "error_type").get() == (outcome, error_type)
 
 
@@ -201,7 +201,7 @@ def test_mistakes_are_explained(database, broker):
     coroutine = work()
     coroutine.close()
     handle = start(lambda claim: claim.step("a", lambda: coroutine))
-    drain()
+    drain(raise_errors=False)
     assert "async_to_sync" in failures()[0][1]
     with pytest.raises(OperationFailed, match=f"manage.py operation {handle.id}"):
         handle.wait(0)

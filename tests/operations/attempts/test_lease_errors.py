@@ -19,6 +19,6 @@ def test_other_failures_use_up_none_of_those_retries(own_kinds, database, broker
         raise LeaseHeld("stock")
 
     held.enqueue()
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     row = Operation.objects.get()
     assert (row.state, row.history.filter(category="lock").count()) == ("dead", 3)

@@ -141,14 +141,14 @@ def test_a_deploy_may_add_and_reorder_steps():
 def test_misuse_ends_in_a_dead_letter_that_explains_it(body, message, monkeypatch):
     monkeypatch.setattr(steps, "MAX_STEPS", 3)
     start(body)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert message in DeadLetter.objects.get().message
     assert written() == []
 
 
 def test_an_atomic_handler_is_told_how_to_use_steps():
     start(lambda claim: claim.step("a", int), atomic=True)
-    drain()
+    drain(raise_errors=False)
     assert "atomic=False" in failures()[0][1]
 
 
@@ -242,7 +242,7 @@ def test_progress_renews_the_retries_and_a_replay_resumes_at_the_failed_step(err
             raise error("down")
 
     handle = start(lambda claim: [claim.step(n, flaky, claim, n) for n in "abcdez"], max_retries=1)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert (row(handle).state, row(handle).attempts, written()) == ("dead", 7, [*"abcde"])
     replay()
     drain(skip_waits=True)
@@ -260,7 +260,7 @@ def test_a_refusal_cannot_hide_effects_that_need_compensation(compensate, state)
         lambda claim: [claim.step("a", int), claim.step("b", claim.refuse, "declined")],
         compensate=compensate,
     )
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert [row(handle).state for handle in (early, late, explicit)] == ["failed", state, "failed"]
 
 
@@ -275,7 +275,7 @@ def test_a_map_without_children_does_not_wait(child):
 def test_a_map_creates_all_children_or_none(child, arguments, monkeypatch):
     monkeypatch.setattr(claim_module, "MAX_CHILDREN", 2)
     start(lambda claim: claim.map("a", child, arguments))
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert (Operation.objects.get().state, Step.objects.count()) == ("dead", 0)
 
 
@@ -289,7 +289,7 @@ def test_a_dead_child_keeps_the_parent_waiting_visibly(child, decide, state):
         return [handle.state for handle in claim.map("a", child, arguments)]
 
     handle = start(body)
-    drain(skip_waits=True, time_out=True)
+    drain(skip_waits=True, time_out=True, raise_errors=False)
     shown = {"type": "children", "name": "a", "until": None, "total": 3, "dead": 1}
     assert row(handle).waiting == shown
     decide()
@@ -308,7 +308,7 @@ def test_cancelling_reaches_all_descendants_and_then_compensates(child, crash):
         claim.step("a", write, claim, write_state)
 
     handle = start(lambda claim: claim.map("a", middle, [{}]), compensate=last)
-    drain()
+    drain(raise_errors=False)
     assert handle.cancel()
     drain(crash=crash)
     assert (row(handle).state, written()) == ("cancelled", ["1", "undone", "compensation"])
@@ -330,7 +330,7 @@ def test_a_cancelled_operation_waits_for_its_dead_compensation():
     drain()
     for _ in range(2):
         handle.cancel()
-        drain()
+        drain(raise_errors=False)
         assert row(handle).waiting["dead"] == 1
     replay()
     drain()
@@ -360,7 +360,7 @@ def test_running_work_stops_and_without_effects_needs_no_compensation(then):
 @pytest.mark.quick
 def test_a_call_that_failed_is_compensated_without_waiting_for_the_retry():
     handle = start(lambda claim: claim.call("a", int), compensate=undo, retry_backoff=[600])
-    drain()
+    drain(raise_errors=False)
     handle.cancel()
     drain()
     assert (row(handle).state, written()) == ("cancelled", ["undone"])

@@ -78,7 +78,7 @@ def test_each_item_has_its_own_key_result_and_history():
 def test_a_batch_is_halved_until_the_failing_item_is_alone(error, state, attempts):
     store, calls = declared({2: error}, max_retries=1)
     store.enqueue_many(range(4))
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert calls[:5] == [[0, 1, 2, 3], [0, 1], [2, 3], [2], [3]]
     assert stored() == [0, 1, 3]
     assert column("state") == ["done", "done", state, "done"]
@@ -104,7 +104,7 @@ def test_each_dead_item_has_its_callback_and_letter_and_replays_share_a_batch(er
         errors, max_retries=0, on_failure=lambda one, error: told.update({one: error})
     )
     store.enqueue_many(range(2))
-    drain()
+    drain(raise_errors=False)
     assert sorted(told) == [0, 1]
     errors.clear()
     for letter in DeadLetter.objects.all():
@@ -124,7 +124,7 @@ def test_each_dead_item_has_its_callback_and_letter_and_replays_share_a_batch(er
 def test_an_item_that_cannot_be_loaded_holds_up_no_other(change, state):
     store, _ = declared()
     Operation.objects.filter(pk=store.enqueue_many(range(3))[1].id).update(**change)
-    drain()
+    drain(raise_errors=False)
     assert column("state") == ["done", state, "done"]
 
 
@@ -134,7 +134,7 @@ def test_results_that_do_not_match_the_items_commit_nothing():
         return Group.objects.create(name="item 1").pk
 
     store.enqueue_many(range(2))
-    drain()
+    drain(raise_errors=False)
     assert (stored(), column("state")) == ([], ["dead"] * 2)
     assert "a result for each item. It returned int." in DeadLetter.objects.first().message
 
@@ -242,7 +242,7 @@ def test_a_handler_that_cannot_take_a_batch_is_refused():
 def test_an_item_that_makes_a_service_fail_dies_alone():
     store, calls = declared({7: DependencyError("mail")}, batch=20, max_retries=2)
     store.enqueue_many(range(20))
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert calls[:3] == [list(range(20))] * 3
     assert stored() == [number for number in range(20) if number != 7]
     assert calls.count([7]) == 1
@@ -256,5 +256,5 @@ def test_the_halves_wait_for_as_long_as_the_service_has_asked():
     store.enqueue_many(range(2))
     drain()
     assert (calls, column("state")) == ([[0, 1]], ["pending"] * 2)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert column("state") == ["dead", "done"]

@@ -52,7 +52,7 @@ class Tasks:
     def work(self):
         """Until nothing is left, with all of Celery's time gone by."""
         for _ in range(4):
-            testing.drain()
+            testing.drain(raise_errors=False)
             endings.announce(list(declaration.tasks))
             Chord.objects.update(due_at=Now())
             overdue.finish()

@@ -117,7 +117,7 @@ def expiry(site):
 
 def dead_letter(site):
     site.failing.delay()
-    testing.drain()
+    testing.drain(raise_errors=False)
     return LetterGroup.objects.exists
 
 

@@ -116,7 +116,7 @@ def test_an_operator_confirms_the_names_under_a_harmless_decorator(task, chief, 
 
 def test_names_are_confirmed_for_dead_letters_too(task, chief):
     task(supplying(lambda carrier, shop, parcel=0: carrier / shop / parcel)).delay(1, 5)
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert "one of them has carrier=1, shop=5." in read(chief, f"{LETTERS}?where=shop=5")
     command("dead_letters", "replay", "--where=shop=5", "--confirm-names", "--reason=r")
     assert advance(ReplayRun.objects.get()).in_progress == 1
@@ -152,7 +152,7 @@ def test_names_are_confirmed_if_a_decorator_supplies_a_keyword(task, chief, way,
 def test_a_replay_of_calls_in_doubt_names_the_remedy_which_works(task):
     failing = task(with_client(notify), typing=False)
     failing.delay(5, 1), failing.delay(9, 5)
-    testing.drain()
+    testing.drain(raise_errors=False)
     with pytest.raises(CommandError, match=r"one of them has shop=5, note=1\..*--confirm-names"):
         command("sekali_tasks", "run-again", "*", "--state=dead", "--where=shop=5", "--reason=r")
     command("dead_letters", "replay", "--where=shop=5", "--confirm-names", "--reason=r")
@@ -208,7 +208,7 @@ def test_dead_letters_are_found_by_a_curly_apostrophe_but_a_run_keeps_its_spelli
 
     failing, option = task(fail), "--text=shop=O\u2019Brien"
     failing.delay("O'Brien")
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert len(json.loads(command("dead_letters", "list", option, "--json"))) == 1
     assert "O'Brien" in command("dead_letters", "list", option)
     run = ReplayRun(action="replay", collected=False, filter={"text": "shop=O\u2019Brien"})
@@ -272,7 +272,7 @@ def test_one_search_finds_calls_and_operations_in_every_state(task, chief):
     for grams in (1, 0, -1):
         weigh.enqueue(5150, grams)
     other = weigh.enqueue(51500, 1)
-    testing.drain()
+    testing.drain(raise_errors=False)
     weigh.enqueue(5150, 2)
     task(ship).delay("post", 1, 5150)
     wanted = Operation.objects.exclude(pk=other.id)

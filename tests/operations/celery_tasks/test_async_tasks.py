@@ -27,12 +27,12 @@ def async_task(app, decorator=lambda function: function, **options):
 def test_it_fails_with_an_explanation_also_in_a_replay(either_app, broker, has_backend, is_atomic):
     either_app.conf.result_backend = broker.url if has_backend else None
     result = async_task(either_app, sekali={"atomic": is_atomic}).delay()
-    drain()
+    drain(raise_errors=False)
     letter = DeadLetter.objects.get()
     assert "async def" in letter.message
     assert (result.state, str(result.result)) == ("FAILURE", letter.message)
     assert dead_letters.replay(letter.pk, by=None)
-    drain()
+    drain(raise_errors=False)
     assert Operation.objects.get().state == "dead"
 
 
@@ -50,7 +50,7 @@ def test_only_its_errback_follows(db, durable_app, broker, link):
     note = declare(durable_app, lambda what: ran.append(what), name="note")  # noqa: PLW0108
     fetch = async_task(durable_app, ignore_result=True)
     fetch.apply_async(link=link(lambda: note.si("link")), link_error=note.si("errback"))
-    drain()
+    drain(raise_errors=False)
     assert ran == ["errback"]
 
 

@@ -154,7 +154,7 @@ def test_a_dead_letter_keeps_its_arguments_and_hides_them_by_name(task, echo):
         raise KeyError
 
     reset.apply_async(["ada", "739146", 3], link=echo.si("739146"), argsrepr="('ada', '739146', 3)")
-    testing.drain()
+    testing.drain(raise_errors=False)
     letter = DeadLetter.objects.get()
     assert LetterDetails(letter).data["payload"]["args"] == ["ada", "[hidden]", 3]
     assert "739146" not in f"{LetterDetails(letter).data} {history.history(letter.operation)}"
@@ -165,7 +165,7 @@ def test_a_dead_letter_keeps_its_arguments_and_hides_them_by_name(task, echo):
 
 def test_an_operator_can_edit_arguments_but_not_their_format(task):
     result = task(name="invert")(lambda number: 1 / number).delay(0)
-    testing.drain()
+    testing.drain(raise_errors=False)
     letter = DeadLetter.objects.get()
     old = letter.operation.payload
     pickled = old["celery"]["sekali"] | {"format": ["application/x-python-serialize", "binary"]}
@@ -179,7 +179,7 @@ def test_an_operator_can_edit_arguments_but_not_their_format(task):
 
 def test_edited_arguments_decide_the_resource(task):
     task(name="invert", sekali={"resource": "shelf:{shelf}"})(lambda shelf: 1 / shelf).delay(0)
-    testing.drain()
+    testing.drain(raise_errors=False)
     letter = DeadLetter.objects.get()
     old = letter.operation.payload
     with pytest.raises(CannotReplay, match="do not fit the task"):
@@ -265,7 +265,7 @@ def test_with_a_backend_a_task_can_be_replaced_by_a_group(either_app, task, echo
 def test_a_failing_chord_raises_what_celery_does(either_app, task, echo):
     part = task(name="broken")(lambda: 1 / 0).s()
     result = chord([part], echo.s()).delay()
-    testing.drain()
+    testing.drain(raise_errors=False)
     if not Operation.objects.exists():  # ``DurableTask`` leaves the part to Celery's worker
         with either_app.connection_for_write() as broker, broker.channel() as channel:
             message = channel.basic_get("celery", no_ack=True)
@@ -381,7 +381,7 @@ def test_a_unique_task_that_several_calls_have_as_link_error_runs_once(task):
     alert = task(name="alert", sekali={"unique": "all"})(lambda: None)
     for _ in range(2):
         broken.apply_async(link_error=alert.si().set(countdown=3600))
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert Operation.objects.filter(kind="celery:alert").count() == 1
 
 
@@ -400,7 +400,7 @@ def test_a_failure_is_reported_once(task, caplog):
     errback = task(name="errback")(lambda id: told.append(id))  # noqa: PLW0108
     task(name="broken")(lambda: 1 / 0).apply_async(link_error=errback.s())
     with caplog.at_level(logging.ERROR):
-        testing.drain()
+        testing.drain(raise_errors=False)
     announce()
     testing.drain()
     assert (len(told), [each.name for each in caplog.records]) == (1, ["celery.app.trace"])
@@ -551,7 +551,7 @@ def test_a_task_that_runs_out_of_retries_is_no_bug(either_app, last, category):
         raise last if task.request.retries else OSError
 
     declare(either_app, fetch, bind=True, autoretry_for=[OSError], max_retries=1).delay()
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert DeadLetter.objects.get().category == category
 
 

@@ -99,7 +99,7 @@ def finish():
         if advance(run).state != "running":
             return run
         if run.in_progress:
-            testing.drain()
+            testing.drain(raise_errors=False)
     raise AssertionError(vars(run))
 
 

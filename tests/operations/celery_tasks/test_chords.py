@@ -57,7 +57,7 @@ def test_the_body_runs_once_with_the_results_in_order(tasks, broker, shape, day)
     id = chord(header(tasks), tasks.body.s()).delay().id
     if day == "wiped":
         broker.flush()
-    testing.drain()
+    testing.drain(raise_errors=False)
     for value in sorted(tasks.broken, reverse=True):
         tasks.work()
         review()
@@ -206,7 +206,7 @@ def test_a_failure_that_was_reported_in_an_outage_is_not_reported_again(tasks, b
     chord(tasks.parts("ab"), tasks.body.s().on_error(tasks.errback.s())).delay()
     outage = mock.Mock(side_effect=DatabaseUnavailable)
     with mock.patch.multiple(chords, begin_failing=outage, mark_failed=outage):
-        testing.drain()
+        testing.drain(raise_errors=False)
     if not has_marker:
         broker.flush()
     tasks.work()

@@ -93,7 +93,7 @@ def test_confirmations_name_a_call_as_the_list_does(chief, remind):
     ticked = {"action": "cancel", "index": 0, "_selected_action": Operation.objects.get().pk}
     pages = [read(chief, LIST), chief.post(LIST, ticked).text]
     pages.append(read(chief, f"{LIST}bulk/?action=cancel"))
-    testing.drain()
+    testing.drain(raise_errors=False)
     pages.append(read(chief, f"{LETTERS}decide/?action=replay"))
     for page in pages:
         assert f">{id}<" in page

@@ -55,7 +55,7 @@ def command(*arguments):
 
 
 def dead():
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     return DeadLetter.objects.latest("pk")
 
 
@@ -128,7 +128,7 @@ def test_the_secrets_of_an_operation_follow_the_same_rule(staff, broker):
         raise ValueError(f"Refused {password}")
 
     log_in.enqueue(SECRET)
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert SECRET not in all_that_viewers_see(staff, DeadLetter.objects.get())
 
 

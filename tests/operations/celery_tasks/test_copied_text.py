@@ -101,7 +101,7 @@ def test_each_line_about_a_call_is_found(chief, send):
     send(4711)
     for number in range(3):
         send(4712 + number, any_value(chance, PLAIN), any_text(chance), "hunter2222")
-    testing.drain()
+    testing.drain(raise_errors=False)
     Operation.objects.update(scope="acme")
     Operation.objects.filter(pk=Operation.objects.earliest("seq").pk).update(owner=owner())
     kind = Operation.objects.earliest("seq").kind
@@ -146,7 +146,7 @@ def test_a_search_that_finds_an_entry_of_beat_counts_no_schedules(chief, durable
 
 def test_a_short_name_finds_letters_and_causes_if_nothing_else_does(chief, send):
     send(1)
-    testing.drain()
+    testing.drain(raise_errors=False)
     letter = DeadLetter.objects.get()
     dead_letter()
     assert rows_of(chief, LETTERS, q="send") == [letter.pk]
@@ -163,10 +163,10 @@ def test_a_short_name_selects_no_letters_of_several_tasks(chief, send):
         raise LookupError
 
     send(1)
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert rows_of(chief, LETTERS, q="send") == [DeadLetter.objects.get().pk]
     other.enqueue()
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert "Choose from: depot.send, shop.send." in chief.get(LETTERS, {"q": "send"}).text
     assert len(rows_of(chief, GROUPS, q="send")) == 2
 
@@ -174,7 +174,7 @@ def test_a_short_name_selects_no_letters_of_several_tasks(chief, send):
 def test_letters_and_causes_are_found_by_what_other_pages_print(chief, send):
     call = send(1, why="page 17")
     send(2, why="page 18")
-    testing.drain()
+    testing.drain(raise_errors=False)
     older, newer = DeadLetter.objects.order_by("operation__seq")
     dead_letter()
     ids = older.signature[:12], older.signature
@@ -200,7 +200,7 @@ def test_a_number_links_to_its_letter(chief, state):
 
 def test_one_word_of_an_error_finds_its_call_unless_it_is_a_number(chief, send):
     send(1, why="mailbox <bad.bob@shop.example> (550)")
-    testing.drain()
+    testing.drain(raise_errors=False)
     for word in ("mailbox", "bad.bob@shop.example"):
         assert found(chief, q=word) == {Operation.objects.get().pk}
     for part in ("mail", "bob@shop.example", "bad.bob@shop", "550"):
@@ -234,7 +234,7 @@ def test_any_arguments_are_found_whole_and_cut(durable_app):
 
 def test_a_name_and_a_value_find_only_their_calls(chief, send):
     send(4711), send(47110), send(1, 4711)
-    testing.drain()
+    testing.drain(raise_errors=False)
     first = Operation.objects.earliest("seq")
     assert found(chief, q="user_id=4711") == {first.pk}
     assert rows_of(chief, LETTERS, q="user_id=4711") == [first.letters.get().pk]
@@ -244,7 +244,7 @@ def test_a_name_and_a_value_find_only_their_calls(chief, send):
 
 def test_no_search_reveals_a_hidden_value(chief, send):
     send(1, why="paper", token="hunter2222")
-    testing.drain()
+    testing.drain(raise_errors=False)
     Attempt.objects.update(message="No paper for hunter2222")  # stored before it was hidden
     assert found(chief, q="No paper for [hidden]")
     for text in ('token="hunter2222"', 'token="hunter2…', "No paper for hunter2", "…", "[hidden]"):
@@ -253,7 +253,7 @@ def test_no_search_reveals_a_hidden_value(chief, send):
 
 def test_a_decision_takes_what_the_search_has_shown(chief, send):
     send(1)
-    testing.drain()
+    testing.drain(raise_errors=False)
     dead_letter(how=failure(message="after a KeyError")), dead_letter()
     by_type, by_message, _ = DeadLetter.objects.order_by("pk").values_list("pk", flat=True)
     assert rows_of(chief, LETTERS, text="KeyError") == [by_message]

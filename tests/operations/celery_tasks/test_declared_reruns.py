@@ -90,7 +90,7 @@ def test_the_letter_says_how_to_allow_a_rerun(db, app, monkeypatch, rescuer_know
     if not rescuer_knows_task:
         monkeypatch.setattr(rescue, "_final_kinds", list)
     rescue.rescue_claims_of("gone")
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert 'sekali={"rerun_lost": True}' in DeadLetter.objects.get().message
     replay()
     testing.drain()

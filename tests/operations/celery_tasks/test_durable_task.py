@@ -110,7 +110,7 @@ def test_a_failure_is_not_retried(task, throws, state):
         raise KeyError("missing")
 
     result = broken.delay()
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert Operation.objects.values_list("state", "attempts").get() == (state, 1)
     assert DeadLetter.objects.exists() == (state == "dead")
     with pytest.raises(KeyError, match="missing"):
@@ -156,7 +156,7 @@ def test_reject(task, requeue, state):
             raise errors.pop()
 
     result = once.delay()
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert result.state == state
 
 
@@ -174,7 +174,7 @@ def test_the_transaction_is_optional_and_link_error_outlasts_it(task, atomic, ro
 
     refund.apply_async([7], link_error=tell.s())
     assert Operation.objects.get().resource == "order:7"
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert set(Group.objects.values_list("name", flat=True)) == rows
 
 

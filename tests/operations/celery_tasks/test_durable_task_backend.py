@@ -76,14 +76,14 @@ def test_an_error_of_such_a_hook_rolls_the_task_back(app, atomic, hook):
         raise Reject
 
     result = atomic(create, base=type("Strict", (DurableTask,), {hook: refuse})).delay("task")
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert (result.state, names()) == ("FAILURE", set())
     assert app.AsyncResult(result.id).state != "SUCCESS"
 
 
 def test_a_result_that_the_backend_cannot_take_rolls_the_task_back(atomic):
     result = atomic(lambda: Group.objects.create(name="task")).delay()
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert (type(result.result), names()) == (EncodeError, set())
 
 

@@ -56,7 +56,7 @@ def test_a_call_and_its_replay_go_to_the_queue(jobs, queue, place):
     if place == "default":
         jobs.app.conf.task_default_queue = queue.name if isinstance(queue, Queue) else queue
     row = jobs.call(jobs.declare(for_task=given["task"])(export), using=given["call"])
-    drain()
+    drain(raise_errors=False)
     assert review.replay(DeadLetter.objects.get(), by=Author("test"))
     for each in (row, fresh(row)):
         routing_key = each.payload["celery"]["delivery_info"]["routing_key"]

@@ -66,7 +66,7 @@ def test_a_call_gets_the_present_limits_and_route_unless_its_caller_chose(delive
     set_limits(deliver, 30, 20)
     for options in {}, {"queue": "celery"}, {"soft_time_limit": 5}:
         deliver.apply_async([customer], **options)
-    testing.drain()
+    testing.drain(raise_errors=False)
     set_limits(deliver, 60, 10)
     deliver.app.conf.task_routes = {"shop.deliver": {"queue": "large"}}
     assert next_messages(deliver, state) == [
@@ -82,7 +82,7 @@ def test_a_retry_chooses_no_limit_and_no_route(task):
         raise slow.retry(countdown=0, max_retries=1)
 
     set_limits(slow, 30, 20)
-    slow.delay(), testing.drain(skip_waits=True)
+    slow.delay(), testing.drain(skip_waits=True, raise_errors=False)
     set_limits(slow, 60, 50)
     slow.app.conf.task_routes = {"shop.slow": {"queue": "large"}}
     assert next_messages(slow, "dead") == [("large", 60, 50)]
@@ -90,7 +90,7 @@ def test_a_retry_chooses_no_limit_and_no_route(task):
 
 def test_a_call_of_an_earlier_release_keeps_its_queue_and_gets_the_longer_limit(deliver):
     set_limits(deliver, 30, 20)
-    deliver.delay(1), testing.drain()
+    deliver.delay(1), testing.drain(raise_errors=False)
     payload = Operation.objects.get().payload
     del payload["celery"]["sekali"]["chosen"]
     Operation.objects.update(payload=payload)
@@ -103,7 +103,11 @@ def test_a_router_gets_the_arguments_and_an_uncertain_route_stays(deliver):
     by_event = [{"queue": "large"}, {"exchange": "jobs", "routing_key": "pdf.a4"}, {"queue": "all"}]
     for event in range(4):  # the router fails for the last one
         deliver.delay(1, event)
-    deliver.apply_async([1, 0], serializer="pickle"), deliver.delay(1, 0), testing.drain()
+    (
+        deliver.apply_async([1, 0], serializer="pickle"),
+        deliver.delay(1, 0),
+        testing.drain(raise_errors=False),
+    )
     Operation.objects.filter(pk=Operation.objects.latest("seq").pk).update(deployment="other")
     deliver.app.amqp.queues.add(Queue("pdf", Exchange("jobs", "topic"), "pdf.*"))
     deliver.app.amqp.queues.add(Broadcast("all"))
@@ -113,7 +117,7 @@ def test_a_router_gets_the_arguments_and_an_uncertain_route_stays(deliver):
 
 
 def test_an_edited_call_is_routed_by_its_new_arguments(deliver):
-    deliver.delay(1), testing.drain()
+    deliver.delay(1), testing.drain(raise_errors=False)
     deliver.app.conf.task_routes = [lambda _name, args, *_, **__: {"queue": f"for-{args[0]}"}]
     letter = DeadLetter.objects.get().pk
     command("edit", letter, "--set=customer_id=3", "--reason=r", name="dead_letters")
@@ -123,7 +127,7 @@ def test_an_edited_call_is_routed_by_its_new_arguments(deliver):
 def test_the_same_command_replaces_a_run_that_has_paused_itself(deliver, down, ran):
     for event in range(4):
         deliver.delay(1, event)
-    testing.drain()
+    testing.drain(raise_errors=False)
     replay = "replay", "--all", "--canary=2", *FAST
     command(*replay, name="dead_letters")
     assert finish().state == "paused"
@@ -135,7 +139,7 @@ def test_the_same_command_replaces_a_run_that_has_paused_itself(deliver, down, r
 
 @pytest.mark.parametrize("line", ["cancel shop.* --no-wait", "run-again shop.* --state=dead"])
 def test_a_command_fails_while_a_person_holds_its_run(deliver, line):
-    deliver.delay(1), testing.drain(), deliver.delay(1)
+    deliver.delay(1), testing.drain(raise_errors=False), deliver.delay(1)
     command(*line.split(), "--reason=r")
     runs.pause(ReplayRun.objects.get().pk, ADA)
     with pytest.raises(CommandError, match=r"is paused\. By ada\. .* replay_runs resume"):
@@ -147,7 +151,7 @@ def test_a_command_fails_while_a_person_holds_its_run(deliver, line):
     ("state", "meanwhile"), [("dead", ""), ("done", ""), ("dead", "held"), ("dead", "abandoned")]
 )
 def test_a_run_goes_on_when_the_pause_of_its_task_ends(deliver, down, chief, state, meanwhile):
-    deliver.delay(1), deliver.delay(3), testing.drain(), down.clear()
+    deliver.delay(1), deliver.delay(3), testing.drain(raise_errors=False), down.clear()
     kind_controls.change("celery:shop.deliver", ADA, "deploy", paused=True)
     for _ in range(2):
         command("run-again", "shop.deliver", f"--state={state}", *FAST)
@@ -164,7 +168,7 @@ def test_a_run_goes_on_when_the_pause_of_its_task_ends(deliver, down, chief, sta
 
 @pytest.mark.parametrize("with_cancelled", [False, True])
 def test_ticked_dead_calls_are_replayed(deliver, down, ran, chief, with_cancelled):
-    deliver.delay(1), deliver.delay(2), testing.drain(), down.clear()
+    deliver.delay(1), deliver.delay(2), testing.drain(raise_errors=False), down.clear()
     ticked = [Operation.objects.earliest("seq").pk]
     if with_cancelled:
         deliver.delay(3), command("cancel", "*", "--reason=r")
@@ -235,7 +239,7 @@ def test_a_preview_names_surprises_and_a_page_leaves_them_out(export, ran, chief
 
 def test_only_the_applications_own_cancel_counts_as_revoked(task, export, deliver):
     (task("first")(cancel_the_running_call).si() | export.si("stopped link")).delay()
-    export.apply_async(["expired"], expires=-1), deliver.delay(1), testing.drain()
+    export.apply_async(["expired"], expires=-1), deliver.delay(1), testing.drain(raise_errors=False)
     command("discard", "--all", *FAST, name="dead_letters"), finish()
     export.delay("revoked").revoke()
     preview = json.loads(command("run-again", "*", "--json"))
@@ -267,7 +271,7 @@ def test_a_list_that_stops_early_goes_on_and_misses_nothing(export, chief, monke
 
 
 def test_every_list_and_preview_counts_the_calls_with_a_default(deliver, chief):
-    deliver.delay(1), testing.drain(), deliver.delay(1)
+    deliver.delay(1), testing.drain(raise_errors=False), deliver.delay(1)
     pages = f"{LIST}?state=dead&", f"{LIST}bulk/?action=cancel&", f"{LETTERS}?"
     texts = [read(chief, f"{page}where=event%3D0") for page in pages]
     texts.append(read(chief, f"{LETTERS}decide/?action=replay&where=event%3D0"))
@@ -280,7 +284,7 @@ def test_every_list_and_preview_counts_the_calls_with_a_default(deliver, chief):
 
 
 def test_a_run_shows_no_total_before_it_has_found_anything(deliver, chief):
-    deliver.delay(1), testing.drain()
+    deliver.delay(1), testing.drain(raise_errors=False)
     command("replay", "--all", *FAST, name="dead_letters")
     run = ReplayRun.objects.get()
     assert "Looking for its dead letters" in read(chief, f"{RUNS}{run.pk}/change/")
@@ -303,7 +307,7 @@ def test_commands_name_a_call_that_is_done_after_a_lost_attempt(task, capsys):
 
 
 def test_a_run_is_one_entry_of_the_audit_log_which_opens_to_its_calls(deliver, down, chief):
-    deliver.delay(1), deliver.delay(2), testing.drain(), down.clear()
+    deliver.delay(1), deliver.delay(2), testing.drain(raise_errors=False), down.clear()
     deliver.delay(3), deliver.delay(4)
     for line in "cancel *", "run-again * --rate=1000", "run-again * --rate=1000 --state=dead":
         command(*line.split(), "--reason=r"), finish()

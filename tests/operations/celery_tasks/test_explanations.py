@@ -36,7 +36,7 @@ def divide(durable_app, broker):
 def test_a_dead_letter_mentions_its_chord(divide, chief, place):
     first = divide.s(0) if place == "part" else divide.s(0) | divide.s()
     (first if place == "chain" else chord([first, divide.s()], divide.si())).delay()
-    testing.drain()
+    testing.drain(raise_errors=False)
     page = read(chief, f"{LETTERS}{DeadLetter.objects.get().pk}/change/")
     assert ("body shop.divide waits for the replay of 1 dead call" in page) == (place != "chain")
 
@@ -91,7 +91,7 @@ def test_queues_wait_only_briefly_for_a_broker_that_hangs(divide, chief, broker,
 def test_a_cause_with_several_letters_says_whose_message_it_shows(divide, chief):
     for is_shared in (False, True):
         divide.delay(0)
-        testing.drain()
+        testing.drain(raise_errors=False)
         for page in (GROUPS, f"{GROUPS}{DeadLetter.objects.first().signature}/change/"):
             assert ("Newest: division by zero" in read(chief, page)) is is_shared
 
@@ -101,7 +101,7 @@ def test_the_audit_log_has_the_limit_of_a_run(divide, line):
     for _ in range(3):
         divide.delay(0)
     if "discard" in line:
-        testing.drain()
+        testing.drain(raise_errors=False)
     command(*line.split(), "shop.divide", "--limit=2", "--reason=A test")
     assert sentence(AuditEntry.objects.get(action="run.start")).endswith("; at most 2).")
 

@@ -34,7 +34,7 @@ def command(*arguments):
 
 
 def only_letter():
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     return DeadLetter.objects.get()
 
 
@@ -131,7 +131,7 @@ def test_the_preview_names_a_letter_that_its_sample_has_missed(tasks):
     letter, tasks.broken = only_letter(), {"a"}
     for _ in range(3):
         tasks.part.delay("a")
-    testing.drain()
+    testing.drain(raise_errors=False)
     with mock.patch.object(run_preview, "EXAMINED", 1):
         assert f"had finished for dead letter {letter.pk}," in command(
             "replay", "--all", "--dry-run"
@@ -143,7 +143,7 @@ def test_the_preview_of_a_discard_names_what_will_not_go_on(tasks, chief):
     chord(tasks.parts("a"), tasks.body.s()).delay()
     (tasks.part.si("b") | tasks.body.s()).delay()
     tasks.part.apply_async(["c"], link_error=tasks.errback.s())
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     part, step, single = DeadLetter.objects.order_by("operation__seq")
     for letter, expected in ((part, [True, False]), (step, [False, True]), (single, [False] * 2)):
         for text in (

@@ -26,7 +26,7 @@ def test_on_failure_follows_the_rollback_and_the_release(either_app, locks, capl
         raise LookupError
 
     create.delay("red")
-    drain()
+    drain(raise_errors=False)
     assert (DeadLetter.objects.get().error_type, seen) == ("LookupError", [(0, [])])
     assert "lease_released_before_commit" not in caplog.text
 

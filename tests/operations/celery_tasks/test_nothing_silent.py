@@ -40,7 +40,7 @@ def push(durable_app):
 def letter(push):
     push.delay(1, 2)
     push.delay(1, 5)
-    testing.drain()
+    testing.drain(raise_errors=False)
     return DeadLetter.objects.get().pk
 
 
@@ -76,7 +76,7 @@ def test_the_admin_uses_the_words_of_the_manual_and_json_keeps_its_own(push, let
 
 def test_further_newer_calls_are_counted(push, letter, monkeypatch):
     push.delay(1, 5), push.delay(1, 50), push.delay(1, 5)
-    testing.drain()
+    testing.drain(raise_errors=False)
     monkeypatch.setattr(newer_calls, "NAMED", 1)
     assert f"dead letter {letter}, and 1 more." in manage(*REPLAY, "--dry-run")
 
@@ -109,7 +109,7 @@ def test_a_key_whose_call_did_not_succeed_warns(push, seats, state, caplog):
     assert calls == send()
     for call in calls if state == "cancelled" else ():
         call.cancel()
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert send() == calls
     told = [(each.task, each.state) for each in caplog.records if "key_already" in each.message]
     assert told == ([("shop.push", state), ("crm.push", state)] if state else [])

@@ -62,7 +62,7 @@ def test_the_audit_log_finds_a_cancellation_by_task_id_and_by_tenant(send, chief
 
 def test_the_audit_log_finds_a_replay_by_task_id_and_by_tenant(send, chief):
     dead = send.apply_async(["ada"], scope="acme")
-    testing.drain()
+    testing.drain(raise_errors=False)
     command("dead_letters", "replay", "--scope=acme", "--reason=r")
     advance(ReplayRun.objects.get())
     assert "to replay dead letters" in read(chief, f"{AUDIT}?q=acme")

@@ -205,7 +205,7 @@ class Game:
             call.due = self.now + WAITS[1] if mishap == "retry" else call.due
             expected += [call.number] * (1 if mishap else len(call.customers))
         self.ran.clear()
-        testing.drain()
+        testing.drain(raise_errors=False)
         assert sorted(self.ran) == sorted(expected), "other calls have run"
         shown = json.loads(kinds("list", "--json"))
         assert sum(each["held"].get("paused", 0) for each in shown) == held, "a count is wrong"

@@ -94,7 +94,7 @@ def test_link_error_runs_once_when_a_call_has_waited_too_long(task, settings):
 
     result = fetch.apply_async(link_error=task(name="errback")(lambda _: told.append(1)).s())
     for _ in range(3):
-        testing.drain(skip_waits=True)
+        testing.drain(skip_waits=True, raise_errors=False)
         endings.announce(list(declaration.tasks))
     assert (result.state, told) == ("FAILURE", [1])
 
@@ -106,7 +106,7 @@ def test_an_exception_that_autoretry_for_names_uses_retries(task, error):
         raise error
 
     fetch.delay()
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert attempts() == [("retry", type(error).__name__), ("dead", type(error).__name__)]
 
 
@@ -183,7 +183,7 @@ def test_a_retry_without_exc_counts_as_an_error_only_while_one_is_handled(child)
             self.retry()
 
     poll.delay()
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert [name for _, name in attempts()] == [
         "Retry",
         "DependencyError",
@@ -222,7 +222,7 @@ def test_a_retry_that_was_never_sent_is_a_dead_letter(task):
         raise Retry(exc=OSError("down"))
 
     download.delay()
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert attempts() == [("dead", "OSError")]
 
 
@@ -237,7 +237,7 @@ def test_the_retry_of_an_inner_task_is_a_dead_letter_despite_other_calls(task, h
         return upload() if how == "directly" else upload.apply(throw=True)
 
     export.delay("a.csv")
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert DeadLetter.objects.get().operation.payload["args"] == ["a.csv"]
 
 
@@ -266,7 +266,7 @@ def test_a_reported_failure_is_a_dead_letter(task, meta):
         raise Ignore
 
     result = convert.delay("a.mp4")
-    testing.drain()
+    testing.drain(raise_errors=False)
     letter = DeadLetter.objects.get()
     assert "its writes were kept" in letter.message
     assert letter.message.endswith("no video")
@@ -285,7 +285,7 @@ def test_an_atomic_task_that_reports_a_failure_commits_once_and_can_be_replayed(
         raise Ignore
 
     convert.delay()
-    testing.drain(crash=True)
+    testing.drain(crash=True, raise_errors=False)
     assert (DeadLetter.objects.get().error_type, Group.objects.count()) == ("ReportedFailure", 1)
     state = "SKIPPED"
     replay()
@@ -322,7 +322,7 @@ def test_rerun_lost_holds_if_the_rescuer_does_not_know_the_task(task, monkeypatc
     claim()
     monkeypatch.setattr(rescue, "_final_kinds", list)
     rescue.rescue_claims_of("gone")
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert attempts() == [("lost", "WorkerLost"), ("dead", "WorkerLost")]
 
 

@@ -91,7 +91,7 @@ def test_an_exact_task_id_wins_and_no_part_of_another_is_selected(push):
 def test_the_command_and_the_search_read_ids_of_dead_letters_alike(push, admin_client):
     for account in range(3):
         push.delay(account, 5)
-    testing.drain()
+    testing.drain(raise_errors=False)
     first, second, _ = DeadLetter.objects.order_by("pk").values_list("pk", flat=True)
     text, missing = f'id "{first}";"{second}";999999', "dead letter matches these ids: 999999."
     page = admin_client.get("/admin/operations/deadletter/", {"q": text})
@@ -155,7 +155,7 @@ def test_a_limit_for_a_pattern_says_that_each_task_gets_it(push):
 def test_a_command_that_changes_nothing_says_so(push):
     assert UNCHANGED in manage("kinds", "resume", "shop.push", "--reason=r")
     push.delay(1, 5)
-    testing.drain()
+    testing.drain(raise_errors=False)
     manage("dead_letters", "replay", "--all")
     run = ReplayRun.objects.get().pk
     commands = [f"kinds {action} shop.push" for action in ("pause", "resume", "refuse", "accept")]
@@ -173,6 +173,6 @@ def test_a_repeated_flag_is_used_or_named(push):
     said = manage("leases", "--release=a", "--release=b", "--reason=r")
     assert [line[:14] for line in said.splitlines()] == ["Nobody holds a", "Nobody holds b"]
     push.delay(1, 5)
-    testing.drain()
+    testing.drain(raise_errors=False)
     edit = "dead_letters", "edit", DeadLetter.objects.get().pk, "--reason=r", "--dry-run"
     assert "seats: Only the last" in manage(*edit, "--set=seats=1", "--set=seats=2")

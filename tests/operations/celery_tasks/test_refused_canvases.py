@@ -126,5 +126,5 @@ def test_an_error_of_the_projects_own_sending_is_no_outage(tasks, error, is_outa
             group(*tasks.parts("ab"), tasks.body.s()).delay()
         assert Operation.objects.count() == (0 if is_outage else 2)
         call = tasks.part.apply_async(["c"], link=tasks.body.s())
-        testing.drain()
+        testing.drain(raise_errors=False)
     assert Operation.objects.get(pk=call.id).state == ("done" if is_outage else "dead")

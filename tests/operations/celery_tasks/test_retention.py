@@ -64,7 +64,7 @@ def test_old_dead_letters_are_discarded_with_one_audit_entry(app, monkeypatch):
     usual = declare(app, lambda: 1 / 0, name="usual")
     for _ in range(3):
         usual.delay()
-    testing.drain()
+    testing.drain(raise_errors=False)
     prune_after(59)
     assert not DeadLetter.objects.exclude(state="open").exists()
     prune_after(2)

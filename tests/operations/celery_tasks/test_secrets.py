@@ -436,6 +436,6 @@ def test_an_error_hides_a_personal_value_that_a_retry_introduces(
         fail(word if quoted_by == "next attempt" else "another")
 
     forward.delay("first@example.com")
-    testing.drain()
+    testing.drain(raise_errors=False)
     for_viewers, _ = displays(DeadLetter.objects.get())
     assert bool(telling(for_viewers)) == (not options), telling(for_viewers)

@@ -60,7 +60,7 @@ def dead(database, locks, deliver, down):
     """Two dead calls for each customer of each tenant. The event tells them apart."""
     for event, (scope, customer) in enumerate([("acme", 1), ("acme", 2), ("globex", 1)] * 2):
         deliver.apply_async([customer, event], scope=scope)
-    testing.drain()
+    testing.drain(raise_errors=False)
     down.clear()
 
 
@@ -167,9 +167,9 @@ def test_an_action_on_all_rows_of_a_short_list_names_them(export, chief):
     "url", [f"{LETTERS}decide/?action=discard", f"{LIST}bulk/?action=discard&state=dead"]
 )
 def test_a_discard_spares_what_has_died_since_its_preview(deliver, chief, url):
-    deliver.delay(1), testing.drain()
+    deliver.delay(1), testing.drain(raise_errors=False)
     shown = hidden_fields(chief, url)
-    deliver.delay(2), testing.drain()
+    deliver.delay(2), testing.drain(raise_errors=False)
     chief.post(url, CARE | shown)
     assert (finish().succeeded, states()) == (1, ["cancelled", "dead"])
 
@@ -212,7 +212,7 @@ def test_a_filter_covers_the_calls_in_loops_and_spares_a_mixed_one(export, task,
 
 def test_a_discard_covers_dead_loops_and_spares_a_mixed_one(deliver):
     deliver.starmap([[1], [1]]).delay(), deliver.starmap([[1], [2]]).delay()
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert letter_filter.parse({"kind": "shop.deliver"}).letters().count() == 2
     discard = "discard", "--kind=shop.deliver", "--where=customer_id=1", *FAST
     assert "1 would be skipped" in command(*discard, "--dry-run", name="dead_letters")
@@ -277,7 +277,7 @@ def test_a_late_success_is_not_repeated_by_the_next_run(deliver, down, ran, chie
 def test_a_limited_run_does_not_stand_for_the_whole_one(deliver, down, ran, state):
     if state == "done":
         down.clear()
-    deliver.delay(1), deliver.delay(2), testing.drain(), down.clear(), ran.clear()
+    deliver.delay(1), deliver.delay(2), testing.drain(raise_errors=False), down.clear(), ran.clear()
     for limit in (["--limit=1"], ["--limit=1"], []):
         command("run-again", "shop.deliver", f"--state={state}", *FAST, *limit)
     assert ReplayRun.objects.count() == 2
@@ -286,7 +286,12 @@ def test_a_limited_run_does_not_stand_for_the_whole_one(deliver, down, ran, stat
 
 
 def test_a_limit_of_dead_calls_gets_past_a_mixed_loop(deliver):
-    deliver.starmap([[1], [2]]).delay(), deliver.delay(1), deliver.delay(1), testing.drain()
+    (
+        deliver.starmap([[1], [2]]).delay(),
+        deliver.delay(1),
+        deliver.delay(1),
+        testing.drain(raise_errors=False),
+    )
     command("discard", "--where=customer_id=1", "--limit=1", *FAST, name="dead_letters")
     assert (finish().succeeded, states()) == (1, ["dead", "cancelled", "dead"])
 
@@ -323,7 +328,7 @@ def test_a_cancelled_task_that_fails_still_has_its_errback(task, ran, monkeypatc
     fail.apply_async(link_error=tidy.si())
     if not is_stored:  # the errback is quicker than the worker of its parent
         monkeypatch.setattr(canvas_position, "follows_stopped", before_the_failure_is_stored)
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert (ran, states()) == (["tidied"], ["dead" if is_stored else "running", "done"])
 
 

@@ -40,7 +40,7 @@ def test_pages_and_commands_find_the_task(call, chief):
     chief.post(PAUSE, {"kinds": "render_pdf", "reason": "A test"})
     assert KindControl.objects.get(paused=True).kind == f"celery:{WHOLE}"
     command("kinds", "resume", "render_pdf", "--reason=A test")
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert WHOLE in command("dead_letters", "list", "--kind=render_pdf")
     for page in (LETTERS, GROUPS):
         assert chief.get(page, {"kind": "render_pdf"}).context["cl"].result_count == 1

@@ -32,7 +32,7 @@ def double(self, number):
 
 
 def error_of_only_call():
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert Operation.objects.count() == 1
     return DeadLetter.objects.get().message
 
@@ -157,7 +157,7 @@ def test_celerys_rules_decide_about_a_result_that_cannot_be_stored(task):
         current_claim().call("fetch", lambda _: "x" * 300_000)
 
     odd.delay()
-    drain()
+    drain(raise_errors=False)
     assert DeadLetter.objects.get().error_type == BadResult.__name__
 
 
@@ -180,7 +180,7 @@ def test_a_step_is_tried_again_if_the_task_raises_while_handling_its_error(task,
             return self.retry(exc=OSError() if how == "retries" else NotReady(600))
 
     fetch.delay()
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     if how == "reports a failure":
         assert dead_letters.replay(DeadLetter.objects.get().pk, by=None)
         drain()

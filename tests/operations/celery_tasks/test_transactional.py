@@ -136,7 +136,7 @@ def test_the_default_does_not_apply_where_a_retry_would_repeat_the_call(app, aud
 
     if place == "task":
         celery_tasks.declare(app, fail, name="fails", sekali={"atomic": True}).delay()
-        testing.drain()
+        testing.drain(raise_errors=False)
     else:
         job = operation("fails", atomic=place != "step")(in_step if place == "step" else fail)
         executor.execute(job.enqueue().id, "fails", process="test/1")

@@ -92,7 +92,7 @@ def test_the_trial_batch_of_an_undo_consists_of_calls_that_run(task, admin_clien
     assert counts(run) == (2, 10, 12)
     page = read(admin_client, f"{ADMIN}/replayrun/{run.pk}/change/")
     assert "counts as succeeded, although it has not run" in page
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert advance(run).pause_reason == "10 of 10 have failed when they ran again."
     assert "counted as succeeded: 12." in command("show", run.pk, name="replay_runs")
 

@@ -116,7 +116,7 @@ def test_the_call_is_done_and_its_result_follows(tasks, is_atomic):
 def test_only_an_outage_lets_a_success_wait(tasks, error, state):
     tasks.part.delay("a")
     with mock.patch.object(tasks.app.backend, "store_result", side_effect=[error, None]):
-        testing.drain()
+        testing.drain(raise_errors=False)
     assert (call_states(), UnreportedSuccess.objects.count()) == ({state}, state == "done")
     assert all(letter.function_finished for letter in DeadLetter.objects.all())
 
@@ -215,7 +215,7 @@ def test_the_task_itself_keeps_the_retries_of_the_backend(tasks, monkeypatch):
 def test_without_the_rule_the_call_is_a_dead_letter(tasks):
     tasks.part.delay("a")
     with down(tasks.app), mock.patch.object(report, "is_unreachable", return_value=False):
-        testing.drain()
+        testing.drain(raise_errors=False)
     assert call_states() == {"dead"}
 
 
@@ -225,7 +225,7 @@ def test_an_error_during_the_outage_keeps_its_name(tasks):
     tasks.part.delay("a")
     declare(tasks.app, lambda: object()).delay()  # noqa: PLW0108
     with down(tasks.app):
-        testing.drain()
+        testing.drain(raise_errors=False)
     letters = DeadLetter.objects.values_list("error_type", "function_finished")
     assert set(letters) == {("KeyError", None), ("EncodeError", True)}
 
@@ -411,7 +411,7 @@ def test_a_link_that_has_gone_out_in_part_leaves_a_letter(tasks):
     plain = declare(tasks.app, lambda: None, sekali=False)
     tasks.part.apply_async(["a"], link=chord([plain.si(), plain.si()], tasks.body.s()))
     with failing_half_way(tasks.app):
-        testing.drain()
+        testing.drain(raise_errors=False)
     letter = DeadLetter.objects.get()
     assert (letter.function_finished, letter.links_sent) == (True, "some")
 
@@ -427,7 +427,7 @@ def test_an_application_that_sends_in_its_own_way_leaves_a_letter(db, broker):
         task = declare(app, lambda *_: None)
         task.apply_async(link=chord([task.si()], task.si(), app=app))
         with failing_half_way(app):
-            testing.drain()
+            testing.drain(raise_errors=False)
     letter = DeadLetter.objects.get()
     assert (letter.function_finished, letter.links_sent) == (True, "none")
 

@@ -49,7 +49,7 @@ def stored(echo):
     add.schedule("day", every=timedelta(days=1), arguments={"price": Decimal(1), "at": now})
     echo.delay(now, Decimal(1), fails=True)
     chord([echo.s(1), echo.s(2)], echo.s()).delay()
-    drain()
+    drain(raise_errors=False)
     groups.count_changes()
     start()
     links = {"link": chord([echo.s(1)], echo.s()), "link_error": echo.s().set(queue="celery")}

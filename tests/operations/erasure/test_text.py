@@ -90,7 +90,7 @@ def mail(jobs):
 def test_ended_calls_lose_the_text_and_all_others_are_named(jobs, mail):
     other = jobs.call(mail, OTHER)
     done, discarded, dead = (jobs.call(mail, ERIN, bounces) for bounces in (False, True, True))
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     discard(discarded)
     groups.count_changes()
     waiting = jobs.call(mail, ERIN)

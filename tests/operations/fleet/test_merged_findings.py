@@ -82,7 +82,7 @@ def test_advice_that_stands_for_a_problem_is_a_problem(mail_task, worker, chief)
 
 def test_failures_join_their_dead_letters_only_with_the_same_error(durable_app, worker, chief):
     declare(durable_app, lambda: 1 / 0, name="shop.divide").delay()
-    testing.drain()
+    testing.drain(raise_errors=False)
     (problem,) = (finding.problem for finding in shown(chief))
     assert re.match(r"ZeroDivisionError in shop.divide has left 1 .* 100.0% of", problem)
     Attempt.objects.update(error_type="TimeoutError")
@@ -92,7 +92,7 @@ def test_failures_join_their_dead_letters_only_with_the_same_error(durable_app, 
 def test_an_error_that_a_retry_has_overcome_is_no_second_problem(durable_app, worker, chief):
     divide = declare(durable_app, lambda by: 1 / by, name="shop.divide")
     divide.delay(0), divide.delay(1)
-    testing.drain()
+    testing.drain(raise_errors=False)
     Attempt.objects.filter(outcome="done").update(outcome="retry", error_type="TimeoutError")
     (problem,) = (finding.problem for finding in shown(chief))
     assert re.match(r"ZeroDivisionError in shop.divide has left 1 .*% of the recent", problem)
@@ -102,7 +102,7 @@ def test_a_cause_leads_only_to_its_own_calls(durable_app, worker, chief):
     divide = declare(durable_app, lambda by: 1 / by, name="shop.divide")
     for by in (0, 0, "one"):
         divide.delay(by)
-    testing.drain()
+    testing.drain(raise_errors=False)
     links = re.findall(r'"\.\./([^"]+)">Show the calls', chief.get(f"{ADMIN}overview/").text)
     lists = [chief.get(ADMIN + unescape(link)).context["cl"] for link in links]
     assert [each.result_count for each in lists] == [2, 1]

@@ -68,7 +68,7 @@ def _tasks(task, stack):
     stack.enter_context(Lease("feed:zqskipped", ttl=600, fenced=False))
     poll.delay("zqskipped")
     retry.delay()
-    testing.drain()
+    testing.drain(raise_errors=False)
 
 
 def _operations(author):
@@ -106,7 +106,7 @@ def _operations(author):
     crash.enqueue("zqnote")
     crash.schedule("nightly", every=DAY, arguments={"note": "zqscheduled"})
     StoredSchedule.objects.update(problem="Postponed. zqpostponed")
-    testing.drain()
+    testing.drain(raise_errors=False)
     row = Operation.objects.get(pk=handle.id)
     interventions.send_signal(row, "answer of a zqsignal", "x", author, "asked by phone")
     testing.drain()
@@ -118,7 +118,7 @@ def _runs(author):
         return runs.start(action, chosen, author, "mended", pace=pace)[0]
 
     run = advance(start("replay", letter_filter.parse({"text": "zqoperationerror"})), 2)
-    testing.drain()
+    testing.drain(raise_errors=False)
     advance(run)
     start("replay", letter_filter.parse({"where": "subject=zqargument", "error": "zqerror"}))
     start("cancel", call_filter.parse([], {"state": "pending"}, ["subject=zqwaiting"]))

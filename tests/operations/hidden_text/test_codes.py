@@ -27,7 +27,7 @@ def run(error, **options):
 
     job.enqueue()
     with suppress(DependencyError):
-        testing.drain()
+        testing.drain(raise_errors=False)
 
 
 def counted():

@@ -49,7 +49,7 @@ def call(task, database, locks):
         raise ValueError(f"Cannot open {link}")
 
     confirm.delay(7, "cq3x7k5b1e0d", ["ann@example.com"])
-    testing.drain()
+    testing.drain(raise_errors=False)
     return Operation.objects.get()
 
 

@@ -76,7 +76,7 @@ def test_explicit_max_retries_applies_to_any_exception(max_retries, attempts):
         raise ConnectionError
 
     handle = flaky.enqueue()
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     assert (row(handle).state, row(handle).attempts) == ("dead", attempts)
 
 

@@ -39,7 +39,7 @@ def returning(value, hint=Any):
         return value
 
     handle = operation("t.give")(give).enqueue()
-    drain()
+    drain(raise_errors=False)
     return handle
 
 
@@ -437,7 +437,7 @@ def test_without_an_annotation_the_dead_letter_names_the_remedy(db, release):
     submit("t.flow", key="k", data={})
     drain()
     workflow(moved := release(as_dataclass, "shop_refunds", order=...), Any)
-    drain(skip_waits=True)
+    drain(skip_waits=True, raise_errors=False)
     assert "available as Refund in shop_types" in DeadLetter.objects.get().message
     sys.modules["shop_types"].Refund = moved
     assert states.replay(DeadLetter.objects.get().pk, by=None)
@@ -496,7 +496,7 @@ def test_a_huge_signal_or_result_of_a_step_is_refused(db, make):
     handle = operation("t.step", atomic=False)(lambda claim: claim.step("a", make)).enqueue()
     with pytest.raises(ValueError, match=r"262144|contains itself"):
         handle.signal("a", make())
-    drain()
+    drain(raise_errors=False)
     assert "cannot be stored" in DeadLetter.objects.get().message
 
 

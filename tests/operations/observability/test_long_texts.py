@@ -35,7 +35,7 @@ def test_an_attempt_reads_only_the_start_of_a_huge_error(db, searched, raised):
             raise (Refused("no", HUGE) if raised is Refused else raised(HUGE)) from error
 
     handle = huge.enqueue()
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert sum(searched) < 500_000
     if raised is Refused:
         assert (

@@ -15,7 +15,7 @@ def files(text):
 
 def test_the_stored_and_the_logged_traceback_start_at_the_handler(db, caplog):
     local.enqueue(script=["bug"] * 3)
-    testing.drain(skip_waits=True)
+    testing.drain(skip_waits=True, raise_errors=False)
     logged = next(record for record in caplog.records if record.msg == "attempt_failed")
     for text in (DeadLetter.objects.get().traceback, logged.exc_text):
         assert files(text)[0].endswith("scripted/operations.py")
