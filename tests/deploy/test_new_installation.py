@@ -8,6 +8,7 @@ from sekali.defaults import NEWEST
 
 
 @pytest.mark.parametrize(("has_run", "expected"), [(False, NEWEST), (True, "")])
+@pytest.mark.defaults("")
 def test_make_up_keeps_the_defaults_of_its_first_run(tmp_path, monkeypatch, has_run, expected):
     def chosen():
         return make_up._environment(local, {}, {"sandbox": 1})["SEKALI_DEFAULTS"]

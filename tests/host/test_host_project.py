@@ -96,7 +96,7 @@ assert router.db_for_read(Operation) == "replica"
 connections["replica"].execute_wrappers.append(refuse)
 ann = Person.objects.create(email="ann@shop.test", is_superuser=True)
 send.using(owner=ann).enqueue(Decimal(0))
-testing.drain()
+testing.drain(raise_errors=False)
 assert DeadLetter.objects.get().operation.history.count() == 1
 by = ("--by", ann.email, "--reason", "a test")
 for action, state in (("replay", "replayed"), ("discard", "discarded")):
@@ -104,7 +104,7 @@ for action, state in (("replay", "replayed"), ("discard", "discarded")):
     call_command("dead_letters", action, "--kind", "parcels.send", *by)
     while ReplayRun.objects.filter(finished_at=None).exists():
         advance_runs()
-        testing.drain()
+        testing.drain(raise_errors=False)
         time.sleep(0.05)
     letter.refresh_from_db()
     assert letter.state == state, letter.state

@@ -13,7 +13,6 @@ from tests.lab.waiting import PATIENCE, wait_until
 pytestmark = pytest.mark.slow
 
 SETTINGS = """
-SEKALI_DEFAULTS = "0.14"
 SEKALI_RETRY_BACKOFF = [0.1, 0.1]
 ROOT_URLCONF, ALLOWED_HOSTS = "shop.outages", ["testserver"]
 """
@@ -121,16 +120,15 @@ def test_the_service_is_down_and_recovers(shop, service, pool):
 
 @pytest.mark.release
 @pytest.mark.parametrize("pool", ["-c 2", "-c 1 --threads 4"])
-def test_a_breaker_that_decides_before_the_start_does_as_well(shop, service, pool):
-    shop.project.append("mysite/settings.py", "SEKALI_DEFAULTS = '0.15'")
+@pytest.mark.defaults("0.14")
+def test_a_breaker_that_interrupts_calls_does_as_well(shop, service, pool):
     test_the_service_is_down_and_recovers(shop, service, pool)
 
 
 @pytest.mark.release
 def test_redis_fails_during_the_outage(shop, service, broker, locks):
     shop.env["REDIS_URL"] = broker.url  # results and messages must outlive the lease server
-    settings = f"SEKALI_DEFAULTS, SEKALI_LOCKS_URL = '0.15', {locks.url!r}"
-    shop.project.append("mysite/settings.py", settings)
+    shop.project.append("mysite/settings.py", f"SEKALI_LOCKS_URL = {locks.url!r}")
     service.mode = "down"
     start_workers(shop, "-c 1 --threads 4")
     run(shop, "call('healthy', retrying=20, operation=20)")
@@ -170,8 +168,8 @@ def test_the_service_fails_for_a_few_records(shop, service):
 
 
 @pytest.mark.release
+@pytest.mark.defaults("")
 def test_without_the_setting_an_open_breaker_bypasses_the_fallback(shop):
-    shop.project.append("mysite/settings.py", "SEKALI_DEFAULTS = '0.13'")
     pages = run(shop, "[visit('broken'), visit('broken')][1]")
     assert pages["plain"] == ["fallback"]
     assert "500" in pages["guarded"]

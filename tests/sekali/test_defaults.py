@@ -112,6 +112,7 @@ def start(lab, postgres, tmp_path):
         ([STAR, NEW], {"SEKALI_HIDE_TEXT": "0"}, [True, False]),
     ],
 )
+@pytest.mark.defaults("")
 def test_the_star_import_copies_no_old_default(start, lines, env, expected):
     done = start(*lines, **env)
     assert done.returncode == 0, done.stderr
