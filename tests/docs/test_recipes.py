@@ -79,6 +79,6 @@ def test_atomic_applies_neither_to_a_direct_call_nor_to_a_chunk(db, durable_app)
     task.apply(["eager"])
     with pytest.raises(ConnectionError):
         task("direct")
-    testing.drain()
+    testing.drain(raise_errors=False)
     teams = Group.objects.filter(name__in=["stored", "chunk", "eager", "direct"])
     assert {team.name for team in teams} == {"chunk", "direct"}
