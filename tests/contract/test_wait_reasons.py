@@ -324,7 +324,7 @@ def test_no_age_is_given_if_it_covers_none_of_the_waiting_calls(waits, code):
     assert "oldest" not in line
 
 
-@feature("`NotReady`")
+@feature("Circuit breakers and `dependencies`")
 def test_doctor_lists_the_calls_that_a_breaker_has_kept_from_starting(jobs, waits, monkeypatch):
     retried = {"autoretry_for": (DependencyError,)}
     postpone(waits._try(DependencyError("supplier"), dependencies=["supplier"], for_task=retried))

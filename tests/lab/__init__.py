@@ -18,6 +18,7 @@
 ``scripts``            runs Python code in a process of its own
 ``requirements``       writes the page that shows which test proves which requirement
 ``suites``             the markers that choose between the quick, slow and release suites
+``defaults``           chooses the ``SEKALI_DEFAULTS`` of each test
 ``plugin``, ``skips``  pytest plugins: settings of the test run, and accepted skips
 =====================  ================================================================
 
