@@ -10,7 +10,6 @@ from typing import Any
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
-from operations.attempts import repeats
 from operations.bulk_actions.call_filter import CallFilter
 from operations.bulk_actions.letter_filter import with_error
 from operations.controls import kind_names
@@ -27,6 +26,7 @@ from operations.diagnostics.figures.history import redacted
 from operations.models import Attempt
 from operations.models.operation import NOT_DONE
 from operations.search import bounded, copied_text
+from operations.states import deferral
 from operations.templatetags.sekali_admin import state_label
 
 #: Milliseconds for each statement that searches a column.
@@ -118,7 +118,7 @@ def _printed_states() -> dict[str, Q]:
     # with any mark, since an operator must check them all for the same reason.
     is_marked = Q(STATES["done"], _has_attempt(Q(outcome__in=MARKS)))
     # A lost lease interrupts an atomic call instead of raising ``LeaseLost``.
-    is_undone = Q(details__undone_by=repeats.LOST_LEASE)
+    is_undone = Q(details__undone_by=deferral.LOST_LEASE)
     is_repeated = Q(_has_attempt(repeated_after_lost_lease() | is_undone), state__in=MARKED_STATES)
     return {state_label(state): condition for state, condition in STATES.items()} | {
         **{text: is_marked for mark in MARKS.values() for text in (mark, f"done {mark}")},
