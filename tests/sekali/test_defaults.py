@@ -10,6 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 
 from deploy.local import TREE
+from sekali import __version__
 from sekali.conf import Conf
 from sekali.defaults import NEWEST, Defaults, defaults_of
 from tests.host.installation import Project
@@ -51,6 +52,11 @@ def test_the_meaning_of_a_release_is_fixed():
     assert {name: (old[name], new[name]) for name in old if old[name] != new[name]} == RELEASED
     assert defaults_of("0.13") == defaults_of("")
     assert defaults_of("0.15")._asdict() == new | dict.fromkeys(ADDED, True)
+    assert defaults_of("0.16") == defaults_of("0.15")
+
+
+def test_the_installed_version_is_a_name_of_the_newest_defaults():
+    assert defaults_of(__version__) == defaults_of(NEWEST)
 
 
 @pytest.mark.parametrize("given", [" 0.15", "0.15\r\n", "0.15.0"])

@@ -20,6 +20,7 @@ COMMITS = {
     "0.12.0": "a19d5326",
     "0.13.0": "870d69b8",
     "0.14.0": "230ea81d",
+    "0.15.0": "1560829b",
 }
 OLDEST, *BETWEEN, PREVIOUS = COMMITS.values()
 #: Apps that were written for them.
