@@ -167,3 +167,57 @@ test("storage may be full or corrupt", () => {
   assert.equal(page.timers.size, 0);
   assert.equal(page.client.resume()[0].key, page.key);
 });
+
+test("an ordinary view's success ends the action, whatever its fields", () => {
+  const bodies = [{ id: 1 }, PENDING, { id: 1, state: "running" }, { id: 1, state: "dead" }, [], "ok", 0, false, null];
+  const responses = [200, 201, 202].flatMap((status) => bodies.map((body) => [status, body]));
+  responses.push([204], [201], [201, PENDING, ACCEPTED[2]], [200, undefined, { "Idempotent-Replayed": "true" }]);
+  for (const response of responses) {
+    const ended = [];
+    const page = buying({ onEnd: (body) => ended.push(JSON.stringify(body)) });
+    page.respond(...response);
+    assert.deepEqual([ended, page.timers.size, page.storage.length], [[JSON.stringify(response[1] ?? {})], 0, 0]);
+  }
+});
+
+test("a login page, a cut response or a poll's other JSON ends nothing", () => {
+  const page = buying();
+  const replayed = { "Idempotent-Replayed": "true", "Content-Type": "application/json" };
+  for (const response of [{ text: "<html>" }, { text: "{}", redirected: true }, { text: "{", header: (name) => replayed[name] }]) {
+    page.last.done({ status: 200, header: () => null, ...response });
+    page.tick();
+  }
+  page.respond(...ACCEPTED);
+  page.tick();
+  page.respond(200, {});
+  assert.deepEqual([page.ended, page.timers.size], [[], 1]);
+});
+
+test("an operation without readable headers is followed by resending", () => {
+  const page = buying();
+  page.respond(202, { ...PENDING, kind: "buy", cancel_requested: false, version: 1 });
+  page.tick();
+  assert.deepEqual([page.ended, page.last.headers["Idempotency-Key"]], [[], page.key]);
+});
+
+test("a 409 keeps the key only if the first request may have an effect", () => {
+  const later = { "Retry-After": "1" };
+  for (const [body, headers, resends, kept] of [
+    [{ type: "urn:sekali:problem:request_in_progress" }, {}, 1, true],
+    [{ message: "Still running" }, later, 1, true],
+    [{ type: "urn:sekali:problem:outcome_unknown" }, {}, 0, true],
+    [{ errors: [{ code: "outcome_unknown" }] }, {}, 0, true],
+    [{ type: "urn:sekali:problem:resource_busy" }, later, 0, false],
+    [{ message: "Sold out" }, {}, 0, false],
+  ]) {
+    const page = buying();
+    page.respond(409, body, headers);
+    assert.deepEqual([page.timers.size, page.errors.length, page.buy().key === page.key], [resends, 1 - resends, kept]);
+  }
+});
+
+test("a redirect may lead to a status", () => {
+  const page = buying();
+  page.last.done({ status: 200, text: '{"id": 1, "state": "done"}', redirected: true, header: () => null });
+  assert.deepEqual(page.ended, ["done"]);
+});

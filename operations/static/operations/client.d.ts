@@ -1,10 +1,11 @@
 export as namespace Sekali;
 
-export function client<Result = unknown>(options?: Options<Result>): Client;
+/** For an `@idempotent` view, give the type of its JSON as `End`. */
+export function client<Result = unknown, End = Operation<Result>>(options?: Options<Result, End>): Client;
 
 export interface Client {
   /**
-   * POST `data` as JSON until the server accepts it, then follow the operation.
+   * POST `data` as JSON until the server accepts it, then follow the operation, if there is one.
    * While an action of this name is unfinished, the same request joins it and another one throws.
    * `headers`, such as If-Match, are stored with the action.
    */
@@ -17,7 +18,7 @@ export interface Client {
   forget(name: string): void;
 }
 
-export interface Options<Result = unknown> {
+export interface Options<Result = unknown, End = Operation<Result>> {
   /** Sent with each request and never stored: Authorization or X-CSRFToken. */
   headers?: Headers | (() => Headers);
   /** Separates the stored actions of users who share a browser. */
@@ -36,9 +37,12 @@ export interface Options<Result = unknown> {
   onUpdate?(operation: Operation<Result>, action: Action): void;
   /** A request will be repeated. `status` is 0 if there was no response. */
   onRetry?(status: number, action: Action): void;
-  /** The operation has ended. A dead one stays stored, because an operator may replay it. */
-  onEnd?(operation: Operation<Result>, action: Action): void;
-  /** The request was refused, or has type "expired". After 401 and 403 it stays stored. */
+  /**
+   * Gets the operation that has ended, or an ordinary view's JSON, which is `{}` if there was none.
+   * A dead operation stays stored, because an operator may replay it.
+   */
+  onEnd?(outcome: End, action: Action): void;
+  /** The request was refused, or has type "expired". After 401, 403 and "outcome_unknown" it stays stored. */
   onError?(problem: Problem, action: Action): void;
 }
 
@@ -87,7 +91,7 @@ export type Headers = Record<string, string>;
 /** Sends one request, calls `done` (with null if it failed), and returns a function that aborts it. */
 export type Transport = (
   request: { method: string; url: string; headers: Headers; body: string | null; withCredentials: boolean },
-  done: (response: { status: number; text: string; header(name: string): string | null } | null) => void,
+  done: (response: { status: number; text: string; redirected?: boolean; header(name: string): string | null } | null) => void,
 ) => () => void;
 
 /** The default transport. */
