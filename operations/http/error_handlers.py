@@ -44,7 +44,8 @@ def exception_handler(error: Exception, context: Mapping[str, Any]) -> Response:
     if not has_own_problem and busy_responses.is_for_middleware(error):
         if is_in_own_block(connection):
             raise error  # the middleware responds after the rollback
-        error = busy_responses.problem_for(context["request"]._request, error) or error
+        request = getattr(context["request"], "_request", context["request"])
+        error = busy_responses.problem_for(request, error) or error
     problem, headers = _problem_of(error)
     return Response(problem, status=problem["status"], headers=headers, content_type=MEDIA_TYPE)
 

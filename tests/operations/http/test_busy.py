@@ -321,3 +321,8 @@ def test_the_projects_handlers_come_first(send, settings):
     assert send(in_drf(lambda _: fail(), lambda *_: HttpResponse(status=418))).status_code == 418
     settings.MIDDLEWARE = [BUSY, f"{__name__}.OwnHandler"]
     assert send(writing()).status_code == 423
+
+
+def test_the_exception_handler_takes_a_plain_django_request(send, rf):
+    context = {"request": rf.post("/")}
+    assert error_handlers.exception_handler(LeaseHeld("seat"), context).status_code == 409
