@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 from contextlib import suppress
 from operator import attrgetter, methodcaller
 from typing import Any, NamedTuple
@@ -25,6 +26,11 @@ SHORTEST_ANONYMOUS_KEY = 32
 #: clients share the keys then, so the length of a nanoid is enough.
 SHORTEST_SCOPED_KEY = 21
 _CREDENTIALS = "credentials "
+#: Matches an ``Authorization`` that is signed anew for each request, by its scheme or a parameter.
+_SIGNED = (
+    r"(?i)(\S{0,30}(signature|hmac)\S*|aws\S*|hawk|mac|digest|negotiate|ntlm|sharedkey\w*) "
+    r"|(?!bearer ).*[ ,;_](signature|sig|nonce)=[^=]"
+)
 
 
 class Caller(NamedTuple):
@@ -48,10 +54,14 @@ class Caller(NamedTuple):
             return
         if not (stored.startswith(_CREDENTIALS) and self.name.startswith(_CREDENTIALS)):
             raise idempotency_key.reused()
-        # Respond with 409, since the same caller may only have renewed its token. A 422 advises a
-        # new key, which would run the work twice.
-        detail = "This key was used with other credentials. If they were yours, check the outcome."
-        raise ApiProblem(409, "outcome_unknown", detail)
+        raise other_credentials()
+
+
+def other_credentials() -> ApiProblem:
+    # Respond with 409, since the same caller may only have renewed its token. A 422 advises a new
+    # key, which would run the work twice.
+    detail = "This key was used with other credentials. If they were yours, check the outcome."
+    return ApiProblem(409, "outcome_unknown", detail)
 
 
 class Identity(NamedTuple):
@@ -62,6 +72,9 @@ class Identity(NamedTuple):
     owner: str
     scope: str
     caller: Caller
+    #: The hashed credentials of a client without a user. In ``id``, they would let a refreshed
+    #: token run the view again. In ``caller``, they would make 0.15.0 give a resend 422.
+    credentials: tuple[str, ...] = ()
 
     @property
     def lock(self) -> int:
@@ -91,8 +104,11 @@ def identify(request: Any, user: Any, options: Options, key: str, place: list[st
     if user_type and isinstance(user, Model):
         return Identity(id, key, "", scope, Caller(f"{user_type} {pk}"))
     # With ``key=``, callers are not compared: an event is the same, whoever delivers it.
-    caller = Caller() if pk or options.key else _caller_without_pk(request, user, options)
-    return Identity(id, key, pk, scope, caller)
+    if pk or options.key:
+        return Identity(id, key, pk, scope, Caller())
+    caller = _caller_without_pk(request, user, options)
+    credentials = () if caller.name or options.scope else _credentials_of(request)
+    return Identity(id, key, pk, scope, caller, credentials)
 
 
 def _type_and_pk(user: Any) -> tuple[str, str]:
@@ -124,9 +140,25 @@ def _caller_without_pk(request: Any, user: Any, options: Options) -> Caller:
     texts += [auth] if isinstance(auth, str) else []
     if not any(texts):
         return Caller()
-    hashes = (seals.keyed_hash(json.dumps(texts), secret) for secret in seals.known_secrets())
-    name, *former_names = (_CREDENTIALS + hash[:16] for hash in hashes)
+    name, *former_names = (_CREDENTIALS + hash for hash in _hashes_of(texts))
     return Caller(name, tuple(former_names))
+
+
+def _credentials_of(request: Any) -> tuple[str, ...]:
+    """Hash the most lasting credentials of a client without a user, if the client has any."""
+    auth = getattr(request, "auth", None)
+    for name in ("application_id", "pk") if auth is not None else ():
+        with suppress(AttributeError, KeyError):
+            if isinstance(value := getattr(auth, name), str | int | UUID):
+                return _hashes_of([auth.__class__.__name__, name, str(value)])
+    sent = request.META.get("HTTP_AUTHORIZATION"), request.META.get("HTTP_X_API_KEY"), auth
+    texts = [each if isinstance(each, str) and not re.match(_SIGNED, each) else "" for each in sent]
+    return _hashes_of(texts) if any(texts) else ()
+
+
+def _hashes_of(texts: list[str]) -> tuple[str, ...]:
+    """Hash credentials with ``SECRET_KEY``, and then with each of its fallbacks."""
+    return tuple(seals.keyed_hash(json.dumps(texts), each)[:16] for each in seals.known_secrets())
 
 
 def _name_of(user: Any) -> str:

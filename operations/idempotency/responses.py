@@ -24,7 +24,7 @@ from locks.transactions import commit_hooks, is_in_test_case, run_last_hook_firs
 from operations.database import array, fetch_first
 from operations.http import idempotency_key
 from operations.http.problem import ApiProblem
-from operations.idempotency.identity import Identity
+from operations.idempotency.identity import Identity, other_credentials
 from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.models.stored_response import PUBLIC_ID
@@ -56,9 +56,9 @@ _PAGE_RETENTION = timedelta(hours=1)
 _TAKE = """
 INSERT INTO operations_storedresponse (
     id, key, owner, scope, caller, fingerprint, method, path, is_form, non_atomic,
-    created_at, expires_at)
+    credentials, created_at, expires_at)
 SELECT %(id)s, %(key)s, %(owner)s, %(scope)s, %(caller)s, %(fingerprint)s, %(method)s, %(path)s,
-    %(is_form)s, %(non_atomic)s,
+    %(is_form)s, %(non_atomic)s, %(credentials)s,
     statement_timestamp(), statement_timestamp() + make_interval(secs => %(retention)s)
 WHERE pg_try_advisory_xact_lock(%(lock)s) ON CONFLICT DO NOTHING RETURNING created_at::text
 """
@@ -204,6 +204,8 @@ def take(incoming: Incoming) -> "TakenKey | StoredResponse":
         if taken := _insert(incoming):
             return taken
         raise StillRunning
+    if first.credentials and first.credentials not in identity.credentials:
+        raise other_credentials()
     if first.body is None and first.encrypted is None:
         raise _without_response(first)
     return first
@@ -215,9 +217,12 @@ def is_busy(first: Any) -> bool:
 
 
 def _insert(incoming: Incoming) -> "TakenKey | None":
+    # A form's token tells guests apart, and a proxy may change a browser's ``Authorization``.
+    credentials = () if incoming.is_form else incoming.identity.credentials
     values = {
         **incoming.identity._asdict(),
         "caller": incoming.identity.caller.name,
+        "credentials": credentials[0] if credentials else None,
         "fingerprint": incoming.stored_form_of(incoming.fingerprint),
         "method": incoming.method,
         "path": incoming.path,

@@ -63,6 +63,11 @@ class StoredResponse(PinnedModel):
     content_expires_at = models.DateTimeField(null=True, help_text="When a page may be deleted.")
     busy_until = models.DateTimeField(null=True, help_text="A repeat waits for the first click.")
 
+    #: NULL lets any client have the response. Releases up to 0.15.0 leave this column NULL.
+    credentials = models.TextField(  # noqa: DJ001
+        null=True, help_text="A keyed hash, for a client without a user."
+    )
+
     class Meta(PinnedModel.Meta):
         default_permissions = ()
         indexes: ClassVar = [

@@ -64,6 +64,31 @@ def test_each_release_knows_the_keys_of_the_other(releases):
     assert send(old, requests("sealed")[0]) == ["422"]
 
 
+@pytest.mark.defaults("0.15", "")
+def test_0_15_and_this_release_know_each_others_keys_with_and_without_a_user(releases):
+    def export(release, token, *names):
+        sent = (f"/export:{name * 11}:{{}}" for name in names)
+        return release.run(PROJECT / "send.py", *sent, TOKEN=token).split()
+
+    def send(release, *sent):
+        return release.run(PROJECT / "send.py", *sent).split()
+
+    old, new = releases("0.15.0")
+    old.run("-m", "django", "migrate")
+    assert export(old, "north", "before") == ["201"]
+    new.run("-m", "django", "migrate")
+    assert export(new, "north", "before", "new") == ["repeat", "201"]
+    assert export(old, "north", "new", "old") == ["repeat", "201"]
+    assert export(new, "north", "new", "old") == ["repeat", "repeat"]
+    # Credentials count only if this release has both stored the key and got the duplicate.
+    assert export(new, "south", "before", "old", "new") == ["repeat", "repeat", "409"]
+    assert export(old, "south", "new") == ["repeat"]
+
+    assert send(new, *requests("new")) == FIRST
+    assert send(old, *requests("new"), *requests("old")) == AGAIN + FIRST
+    assert send(new, *requests("old")) == AGAIN
+
+
 def test_a_form_that_reaches_both_releases_counts_once(releases):
     def submit(release, *names):
         forms = (

@@ -165,7 +165,10 @@ class Site(ABC):
     # Requests and calls
 
     def request(self, view, *arguments):
-        response = self._http.post(f"/view/{view}", json=arguments)
+        return self.post(f"/view/{view}", json=arguments)
+
+    def post(self, path, **options):
+        response = self._http.post(path, **options)
         if not response.is_success:
             self.failed_requests.append(response)
         return response

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.differential.twins.harm import Harm
-from tests.differential.twins.scenarios import cache, leases, lost_workers, readme
+from tests.differential.twins.scenarios import cache, leases, lost_workers, readme, requests
 from tests.differential.twins.scenarios.faults import (
     cold_shutdown,
     database_restart,
@@ -47,6 +47,10 @@ def twins(scenario, *faults, **columns):
 
 ATOMIC_ALLOWS_RERUN = """`atomic` declares that a task may run again. The rerun saves the rows that
 plain Celery loses, and repeats what the task did outside the database."""
+
+OTHER_TOKEN_IS_REFUSED = """Without a user or `scope=`, nothing tells another client from a
+refreshed token. Running the view could repeat its work, and the stored response could be another
+client's, so the request gets 409."""
 
 LOST_LEASE_ROLLS_BACK = """A transaction holds its lease until the commit, and rolls back if the
 lease is lost, since another holder may have read the old rows. redis-py's lock has ended by then,
@@ -126,6 +130,15 @@ TABLE = [
            plain=Harm(stale=1), sekali=NONE),
     *twins(cache.change_during_restart,
            plain=Harm(failed=1, stale=1), sekali=NONE),
+
+    *twins(requests.resend,
+           plain=Harm(repeated=1), sekali=NONE),
+    *twins(requests.resend_with_refreshed_token,
+           plain=Harm(repeated=1), sekali=Harm(failed=1), exception=OTHER_TOKEN_IS_REFUSED),
+    *twins(requests.two_clients,
+           plain=NONE, sekali=Harm(lost=1, failed=1), exception=OTHER_TOKEN_IS_REFUSED),
+    *twins(requests.two_clients_and_refreshed_token_with_scope,
+           plain=Harm(repeated=1), sekali=NONE),
 
     *twins(readme.calls_for_one_product,
            plain=NONE, sekali=NONE),

@@ -43,6 +43,11 @@ def import_entries(pk, entries, announcement):
     work.import_entries(pk, entries, announcement)
 
 
+# Requests. These views get the request itself.
+
+export = export_for_client = work.export
+
+
 # Leases
 
 

@@ -29,4 +29,10 @@ def active(request):
     return JsonResponse(sum(map(len, workers.values())), safe=False)
 
 
-urlpatterns = [path("view/<name>", view), path("delay/<name>", delay), path("active", active)]
+urlpatterns = [
+    path("view/<name>", view),
+    path("delay/<name>", delay),
+    path("active", active),
+    path("export", code.export),
+    path("export_for_client", code.export_for_client),
+]

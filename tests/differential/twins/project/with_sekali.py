@@ -10,6 +10,7 @@ from django.db import transaction
 from locks import Lease, leased
 from locks.cache import cached
 from operations import Dependency
+from operations.api import idempotent
 from operations.celery import task_options
 from tests.differential.twins.project import work
 from tests.differential.twins.project.models import Account, Document, Product
@@ -38,6 +39,12 @@ def import_with_acks_late(pk, entries, announcement):
 @shared_task(sekali={"atomic": True})
 def import_entries(pk, entries, announcement):
     work.import_entries(pk, entries, announcement)
+
+
+# Requests. These views get the request itself.
+
+export = idempotent(work.export)
+export_for_client = idempotent(scope=work.client_of)(work.export)
 
 
 # Leases

@@ -1,6 +1,7 @@
 """The code that both twins share, because it needs neither Celery, a lock nor a cache."""
 
 import httpx
+from django.http import JsonResponse
 
 from tests.differential.twins.project.models import Account
 from tests.differential.twins.world import world
@@ -31,6 +32,16 @@ def import_entries(pk, entries, announcement):
         mail(announcement)
     for entry in entries:
         book(pk, entry)
+
+
+def client_of(request):
+    """Return the client of a token such as "north.1". The client has no Django user."""
+    return request.headers["Authorization"].removeprefix("Bearer ").partition(".")[0]
+
+
+def export(request):
+    world.note("export", client_of(request))
+    return JsonResponse({"client": client_of(request)}, status=201)
 
 
 def render(version):
