@@ -90,11 +90,12 @@ def limited():
     return {name for name, control in kind_controls.held_kinds().items() if control.rate}
 
 
-def test_a_call_in_a_paused_queue_keeps_no_rate_until_it_can_start(tasks):
+@pytest.mark.parametrize("column", ["mail", None], ids=["today", "as 0.5 stored it"])
+def test_a_call_in_a_paused_queue_keeps_no_rate_until_it_can_start(tasks, column):
     mail, export = tasks
     kinds("pause", "--queue=mail", "--reason=It is not approved")
     kinds("pause", "shop.*", "--for=1h", "--resume-rate=1", "--reason=It is down")
-    mail.delay()
+    Operation.objects.filter(pk=mail.delay().id).update(queue=column)
     piled_up = export.delay()
     time_passes()
     pauses.lift_rates()
