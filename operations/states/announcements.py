@@ -68,6 +68,8 @@ RETURNING id, kind, state, error, payload, attempts, epoch, captured, scope, sen
     canvas ->> 'id' AS canvas, {NOTE},
     payload #> '{{celery,sekali}}' IS NULL
         AND finished_at < statement_timestamp() - interval '1 hour' AS is_forgotten,
+    (SELECT max(started_at) FROM operations_attempt
+     WHERE operation_id = o.id AND outcome = 'lost') AS lost_attempt_began,
     (SELECT outcome FROM operations_attempt
      WHERE operation_id = o.id AND epoch = o.epoch AND details -> 'celery' IS NOT NULL) AS traced
 """

@@ -27,6 +27,7 @@ from operations.celery.calls.addresses import deployment_of
 from operations.celery.canvas import recording
 from operations.celery.canvas.body import Body
 from operations.celery.tasks import durability
+from operations.database import Row
 from operations.dispatch import duties
 from operations.states import chords
 from sekali import lazy
@@ -156,13 +157,16 @@ class Count(NamedTuple):
     is_complete: bool = False
 
 
-def count(backend: Any, request: Any, state: str, result: Any) -> Count:
-    """Count a finished part of a chord in PostgreSQL, if the part's task is durable."""
+def count(backend: Any, request: Any, state: str, result: Any, call: Row | None = None) -> Count:
+    """Count a finished part of a chord in PostgreSQL, if the part's task is durable.
+
+    :param call: the part's row, whose context the body inherits if the part isn't running here
+    """
     mark = None if getattr(request, IS_COUNTED, False) else _mark_of(backend, request)
     if mark and (task := _durable_task(backend.app, request)):
         # If the result cannot be encoded, skip the count and let Celery handle that error.
         with recording.outage_logged(task.name), suppress(EncodeError):
-            part = _part(backend, task, request, state, result)
+            part = _part(backend, task, request, state, result, call)
             write = partial(chords.count_part, _chord(mark, task), part)
             row = recording.now_or_with_ending(write)
             return Count(row["is_first"], row["is_complete"]) if row else Count(is_new=False)
@@ -194,11 +198,15 @@ def _chord(mark: dict[str, Any], task: Any) -> chords.Chord:
     return chords.Chord(mark["id"], mark["canvas"], task.name, deployment, mark.get("size"))
 
 
-def _part(backend: Any, task: Any, request: Any, state: str, result: Any) -> chords.Part:
+def _part(
+    backend: Any, task: Any, request: Any, state: str, result: Any, call: Row | None
+) -> chords.Part:
     context = None
     if run := running.current.get():
+        call = {"captured": run.claim.row.captured, "scope": run.claim.scope}
+    if call:
         ids = {"parent_id": str(request.id), "root_id": str(request.root_id or request.id)}
-        context = {"captured": run.claim.row.captured, "scope": run.claim.scope, "ids": ids}
+        context = {"captured": call["captured"], "scope": call["scope"], "ids": ids}
     encoded = ensure_bytes(backend.encode([backend.encode_result(result, state)]))
     succeeded = state not in states.EXCEPTION_STATES
     position, lifetime = request.group_index or 0, report.lifetime_of_results(task)

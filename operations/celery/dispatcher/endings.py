@@ -15,19 +15,22 @@ from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery.app.task import Context
 from celery.utils.nodenames import gethostname
+from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from operations.celery.caller import results
-from operations.celery.calls import publishing, running, servers
+from operations.celery.calls import publishing, report, running, servers
 from operations.celery.calls.canvas_position import Origin
 from operations.celery.calls.message import Message
+from operations.celery.canvas import chords
 from operations.celery.dispatcher import events
 from operations.celery.tasks import declaration, durability
-from operations.choices import State
+from operations.choices import Category, LinksSent, State
 from operations.database import Row, persistently
 from operations.dispatch.helper_threads import with_progress
 from operations.middleware import chain
 from operations.observability import logs
-from operations.states import announcements
+from operations.states import announcements, rescue
+from sekali import lazy
 from sekali.stored_call import StoredCall
 from sekali.stored_notes import AttemptNote
 
@@ -68,12 +71,19 @@ def _try_to_tell(row: Row) -> bool:
     task = declaration.tasks[row["kind"]]
     if not publishing.is_backend_up(task):
         return False
+    try:
+        success = _stored_success(task, row)
+    except Exception as error:  # noqa: BLE001  (``rpc://``, for example, can't look a result up)
+        log.warning("result_backend_unavailable", extra={"task": task.name, "reason": str(error)})
+        if report.is_unreachable(task.backend, error):
+            return False
+        success = None
     sender = Origin(row["canvas"], keys=str(uuid.uuid5(row["id"], f"ending {row['epoch']}")))
     with chain.inheriting(row["captured"], row["scope"]):
         send_signal = None
         try:
             with sender.entered():
-                send_signal = _tell_backend(task, row)
+                send_signal = _tell_backend(task, row, success)
         except Exception as error:
             about = {"task": task.name, "operation_id": str(row["id"]), "reason": str(error)}
             log.exception("ending_not_announced", extra=about)
@@ -96,10 +106,30 @@ def _responds(task: Any, row: Row) -> bool:
     return True
 
 
-def _tell_backend(task: Any, row: Row) -> Callable[[], None]:
+def _stored_success(task: Any, row: Row) -> Row | None:
+    """Return the success that the call's lost attempt has left in the result backend, or None.
+
+    An older success doesn't count, since a project may use a task id again.
+    """
+    is_lost = (row["error"] or {}).get("category") == Category.WORKER_LOST
+    if not (is_lost and row["lost_attempt_began"] and running.has_backend(task)):
+        return None
+    task_id = StoredCall(row["payload"]).task_id or str(row["id"])
+    meta: Row = task.backend.get_task_meta(task_id, cache=False)
+    if meta["status"] != states.SUCCESS:
+        return None
+    ended = maybe_iso8601(meta["date_done"])
+    # A time without a zone is local in Django's backend, and UTC in Celery's own.
+    if not lazy.is_instance(task.backend, "django_celery_results.backends:DatabaseBackend"):
+        ended = maybe_make_aware(ended)
+    return meta if ended.timestamp() >= row["lost_attempt_began"].timestamp() else None
+
+
+def _tell_backend(task: Any, row: Row, success: Row | None) -> Callable[[], None] | None:
     """Store the call's outcome in the result backend, and return a function to send its signal.
 
-    The backend also tells the chord and ``link_error``.
+    The backend also tells the chord and ``link_error``. After a lost attempt's ``success``, its
+    links are under way, so no failure is reported.
     """
     message = Message.stored(task, running.next_call(row["payload"], row["note"]))
     args, kwargs, headers = message.request(task.app)
@@ -114,6 +144,12 @@ def _tell_backend(task: Any, row: Row) -> Callable[[], None]:
         reason = "expired" if is_expired else "revoked"
         task.backend.mark_as_revoked(request.id, reason, request=request, store_result=stores)
         return partial(_signal_revocation, task, request, is_expired=is_expired)
+    if success:
+        chords.count(task.backend, request, states.SUCCESS, success["result"], call=row)
+        if not durability.options_of(task).get("atomic"):  # whose dead letter says "committed"
+            links = LinksSent.ALL if request.callbacks or request.chain else ""
+            persistently(partial(rescue.note_finished, row["id"], links))
+        return None
     try:
         raise results.error_of(row)
     except Exception as error:  # noqa: BLE001

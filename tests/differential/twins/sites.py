@@ -11,6 +11,7 @@ import sys
 from abc import ABC, abstractmethod
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from unittest.mock import patch
 
 import httpx
 
@@ -140,6 +141,13 @@ class Site(ABC):
         """Give the next scenario new processes and empty servers."""
         self._restarts_at_start = None
 
+    def restart_with(self, **settings):
+        """Change settings for the rest of this scenario."""
+        with patch.object(self._project, "env", self._project.env | settings):
+            self._start()
+        self._forget_calls()
+        self.use_only_once()
+
     # The database
 
     def column(self, sql, *parameters):
@@ -198,9 +206,13 @@ class Site(ABC):
     # The worker
 
     def start_worker(self):
-        options = "-c 3 -l INFO --without-mingle --without-gossip --without-heartbeat"
+        self._worker = self.add_worker("-c 3")
+
+    def add_worker(self, options, **settings):
+        options += " -l INFO --without-mingle --without-gossip --without-heartbeat"
         command = f"-m celery -A {PROJECT}.celery worker {options}"
-        self._worker = self._project.start(command, ready=" ready.")
+        with patch.object(self._project, "env", self._project.env | settings):
+            return self._project.start(command, ready=" ready.")
 
     def lose_worker(self, signal_number):
         """End the worker, and skip the time in which its locks and messages would expire."""
@@ -241,6 +253,10 @@ class Site(ABC):
         """Wait until somebody has found a lock taken so many times, or has given up."""
 
     @abstractmethod
+    def outlast_silence(self):
+        """Skip the time after which a silent worker counts as lost, and wait for what follows."""
+
+    @abstractmethod
     def _forget_calls(self):
         """Leave the calls of earlier scenarios out of the counts."""
 
@@ -262,6 +278,9 @@ class PlainSite(Site):
     def wait_for_rival(self, tries=1):
         before = self.redis.count_of("set")  # with which redis-py polls
         wait_until(lambda: self.redis.count_of("set") >= before + tries)
+
+    def outlast_silence(self):
+        """Plain Celery never gives up on a call that a worker has acknowledged."""
 
     def _forget_calls(self):
         self._vanished = set()
@@ -300,18 +319,12 @@ class SekaliSite(Site):
         is_blocked = self.redis.ask("INFO", "clients")["blocked_clients"]
         return is_blocked or self._calls(has_tried, tries)
 
+    def outlast_silence(self):
+        self._give_up_on_worker()
+        wait_until(lambda: self._calls("announced"))
+
     def deferred_calls(self):
         return self._calls("deferrals > 0")
-
-    def restart_with(self, **settings):
-        """Change settings for the rest of this scenario."""
-        usual, self._project.env = self._project.env, self._project.env | settings
-        try:
-            self._start()
-        finally:
-            self._project.env = usual
-        self._forget_calls()
-        self.use_only_once()
 
     def _calls(self, condition, *parameters):
         own = "seq > %s AND starts_with(kind, 'celery:')"

@@ -52,6 +52,14 @@ OTHER_TOKEN_IS_REFUSED = """Without a user or `scope=`, nothing tells another cl
 refreshed token. Running the view could repeat its work, and the stored response could be another
 client's, so the request gets 409."""
 
+UNSTORED_SUCCESS_IS_DEAD = """Only the database can make a call done. If a success has reached only
+the result backend, the chain goes on without its errback, but a dead letter remains, which says
+that the function has finished."""
+
+SILENT_WORKER_RUNS_BOTH = """Nobody can tell a silent worker from a dead one, after which projects
+need their errbacks. Without a stored result, or after a freeze, both the link and the errback can
+run. Plain Celery runs no errback, even if the whole worker has died."""
+
 LOST_LEASE_ROLLS_BACK = """A transaction holds its lease until the commit, and rolls back if the
 lease is lost, since another holder may have read the old rows. redis-py's lock has ended by then,
 which loses updates without any fault; see `lock_ends_before_commit`."""
@@ -82,6 +90,12 @@ TABLE = [
            plain=Harm(lost=3, failed=1), sekali=Harm(repeated=1), exception=ATOMIC_ALLOWS_RERUN),
     *twins(lost_workers.atomic_import, database_restart,
            plain=Harm(lost=3, failed=1), sekali=NONE, is_long=True),
+    *twins(lost_workers.charge_without_database, is_long=True,
+           plain=NONE, sekali=Harm(failed=1), exception=UNSTORED_SUCCESS_IS_DEAD),
+    *twins(lost_workers.charge_without_database_or_result, is_long=True,
+           plain=NONE, sekali=Harm(repeated=1, failed=1), exception=SILENT_WORKER_RUNS_BOTH),
+    *twins(lost_workers.frozen_charge, is_long=True,
+           plain=NONE, sekali=Harm(repeated=1, failed=1), exception=SILENT_WORKER_RUNS_BOTH),
 
     *twins(leases.lease_on_task,
            plain=NONE, sekali=NONE),

@@ -41,6 +41,20 @@ def import_entries(pk, entries, announcement):
     work.import_entries(pk, entries, announcement)
 
 
+@shared_task(queue="payments")
+def charge():
+    world.gate("charging")
+
+
+@shared_task
+def close_order(how):
+    world.note(how, "order")
+
+
+def place_order():
+    charge.apply_async(link=close_order.si("shipped"), link_error=close_order.si("refunded"))
+
+
 # Requests. These views get the request itself.
 
 export = idempotent(work.export)

@@ -1,7 +1,10 @@
 """A task is interrupted halfway."""
 
 from tests.differential.twins.harm import harm_of
+from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
+
+PAYMENTS = "-c 1 -n payments -Q payments"
 
 
 def mail(site, fault, addresses=("c",)):
@@ -46,3 +49,40 @@ def import_with_acks_late(site, fault):
 
 def atomic_import_that_mails(site, fault):
     return atomic_import(site, fault, announcement="The import has begun.")
+
+
+def charge_without_database(site, *, stores_results=True):
+    """A deploy stops the database's proxy, and kills the worker after its charge has succeeded."""
+    backend = {"CELERY_RESULT_BACKEND": site.broker.url} if stores_results else {}
+    site.restart_with(**backend)
+    with Proxy(site.postgres.url_of("postgres")) as proxy:
+        worker = site.add_worker(PAYMENTS, PGPORT=str(proxy.port), **backend)
+        with site.paused_at("charging", site.request, "place_order"):
+            proxy.close()
+    wait_until(lambda: "succeeded" in worker.output() and site.world.noted("shipped"))
+    wait_until(lambda: len(site.open_calls()) == site.uses_sekali)  # whose charge seems to run
+    worker.kill()
+    site.outlast_silence()
+    return _harm_to_order(site)
+
+
+def charge_without_database_or_result(site):
+    return charge_without_database(site, stores_results=False)
+
+
+def frozen_charge(site):
+    backend = {"CELERY_RESULT_BACKEND": site.broker.url}
+    site.restart_with(**backend)
+    worker = site.add_worker(PAYMENTS, **backend)
+    with site.paused_at("charging", site.request, "place_order"):
+        worker.stop()
+        site.outlast_silence()
+        worker.cont()
+    wait_until(lambda: site.world.noted("shipped"))
+    return _harm_to_order(site)
+
+
+def _harm_to_order(site):
+    """An order that is both shipped and refunded counts as closed twice."""
+    site.finish()
+    return harm_of(site, wanted=["order"], happened=site.world.noted("shipped", "refunded"))
