@@ -16,14 +16,18 @@ from operations.states.shared_sql import CLAIM_IS_HELD, claim_parameters
 from operations.states.unique_values import IS_UNIQUE, stem_of
 from sekali.conf import conf
 
-#: An older call that sleeps or waits for a retry holds up nobody, as without a lease.
+#: An older call that sleeps or waits for a retry holds up nobody, as without a lease. One whose
+#: last attempt was lost or interrupted keeps its turn.
 _TAKE_TURN = f"""
 WITH turn AS (
     SELECT NOT EXISTS (
-        SELECT FROM operations_operation
+        SELECT FROM operations_operation AS older
         WHERE kind = %(kind)s AND unique_key BETWEEN %(low)s AND %(high)s AND {IS_UNIQUE}
           AND seq + 0 < (SELECT seq FROM operations_operation WHERE id = %(id)s)
-          AND (state = 'running' OR (attempts = 0 AND waiting IS NULL)) IS TRUE
+          AND (state = 'running' OR waiting IS NULL AND (attempts = 0 OR (
+              SELECT outcome IN ('lost', 'revoked') FROM operations_attempt
+              WHERE operation_id = older.id ORDER BY epoch DESC LIMIT 1
+          ))) IS TRUE
     ) AS has_come
 )
 UPDATE operations_operation SET unique_key = CASE WHEN has_come THEN %(started)s ELSE unique_key END

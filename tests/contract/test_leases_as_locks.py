@@ -14,7 +14,7 @@ from operations import current_claim
 from operations.attempts.heartbeat import Heartbeat
 from operations.controls.interrupted_calls import DESPITE_LOST_LEASE, marks_of
 from operations.models import Operation
-from operations.states import dead_letters, debounced_order
+from operations.states import claims, dead_letters, debounced_order, rescue
 from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.contract.test_lease_defaults import HELD, STEPS, is_waiting
@@ -147,6 +147,22 @@ def test_edits_during_the_tries_run_last(jobs, monkeypatch, by, keeps_order):
     for row in [*reversed(rows), *rows]:
         attempt_now(jobs, row)
     assert ran == ([1, 2, 3] if keeps_order else [3, 2, 1])
+
+
+@feature(HELD)
+@pytest.mark.parametrize("by", ["decorator", "resource"])
+@pytest.mark.parametrize("end", [rescue.rescue_claims_of, rescue.end_stopped_claims_of])
+def test_a_debounced_call_keeps_its_turn_after_a_lost_worker(jobs, by, end):
+    job = debounced(jobs, ran := [], by)
+    old = jobs.call(job, 1)
+    Operation.objects.update(not_before=old.created_at, due_at=old.created_at, asleep=False)
+    Operation.objects.update(attempts=1)  # the lost attempt is a retry
+    assert debounced_order.take_turn(claims.claim(old.id, old.kind, claimed_by="a#1", fifo=False))
+    new = jobs.call(job, 2)
+    end("a")
+    for row in new, old, new:
+        attempt_now(jobs, row)
+    assert ran == [1, 2]
 
 
 @feature(HELD)
