@@ -287,6 +287,17 @@ def _with_deadline(db: BaseDatabaseWrapper, name: str) -> AbstractContextManager
     return closing.replaced(db, name, bounded)
 
 
+@contextmanager
+def wrapping_queries(db: BaseDatabaseWrapper, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Like ``db.execute_wrapper()``, which would remove a wrapper that the block adds instead."""
+    db.execute_wrappers.append(wrapper)
+    try:
+        yield
+    finally:
+        if wrapper in db.execute_wrappers:
+            db.execute_wrappers.remove(wrapper)
+
+
 class Session:
     """The database connection as one attempt uses it."""
 

@@ -15,6 +15,7 @@ from django.db import connections, transaction
 
 from locks.transactions import open_blocks
 from operations.attempts.claim import Claim
+from operations.attempts.session import wrapping_queries
 
 #: Matches a write, after any comments, to a table that is not Sekali's.
 _WRITE = re.compile(
@@ -34,7 +35,7 @@ def crashing(claim: Claim, crash: Callable[[], None]) -> Iterator[None]:
     # Django has no hook before a commit, and in a ``TestCase`` it never commits at all.
     with mock.patch.object(transaction.Atomic, "__exit__", exit_block), ExitStack() as stack:
         for db in connections.all():
-            stack.enter_context(db.execute_wrapper(places.execute))
+            stack.enter_context(wrapping_queries(db, places.execute))
         yield
 
 

@@ -37,7 +37,11 @@ class ProjectSession(Session):
     def transaction(self, step: str) -> Iterator[None]:  # noqa: ARG002
         with transaction.atomic(), rollback_requests(self.db) as requests:
             yield
-            if self.db.needs_rollback and requests[-1:] != [True]:
+            if (
+                self.db.needs_rollback
+                and not self.db.closed_in_transaction
+                and requests[-1:] != [True]
+            ):
                 reason = (
                     "The task has caught a database error, so its writes are lost. "
                     "Put the query into its own atomic()."

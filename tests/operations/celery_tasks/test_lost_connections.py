@@ -7,9 +7,10 @@ import psycopg
 import pytest
 from celery.exceptions import Ignore
 from django.contrib.auth.models import Group
-from django.db import Error, OperationalError, connection, transaction
+from django.db import Error, OperationalError, close_old_connections, connection, transaction
 
-from operations import operation
+from locks import leased
+from operations import operation, testing
 from operations.attempts import executor
 from operations.celery import DurableTask, make_durable
 from operations.celery.child import claiming
@@ -173,6 +174,62 @@ def test_a_swallowed_loss_is_no_success_on_sekali_worker(database, durable_app, 
     call = Operation.objects.get()
     executor.execute(call.id, call.kind, process="test")
     assert outcomes() == ["retry"]
+
+
+def raises_ignore():
+    raise Ignore
+
+
+@pytest.mark.parametrize("then", [returns, raises, swallows, raises_ignore, close_old_connections])
+def test_closing_after_a_write_makes_a_dead_letter_with_that_cause(child, then):
+    run(child, lambda: close_old_connections() or then())
+    assert (outcomes(), rows()) == (["dead"], 0)
+    assert "close_old_connections()" in DeadLetter.objects.get().message
+
+
+def test_closing_is_not_retried(child):
+    run(child, close_old_connections, **RETRYING | {"autoretry_for": (Exception,)})
+    assert outcomes() == ["dead"]
+
+
+@pytest.mark.parametrize(
+    ("work", "error_type"),
+    [
+        (returns, ""),
+        (Group.objects.count, ""),
+        (lambda: raises() or transaction.set_rollback(True), ""),
+        (lambda: transaction.on_commit(print), "TransactionManagementError"),
+        (lambda: raises() or {}["payment"], "KeyError"),
+        (lambda: connection.cursor().execute("SELECT 1 / 0"), "DataError"),
+    ],
+)
+def test_closing_fails_only_a_task_that_loses_work(child, locks, work, error_type):
+    @child.declare(atomic=True)
+    @leased("report", ttl=600)
+    def tidy():
+        try:
+            work()
+        finally:
+            connection.close()
+
+    row = child.attempt(child.call(tidy))
+    assert (row.state == "done", Attempt.objects.get().error_type) == (not error_type, error_type)
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_only_the_tasks_own_query_wrapper_stays(child, request, is_drained):
+    def count(execute, *arguments):
+        return execute(*arguments)
+
+    @child.declare(atomic=True)
+    def install():
+        if count not in connection.execute_wrappers:
+            connection.execute_wrappers.append(count)
+
+    request.addfinalizer(connection.execute_wrappers.clear)
+    child.call(install)
+    testing.drain(crash="writes") if is_drained else child.work()
+    assert connection.execute_wrappers == [count]
 
 
 @pytest.mark.new_database
