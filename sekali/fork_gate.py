@@ -11,7 +11,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 
@@ -19,7 +19,7 @@ from sekali.reporting import GuardedLogger
 
 log = GuardedLogger("operations")
 
-#: Seconds for which a fork waits for a thread. The worker's event loop stands still meanwhile.
+#: Seconds for which a fork waits for a thread.
 PATIENCE = 5.0
 #: While a fork waits for one thread, the others take a step this often, so claims don't expire.
 _TURN = 0.2
@@ -38,6 +38,8 @@ class Thread(threading.Thread):  # noqa: TID251
     rests_at = math.inf
     #: Whether a fork has waited in vain for the current step. Later forks don't wait for it again.
     has_stalled = False
+    #: The seconds by which a :class:`PlannedFork` extends this thread's next rest.
+    hold = 0.0
 
     def run(self) -> None:
         _threads[threading.get_ident()] = self
@@ -59,10 +61,11 @@ def resting(after: float = 0) -> Iterator[None]:
         yield
     finally:
         ended_at, thread.rests_at = time.monotonic(), math.inf
-        while _holds and time.monotonic() - ended_at < max(_holds.copy().values(), default=0):
+        while time.monotonic() - ended_at < max([thread.hold, *_holds.copy().values()]):
             thread.rests_at = 0
             time.sleep(_POLL)
             thread.rests_at = math.inf
+        thread.hold = 0
 
 
 def sleep(seconds: float) -> None:
@@ -86,6 +89,35 @@ def give_way() -> None:
 def install() -> None:
     """Make each fork of this process, and of its children, wait until the threads rest."""
     os.register_at_fork(before=_close, after_in_parent=_open, after_in_child=_holds.clear)
+
+
+class PlannedFork:
+    """A fork that waits by trying again and again, because its thread must not block."""
+
+    def __init__(self) -> None:
+        self._left, self._tried_at = PATIENCE, time.monotonic()
+
+    def try_now(self, fork: Callable[[], None]) -> bool:
+        """Call ``fork`` if the gate would not delay it, and return whether that was so."""
+        # Don't count a long pause between two tries, in which the threads have gone on working.
+        self._left -= min(time.monotonic() - self._tried_at, _TURN)
+        self._tried_at = time.monotonic()
+        _hold_threads(PATIENCE)
+        working = _working()
+        if self._left > 0 and not all(thread.has_stalled for thread in working):
+            if self._left > 2 * _TURN:
+                _hold_threads(_TURN)
+            return False
+        for thread in working:
+            thread.has_stalled = True
+        fork()
+        _hold_threads(0)
+        return True
+
+
+def _hold_threads(seconds: float) -> None:
+    for thread in _threads.copy().values():
+        thread.hold = seconds
 
 
 def _close() -> None:

@@ -204,6 +204,50 @@ while not execute("SELECT FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking
 fork_gate.PATIENCE = 60
 seen.append(fork())
 """
+PLANNED_FORK = """
+renewed, stall = threading.Semaphore(0), threading.Event().wait
+
+def renew():
+    while True:
+        fork_gate.sleep(0.01)
+        renewed.release()
+
+start(stall), start(renew)
+planned = fork_gate.PlannedFork()
+for _ in range(3):
+    while not renewed.acquire(timeout=0.01):
+        assert not planned.try_now(fork)
+fork_gate.PATIENCE = 1
+planned = fork_gate.PlannedFork()
+fork_gate.PATIENCE = 3600
+while not planned.try_now(fork):
+    time.sleep(0.01)
+"""
+#: A thread is at work until the test opens a gate.
+LONG_STEP = """
+import os, signal
+from celery import shared_task, signals
+from sekali import fork_gate
+from shop.notes import note, wait_at
+
+fork_gate.PATIENCE = 3600
+
+@signals.worker_ready.connect
+def start_step(**_):
+    fork_gate.Thread(target=wait_at, args=["step"], daemon=True).start()
+
+@signals.worker_process_init.connect
+def note_child(**_):
+    note("child", os.getpid())
+
+@shared_task(sekali=False)
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+@shared_task(sekali=False, soft_time_limit=1)
+def hang():
+    wait_at("never")
+"""
 SHORT_LIVED_CHILDREN = """
 import os, signal, threading
 from celery import signals
@@ -264,6 +308,24 @@ def test_other_threads_take_steps_while_a_fork_waits_for_one(run):
 
 def test_a_stalled_step_delays_one_fork_and_the_next_step_is_awaited_again(run):
     assert run(STALLED_STEP) == [[], [["stall"], ["stall"]]]
+
+
+def test_a_planned_fork_lets_other_threads_work_and_gives_up_on_a_stalled_one(run):
+    assert run(PLANNED_FORK) == [[], [["wait"]]]
+
+
+def test_a_waiting_fork_delays_no_message_or_time_limit(new_shop):
+    shop = new_shop("durable")
+    (shop.path / "shop/step.py").write_text(LONG_STEP)
+    worker = shop.worker("-c 2 -I shop.step")
+    shop.evaluate("shop.step", "die.delay().id")
+    wait_until(lambda: "WorkerLostError" in worker.output())
+    shop.evaluate("shop.step", "hang.delay().id")
+    wait_until(lambda: "SoftTimeLimitExceeded" in worker.output())
+    assert len(shop.notes("child")) == 2
+    shop.open("step")
+    wait_until(lambda: len(shop.notes("child")) == 3)
+    assert "fork_not_safe" not in worker.output()
 
 
 def test_a_fork_does_not_wait_for_a_silent_database(run):
