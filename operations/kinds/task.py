@@ -53,6 +53,8 @@ class Task:
     #: fields of Celery's request that change because the task has new time limits or a new route.
     #: None on ``sekali_worker``, which always reads both from the ``Kind``.
     renewal: Callable[[Payload, str | None], dict[str, Any]] | None
+    #: Takes a claim and the ``Refused`` that middleware has raised, and tells Celery of it.
+    report_refusal: Callable[[Any, Exception], None] = lambda *_: None
 
     @property
     def retries_for_ever(self) -> bool:

@@ -20,7 +20,7 @@ from django.db import connection
 from django.db.models import Model
 from django.utils.module_loading import import_string
 
-from operations.errors import NotReady
+from operations.errors import NotReady, Refused
 from operations.kinds.encoding import plain
 from operations.kinds.on_failure import FAILURE
 from operations.kinds.timetable import TICK
@@ -153,12 +153,19 @@ def around(claim: Any) -> Iterator[None]:
     if unknown := captured.keys() - middleware.keys() - {FAILURE, TICK}:
         why = f"This worker's SEKALI_MIDDLEWARE has no class named {min(unknown)}."
         raise NotReady(conf.SEKALI_PARK_DELAY, why)
-    with ExitStack() as stack:
-        for name, each in middleware.items():
-            if hasattr(each, "around"):
-                stack.enter_context(_not_suppressing(claim, each.around(claim, captured.get(name))))
-        claim.middleware_entered()
-        yield
+    try:
+        with ExitStack() as stack:
+            for name, each in middleware.items():
+                if hasattr(each, "around"):
+                    stack.enter_context(
+                        _not_suppressing(claim, each.around(claim, captured.get(name)))
+                    )
+            claim.middleware_entered()
+            yield
+    except Refused as error:  # a Celery task's own exception arrives as ``Decided`` instead
+        if hasattr(claim, "kind") and claim.kind.task:
+            claim.kind.task.report_refusal(claim, error)
+        raise
 
 
 def around_stored(operation: Any) -> AbstractContextManager[None]:

@@ -2,7 +2,7 @@
 
 Such a call has expired, was cancelled while it waited, or has lost its last worker. The result
 backend, the call's chord and its ``link_error`` learn of that from the dispatcher, once; see
-``states.announcements``.
+``states.announcements``. A call that middleware refuses is reported by its worker.
 """
 
 import uuid
@@ -17,6 +17,7 @@ from celery.app.task import Context
 from celery.utils.nodenames import gethostname
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
+from operations.attempts.claim import Claim
 from operations.celery.caller import results
 from operations.celery.calls import publishing, report, running, servers
 from operations.celery.calls.canvas_position import Origin
@@ -27,10 +28,12 @@ from operations.celery.tasks import declaration, durability
 from operations.choices import Category, LinksSent, State
 from operations.database import Row, persistently
 from operations.dispatch.helper_threads import with_progress
+from operations.errors import NotReady
 from operations.middleware import chain
 from operations.observability import logs
 from operations.states import announcements, rescue
 from sekali import lazy
+from sekali.conf import conf
 from sekali.stored_call import StoredCall
 from sekali.stored_notes import AttemptNote
 
@@ -132,10 +135,7 @@ def _tell_backend(task: Any, row: Row, success: Row | None) -> Callable[[], None
     links are under way, so no failure is reported.
     """
     message = Message.stored(task, running.next_call(row["payload"], row["note"]))
-    args, kwargs, headers = message.request(task.app)
-    request = Context(
-        {"id": str(row["id"])} | headers, args=args, kwargs=kwargs, hostname=gethostname()
-    )
+    request = _request(task, row["id"], message)
     stores = running.stores_errors(task, request)
     if row["state"] == State.CANCELLED:
         expires = message.time("expires", task.app)
@@ -157,13 +157,40 @@ def _tell_backend(task: Any, row: Row, success: Row | None) -> Callable[[], None
         return partial(_signal_failure, task, request, error)
 
 
+def report_refusal(claim: Claim, error: Exception) -> None:
+    """Report middleware's ``Refused`` as a failure, unless Celery has seen the task end.
+
+    :raises NotReady: the result backend is down, and nobody would tell it after the call has ended
+    """
+    task, note = declaration.tasks[claim.kind.name], AttemptNote.of(claim.details)
+    if claim.has_finished or (note.state and not note.next) or not claim.may_refuse:
+        return
+    try:
+        request = _request(task, claim.id, Message.stored(task, running.stored_call(claim)))
+        stores = running.stores_errors(task, request)
+        run = running.Run(task, claim, vars(request), state=states.FAILURE, error=error)
+        publishing.check_backend(task.backend, for_writing=True)
+        with chain.inheriting(claim.row.captured, claim.scope), run.entered():
+            task.backend.mark_as_failure(request.id, error, request=request, store_result=stores)
+            _signal_failure(task, request, error, with_event=running.is_in_worker())
+    except Exception as problem:
+        if running.is_in_worker() and report.is_unreachable(task.backend, problem):
+            raise NotReady(conf.SEKALI_PARK_DELAY, report.reason_of(problem)) from problem
+        log.exception("ending_not_announced", extra={"task": task.name, "reason": str(problem)})
+
+
+def _request(task: Any, id: uuid.UUID, message: Message) -> Any:
+    args, kwargs, headers = message.request(task.app)
+    return Context({"id": str(id)} | headers, args=args, kwargs=kwargs, hostname=gethostname())
+
+
 def _signal_revocation(task: Any, request: Any, *, is_expired: bool) -> None:
     how = {"terminated": False, "signum": None, "expired": is_expired}
     signals.task_revoked.send(task, request=request, **how)
     events.send(task, "task-revoked", uuid=request.id, **how)
 
 
-def _signal_failure(task: Any, request: Any, error: Exception) -> None:
+def _signal_failure(task: Any, request: Any, error: Exception, *, with_event: bool = True) -> None:
     call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
     try:
         raise error  # raised again, because receivers may read ``sys.exc_info()``
@@ -171,4 +198,5 @@ def _signal_failure(task: Any, request: Any, error: Exception) -> None:
         signals.task_failure.send(
             task, exception=error, traceback=None, einfo=ExceptionInfo(), **call
         )
-    events.send(task, "task-failed", uuid=request.id, exception=repr(error), traceback="")
+    if with_event:
+        events.send(task, "task-failed", uuid=request.id, exception=repr(error), traceback="")
