@@ -122,7 +122,7 @@ TABLE = [
     *twins(leases.atomic_holder_that_mails, redis_restart,
            plain=NONE, sekali=Harm(repeated=1), exception=LOST_LEASE_REPEATS),
     *twins(leases.holder_and_rival, redis_restart,
-           plain=Harm(lost=1, failed=1), sekali=Harm(lost=1)),
+           plain=Harm(lost=1, failed=1), sekali=Harm(lost=1, failed=1)),
     *twins(leases.atomic_holder_and_rival, redis_restart,
            plain=NONE, sekali=NONE),
     *twins(leases.view_in_its_lock, redis_restart,

@@ -106,6 +106,6 @@ def test_a_thousand_with_blocks_leave_no_key_and_no_thread(locks: ValkeyServer) 
         except (ZeroDivisionError, Cancelled):
             continue
     with locks.client() as client:
-        assert client.keys("locks:*") == [b"locks:counts"]
+        assert sorted(client.keys("locks:*")) == [b"locks:counts", b"locks:grants"]
     wake_the_renewal_thread()
     wait_until(lambda: not [t for t in threading.enumerate() if t.name == "locks-renewer"])

@@ -186,7 +186,7 @@ def test_two_requests_for_a_block_at_the_same_time_use_one_block(locks: ValkeySe
         backend._ask(claim, True, 0, "{} {} {}".format(*block, mark.decode()), [])
         for claim, block in ((second, higher), (first, lower))
     ]
-    assert [int(fence) for _, fence in answers] == [higher[0], higher[0] + 1]
+    assert [int(fence) for _, fence, *_ in answers] == [higher[0], higher[0] + 1]
 
 
 def test_fences_grow_for_all_owners_during_repeated_flushes(locks: ValkeyServer) -> None:

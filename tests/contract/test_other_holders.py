@@ -1,0 +1,121 @@
+"""A call is done despite a lost lease only if nobody else has held that lease meanwhile."""
+
+import pytest
+
+from locks import Lease, leased
+from locks.leases import blocks, borrowing
+from locks.leases import jobs as running
+from locks.leases.backends.selection import backend_for
+from locks.leases.backends.valkey import keys
+from locks.leases.lease_state import LeaseState
+from operations.controls.interrupted_calls import DESPITE_LOST_LEASE, marks_of
+from tests.contract import feature
+from tests.contract.test_leases import COVERS, held
+from tests.contract.test_leases_as_locks import both
+from tests.lab.waiting import wait_until
+from tests.locks.leases.conftest import pass_time, proxy
+from tests.locks.leases.test_until_commit import take_away
+from tests.operations.idempotent.site import elsewhere
+
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
+
+__all__ = ["pass_time", "proxy"]
+
+DONE, DEAD = ("done", DESPITE_LOST_LEASE), ("dead", "LeaseLost")
+
+
+@pytest.fixture
+def ending_after(jobs, settings):
+    """Runs a ``@leased`` call during which these events happen."""
+    settings.SEKALI_LEASE_TTL = 600
+
+    def run(*events, **options):
+        @jobs.declare(atomic=False, **options, **both(max_retries=0))
+        @leased("a", ttl=600)
+        def credit():
+            for event in events:
+                event()
+
+        row = jobs.attempt(jobs.call(credit))
+        return row.state, marks_of([row]).get(row.pk) or row.history.get().error_type
+
+    return run
+
+
+def visit(key="a"):
+    lease = Lease(key, ttl=600, fenced=False)
+    assert elsewhere(lambda: lease.acquire() and lease.release())
+
+
+def renew():
+    borrowing.notice_loss(blocks.enclosing("a", backend_for(None)))
+
+
+def replace():
+    """Wait until the heartbeat has taken the resource's lease again."""
+    job = running.current.get()
+    lost = job.resource_lease
+    borrowing.notice_loss(lost._state)
+    wait_until(lambda: job.resource_lease is not lost)
+
+
+@feature(COVERS)
+@pytest.mark.parametrize("backend", [pytest.param("valkey", marks=pytest.mark.quick), "postgres"])
+@pytest.mark.parametrize(("key", "ending"), [("a", DEAD), ("b", DONE)])
+def test_a_holder_that_has_left_counts(ending_after, settings, locks, backend, key, ending):
+    settings.LOCKS_BACKEND = backend
+    lose = locks.flush if backend == "valkey" else take_away
+    visit()
+    assert (ending_after(lose, lambda: visit(key)), held()) == (ending, [])
+
+
+@feature(COVERS)
+def test_without_the_record_that_holder_goes_unnoticed(ending_after, monkeypatch):
+    monkeypatch.setattr(LeaseState, "had_other_holder", lambda *_: False)
+    assert ending_after(take_away, visit) == DONE
+
+
+@feature(COVERS)
+@pytest.mark.parametrize(
+    ("events", "ending"),
+    [
+        ([visit], DEAD),
+        ([replace], DONE),
+        ([visit, replace], DEAD),
+        ([replace, take_away], DONE),
+        ([replace, take_away, visit], DEAD),
+        ([visit, replace, take_away, replace], DEAD),
+    ],
+)
+def test_a_shared_lease_is_judged_through_its_replacements(ending_after, events, ending):
+    assert (ending_after(take_away, *events, resource="a"), held()) == (ending, [])
+
+
+@feature(COVERS)
+@pytest.mark.parametrize(("is_renewed", "ending"), [(True, DONE), (False, DEAD)])
+def test_the_record_must_reach_the_last_renewal(ending_after, locks, pass_time, is_renewed, ending):
+    def lease_many_keys():
+        seconds, microseconds = client.time()
+        client.zadd(keys.GRANTS, dict.fromkeys(range(9_999), seconds + microseconds / 1e6))
+        visit("b")
+        if is_renewed:
+            pass_time(150)
+            renew()
+
+    with locks.client() as client:
+        assert ending_after(lease_many_keys, take_away) == ending
+        assert client.zcard(keys.GRANTS) == 10_000
+
+
+@feature(COVERS)
+@pytest.mark.parametrize(("events", "ending"), [([], DONE), ([visit], DEAD)])
+def test_a_lost_reply_changes_no_verdict(ending_after, proxy, events, ending):
+    def lose_reply():
+        proxy.reset_after(keys.GRANTS.encode())
+
+    assert (ending_after(take_away, *events, lose_reply), held()) == (ending, [])
+
+
+@feature(COVERS)
+def test_a_loss_is_an_error_while_the_store_is_down(ending_after, locks):
+    assert ending_after(take_away, renew, locks.kill) == DEAD
