@@ -2,8 +2,8 @@
 
 The first call after the server fails waits for the timeout, and opens the breaker. For a while, no
 other call in this process contacts the server. Then one thread tries again on behalf of all. A
-request therefore waits for at most one timeout, however many calls it makes. Other users of the
-same server, such as the API's rate limits, share the breaker.
+request therefore waits for at most one timeout of each breaker, however many calls it makes. The
+cache's reads share a breaker with the API's rate limits, and its deletions have their own.
 """
 
 import os

@@ -76,7 +76,7 @@ def apply_due() -> int:
     """
     applied = 0
     for _ in range(BATCHES):
-        batch = 0 if CacheServer().breaker_is_open else _apply_batch()
+        batch = 0 if CacheServer().deletion_breaker.is_open else _apply_batch()
         applied += batch
         if batch < BATCH:
             break

@@ -9,6 +9,7 @@ from pytest_django import DjangoAssertNumQueries, Settings
 
 from locks.cache import budget, invalidation_records
 from locks.cache.breaker import breaker_for
+from locks.cache.server import CacheServer
 from tests.lab.proxy import Proxy
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
@@ -18,7 +19,7 @@ from tests.locks.conftest import SpareServers
 pytestmark = pytest.mark.slow
 
 
-def test_a_frozen_cache_costs_one_time_out_for_any_number_of_calls(
+def test_a_frozen_cache_costs_two_time_outs_for_any_number_of_calls(
     cached: CachedCounter, wire: Proxy, settings: Settings
 ) -> None:
     settings.CACHE_REST = 60
@@ -31,7 +32,22 @@ def test_a_frozen_cache_costs_one_time_out_for_any_number_of_calls(
         assert cached.get("a") == value
         cached.count_up("b")
         assert cached.entry.get_many([{"name": "a"}, {"name": "b"}]) == [value, value]
-    assert len(wire.swallowed) == 1, "of a hundred calls"
+    assert len(wire.swallowed) == 2, "one read and one deletion, of a hundred calls"
+
+
+@pytest.mark.parametrize("has_own_breaker", [True, False])
+def test_a_slow_read_delays_no_invalidation(cached, wire, settings, monkeypatch, has_own_breaker):
+    settings.CACHE_REST = 600
+    if not has_own_breaker:
+        monkeypatch.setattr(CacheServer, "deletion_breaker", breaker_for(wire.url))
+    cached.put(value=1)
+    cached.get()
+    wire.drop_reply(b"MGET")
+    cached.get()
+    cached.count_up()
+    assert breaker_for(wire.url).is_open
+    breaker_for(wire.url).succeeded()  # read as another process would
+    assert cached.get() == (2 if has_own_breaker else 1)
 
 
 def test_answers_just_below_the_time_out_cost_a_request_a_bounded_time(
