@@ -30,13 +30,13 @@ def beside_transaction() -> Iterator[None]:
 
 
 @contextmanager
-def own_connection() -> Iterator[Any]:
+def own_connection(alias: str = "") -> Iterator[Any]:
     """Yield a new connection, whose statements commit independently of the caller's transaction.
 
     The connection bypasses Django's pool, which could be exhausted by callers that each hold one
     connection and wait for a second.
     """
-    connection = connections.create_connection(database_alias())
+    connection = connections.create_connection(alias or database_alias())
     options = dict(connection.settings_dict["OPTIONS"])
     options.pop("pool", None)
     connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}

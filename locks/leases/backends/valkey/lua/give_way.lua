@@ -3,7 +3,7 @@
 -- ARGV[1…3] the key prefixes of leases, of their waiters, and of the notes
 -- ARGV[4]   the name of the lease that the caller waits for
 -- ARGV[5]   the caller's owner token
--- ARGV[6…]  the caller's transaction, and the database sessions that wait for its rows
+-- ARGV[6…]  the caller's transaction, and the database sessions that wait for its rows or tables
 --
 -- Returns   1 give way, 0 keep waiting
 --
