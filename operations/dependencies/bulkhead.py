@@ -165,9 +165,7 @@ class _ThreadPlaces:
     """Limits the simultaneous calls to one dependency in a worker process with threads."""
 
     def __init__(self) -> None:
-        # Enter the lock itself, since a time limit can interrupt the condition's ``__exit__()``.
-        self._lock = threading.RLock()
-        self._freed = threading.Condition(self._lock)
+        self._freed = threading.Condition()
         #: The attempts that are calling the dependency, the latest last. Each has the time at which
         #: it began to count against the limit, and its running calls.
         self._taken: dict[Hashable, tuple[float, set[object]]] = {}
@@ -184,7 +182,7 @@ class _ThreadPlaces:
         def has_room() -> bool:
             return holder in self._taken or len(self._taken) < places
 
-        with self._lock:
+        with self._freed:
             if not has_room():
                 latest, _ = next(reversed(self._taken.values()))
                 is_slow = time.monotonic() - latest > MAX_WAIT
@@ -196,7 +194,7 @@ class _ThreadPlaces:
             return True
 
     def _free(self, holder: Hashable, call: object) -> None:
-        with self._lock:
+        with self._freed:
             if holder in self._taken:
                 _, calls = self._taken[holder]
                 calls.discard(call)
