@@ -10,7 +10,7 @@ from deploy.local.private_files import private_directory
 from deploy.local.servers.server_files import ServerFiles
 from deploy.local.servers.valkey import Valkey
 from locks.cache import counters as cache_counters
-from locks.leases import counters, forced_release
+from locks.leases import counters, forced_release, this_thread
 from locks.leases.forced_release import Guard
 from tests.lab.services import Lab, ValkeyServer
 
@@ -22,6 +22,13 @@ def _no_unsent_counts() -> None:
     """Counts of earlier tests would add requests, or make one so long that it arrives in parts."""
     counters.take()
     cache_counters._unsent.take()
+
+
+@pytest.fixture(autouse=True)
+def _forget_unreleased_leases() -> Iterator[None]:
+    """A later test's helper would not wait for a key that this thread still seems to hold."""
+    yield
+    vars(this_thread._thread).clear()
 
 
 @pytest.fixture(autouse=True)
