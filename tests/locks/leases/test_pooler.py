@@ -1,4 +1,4 @@
-"""The Postgres backend behind a pooler that lends sessions for one transaction."""
+"""Leases behind a pooler that lends sessions for one transaction."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -7,12 +7,16 @@ from typing import Any
 
 import psycopg
 import pytest
-from django.db import connection, connections
+from django.db import connection, connections, transaction
 from pytest_django import Settings
 
 from locks import Lease, LeaseLost, fenced_update
+from locks.leases import deadlocks
+from locks.leases.backends.interface import Claim
+from locks.leases.backends.valkey import row_waiters
 from locks.leases.held_leases import held_leases
 from tests.lab.pgbouncer import PoolerServer
+from tests.lab.waiting import wait_until
 from tests.locks.leases.fenced_counter import FencedCounter, new_counter
 
 pytestmark = pytest.mark.slow
@@ -112,3 +116,20 @@ def test_a_session_level_advisory_lock_does_not_work_behind_the_pooler(pooler: S
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_try_advisory_lock(42)")
         assert cursor.fetchone() == (False,), "it did not leak"
+
+
+def test_a_waiter_asks_the_pooler_for_no_second_session(pooled, locks, monkeypatch) -> None:
+    """A full pool would keep the waiter in its queue, long after the lease is free."""
+
+    def reconnect() -> bool:
+        connection.close()
+        connection.ensure_connection()
+        return connection.connection.info.backend_pid > 2**22  # the pooler draws it at random
+
+    wait_until(reconnect)
+    monkeypatch.setattr(row_waiters, "own_connection", lambda _: pytest.fail("It has connected."))
+    with transaction.atomic():
+        _sessions()
+        claim = deadlocks.with_transaction(Claim("a", "me", 600))
+        assert claim.transaction
+        assert row_waiters.RowWaiters(claim).find() == []
