@@ -8,6 +8,7 @@ from locks.leases import jobs as running
 from locks.leases.backends.selection import backend_for
 from locks.leases.backends.valkey import keys
 from locks.leases.lease_state import LeaseState
+from locks.models import LeaseRow
 from operations.controls.interrupted_calls import DESPITE_LOST_LEASE, marks_of
 from tests.contract import feature
 from tests.contract.test_leases import COVERS, held
@@ -119,3 +120,10 @@ def test_a_lost_reply_changes_no_verdict(ending_after, proxy, events, ending):
 @feature(COVERS)
 def test_a_loss_is_an_error_while_the_store_is_down(ending_after, locks):
     assert ending_after(take_away, renew, locks.kill) == DEAD
+
+
+@feature(COVERS)
+@pytest.mark.parametrize(("events", "ending"), [([], DONE), ([visit], DEAD)])
+def test_replacing_a_deleted_row_counts_as_no_holder(ending_after, settings, events, ending):
+    settings.LOCKS_BACKEND = "postgres"
+    assert ending_after(LeaseRow.objects.all().delete, *events) == ending

@@ -57,7 +57,7 @@ class PostgresBackend:
 
     _INSERT_FREE_ROW = """
     INSERT INTO locks_lease (key, owner, fence, host, pid, process, acquired_at, expires_at)
-    VALUES (%s, '', 0, '', 0, '', clock_timestamp(), clock_timestamp())
+    VALUES (%s, '', 0, '', 0, '', 'epoch', clock_timestamp())
     ON CONFLICT (key) DO NOTHING
     """
 
