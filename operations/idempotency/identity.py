@@ -28,7 +28,7 @@ SHORTEST_SCOPED_KEY = 21
 _CREDENTIALS = "credentials "
 #: Matches an ``Authorization`` that is signed anew for each request, by its scheme or a parameter.
 _SIGNED = (
-    r"(?i)(\S{0,30}(signature|hmac)\S*|aws\S*|hawk|mac|digest|negotiate|ntlm|sharedkey\w*) "
+    r"(?i)(\S{0,30}(signature|hmac)\S*|aws\S*|apiauth|hawk|mac|digest|negotiate|ntlm|sharedkey\w*) "
     r"|(?!bearer ).*[ ,;_](signature|sig|nonce)=[^=]"
 )
 

@@ -77,6 +77,7 @@ def test_only_the_stored_hash_keeps_a_plain_views_response_from_others(site, ato
         'Signature keyId="north",signature="{}"',
         "signature {}",
         'Hawk id="north", ts="1", nonce="{}"',
+        "APIAuth north:{}",
         "AWS north:{}",
         "AWS4-HMAC-SHA256 Credential=north/eu, Signature={}",
         "HMAC north:{}",
