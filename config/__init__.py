@@ -6,10 +6,9 @@ publishes through it.
 
 import sys
 
-from config import celery_defaults
-from sekali import env
+from config import celery_defaults, shop_tasks
 
-if env.flag("SHOP_TASKS", False):
+if shop_tasks.read():
     from config.celery import app as celery_app
 
     celery_app.add_defaults(celery_defaults.for_tasks)

@@ -27,3 +27,4 @@ class ConfigApp(AppConfig):
         if settings.OTEL_EXPORTER_OTLP_ENDPOINT:
             telemetry.start_open_telemetry()
         legacy.declare_jobs()
+        legacy.adapt_views()

@@ -7,6 +7,7 @@ import sys
 from datetime import timedelta
 from pathlib import Path
 
+from config import shop_tasks
 from sekali import env, server_settings
 from sekali.conf import environment, short_names
 
@@ -302,12 +303,7 @@ SUPPLIER_URL = env.url(
     schemes=("http", "https"),
 )
 SUPPLIER_TIMEOUT = env.seconds("SUPPLIER_TIMEOUT", 10, "The timeout of requests to the supplier.")
-SHOP_TASKS = env.flag(
-    "SHOP_TASKS",
-    False,
-    "Run syncs, restocks and Stripe's events as Celery tasks. Set this variable for all "
-    "roles, and run the role restocking.",
-)
+SHOP_TASKS = shop_tasks.read()
 RESTOCKING = env.flag(
     "RESTOCKING",
     False,

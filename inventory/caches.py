@@ -61,6 +61,7 @@ INVENTORY: CacheEntry[Representation] = CacheEntry(
     ttl=60,
     tolerates=60,
     source="the owner's rows in inventory_inventory and inventory_owneditem",
+    invalidated_by=("celery:inventory.tasks.sync_inventory",),
 )
 
 PRODUCT: CacheEntry[Representation] = CacheEntry(
@@ -74,6 +75,7 @@ PRODUCT: CacheEntry[Representation] = CacheEntry(
     tolerates=60,
     source="the row in inventory_product",
     invalidated_by=(
+        "celery:inventory.restock",
         "purchases.purchase.compensate",
         "purchases.repair",
         "the admin",

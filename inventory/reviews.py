@@ -1,83 +1,26 @@
-"""The API of reviews: an ordinary ViewSet, which ``@idempotent`` makes safe to resend."""
-
-from typing import Any
+"""The API of reviews: an ordinary ViewSet that saves a row and calls a Celery task."""
 
 from django.db import transaction
 from django.db.models import QuerySet
-from drf_spectacular.utils import OpenApiResponse, extend_schema, extend_schema_view
-from rest_framework import mixins, serializers, viewsets
-from rest_framework.exceptions import Throttled, ValidationError
-from rest_framework.request import Request
-from rest_framework.response import Response
+from rest_framework.serializers import BaseSerializer
 
-from inventory.models import Product, Review
-from inventory.operations import verify_review
-from operations import NotAccepting, QuotaUsedUp
+from inventory.models import Review
+from inventory.review_base import ReviewSerializer, ReviewViewSetBase
+from inventory.tasks import verify_review
 from operations.api import idempotent
-from operations.api.request_validation import body_of, refuse_query, validate
-from operations.api.submit import not_accepting, quota_used_up
-from operations.http import rate_limits, schema
-from operations.http.api_view import ApiView
-from operations.http.authentication import owner_of
-from operations.http.problem import MEDIA_TYPE
-from operations.kinds.fields import TextField
-
-_PROBLEMS = {
-    (status, MEDIA_TYPE): OpenApiResponse(schema.ProblemRepresentation, description=meaning)
-    for status, meaning in {
-        409: "The first request with this key is still running. Send it again.",
-        422: "The key was used for another request.",
-        429: "Too many reviews. Repeated requests still get their response.",
-    }.items()
-}
 
 
-class ReviewSerializer(serializers.ModelSerializer[Review]):
-    sku = TextField(max_length=64)
-    text = TextField(max_length=2000)
-
-    class Meta:
-        model = Review
-        fields = ("id", "sku", "text", "verified", "created_at")
-
-    def validate_sku(self, sku: str) -> str:
-        if not Product.objects.filter(sku=sku).exists():
-            raise ValidationError("There is no such product.", "unknown")
-        return sku
-
-
-@idempotent
-@extend_schema_view(
-    retrieve=extend_schema(responses={200: ReviewSerializer, **schema.problems(401, 404, 429, 503)})
-)
-class ReviewViewSet(mixins.RetrieveModelMixin, viewsets.GenericViewSet[Any], ApiView):
+@idempotent  # a request with a known Idempotency-Key gets the first response
+class ReviewViewSet(ReviewViewSetBase):
     """A review as its author sees it."""
 
-    queryset: Any = Review.objects.none()
     serializer_class = ReviewSerializer
-    lookup_value_converter = "uuid"
 
     def get_queryset(self) -> QuerySet[Review]:
-        return Review.objects.filter(owner=owner_of(self.request))
+        return Review.objects.filter(owner=self.request.user.pk)
 
-    @extend_schema(
-        parameters=[schema.header("Idempotent-Replayed", "`true` for a repeat.", on=[201])],
-        responses={201: ReviewSerializer, **schema.problems(400, 401, 413, 415, 503), **_PROBLEMS},
-    )
-    def create(self, request: Request) -> Response:
-        """Save a review, and start a call that checks whether its author owns the product."""
-        owner = owner_of(request)
-        if wait := rate_limits.count_write(owner, verify_review.kind.name):
-            raise Throttled(wait)
-        refuse_query(request)
-        serializer = ReviewSerializer(data=body_of(request))
-        validate(serializer)
-        try:
-            with transaction.atomic():  # a rejected call leaves no review, even without a key
-                review = serializer.save(owner_id=owner)
-                verify_review.using(owner=owner).enqueue(review.pk)
-        except NotAccepting as error:
-            raise not_accepting(error) from error
-        except QuotaUsedUp as error:
-            raise quota_used_up(error) from error
-        return Response(serializer.data, 201)
+    @transaction.atomic  # the review and its call commit together, even without a key
+    def perform_create(self, serializer: BaseSerializer[Review]) -> None:
+        review = serializer.save(owner_id=self.request.user.pk)
+        # Like delay(), but the author can follow the call, and it counts towards their quota.
+        verify_review.apply_async([str(review.pk)], owner=review.owner_id)

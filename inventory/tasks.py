@@ -1,8 +1,13 @@
-"""The Celery tasks that talk to the supplier.
+"""The inventory's Celery tasks, with the simplest first.
 
-Each task holds a lease, commits its changes once, and then invalidates what the cache has of them.
+Each task is ``atomic``: its changes commit together with the call's result, and the values that it
+invalidates leave the cache at that commit. That option also allows a killed call to run again.
+
 A temporary error is retried with exponential backoff and jitter. A call whose retries have run out
 waits in the dead-letter queue, where an operator can replay it.
+
+A call waits for a held lease without using a retry. With ``SEKALI_DEFAULTS``, you can leave out
+``if_held="wait"``.
 """
 
 from celery import Task, shared_task
@@ -10,14 +15,28 @@ from celery.exceptions import SoftTimeLimitExceeded
 from django.db import OperationalError
 
 from inventory import stock, supplier
-from inventory.caches import INVENTORY, PRODUCT
-from inventory.models import Product
+from inventory.caches import INVENTORY, PRODUCT, verified_reviews
+from inventory.models import Product, Review
+from inventory.models.review import author_owns_product
 from inventory.supplier_dependency import calling_supplier, fetch_snapshot
 from inventory.user_inventory import apply_snapshot, lock_inventory_version
-from locks import LeaseError, leased
+from locks import LeaseLost, leased
 from operations import DependencyError, Refused
 
-TEMPORARY_ERRORS = (DependencyError, LeaseError, OperationalError, SoftTimeLimitExceeded)
+TEMPORARY_ERRORS = (DependencyError, LeaseLost, OperationalError, SoftTimeLimitExceeded)
+
+
+@shared_task(
+    autoretry_for=(OperationalError, SoftTimeLimitExceeded),
+    retry_backoff=5,
+    retry_jitter=True,
+    max_retries=4,
+    sekali={"atomic": True},
+)
+def verify_review(review_id: str) -> None:
+    """Note on a review whether its author owns the product. One statement needs no lease."""
+    Review.objects.filter(pk=review_id).update(verified=author_owns_product())
+    verified_reviews.invalidate()
 
 
 @shared_task(
@@ -26,13 +45,13 @@ TEMPORARY_ERRORS = (DependencyError, LeaseError, OperationalError, SoftTimeLimit
     retry_jitter=True,
     max_retries=4,
     sekali={
-        "atomic": True,  # the changes and the call's result commit together
-        "resource": "inventory:user:{user_id}",  # a user's syncs take turns, and use no retry
+        "atomic": True,
+        # Unlike the lease, this queues syncs by age. One that is overtaken can fail its If-Match.
+        "resource": "inventory:user:{user_id}",
         "dependencies": ["supplier"],  # calls wait while its circuit breaker is open
-        "invalidates": [INVENTORY.on(owner="{user_id}")],
     },
 )
-@leased("inventory:user:{user_id}", ttl=15)
+@leased("inventory:user:{user_id}", ttl=15, if_held="wait")
 def sync_inventory(user_id: int, expected_versions: list[int] | None = None) -> dict[str, int]:
     """Fetch what the user owns at the supplier, and apply that snapshot if it is newer.
 
@@ -43,6 +62,7 @@ def sync_inventory(user_id: int, expected_versions: list[int] | None = None) -> 
     if expected_versions is not None and lock_inventory_version(user_id) not in expected_versions:
         raise Refused("precondition_failed", "What the request relied on has changed.")
     applied = apply_snapshot(user_id, snapshot)
+    INVENTORY.invalidate(owner=user_id)
     return {"revision": snapshot.revision, "applied": applied, "items": len(snapshot.items)}
 
 
@@ -54,18 +74,21 @@ def sync_inventory(user_id: int, expected_versions: list[int] | None = None) -> 
     retry_backoff_max=30,
     retry_jitter=True,
     max_retries=10,
-    sekali={
-        "atomic": True,
-        "dependencies": ["supplier"],
-        "invalidates": [PRODUCT.on(sku="{sku}")],
-    },
+    sekali={"atomic": True, "dependencies": ["supplier"]},
 )
-@leased("restock:{sku}", ttl=15)
+@leased("restock:{sku}", ttl=15, if_held="wait")
 def restock(self: Task, sku: str, up_to: int) -> dict[str, int]:
     """Order what is missing to have ``up_to`` pieces for sale, and add it to the stock.
 
-    Without the lease, two calls would both order the missing pieces. The task's id names the order,
-    so a retry gets the delivery whose response was lost, even if nothing is missing any more.
+    Without the lease, two simultaneous calls would both order the missing pieces.
+
+    An outside effect normally needs its own row and no ``atomic``, because a rollback forgets what
+    was sent. This task is safe because it writes nothing before it orders. The order's key is the
+    task id, which every retry and replay keeps, and for a known key the supplier returns the first
+    delivery, whatever the quantity. ``atomic`` then adds that delivery to the stock exactly once.
+
+    Don't copy this key for a payment. A new call has a new task id and places a new order, which is
+    right here only because that call counts the missing pieces again.
     """
     product = Product.objects.filter(sku=sku).first()
     if product is None:
@@ -75,4 +98,5 @@ def restock(self: Task, sku: str, up_to: int) -> dict[str, int]:
         delivered = supplier.order(self.request.id, sku, missing)
     if not stock.restock(product.pk, delivered):
         raise OverflowError(f"The stock of {sku} cannot take {delivered} more pieces.")
+    PRODUCT.invalidate(sku=sku)
     return {"delivered": delivered}

@@ -1,6 +1,5 @@
 """Relative to ``/api/v1/``; no trailing slashes."""
 
-from django.conf import settings
 from django.urls import path
 from rest_framework.routers import SimpleRouter
 
@@ -13,10 +12,9 @@ _router.register("reviews", ReviewViewSet, basename="review")
 urlpatterns = [
     path("inventory", InventoryView.as_view()),
     path("inventory/sync", SyncView.as_view()),
+    path("inventory/restock", RestockView.as_view()),
     path("products", ProductList.as_view()),
     # A sku may contain a slash, which a client sends as %2F.
     path("products/<path:sku>", ProductDetail.as_view()),
     *_router.urls,
 ]
-if settings.SHOP_TASKS:
-    urlpatterns.append(path("inventory/restock", RestockView.as_view()))

@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from django.conf import settings
 from drf_spectacular.utils import OpenApiParameter, extend_schema
 from rest_framework import serializers
 from rest_framework.permissions import IsAuthenticated
@@ -99,9 +98,6 @@ class SyncView(SubmitView):
     former_kinds = ("inventory.sync",)
     serializer_class = SyncInput
     has_version = True
-
-    if not settings.SHOP_TASKS:  # see config.legacy
-        kind, former_kinds, serializer_class = "inventory.sync", (), None  # type: ignore[assignment]
 
     def current_version(self, request: Request, _data: dict[str, Any]) -> int | None:
         return persistently(lambda: inventory_version(owner_of(request)))

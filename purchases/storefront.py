@@ -19,7 +19,7 @@ from rest_framework.response import Response
 from inventory.caches import verified_reviews
 from inventory.forms import ReviewForm
 from inventory.models import Product, Review
-from inventory.operations import verify_review
+from inventory.tasks import verify_review
 from operations import NotAccepting, QuotaUsedUp
 from operations.api import idempotent
 from operations.dependencies.http_client import BoundedClient
@@ -77,7 +77,7 @@ def write_review(request: HttpRequest) -> HttpResponse:
         try:
             with transaction.atomic():  # a rejected call leaves no review
                 review = Review.objects.create(owner=visitor, sku=sku, text=text)
-                verify_review.using(owner=visitor.pk).enqueue(review.pk)
+                verify_review.apply_async([str(review.pk)], owner=visitor.pk)
         except (NotAccepting, QuotaUsedUp):
             form.add_error(None, "We can't take reviews at the moment. Try again later.")
         else:

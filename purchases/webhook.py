@@ -25,9 +25,6 @@ class StripeWebhook(SubmitView):
     permission_classes = [AllowAny]
     schema: Any = None
 
-    if not settings.SHOP_TASKS:  # see config.legacy
-        kind, former_kinds, serializer_class = "purchases.event", (), None  # type: ignore[assignment]
-
     def post(self, request: Request, *_args: Any, **_kwargs: Any) -> Response:
         signature = request.headers.get("Stripe-Signature", "")
         try:

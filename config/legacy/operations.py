@@ -1,16 +1,26 @@
-"""The sync and Stripe's event as operations. They call the same functions as the tasks."""
+"""The review, the sync and Stripe's event as operations. They share their code with the tasks."""
 
 from typing import Any
+from uuid import UUID
 
 from rest_framework import serializers
 
-from inventory.caches import INVENTORY
+from inventory.caches import INVENTORY, verified_reviews
+from inventory.models import Review
+from inventory.models.review import author_owns_product
 from inventory.supplier_dependency import SUPPLIER, fetch_snapshot
 from inventory.user_inventory import apply_snapshot, lock_inventory_version
 from operations import Claim, operation
 from purchases.drifts import Counts
 from purchases.gateway_dependency import PAYMENTS
 from purchases.reconciliation.events import EventInput, wake_and_compare
+
+
+# It shares a queue, so that workers which name their queues need no further one.
+@operation("inventory.verify_review", queue="inventory.sync", invalidates=[verified_reviews.on()])
+def verify_review(review_id: UUID) -> None:
+    """Note on a review whether its author owns the product."""
+    Review.objects.filter(pk=review_id).update(verified=author_owns_product())
 
 
 class SyncInput(serializers.Serializer[Any]):

@@ -139,7 +139,7 @@ def celery(env: Mapping[str, str], *arguments: str) -> Command:
 
 
 def _is_on(env: Mapping[str, str], flag: str) -> bool:
-    return env.get(flag, "").lower() in {"1", "true", "yes"}
+    return env.get(flag, "").lower() in {"1", "true", "yes", "all"}
 
 
 def _module(name: str, *arguments: str) -> tuple[str, ...]:

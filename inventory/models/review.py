@@ -4,6 +4,9 @@ import uuid
 
 from django.conf import settings
 from django.db import models
+from django.db.models import Exists, OuterRef
+
+from inventory.models.owned_item import OwnedItem
 
 
 class Review(models.Model):
@@ -22,3 +25,8 @@ class Review(models.Model):
 
     def __str__(self) -> str:
         return f"Review of {self.sku}"
+
+
+def author_owns_product() -> Exists:
+    """Return the value of ``verified``, as an expression for a query of reviews."""
+    return Exists(OwnedItem.objects.filter(owner=OuterRef("owner"), sku=OuterRef("sku")))

@@ -7,8 +7,8 @@ from tests.lab.waiting import PATIENCE
 from tests.lab.without_tls import WITHOUT_TLS
 
 
-def add_restocking_worker(stack):
-    command = platform_commands.restocking(stack.env, f"worker-{len(stack.workers) + 1}")
+def add_restocking_worker(stack, **env):
+    command = platform_commands.restocking(stack.env | env, f"worker-{len(stack.workers) + 1}")
     stack.workers.append(stack.process(command, lambda worker: "ready." in worker.output()))
     return stack.workers[-1].start()
 

@@ -1,4 +1,4 @@
-"""The workers and a client of the shop with ``SHOP_TASKS=1``."""
+"""The workers and a client of the shop with ``SHOP_TASKS``."""
 
 import os
 import sys
@@ -10,10 +10,12 @@ from django.contrib.auth.models import User
 
 from deploy.local import TREE, platform_commands
 from operations.http import tokens
-from tests.inventory.restocking import Manager
+from operations.models import Operation
+from tests.inventory.restocking import Manager, add_restocking_worker
 from tests.lab.waiting import wait_until
 
 SYNC = "celery:inventory.tasks.sync_inventory"
+REVIEW = "celery:inventory.tasks.verify_review"
 EVENT = "celery:purchases.tasks.handle_stripe_event"
 
 
@@ -25,6 +27,23 @@ def add_role(stack, role):
     command = replace(platform_commands.worker(env, name), argv=argv)
     stack.workers.append(stack.process(command, lambda worker: "ready." in worker.output()))
     return stack.workers[-1].start()
+
+
+def add_review_worker(stack):
+    """Start the worker that verifies this stack's reviews. No crash point kills that worker."""
+    if stack.env.get("SHOP_TASKS") == "all":
+        add_restocking_worker(stack, CRASH_DIR="")
+    else:
+        stack.add_worker(queues="inventory.sync", env={"CRASH_DIR": ""}, wait=False)
+
+
+def review_calls(stack):
+    """Return the calls that verify this stack's reviews, and the sorted ids of those reviews."""
+    if stack.env.get("SHOP_TASKS") == "all":
+        calls = Operation.objects.filter(kind=REVIEW)
+        return calls, sorted(call.payload["args"][0] for call in calls)
+    calls = Operation.objects.filter(kind="inventory.verify_review")
+    return calls, sorted(call.payload["review_id"] for call in calls)
 
 
 class Customer(Manager):
@@ -46,6 +65,10 @@ class Customer(Manager):
     def sync(self, key, version=None, **body):
         if_match = {} if version is None else {"If-Match": f'"{version}"'}
         return self.post("inventory/sync", json=body, headers={"Idempotency-Key": key} | if_match)
+
+    def review(self, key, sku="pen"):
+        headers = {"Idempotency-Key": key} if key else {}
+        return self.post("reviews", json={"sku": sku, "text": "Good."}, headers=headers)
 
     def pens(self):
         return sum(item["quantity"] for item in self.get("inventory").json()["items"])

@@ -5,6 +5,7 @@ import pytest
 from inventory.models import Product
 from inventory.supplier import Snapshot
 from inventory.user_inventory import apply_snapshot
+from locks import Lease
 from operations.dead_letters import review
 from operations.models import Attempt, DeadLetter, Operation
 from tests.inventory.restocking import add_restocking_worker
@@ -59,6 +60,54 @@ def test_a_sync_outlasts_its_time_limit_and_a_killed_process(stack):
         assert (call["state"], call["result"]["applied"]) == ("done", True)
     crash.wait("sync.fetched")
     assert Attempt.objects.filter(operation_id=call["id"], category="timeout").exists()
+
+
+@pytest.mark.parametrize("defaults", ["", pytest.param("0.15", marks=pytest.mark.release)])
+def test_calls_wait_for_a_held_lease_without_a_retry(stack, locks, defaults):
+    stack.env |= {
+        "SHOP_TASKS": "all",
+        "SEKALI_DEFAULTS": defaults,
+        "STRIPE_WEBHOOK_SECRETS": SECRET,
+    }
+    Product.objects.create(sku="pen", price_minor=1, currency="eur")
+    stack.start(workers=0, dispatchers=0)
+    add_restocking_worker(stack)
+    calls = Operation.objects.filter(kind__startswith="celery:")
+    event = an_event()
+    with Customer(stack, "ann", is_superuser=True) as ann:
+        with (
+            Lease("restock:pen", ttl=60),
+            Lease("charge:pi_1", ttl=60),
+            Lease(f"inventory:user:{ann.user.pk}", ttl=60),
+        ):
+            ann.restock("a", "pen", 5).raise_for_status()
+            ann.post("stripe/events", content=event, headers={"Stripe-Signature": signed(event)})
+            ann.sync("a").raise_for_status()
+            turned_away = calls.filter(state="pending", version__gt=2)
+            wait_until(lambda: turned_away.values("kind").distinct().count() == 3)
+            assert (calls.filter(state="done").count(), ann.for_sale("pen")) == (0, 0)
+
+        assert settle_down(*(call.pk for call in calls)) == ["done"] * 3
+        assert [call.kind for call in calls if call.resource] == [SYNC]
+        assert not Attempt.objects.filter(outcome="retry").exists()
+        assert ann.ended(ann.restock("b", "pen", 5))["result"] == {"delivered": 0}
+        assert ann.for_sale("pen") == 5
+
+
+def test_each_task_declares_that_it_may_run_again(stack):
+    stack.env["SHOP_TASKS"] = "all"
+    code = """
+from celery import Celery
+import inventory.tasks, purchases.tasks
+from operations.celery import make_durable
+from operations.celery.tasks.durability import rerun_after_loss
+app = Celery("new_project")
+make_durable(app, rerun_lost="declared")
+for name, task in app.tasks.items():
+    if name.startswith(("inventory.", "purchases.")):
+        print(rerun_after_loss(task)[0])
+"""
+    assert stack.manage("shell", "-v0", "-c", code).split() == ["True"] * 5
 
 
 @in_ci_on("rabbitmq")

@@ -43,7 +43,11 @@ def test_caches_lists_every_entry(
         table = output_of("caches")
     ours = entries["inventory"]
     assert ours["dimensions"] == ["owner"]
-    assert ours["invalidated_by"] == ["inventory.sync", "purchases.purchase"]
+    assert ours["invalidated_by"] == [
+        "celery:inventory.tasks.sync_inventory",
+        "inventory.sync",
+        "purchases.purchase",
+    ]
     assert all(entry["source"] and entry["fallback"] for entry in entries.values())
     assert all(entry["ttl"] + entry["stale"] <= entry["tolerates"] for entry in entries.values())
     for name in ("inventory", "product", "product-page", "purchase", cached.entry.name):
