@@ -21,9 +21,10 @@ from deploy.local import platform_commands
 from deploy.local.ports import HOST
 from inventory.models import Product, Review
 from operations.idempotency.second_click import PLACES
-from operations.models import Operation, StoredResponse
+from operations.models import StoredResponse
 from tests.failure_lab.forms.gate import closed_gate
 from tests.failure_lab.test_failure_lab import SEED
+from tests.inventory.shop_tasks import add_review_worker, review_calls
 from tests.lab.crash import Crash
 from tests.lab.processes import answers
 from tests.lab.threads import together
@@ -199,7 +200,7 @@ def review_during(stack, faults, *, server="wsgi", path=FORM):
     chance = random.Random(SEED)
     Product.objects.create(sku="pen", price_minor=1, currency="eur", available=0)
     Crash(stack)
-    stack.add_worker(queues="inventory.sync", env={"CRASH_DIR": ""}, wait=False)
+    add_review_worker(stack)
     stack.env["STOREFRONT"] = "1"
     stack.env["EXTRA_APPS"] += ",tests.failure_lab.forms"
     ports = [add_server(stack, server) for _ in range(2)]
@@ -216,8 +217,8 @@ def review_during(stack, faults, *, server="wsgi", path=FORM):
     assert Counter(rows.values()) == dict.fromkeys(visitors.pages, 1), "a review is not saved once"
     if path == WITH_PHOTO:
         assert Product.objects.get().available == len(rows), "a photo is not counted"
-    jobs = Operation.objects.filter(kind="inventory.verify_review")
-    assert sorted(job.payload["review_id"] for job in jobs) == sorted(rows)
+    jobs, reviewed = review_calls(stack)
+    assert reviewed == sorted(rows)
     wait_until(lambda: not jobs.exclude(state="done").exists())
     assert not Review.objects.filter(verified=None).exists()
 
@@ -233,6 +234,14 @@ def test_a_waiting_click_gets_the_first_redirect_or_takes_over(stack):
 def test_each_page_saves_one_review_and_starts_one_job(stack, server, path):
     faults = FAULTS if path == FORM else (*FAULTS, "upload_cut_off")
     review_during(stack, faults, server=server, path=path)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("early_resend")
+def test_each_page_saves_one_review_and_calls_the_celery_task_once(stack):
+    stack.env["SHOP_TASKS"] = "all"
+    review_during(stack, FAULTS)
 
 
 @pytest.mark.release

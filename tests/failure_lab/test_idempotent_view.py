@@ -15,8 +15,9 @@ import httpx
 import pytest
 
 from inventory.models import Product, Review
-from operations.models import Operation, StoredResponse
+from operations.models import StoredResponse
 from tests.failure_lab.test_failure_lab import IS_CHAOS, SEED
+from tests.inventory.shop_tasks import add_review_worker, review_calls
 from tests.lab.crash import Crash
 from tests.lab.threads import together
 from tests.lab.waiting import wait_until
@@ -95,7 +96,7 @@ def review_during(stack, faults):
     chance, crash = random.Random(SEED), Crash(stack)
     stack.env["SEKALI_RATE_LIMIT"] = "1000000"
     Product.objects.create(sku="pen", price_minor=1, currency="eur")
-    stack.add_worker(queues="inventory.sync", env={"CRASH_DIR": ""}, wait=False)
+    add_review_worker(stack)
     stack.start(apis=2, dispatchers=0, sandbox=False)
     with new_client(stack.api_url) as client:
         # As behind a proxy, both processes have one host name. Threads share no connection.
@@ -109,15 +110,17 @@ def review_during(stack, faults):
     rows = {str(id): text for id, text in Review.objects.values_list("id", "text")}
     assert Counter(rows.values()) == dict.fromkeys(reviewers.told, 1), "a review is not saved once"
     assert {json.loads(body)["id"]: key for key, (body,) in reviewers.told.items()} == rows
-    jobs = Operation.objects.filter(kind="inventory.verify_review")
-    assert sorted(job.payload["review_id"] for job in jobs) == sorted(rows)
+    jobs, reviewed = review_calls(stack)
+    assert reviewed == sorted(rows)
     wait_until(lambda: not jobs.exclude(state="done").exists())
     assert not Review.objects.filter(verified=None).exists()
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("early_resend")
-def test_each_request_saves_one_review_and_starts_one_job(stack):
+@pytest.mark.parametrize("shop_tasks", ["all", pytest.param("", marks=pytest.mark.release)])
+def test_each_request_saves_one_review_and_starts_one_job(stack, shop_tasks):
+    stack.env["SHOP_TASKS"] = shop_tasks
     review_during(stack, FAULTS * (20 if IS_CHAOS else 1))
 
 

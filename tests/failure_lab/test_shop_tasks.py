@@ -1,7 +1,8 @@
-"""The shop with ``SHOP_TASKS``: syncs and Stripe's events, while processes and servers fail.
+"""The shop with ``SHOP_TASKS=all``: syncs, reviews and Stripe's events, during faults.
 
-During each fault, a new user syncs with ``If-Match``, and Stripe reports a late payment for a
-purchase that was refused. Only that event can cause the refund, since reconciliation doesn't run.
+During each fault, a new user syncs with ``If-Match`` and writes a review, and Stripe reports a late
+payment for a purchase that was refused. Only that event can cause the refund, since reconciliation
+doesn't run.
 """
 
 import random
@@ -11,13 +12,14 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from inventory.models import Product, Review
 from inventory.user_inventory import UserInventory, read_inventory
 from operations.models import Operation
 from tests.failure_lab.faults import Faults, heal
 from tests.failure_lab.run import drain
 from tests.failure_lab.test_failure_lab import IS_CHAOS, SEED
 from tests.inventory.restocking import add_restocking_worker
-from tests.inventory.shop_tasks import EVENT, SYNC, Customer, add_role
+from tests.inventory.shop_tasks import EVENT, REVIEW, SYNC, Customer, add_role
 from tests.lab.crash import Crash
 from tests.lab.shifted_clock import ShiftedClock
 from tests.lab.suites import in_ci_on
@@ -30,7 +32,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.short_timeouts]
 
 FAULTS = ("worker_child_killed", "worker_killed", "broker_wiped", "leases_killed", "cache_killed")
 SETTINGS = {
-    "SHOP_TASKS": "1",
+    "SHOP_TASKS": "all",
     "STRIPE_WEBHOOK_SECRETS": "whsec_sandbox",
     "SEKALI_RECONCILE_INTERVAL": "10000000",
     "SEKALI_RETRY_BUDGET_FLOOR": "100",  # many of the few calls are retries
@@ -49,6 +51,11 @@ def sync_twice(customer):
     with ThreadPoolExecutor(len(keys)) as pool:
         calls = pool.map(lambda key: wait_until(lambda: send(key), every=0.5), keys)
         return {(key, call["id"]) for key, call in zip(keys, calls, strict=True) if "id" in call}
+
+
+def review(customer):
+    sku = Product.objects.get().sku
+    wait_until(lambda: customer.review("review", sku).status_code == 201, every=0.5)
 
 
 def run_during_faults(stack, broker, names):
@@ -80,7 +87,9 @@ def run_during_faults(stack, broker, names):
                 told[customer] = sync_twice(customer)
                 poll(Operation.objects.filter(kind=EVENT, state="running").exists, 2)
                 time.sleep(chance.uniform(0, 0.3))
+                review(customer)
                 getattr(faults, name)()
+                review(customer)
         finally:
             sandbox.faults()
             heal(faults)
@@ -100,6 +109,8 @@ def run_during_faults(stack, broker, names):
             assert ends in (["done"], ["done", "precondition_failed"]), "If-Match was ignored"
             assert read_inventory(customer.user.pk) == UserInventory(7, 1, {"pen": 7})
             assert customer.pens() == 7
+            assert Operation.objects.get(kind=REVIEW, owner=customer.user).state == "done"
+            assert Review.objects.get(owner=customer.user).verified is not None
         events = Operation.objects.filter(kind=EVENT).values_list("state", flat=True)
         assert list(events) == ["done"] * len(sandbox.events())
         late = [status for key, _, status in market.ledger() if key.endswith(":late")]

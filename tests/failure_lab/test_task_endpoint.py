@@ -123,6 +123,13 @@ def test_each_request_is_one_call_and_each_delivery_is_stocked_once(platform):
 
 @pytest.mark.release
 @pytest.mark.short_timeouts
+def test_each_delivery_is_stocked_once_on_the_application_of_shop_tasks(stack):
+    stack.env["SHOP_TASKS"] = "all"
+    restock_during_faults(stack, stack.lab.broker)
+
+
+@pytest.mark.release
+@pytest.mark.short_timeouts
 @pytest.mark.parametrize(
     ("guard", "damage"),
     [("key", "has become several calls"), ("supplier key", "has not ordered exactly once")],
