@@ -12,6 +12,8 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException
 from typing import Any, NoReturn
 
+import httpx
+
 from deploy import proxy
 from deploy.local import TREE, platform_commands, run_info
 from deploy.local.command import Command
@@ -68,6 +70,7 @@ def _run(local: LocalDirectory) -> None:
             )
             _say("Starting the API, the workers and Flower ...")
             supervisor.start(platform)
+            _register_webhook(env, ports)
             # Flower looks for workers when it starts.
             supervisor.start([flower])
 
@@ -99,7 +102,7 @@ def _environment(
         "SUPPLIER_URL": f"{sandbox}/supplier",
         # Stored calls stay ours when the broker gets another port in the next run.
         "SEKALI_DEPLOYMENT": "make-up",
-        "SHOP_TASKS": "1",
+        "SHOP_TASKS": "all",
         **os.environ,
         **urls,
         "DJANGO_SETTINGS_MODULE": "config.settings",
@@ -140,7 +143,7 @@ def _platform(
             Program(platform_commands.sekali_worker(env, name, *options), ready_line="ready.")
             for name, options in workers.items()
         ),
-        Program(platform_commands.restocking(env), ready_line="ready."),
+        Program(platform_commands.restocking(env, "celery"), ready_line="ready."),
         # For the periodic Celery tasks of EXTRA_APPS.
         Program(platform_commands.beat(env, local.path / "beat")),
         Program(
@@ -153,6 +156,21 @@ def _platform(
         ),
         Program(Command("nginx", nginx, {}, stage=4), partial(_responds, ports["api"], "/healthz")),
     ]
+
+
+def _register_webhook(env: Mapping[str, str], ports: Mapping[str, int]) -> None:
+    """Tell the sandbox where to send Stripe's events. The API's port can differ in each run."""
+    gateway = f"http://{HOST}:{ports['sandbox']}/gateway"
+    secret = env.get("STRIPE_WEBHOOK_SECRETS", "").split(",")[0].strip()
+    if not secret or env.get("STRIPE_API_BASE") != gateway:
+        return
+    webhook = {"url": f"http://{HOST}:{ports['api']}/api/v1/stripe/events", "secret": secret}
+    try:
+        httpx.put(
+            f"{gateway}/webhook", json=webhook, timeout=60, trust_env=False
+        ).raise_for_status()
+    except httpx.HTTPError as error:
+        raise RuntimeError(f"the sandbox did not register the webhook: {error}") from error
 
 
 def _run_once(local: LocalDirectory, command: Command) -> None:

@@ -22,8 +22,12 @@ _SCREEN = """
   Charges   {SANDBOX_URL}/ledger
   Metrics   {METRICS_URL}
 
-Buy something. Send it again to see the result; you are charged only once:
+Write a review, which starts a Celery task. Send it twice; Flower shows one task:
+  curl {API_URL}/api/v1/reviews -H 'Idempotency-Key: first-review' \\
+    -H 'Authorization: Bearer {USER_TOKEN}' \\
+    -H 'Content-Type: application/json' -d '{{"sku": "sku-1", "text": "Good."}}'
 
+Buy something. Send it again to see the result; you are charged only once:
   curl {API_URL}/api/v1/purchases -H 'Idempotency-Key: first' \\
     -H 'Authorization: Bearer {USER_TOKEN}' \\
     -H 'Content-Type: application/json' -d '{{"sku": "sku-1", "quantity": 1}}'

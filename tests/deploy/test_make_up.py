@@ -139,6 +139,13 @@ class Tree:
             verify=WITHOUT_TLS,
         )
 
+    def succeeded_in_flower(self, argument: str) -> list[dict]:
+        """The successful tasks whose arguments contain this text."""
+        given = self.addresses
+        login = tuple(given["FLOWER_BASIC_AUTH"].split(":"))
+        tasks = get(f"{given['FLOWER_URL']}/api/tasks?state=SUCCESS", auth=login).json().values()
+        return [task for task in tasks if argument in f"{task['args']}{task['kwargs']}"]
+
     def wait_done(self, operation: str) -> None:
         given = self.addresses
         url = f"{given['API_URL']}/api/v1/operations/{operation}"
@@ -202,7 +209,7 @@ def test_the_manuals_review_is_saved_once_when_it_is_resent(tree):
         headers = {"Authorization": f"Bearer {tree.addresses['USER_TOKEN']}"}
         return get(f"{tree.addresses['API_URL']}/api/v1/{path}", headers=headers).json()
 
-    (job,) = shown("operations?kind=inventory.verify_review")["results"]
+    (job,) = shown("operations?kind=celery:inventory.tasks.verify_review")["results"]
     tree.wait_done(job["id"])
     assert shown(f"reviews/{json.loads(body)['id']}")["verified"] is not None
 
@@ -219,7 +226,7 @@ def test_a_stock_celery_worker_restocks_as_the_manual_says_and_flower_shows_it(t
     assert len(get(f"{given['SANDBOX_URL']}/supplier/orders").json()["deliveries"]) == 1
     workers = f"{given['FLOWER_URL']}/api/workers?refresh=1"
     login = tuple(given["FLOWER_BASIC_AUTH"].split(":"))
-    wait_until(lambda: "restocking@" in get(workers, auth=login).text)
+    wait_until(lambda: "celery@" in get(workers, auth=login).text)
 
 
 def test_the_output_is_one_screen_with_a_command_that_works(tree):
@@ -230,10 +237,23 @@ def test_the_output_is_one_screen_with_a_command_that_works(tree):
     assert tree.addresses["ADMIN_PASSWORD"] in screen
     assert "/admin/operations/overview/ " in screen
     assert "ready." in (tree.path / ".local/logs/worker-1.log").read_text()
-    curl = re.search(r"curl .*?\n\n", screen, re.DOTALL)[0]
+    review, curl = re.findall(r"curl .*?\n\n", screen, re.DOTALL)
+    (id,) = {json.loads(tree.run("sh", "-c", review).stdout)["id"] for _ in range(2)}
+    (task,) = wait_until(lambda: tree.succeeded_in_flower(id), every=0.5)
+    assert task["name"] == "inventory.tasks.verify_review"
     wait_until(lambda: json.loads(tree.run("sh", "-c", curl).stdout)["state"] == "done", every=0.5)
     for url in re.findall(r"^  (?:Shop|API docs|Admin|Charges) +(\S+)", screen, re.MULTILINE):
         assert get(url, follow_redirects=True).status_code == 200, url
+
+
+def test_stripes_event_reaches_its_task_on_the_worker_named_celery(tree):
+    tree.ensure_up()
+    tree.wait_done(tree.buy("with-event").json()["id"])
+    charge = tree.buy("with-event").json()["result"]["charge_id"]
+
+    task, *_ = wait_until(lambda: tree.succeeded_in_flower(charge), every=0.5)
+    assert task["name"] == "purchases.tasks.handle_stripe_event"
+    assert task["worker"].startswith("celery@")
 
 
 def test_manage_py_needs_nothing_exported(tree):

@@ -23,3 +23,10 @@ def test_make_up_keeps_the_defaults_of_its_first_run(tmp_path, monkeypatch, has_
 
 def test_the_deploy_files_name_the_newest_release():
     assert f"\nSEKALI_DEFAULTS={NEWEST}\n" in (TREE / "deploy/new-installation.env").read_text()
+
+
+def test_make_up_and_new_installations_use_all_celery_tasks(tmp_path, monkeypatch):
+    monkeypatch.delenv("SHOP_TASKS", raising=False)
+    env = make_up._environment(LocalDirectory(tmp_path / ".local"), {}, {"sandbox": 1})
+    assert env["SHOP_TASKS"] == "all"
+    assert "\nSHOP_TASKS=all\n" in (TREE / "deploy/new-installation.env").read_text()
