@@ -40,7 +40,7 @@ down: $(INSTALLED) ## stop what `make up` started
 logs: ## follow the logs of `make up`
 	@tail -F .local/logs/*.log
 
-demo: $(INSTALLED) ## beside `make up`: many purchases while the gateway loses responses
+demo: $(INSTALLED) ## beside `make up`: resends, retries, a lease, the cache and a dead letter
 	@$(BIN)/python -m deploy.local.make_demo
 
 test: $(INSTALLED_DEV) ## the quick tests of every feature; TESTS=tests/locks selects some
