@@ -6,6 +6,7 @@ after it has charged. The exit code is 1 if a purchase was paid twice, or is don
 """
 
 import argparse
+import math
 import random
 import shlex
 import sys
@@ -97,15 +98,20 @@ def _requests(purchases: int) -> list[tuple[str, dict[str, Any]]]:
 
 
 def _follow(shop: Shop, ids: set[str]) -> list[dict[str, Any]]:
-    """Print how many operations are in each state, until all have ended."""
+    """Print how many operations are in each state, whenever another fifth of them has ended."""
     print("".join(f"{state:>9}" for state in _STATES))
+    shown = None
     while True:
         operations = [operation for operation in shop.latest_calls() if operation["id"] in ids]
         states = Counter(operation["state"] for operation in operations)
-        print("".join(f"{states[state]:>9}" for state in _STATES), flush=True)
-        if not OPEN & states.keys():
+        still_open = sum(states[state] for state in OPEN)
+        fifths = math.ceil(5 * still_open / max(1, len(ids)))
+        if fifths != shown:
+            shown = fifths
+            print("".join(f"{states[state]:>9}" for state in _STATES), flush=True)
+        if not still_open:
             return operations
-        time.sleep(3)
+        time.sleep(1)
 
 
 def _read(file: Path) -> dict[str, str]:
