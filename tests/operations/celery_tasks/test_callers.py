@@ -205,9 +205,9 @@ def test_options_that_need_a_stored_call_are_not_ignored_silently(app, capsys):
         call_command("sekali_tasks")
         listed, warned = capsys.readouterr()
         for text in (listed, warned):
-            found = re.findall(r"have no effect: ([\w, ]+)", text)
-            # Every application also has the shop's shared tasks, which declare dependencies.
-            assert [each for each in found if "dependencies" not in each] == ["atomic"] * count
+            # Every application also has the shop's shared tasks.
+            own = re.sub(r".*\b(inventory|purchases)\.tasks\..*(\n  - .*)*", "", text)
+            assert re.findall(r"have no effect: ([\w, ]+)", own) == ["atomic"] * count
 
 
 def test_task_ids_are_random(either):
