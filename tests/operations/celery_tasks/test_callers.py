@@ -206,7 +206,7 @@ def test_options_that_need_a_stored_call_are_not_ignored_silently(app, capsys):
         listed, warned = capsys.readouterr()
         for text in (listed, warned):
             # Every application also has the shop's shared tasks.
-            own = re.sub(r".*\b(inventory|purchases)\.tasks\..*(\n  - .*)*", "", text)
+            own = re.sub(r".*\b(inventory|purchases)\..*(\n  - .*)*", "", text)
             assert re.findall(r"have no effect: ([\w, ]+)", own) == ["atomic"] * count
 
 
