@@ -19,9 +19,9 @@ from sekali.task_ids import task_id_of
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--set", action="append", metavar="NAME=VALUE", help="With run: an argument."
+        "--set", action="append", metavar="NAME=VALUE", help="An argument of the new call."
     )
-    parser.add_argument("--owner", help="With run: the username of an operation's owner.")
+    parser.add_argument("--owner", help="The username of an operation's owner.")
 
 
 def run(command: BaseCommand, options: dict[str, Any]) -> None:

@@ -10,6 +10,7 @@ from django.core.management.base import BaseCommand, CommandError
 from operations.bulk_actions.filter_fields import CallFields, InvalidFilter
 from operations.bulk_actions.run_preview import Preview
 from operations.management.single_value import SingleValue
+from operations.management.spellings import word_for
 from operations.observability.durations import local
 from sekali.one_line import one_line
 
@@ -31,12 +32,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 @contextmanager
-def naming_options() -> Iterator[None]:
+def naming_options(options: Mapping[str, Any]) -> Iterator[None]:
     """Turn ``InvalidFilter`` into a ``CommandError`` that names the invalid options."""
     try:
         yield
     except InvalidFilter as error:
-        errors = error.errors.items()
+        errors = ((word_for(name, options), each) for name, each in error.errors.items())
         texts = (f"--{name.replace('_', '-')}: {' '.join(each)}" for name, each in errors)
         raise CommandError(" ".join(texts)) from error
 
@@ -49,11 +50,12 @@ def limit_of(options: Mapping[str, Any]) -> int | None:
     return limit
 
 
-def tenants(scopes: Mapping[str, int]) -> list[str]:
+def tenants(scopes: Mapping[str, int], options: Mapping[str, Any]) -> list[str]:
     """Return a list with one line that counts each tenant's calls, or an empty list."""
     named = [f"{scope or '(none)'} {count:,}" for scope, count in scopes.items()]
     more = f", and {len(named) - TENANTS:,} more" * (len(named) > TENANTS)
-    line = f"By tenant: {', '.join(named[:TENANTS])}{more}. To choose one, add --scope."
+    flag = word_for("scope", options)
+    line = f"By tenant: {', '.join(named[:TENANTS])}{more}. To choose one, add --{flag}."
     return [one_line(line)] if named else []
 
 

@@ -19,11 +19,15 @@ class _Help(NamedTuple):
     meaning: str = "A task's name, or a pattern such as 'billing.*'."
 
 
+WITHOUT_ACTION = "List the Celery tasks, which of them are durable, and what differs for each."
 _COUNTS = "Without --reason, only count them."
 ACTIONS = {
-    "waiting": _Help("List the waiting calls, or the calls in another state."),
-    "cancel": _Help(f"Cancel calls. {_COUNTS}"),
-    "run-again": _Help(f"Run ended calls again. {_COUNTS}"),
+    "waiting": _Help(
+        "List the waiting calls of Celery tasks. --state selects one other state, and --operations "
+        "the calls of operations."
+    ),
+    "cancel": _Help(f"Cancel the calls that match. {_COUNTS}"),
+    "run-again": _Help(f"Run the ended calls that match again. {_COUNTS}"),
     "run": _Help("Make a new call.", "TASK", "The name of a task or an operation."),
     "find": _Help("Find calls by an argument.", "VALUE", "The argument's whole value."),
     "adopt": _Help(
@@ -46,7 +50,7 @@ ONLY_FOR = {
     "wait": ("cancel", "run-again"),
 }
 #: The actions that use each option. Other actions ignore the options that are added here.
-_USED_BY = {
+USED_BY = {
     **ONLY_FOR,
     "before": ("find",),
     "limit": (*BULK, "find", "hand-back"),
@@ -78,7 +82,7 @@ class _ActionParser(argparse.ArgumentParser):
 
     def add_argument(self, *names: str, **options: Any) -> argparse.Action:
         added = super().add_argument(*names, **options)
-        if self.action not in _USED_BY.get(added.dest, ACTIONS):
+        if self.action not in USED_BY.get(added.dest, ACTIONS):
             added.help = argparse.SUPPRESS
         return added
 

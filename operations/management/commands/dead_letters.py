@@ -59,7 +59,9 @@ class Command(ReportCommand):
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
-        causes = actions.add_parser("causes", help="List their causes, the largest first.")
+        causes = actions.add_parser(
+            "causes", help="List the causes of open dead letters, the largest first."
+        )
         causes.add_argument(
             "--limit", type=int, default=20, help="Maximum number of rows (default 20)."
         )
@@ -68,8 +70,10 @@ class Command(ReportCommand):
         listing.add_argument(
             "--limit", type=int, default=50, help="Maximum number of rows (default 50)."
         )
-        show = actions.add_parser("show", help="Show one with its payload and its history.")
-        show.add_argument("id", type=int)
+        show = actions.add_parser(
+            "show", help="Show what failed and why, and how far the call got."
+        )
+        show.add_argument("id", type=int, help="The dead letter's number.")
         replay = actions.add_parser("replay", help="Run the calls again.")
         discard = actions.add_parser("discard", help="Cancel the calls, and run any compensations.")
         for deciding in (replay, discard):
@@ -97,7 +101,7 @@ class Command(ReportCommand):
             )
         replay.add_argument("--force", action="store_true", help="Replay outdated ones, too.")
         edit = actions.add_parser("edit", help="Run one call again with another payload.")
-        edit.add_argument("id", type=int)
+        edit.add_argument("id", type=int, help="The dead letter's number.")
         edit.add_argument(
             "--set",
             action="append",
@@ -115,7 +119,7 @@ class Command(ReportCommand):
         settle = actions.add_parser(
             "settle", help="Finish a compensation whose effects you have undone by hand."
         )
-        settle.add_argument("id", type=int)
+        settle.add_argument("id", type=int, help="The dead letter's number.")
         settle.add_argument(
             "--reference", required=True, help="A reference, such as a ticket number."
         )

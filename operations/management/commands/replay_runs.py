@@ -33,13 +33,13 @@ _HELP = {
 
 
 class Command(ReportCommand):
-    help = "Show bulk actions, and control them. dead_letters and sekali_tasks start them."
+    help = "Show bulk actions, and control them."
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
         listing = actions.add_parser("list", help="List the latest hundred bulk actions.")
         show = actions.add_parser("show", help="Show the progress of a bulk action.")
-        show.add_argument("run", type=int)
+        show.add_argument("run", type=int, metavar="ID", help="The bulk action's number.")
         show.add_argument(
             "--wait",
             action="store_true",
@@ -47,7 +47,7 @@ class Command(ReportCommand):
         )
         for action, text in _HELP.items():
             control = actions.add_parser(action, help=text)
-            control.add_argument("run", type=int)
+            control.add_argument("run", type=int, metavar="ID", help="The bulk action's number.")
             if action in ("resume", "rate"):
                 control.add_argument(
                     "--rate",

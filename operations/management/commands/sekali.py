@@ -1,27 +1,30 @@
-"""``manage.py sekali [COMMAND]``: lists Sekali's commands, or runs one of them."""
+"""``manage.py sekali [NOUN VERB | COMMAND]``: lists Sekali's commands, or runs one of them."""
 
 import argparse
-from pathlib import Path
+from collections.abc import Iterable
 from typing import Any
 
-from django.apps import apps
-from django.core.management import call_command, find_commands, load_command_class
-from django.core.management.base import BaseCommand, CommandParser
+from django.core.management import call_command
+from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-#: Each command's line in the list, by purpose.
+from operations.management.spellings import NOUNS, load, own_commands
+from sekali import lazy
+
+command_for = lazy.function("operations.management.verbs:command_for")
+
+#: The line of each noun and each other command in the list, by purpose.
 PURPOSES = {
-    "Find out what is happening": {
-        "doctor": "Check servers, workers and calls, and suggest fixes.",
-        "operation": "Show one call's history, or act on that call.",
-        "dependencies": "Show the services and their circuit breakers.",
-        "sekali_requests": "Find requests to @idempotent views.",
-        "settings": "Show Sekali's settings.",
+    "What the admin shows": {
+        "calls": "Find, show, cancel or repeat calls.",
+        "tasks": "List, pause, limit or run tasks.",
+        "dead-letters": "List, replay, edit or discard dead letters.",
+        "bulk-actions": "Follow, pause or cancel a bulk action.",
+        "services": "Show the services and their circuit breakers.",
+        "requests": "Find requests to @idempotent views.",
     },
-    "Act on tasks and calls": {
-        "sekali_tasks": "List the tasks, or find, cancel or make calls.",
-        "kinds": "Show each task's backlog, or pause or limit a task.",
-        "dead_letters": "List, replay, edit or discard dead letters.",
-        "replay_runs": "Follow, pause or cancel a bulk action.",
+    "Check the installation": {
+        "doctor": "Check servers, workers and calls, and suggest fixes.",
+        "settings": "Show Sekali's settings.",
     },
     "Leases and the cache": {
         "leases": "List the leases that are held, or release one.",
@@ -44,44 +47,62 @@ PURPOSES = {
 }
 
 
-def _commands() -> dict[str, str]:
-    return {
-        name: app.name
-        for app in apps.get_app_configs()
-        if app.name in ("operations", "locks")
-        for name in find_commands(str(Path(app.path, "management")))
-        if name != "sekali"
-    }
-
-
 class Command(BaseCommand):
     help = "List Sekali's commands, or run one, even if another app has a command of that name."
     requires_system_checks = ()  # the named command runs its own checks
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
-            "name", nargs="?", choices=sorted(_commands()), metavar="COMMAND", help="Its name."
+            "name", nargs="?", metavar="COMMAND", help=f"{', '.join(NOUNS)}, or another command."
         )
-        parser.add_argument("arguments", nargs=argparse.REMAINDER, help="Its arguments.")
+        parser.add_argument("arguments", nargs=argparse.REMAINDER, help="Its verb and arguments.")
 
     def run_from_argv(self, argv: list[str]) -> None:
-        if argv[2:] and (app := _commands().get(argv[2])):
-            load_command_class(app, argv[2]).run_from_argv([argv[0], *argv[2:]])
+        if argv[2:] and (found := _find(argv[2], argv[3:])):
+            command, arguments = found
+            command.run_from_argv([argv[0], argv[2], *arguments])
         else:
             super().run_from_argv(argv)
 
     def handle(self, *_: Any, **options: Any) -> None:
-        if options["name"] is None:
-            self._list()
-            return
-        command = load_command_class(_commands()[options["name"]], options["name"])
-        streams = {name: options[name] for name in ("stdout", "stderr") if name in options}
-        call_command(command, *options["arguments"], **streams)
+        name, words = options["name"], options["arguments"]
+        if name is None:
+            self._list(PURPOSES, "COMMAND")
+        elif found := _find(name, words):
+            command, arguments = found
+            streams = {each: options[each] for each in ("stdout", "stderr") if each in options}
+            call_command(command, *arguments, **streams)
+        elif name not in NOUNS:
+            raise _invalid_choice(name, (each for lines in PURPOSES.values() for each in lines))
+        elif words and words[0] not in ("-h", "--help"):
+            raise _invalid_choice(words[0], NOUNS[name])
+        else:
+            verbs = {verb: _purpose(name, verb) for verb in NOUNS[name]}
+            self._list({f"manage.py sekali {name} VERB": verbs}, f"{name} VERB")
 
-    def _list(self) -> None:
-        for purpose, lines in PURPOSES.items():
-            self.stdout.write(purpose, self.style.MIGRATE_HEADING)
+    def _list(self, sections: dict[str, dict[str, str]], usage: str) -> None:
+        for heading, lines in sections.items():
+            self.stdout.write(heading, self.style.MIGRATE_HEADING)
             for name, line in lines.items():
                 self.stdout.write(f"  {name:<19}{line}")
             self.stdout.write()
-        self.stdout.write("For a command's options, run: manage.py sekali COMMAND --help")
+        self.stdout.write(f"For a command's options, run: manage.py sekali {usage} --help")
+
+
+def _find(name: str, words: list[str]) -> tuple[BaseCommand, list[str]] | None:
+    """Return the command that a command line names, and the arguments for that command."""
+    if words and words[0] in NOUNS.get(name, ()):
+        return command_for(name, words[0]), words[1:]
+    return (load(name), words) if name in own_commands() else None
+
+
+def _purpose(noun: str, verb: str) -> str:
+    """Return the first sentence of a verb's help."""
+    description: str = command_for(noun, verb).create_parser("", "").description
+    return description.partition(". ")[0].removesuffix(".") + "."
+
+
+def _invalid_choice(word: str, choices: Iterable[str]) -> CommandError:
+    return CommandError(
+        f"invalid choice: {word!r}. Choose from: {', '.join(choices)}.", returncode=2
+    )

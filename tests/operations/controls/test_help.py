@@ -6,6 +6,7 @@ import pytest
 from django.core.management import call_command, find_commands
 
 from deploy.local import TREE
+from operations.management.spellings import NOUNS
 
 
 def options_in_help(capsys, *action):
@@ -17,9 +18,10 @@ def options_in_help(capsys, *action):
 
 def test_sekali_lists_every_command_once(capsys):
     call_command("sekali")
-    listed = re.findall(r"(?m)^  (\w+) +\w", capsys.readouterr().out)
+    listed = re.findall(r"(?m)^  ([\w-]+) +\w", capsys.readouterr().out)
     own = find_commands(f"{TREE}/operations/management") + find_commands(f"{TREE}/locks/management")
-    assert sorted([*listed, "sekali"]) == sorted(own)
+    behind_nouns = {line.split()[0] for verbs in NOUNS.values() for line in verbs.values()}
+    assert sorted([*listed, *behind_nouns, "sekali"]) == sorted([*own, *NOUNS])
 
 
 def test_the_help_of_an_action_has_only_its_options(capsys):
