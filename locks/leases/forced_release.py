@@ -11,6 +11,7 @@ from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
 backend_for = lazy.function("locks.leases.backends.selection:backend_for")
+leases_on = lazy.function("locks.leases.held_leases:leases_on")
 
 #: A function that returns why a lease must not be released by force, or None to allow that.
 Guard = Callable[[HeldLease], str | None]
@@ -83,7 +84,7 @@ def force_release(
     if not reason.strip():
         raise ValueError("A forced release needs a reason.")
     store: Backend = backend_for(backend)
-    lease = next((lease for lease in store.held() if lease.key == key), None)
+    lease: HeldLease | None = next(iter(leases_on(key, store)), None)
     if lease is None or owner not in (None, lease.owner):
         return None
     event = {"resource": key, "owner": lease.owner, "by": by, "reason": reason}

@@ -14,6 +14,14 @@ def held_leases(backend: Backend | str | None = None) -> list[HeldLease]:
     return retry_once(lambda: sorted(store.held(), key=lambda lease: -lease.age))
 
 
+def leases_on(key: str, backend: Backend | str | None = None) -> list[HeldLease]:
+    """Like :func:`held_leases`, for one key. On Redis, this avoids a scan of all keys."""
+    store = backend_for(backend)
+    if hasattr(store, "held_on"):
+        return retry_once(lambda: list(store.held_on(key)))
+    return [lease for lease in held_leases(store) if lease.key == key]
+
+
 def is_old(lease: HeldLease) -> bool:
     """Return whether the lease is older than ``LOCKS_OLD_AFTER`` seconds (300 by default)."""
     return lease.age > conf.LOCKS_OLD_AFTER

@@ -523,3 +523,18 @@ def test_no_work_is_repeated_while_an_earlier_attempt_holds_the_lease(jobs, back
         assert json.loads(command("leases", "--json", "--backend", backend))[0]["call"]
     row = try_again_after(jobs, row, minutes=1)
     assert (row.state, row.deferred_for) == ("done", None)
+
+
+@feature(HELD)
+def test_a_page_reads_its_lease_without_a_scan(jobs, waits, chief, locks):
+    @jobs.declare()
+    def recount(): ...
+
+    owner = f"{call_prefix(hold(jobs.call(recount)).pk)}1"
+    with Lease("stock:pen", ttl=600, owner=owner), locks.client() as client:
+        row = postpone(waits._try(wrap=leased("stock:{sku}", ttl=600), resource="shelf"))
+        client.config_resetstat()
+        assert "held by contract.recount" in headline(chief, row)
+        assert "cmdstat_scan" not in client.info("commandstats")
+        chief.get(LEASES)
+        assert "cmdstat_scan" in client.info("commandstats")
