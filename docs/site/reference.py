@@ -15,6 +15,7 @@ import django
 from django.core.management import BaseCommand, call_command, get_commands, load_command_class
 from django.utils.module_loading import import_string
 
+from operations.management.spellings import NOUNS, WORDS
 from sekali import env
 from sekali.conf import conf
 
@@ -174,6 +175,32 @@ def arguments(parser: argparse.ArgumentParser, explained: set[tuple[str, str]]) 
         yield from arguments(child, explained)
 
 
+def verbs() -> Iterator[str]:
+    command_for = import_string("operations.management.verbs.command_for")  # it imports models
+    explained: set[tuple[str, str]] = set()
+    for noun in NOUNS:
+        yield f"## sekali {noun}"
+        for verb in NOUNS[noun]:
+            parser = command_for(noun, verb).create_parser("manage.py", noun)
+            yield from (f"### {noun} {verb}", parser.description)
+            yield from arguments(parser, explained)
+
+
+def earlier_spellings() -> Iterator[str]:
+    """The table of earlier spellings. Verbs that have kept their names share a row."""
+    rows: dict[tuple[str, str], list[str]] = {}
+    for noun, lines in NOUNS.items():
+        for verb, line in lines.items():
+            pattern = line.replace(verb, "{}")
+            rows.setdefault((pattern, noun), []).append(verb)
+    pairs = [
+        (f"`{pattern.format('/'.join(names))}`", f"`sekali {noun} {'/'.join(names)}`")
+        for (pattern, noun), names in rows.items()
+    ]
+    pairs += [(f"`--{old}`", f"`--{new}`") for old, new in WORDS.items()]
+    yield from ("## Earlier spellings", table("Earlier | Now", pairs))
+
+
 def commands(*apps: str) -> Iterator[str]:
     found = {
         name: app
@@ -182,7 +209,10 @@ def commands(*apps: str) -> Iterator[str]:
         if (DOCS.parent / app / "management" / "commands" / f"{name}.py").exists()
     }
     explained: set[tuple[str, str]] = set()
-    for name in sorted(found, key=lambda name: (name != "sekali_worker", name)):
+    behind_nouns = {line.split()[0] for each in NOUNS.values() for line in each.values()}
+    for name in sorted(
+        found.keys() - behind_nouns, key=lambda name: (name != "sekali_worker", name)
+    ):
         command = load_command_class(found[name], name)
         yield from (f"## {name}", command.help)
         yield from arguments(command.create_parser("manage.py", name), explained)
@@ -219,7 +249,7 @@ def main() -> None:
     pages = {
         "reference/python.md": python(),
         "reference/rest.md": rest(),
-        "reference/commands.md": commands("operations", "locks"),
+        "reference/commands.md": [*verbs(), *commands("operations", "locks"), *earlier_spellings()],
         "reference/settings.md": [own_settings],
         "reference/metrics.md": [output("exporter", "--list")],
         "example/reference.md": [shop_settings, *commands("config", "purchases")],

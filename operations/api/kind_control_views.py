@@ -94,7 +94,8 @@ class KindChange(serializers.Serializer[Any]):
 
     accepting = BooleanField(required=False)
     paused = BooleanField(
-        required=False, help_text="The same as `kinds pause` or `kinds resume` with its name."
+        required=False,
+        help_text="The same as `sekali tasks pause` or `sekali tasks resume` with its name.",
     )
     rate = NumberField(
         required=False,

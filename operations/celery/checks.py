@@ -26,7 +26,11 @@ def _unmatched_patterns(app: Any, tasks: dict[str, Any]) -> Iterator[checks.Chec
     A misspelt pattern would silently store what was meant to be left out, or the reverse.
     """
     for option, pattern, nearest in discovery.unmatched_patterns(app, tasks):
-        hint = f"The nearest task is {nearest!r}." if nearest else "See 'manage.py sekali_tasks'."
+        hint = (
+            f"The nearest task is {nearest!r}."
+            if nearest
+            else "See 'manage.py sekali tasks describe'."
+        )
         message = f"make_durable(): no task matches {pattern!r} in {option}=."
         yield checks.Warning(message, hint=hint, id="operations.W032")
 

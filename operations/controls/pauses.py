@@ -294,7 +294,7 @@ def resume_command(name: str) -> str:
     arguments = name.split() if queue == name else ["--queue", queue]
     if name.startswith(ALL_OF):
         arguments = [ALL, "--deployment", name.removeprefix(ALL_OF)]
-    return f"manage.py kinds resume {shlex.join(arguments)} --reason '...'"
+    return f"manage.py sekali tasks resume {shlex.join(arguments)} --reason '...'"
 
 
 class Pausable(Protocol):

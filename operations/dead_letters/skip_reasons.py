@@ -17,8 +17,8 @@ from sekali.conf import conf
 from sekali.database import sql_cursor
 
 _ONLY_ON_WORKERS = (
-    "Only the workers import this task. Use manage.py dead_letters, or add its module to Celery's "
-    "setting imports."
+    "Only the workers import this task. Use manage.py sekali dead-letters, or add its module "
+    "to Celery's setting imports."
 )
 _NO_OPERATION = "There is no operation to replay. Discard this dead letter."
 

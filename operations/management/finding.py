@@ -1,4 +1,4 @@
-"""``manage.py sekali_tasks find VALUE``: the calls with this value in an argument."""
+"""``manage.py sekali calls find VALUE``: the calls with this value in an argument."""
 
 import json
 import uuid

@@ -1,4 +1,4 @@
-"""``manage.py sekali_tasks hand-back``: sends stored calls as plain Celery messages."""
+"""``manage.py sekali calls hand-back``: sends stored calls as plain Celery messages."""
 
 import json
 import uuid

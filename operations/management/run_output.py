@@ -72,7 +72,8 @@ def report_equal_run(command: BaseCommand, run: ReplayRun, limit: int | None = N
     if stored.is_paused_by_person(run):
         raise CommandError(
             f"Nothing was started, because the identical run {run.pk} is paused. "
-            f"{one_line(run.pause_reason)} Cancel it, or: manage.py replay_runs resume {run.pk}"
+            f"{one_line(run.pause_reason)} Cancel it, or: "
+            f"manage.py sekali bulk-actions resume {run.pk}"
         )
     taken = "only what matched at that time"
     if takes_later_letters(run, limit):
@@ -88,7 +89,9 @@ def report_start(command: BaseCommand, run: ReplayRun, options: dict[str, Any]) 
     if options["wait"]:
         exit_unless_complete(run)
     elif not options["json"]:
-        command.stderr.write(f"Follow it with: manage.py replay_runs show {run.pk} --wait", str)
+        command.stderr.write(
+            f"Follow it with: manage.py sekali bulk-actions show {run.pk} --wait", str
+        )
 
 
 def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:

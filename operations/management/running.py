@@ -1,4 +1,4 @@
-"""``manage.py sekali_tasks run``: a new call whose arguments an operator has typed."""
+"""``manage.py sekali tasks run``: a new call whose arguments an operator has typed."""
 
 import argparse
 import json

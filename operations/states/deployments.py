@@ -33,7 +33,7 @@ IS_OURS = "(deployment IS NULL OR deployment = ANY(%(deployments)s::text[]))"
 COUNTED = 1000
 #: What to do about the calls of a deployment that is not running.
 REMEDY = (
-    "If this deployment replaces that one, take them over: manage.py sekali_tasks adopt "
+    "If this deployment replaces that one, take them over: manage.py sekali calls adopt "
     "--reason '...'. Don't do so on a copy of its database."
 )
 

@@ -41,7 +41,7 @@ REMEDY = (
 REMEDY_FOR_TASKS = (
     "Start a worker that imports the task. If it was renamed, keep app.tasks['old.name'] = task "
     "(in a receiver of on_after_finalize, if your project uses that signal). "
-    "If it is gone for good, cancel its calls with 'manage.py sekali_tasks cancel'."
+    "If it is gone for good, cancel its calls with 'manage.py sekali calls bulk-cancel'."
 )
 #: At most this many waiting calls are counted for each task or operation.
 MOST_COUNTED = 1000

@@ -22,7 +22,7 @@ def test_a_restored_copy_runs_the_waiting_calls_only_after_adopting_them(
     wait_until(lambda: ("staging", "own") in staging.runs())
     assert staging.runs() == [("staging", "own")]
     if is_durable:
-        with pytest.raises(AssertionError, match="sekali_tasks adopt"):
+        with pytest.raises(AssertionError, match="sekali calls adopt"):
             staging.manage("doctor")
         assert ": 2." in staging.manage("sekali_tasks", "adopt", "--reason", "It has moved.")
         assert staging.runs(3) == [("staging", text) for text in ("delayed", "own", "queued")]

@@ -65,8 +65,8 @@ def test_every_command_works(stack: Stack) -> None:
     replay_runs.pause(run.pk, operator(), "for this test")
     given = {
         "SERVICE": "supplier",
-        "KIND": "scripted.local",
-        "OPERATION": str(letter.operation_id),
+        "TASK": "scripted.local",
+        "CALL": str(letter.operation_id),
         "KEY": "forgotten",
         "ENTRY": "product",
         "LETTER": str(letter.pk),
@@ -79,7 +79,7 @@ def test_every_command_works(stack: Stack) -> None:
     for command in commands:
         program, *arguments = [given.get(word, word) for word in shlex.split(command)]
         assert program == "manage.py"
-        if arguments[:2] == ["sekali_tasks", "cancel"]:  # as the page says for an operation
+        if "bulk-cancel" in arguments:  # as the page says for an operation
             arguments.append("--operations")
         try:
             call_command(*arguments, stdout=StringIO(), stderr=StringIO())

@@ -52,7 +52,7 @@ def test_what_the_wheel_advises_is_part_of_it(nodes: list[ast.AST]) -> None:
         if isinstance(text, ast.Constant) and isinstance(text.value, str)
     ]
     commands = {name for text in texts for name in re.findall(r"manage\.py (\w+)", text)}
-    assert "kinds" in commands
+    assert "sekali" in commands
     owners = {name: get_commands()[name].partition(".")[0] for name in commands}
     assert {name for name, app in owners.items() if app not in {*WHEEL, "django"}} == set()
     own = {name for each in conf.declared() for name in (each.name, each.attribute)}

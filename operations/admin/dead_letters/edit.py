@@ -92,7 +92,9 @@ def _obstacle(letter: DeadLetter) -> str:
         if StoredCall(letter.operation.payload).is_opaque:
             return "These arguments are not JSON, and cannot be changed."
         if not codec.is_storable(list(arguments.by_name(task, letter.operation.payload) or ())):
-            return "The name of an argument is not valid text. Use manage.py dead_letters edit."
+            return (
+                "The name of an argument is not valid text. Use manage.py sekali dead-letters edit."
+            )
     return ""
 
 

@@ -1,4 +1,4 @@
-"""Reads the states of calls in Celery's result backend, for ``sekali_tasks waiting --results``.
+"""Reads the states of calls in Celery's result backend, for ``sekali calls list --results``.
 
 A restore of the database leaves a backend such as Redis as it was. The backend can therefore tell
 which of the restored calls have run since the backup.

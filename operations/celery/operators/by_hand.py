@@ -1,6 +1,6 @@
 """Makes a new call of a task or an operation, with arguments that an operator has typed.
 
-The admin and ``manage.py sekali_tasks run`` use the same form, with a field for each argument.
+The admin and ``manage.py sekali tasks run`` use the same form, with a field for each argument.
 """
 
 import inspect

@@ -53,7 +53,7 @@ def before_pause(kinds: Collection[str], queue: str) -> list[str]:
     if others and ALL in kinds:
         notes.append(
             f"This also stops the other deployments on this database: {others}. To stop only "
-            "this one, resume, and use kinds pause --all --deployment."
+            "this one, resume, and use sekali tasks pause --all --deployment."
         )
     elif others:
         notes.append(f"These deployments go on, except for tasks of the same name: {others}.")

@@ -20,7 +20,7 @@ from rest_framework.exceptions import ValidationError
 from locks.management.base import ReportCommand
 from operations.bulk_actions import letter_filter
 from operations.bulk_actions.call_filter import Limits
-from operations.bulk_actions.filter_fields import CallFields
+from operations.bulk_actions.filter_fields import CallFields, InvalidFilter
 from operations.bulk_actions.letter_filter import FilterForm, LetterFilter
 from operations.bulk_actions.runs import Pace
 from operations.celery.calls import arguments
@@ -46,6 +46,7 @@ from operations.management import letter_runs, rate_option, selecting, typed_val
 from operations.management.author import add_author_arguments
 from operations.management.names import check_name, whole_name
 from operations.management.single_value import SingleValue
+from operations.management.spellings import is_verb, word_for
 from operations.models import DeadLetter
 from operations.observability.redaction import HIDDEN
 from sekali.one_line import one_line, quoted
@@ -149,6 +150,9 @@ class Command(ReportCommand):
                     self._edit(_letter(options["id"]), options)
                 case action:
                     self._decide(RunAction(action), options)
+        except InvalidFilter as error:
+            errors = {word_for(name, options): texts for name, texts in error.errors.items()}
+            raise CommandError(str(InvalidFilter(errors))) from error
         except (CannotReplay, ValueError) as error:
             raise CommandError(str(error)) from error
         except ValidationError as error:
@@ -159,7 +163,8 @@ class Command(ReportCommand):
         if options["json"]:
             self.stdout.write(json.dumps(rows))
             return
-        self._line("SIGNATURE", "OPEN", "KINDS", "ERROR", "MESSAGE")
+        heads = ("CAUSE", "OPEN", "TASKS") if is_verb(options) else ("SIGNATURE", "OPEN", "KINDS")
+        self._line(*heads, "ERROR", "MESSAGE")
         for row in rows:
             kinds, cause = ", ".join(row["kinds"]), row["error_type"] or row["category"]
             short = row["signature"][: groups.SHORT_SIGNATURE]
@@ -272,23 +277,25 @@ def _filter(options: dict[str, Any], *, is_bulk_action: bool = False) -> LetterF
     letters = replace(letter_filter.parse(texts, given["where"] or ()), limits=Limits())
     if letters.kind:
         kinds = [kind.name for kind in registry.kinds()]
-        _check_column("kind", letters.kind, kinds, "kinds list")
+        _check_column("kind", letters.kind, kinds, "sekali tasks list", options)
     if letters.dependency:
         declared = [name for kind in registry.kinds() for name in kind.dependencies]
-        _check_column("dependency", letters.dependency, declared, "dependencies")
+        _check_column("dependency", letters.dependency, declared, "sekali services list", options)
     if letters.owner and find_user(letters.owner) is None:
         raise CommandError(f"There is no user {letters.owner!r}.")
     return letters
 
 
-def _check_column(column: str, name: str, declared: list[str], listed_by: str) -> None:
+def _check_column(
+    column: str, name: str, declared: list[str], listed_by: str, options: dict[str, Any]
+) -> None:
     """Reject a name that is neither declared nor stored in this column of a dead letter.
 
     Stored names count, because dead letters outlive the code of their task or dependency.
     """
     if name not in declared:
         stored = DeadLetter.objects.order_by().values_list(column, flat=True).distinct()
-        check_name(column, name, [*declared, *stored], listed_by)
+        check_name(word_for(column, options), name, [*declared, *stored], listed_by)
 
 
 def _whole_signature(start: str) -> str:
@@ -302,7 +309,8 @@ def _letter(id: int) -> DeadLetter:
     letter = DeadLetter.objects.select_related("operation").filter(pk=id).first()
     if letter is None:
         raise CommandError(
-            f"There is no dead letter {id}. 'manage.py dead_letters list --state any' shows all."
+            f"There is no dead letter {id}. "
+            "'manage.py sekali dead-letters list --state any' shows all."
         )
     return letter
 

@@ -25,6 +25,7 @@ from operations.management import rate_option
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name, whole_name
 from operations.management.single_value import SingleValue
+from operations.management.spellings import word_for
 from operations.models import KindControl, Pause
 from operations.observability.durations import duration
 from sekali.celery_kinds import QUEUE_CONTROL
@@ -167,15 +168,16 @@ class Command(ReportCommand):
         except forms.ValidationError as error:
             raise CommandError(f"--for: {error.messages[0]}") from error
         except pauses.Invalid as error:
-            raise CommandError(f"{_OPTIONS[error.field]}: {error}") from error
+            raise CommandError(f"{word_for(_OPTIONS[error.field], options)}: {error}") from error
 
     def _names(self, options: dict[str, Any]) -> list[str]:
+        noun = word_for("kind", options)
         if bool(options["kinds"]) == options["all"]:
-            raise CommandError("Name one or more kinds, or use --all.")
+            raise CommandError(f"Name one or more {noun}s, or use --all.")
         for name in options["kinds"]:
             if not _is_pattern(name):
                 known = (kind.name for kind in registry.kinds())
-                check_name("kind", kind_names.resolved(name), known, "kinds list")
+                check_name(noun, kind_names.resolved(name), known, "sekali tasks list")
         try:
             named = pauses.matching(options["kinds"])
         except pauses.Invalid as error:

@@ -71,7 +71,7 @@ class Command(ReportCommand):
             run = self._run(options)
         except ReplayRun.DoesNotExist as error:
             raise CommandError(
-                f"There is no run {options['run']}. 'manage.py replay_runs list' shows all."
+                f"There is no run {options['run']}. 'manage.py sekali bulk-actions list' shows all."
             ) from error
         except (WrongState, ValueError) as error:
             raise CommandError(str(error)) from error

@@ -22,7 +22,7 @@ class Operator:
         """Run the page's first command that begins with these words, and return its output."""
         lines = "".join(code_in(PAGES[page], "sh")).splitlines()
         line = next(line for line in lines if line.startswith(f"manage.py {beginning}"))
-        line = line.replace("LETTER", str(letter)).replace("--kind KIND", "")
+        line = line.replace("LETTER", str(letter)).replace("--task TASK", "")
         done = self.drill.attempt("-m", "django", *shlex.split(line, comments=True)[1:], *options)
         assert done.returncode == 0 or beginning == "doctor", done.stdout + done.stderr
         return done.stdout
@@ -42,7 +42,7 @@ class Operator:
         """Remove the cause, and replay each letter unless it says that its work is done."""
         page = "dead-letters.md"
         self.drill.correct_the_bug()
-        for letter in json.loads(self.type(page, "dead_letters list", "--json")):
-            shown = self.type(page, "dead_letters show", letter=letter["id"])
+        for letter in json.loads(self.type(page, "sekali dead-letters list", "--json")):
+            shown = self.type(page, "sekali dead-letters show", letter=letter["id"])
             action = "discard" if says_finished(shown) else "replay"
-            self.type(page, f"dead_letters {action} LETTER", "--wait", letter=letter["id"])
+            self.type(page, f"sekali dead-letters {action} LETTER", "--wait", letter=letter["id"])

@@ -38,8 +38,8 @@ def problems(site, page):
 
 
 def listed(site, page, task):
-    """The task's entry in the page's ``kinds list``."""
-    kinds = json.loads(site.type(f"{command(page, 'Verify', 'kinds list')} --json"))
+    """The task's entry in the page's ``sekali tasks list``."""
+    kinds = json.loads(site.type(f"{command(page, 'Verify', 'sekali tasks list')} --json"))
     return next(each for each in kinds if each["kind"] == f"celery:shop.tasks.{task}")
 
 
@@ -51,8 +51,8 @@ def succeeds_again(task):
 
 @pytest.mark.verifies("backlog.md")
 def test_a_backlog_behind_a_forgotten_limit(site):
-    kind = {"KIND": "shop.tasks.mail"}
-    site.type("manage.py kinds limit KIND --rate 0.1 --reason backlog", **kind)
+    kind = {"TASK": "shop.tasks.mail"}
+    site.type("manage.py sekali tasks limit TASK --rate 0.1 --reason backlog", **kind)
     call_many(site, "mail")
     age_calls(30)
     site.worker()
@@ -60,7 +60,7 @@ def test_a_backlog_behind_a_forgotten_limit(site):
     wait_until(lambda: site.attempt("manage.py doctor").returncode == 0)
     assert listed(site, "backlog.md", "mail")["oldest"] >= 30 * 60
 
-    site.type(command("backlog.md", "Act", "kinds limit KIND --rate none"), **kind)
+    site.type(command("backlog.md", "Act", "sekali tasks limit TASK --rate none"), **kind)
     wait_for_calls(MANY, state="done")
     assert not listed(site, "backlog.md", "mail")["oldest"]
 
@@ -83,20 +83,20 @@ def test_a_queue_without_a_worker(site):
 
 @pytest.mark.verifies("bad-deploy.md")
 def test_a_deploy_whose_errors_a_pause_hides(site):
-    kind = {"KIND": "shop.tasks.charge"}
+    kind = {"TASK": "shop.tasks.charge"}
     site.switch("bad-deploy", on=True)
     site.worker()
     call_many(site, "charge", 200)
     wait_for_calls(200, state="dead")
     assert not succeeds_again("charge")
-    site.type(command("bad-deploy.md", "Act", "kinds pause"), **kind)
+    site.type(command("bad-deploy.md", "Act", "sekali tasks pause"), **kind)
     call_many(site, "charge", 200)
     age_attempts(6)
     assert DeadLetter.objects.count() == 200
     assert not succeeds_again("charge")
 
     site.switch("bad-deploy", on=False)
-    site.type(command("bad-deploy.md", "Act", "kinds resume"), **kind)
+    site.type(command("bad-deploy.md", "Act", "sekali tasks resume"), **kind)
     wait_for_calls(200, state="done")
     assert succeeds_again("charge")
 
@@ -133,12 +133,14 @@ def test_a_resource_may_have_the_name_of_its_lease(site):
 @pytest.mark.verifies("dead-letters.md")
 def test_a_replay_before_the_cause_is_gone(site):
     def replay():
-        start = "dead_letters replay --kind KIND --reason"
-        site.type(command("dead-letters.md", "Act", start), KIND="shop.tasks.charge")
+        start = "sekali dead-letters replay --task TASK --reason"
+        site.type(command("dead-letters.md", "Act", start), TASK="shop.tasks.charge")
         return ReplayRun.objects.latest("pk")
 
     def is_verified(run):
-        shown = site.type(command("dead-letters.md", "Verify", "replay_runs"), RUN=str(run.pk))
+        shown = site.type(
+            command("dead-letters.md", "Verify", "sekali bulk-actions"), RUN=str(run.pk)
+        )
         return "\tdone\t" in shown and ", 0 dead again" in shown
 
     site.switch("bad-deploy", on=True)
@@ -156,7 +158,7 @@ def test_a_replay_before_the_cause_is_gone(site):
     run = replay()
     wait_until(lambda: is_verified(run))
     assert sorted(site.effects()) == sorted(f"charge {number}" for number in range(200))
-    assert "KeyError" not in site.type("manage.py dead_letters causes")
+    assert "KeyError" not in site.type("manage.py sekali dead-letters causes")
 
 
 @pytest.mark.verifies("drift.md")
@@ -165,7 +167,7 @@ def test_a_drift_that_is_replayed_without_a_correction(site):
 
     def replay():
         (letter,) = query(open_drifts)
-        site.type(f"manage.py dead_letters replay {letter['id']} --reason Corrected")
+        site.type(f"manage.py sekali dead-letters replay {letter['id']} --reason Corrected")
 
     site.add_operations()
     site.env["SEKALI_BROKER_URL"] = site.env["SEKALI_LOCKS_URL"]
@@ -243,7 +245,7 @@ def test_a_dump_that_is_restored_under_another_name(site, postgres, broker, tmp_
     assert problems(site, "deployments.md") == {"deployments"}
     assert not site.effects()
 
-    site.type('manage.py sekali_tasks adopt --reason "Restored"')
+    site.type('manage.py sekali calls adopt --reason "Restored"')
     wait_until(lambda: len(site.effects()) == MANY)
     assert not problems(site, "restore.md")
     assert not Operation.objects.filter(state="done")  # the original is as it was

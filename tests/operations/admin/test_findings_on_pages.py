@@ -30,6 +30,6 @@ def test_a_finding_leads_to_its_button_instead_of_a_command(chief, staff):
     page = read(chief, f"{ADMIN}overview/")
     assert f'href="../kindcontrol/pause/">{KIND} is paused' in page
     assert "then replay or discard." in page
-    assert "manage.py kinds" not in page
-    assert "manage.py dead_letters" not in page
+    assert "manage.py sekali tasks" not in page
+    assert "manage.py sekali dead-letters" not in page
     assert "kindcontrol/pause" not in read(staff("view_operation"), f"{ADMIN}overview/")

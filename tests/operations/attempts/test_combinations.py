@@ -203,7 +203,7 @@ def test_mistakes_are_explained(database, broker):
     handle = start(lambda claim: claim.step("a", lambda: coroutine))
     drain(raise_errors=False)
     assert "async_to_sync" in failures()[0][1]
-    with pytest.raises(OperationFailed, match=f"manage.py operation {handle.id}"):
+    with pytest.raises(OperationFailed, match=f"manage.py sekali calls show {handle.id}"):
         handle.wait(0)
     with pytest.raises(ImproperlyConfigured, match="unique takes a string"):
         start(work, unique=True)

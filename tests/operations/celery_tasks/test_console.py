@@ -258,5 +258,5 @@ def test_terminate_says_when_it_has_not_stopped_the_task(mail, chief, staff, mon
 def test_calls_of_another_deployment_are_pointed_out(mail, chief):
     result = mail.delay(1, "ada")
     Operation.objects.update(deployment="production")
-    assert "sekali_tasks adopt" in read(chief, "/admin/operations/overview/")
+    assert "sekali calls adopt" in read(chief, "/admin/operations/overview/")
     assert "another deployment, production" in read(chief, f"{LIST}{result.id}/change/")

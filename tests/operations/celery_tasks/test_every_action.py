@@ -142,7 +142,7 @@ def test_a_command_fails_while_a_person_holds_its_run(deliver, line):
     deliver.delay(1), testing.drain(raise_errors=False), deliver.delay(1)
     command(*line.split(), "--reason=r")
     runs.pause(ReplayRun.objects.get().pk, ADA)
-    with pytest.raises(CommandError, match=r"is paused\. By ada\. .* replay_runs resume"):
+    with pytest.raises(CommandError, match=r"is paused\. By ada\. .* bulk-actions resume"):
         command(*line.split(), "--reason=r")
     assert finish().state == "paused"
 

@@ -25,7 +25,7 @@ def test_the_dispatcher_names_the_command_and_adopts_nothing(app, echo, settings
     Dispatcher(None).run(stopping=lambda _: True)
     (warning,) = warnings(caplog)
     assert (warning.deployment, warning.waiting) == (unnamed, 1)
-    assert "manage.py sekali_tasks adopt" in warning.remedy
+    assert "manage.py sekali calls adopt" in warning.remedy
     assert Operation.objects.get().deployment == unnamed
 
 

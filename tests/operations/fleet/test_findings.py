@@ -239,7 +239,7 @@ def test_calls_of_another_deployment_are_a_problem_once_it_is_gone(mail_task):
     Node.objects.update(stopped=True)
     (finding,) = found("deployments")
     assert finding.problem.startswith("1 call waits for the deployment blue")
-    assert ("sekali_tasks adopt" in finding.action, finding.advice) == (True, False)
+    assert ("sekali calls adopt" in finding.action, finding.advice) == (True, False)
     assert metric("sekali_calls_stranded") == {(): 1}
     assert not found("unserved queues")
 

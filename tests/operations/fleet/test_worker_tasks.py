@@ -76,7 +76,7 @@ def test_their_pages_work_and_an_operator_can_pause_them(calls, admin_client):
     waiting = admin_client.get(f"/admin/operations/operation/{calls[0].pk}/change/").text
     assert "only the workers import its task" in waiting
     (obstacle,) = find_obstacles(list(DeadLetter.objects.all()), "replay").values()
-    assert "Use manage.py dead_letters" in obstacle
+    assert "Use manage.py sekali dead-letters" in obstacle
     assert find_obstacles(list(DeadLetter.objects.all()), "discard") == {}
 
 

@@ -95,7 +95,7 @@ def test_the_runbook_frees_one_key_and_checks_another_and_only_then_verifies(sit
 
     def verify():
         (command,) = verify_blocks("requests.md", "sh")
-        return run(*shlex.split(command)[2:])[0]
+        return run(*shlex.split(command)[3:])[0]
 
     site.serve(withdraw, atomic=False)
     for key in ("free", "checked"):
@@ -103,7 +103,7 @@ def test_the_runbook_frees_one_key_and_checks_another_and_only_then_verifies(sit
     Requests.objects.update(expires_at=F("expires_at") - timedelta(days=1))
     many(5_000)
     ids = {each["key"]: each["id"] for each in reports("unknown")}
-    for command in re.findall(r"`manage.py sekali_requests (.* ID .*?)`", PAGES["requests.md"]):
+    for command in re.findall(r"`manage.py sekali requests (.* ID .*?)`", PAGES["requests.md"]):
         id = ids[command.split()[0]]
         assert id in verify()
         run(*shlex.split(command.replace("ID", id)))
