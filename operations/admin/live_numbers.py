@@ -24,7 +24,12 @@ def live_numbers(request: HttpRequest) -> JsonResponse:
                 {"cause": one.error_type or one.category, "kinds": one.kinds, "count": one.open}
                 for one in groups.largest(5)
             ],
-            "breakers": [one.problem for _, found in examine(["dependencies"]) for one in found],
+            "breakers": [
+                one.problem
+                for _, found in examine(["dependencies"])
+                for one in found
+                if not one.advice
+            ],
             "runs": [{"action": a, "state": s, "count": count} for (a, s), count in runs if count],
         }
     )

@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pytest
 from django.db.models import F
+from django.db.models.functions import Now
 
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.figures import common_outage
@@ -39,6 +40,7 @@ def send(service):
 def age(**duration):
     passed = timedelta(**duration)
     HeldValue.objects.update(held_at=F("held_at") - passed)
+    Attempt.objects.update(started_at=F("started_at") - passed)
     for model in (Attempt, Operation):
         model.objects.update(finished_at=F("finished_at") - passed)
     let_time_pass(passed.total_seconds())
@@ -60,10 +62,35 @@ def problems():
 def test_five_or_more_values_must_outnumber_the_working_ones(send, total, down, is_outage):
     send(range(total))
     send(range(down), 503)
+    send(range(down, total))
     expected = [f"crm fails for {down} of {total} recently active values."] * is_outage
     assert problems() == expected
     age(hours=9)
     assert problems() == expected
+
+
+@pytest.mark.parametrize(
+    ("down", "since", "is_outage"), [(4, 0, False), (8, 0, True), (8, 6, True), (8, 7, False)]
+)
+def test_only_successes_since_the_failures_began_count(send, down, since, is_outage):
+    send(range(20))
+    send(range(down), 503)
+    send(range(down, down + since))
+    assert problems() == ["crm fails for 8 of 20 recently active values."] * is_outage
+
+
+def test_an_endpoint_that_died_just_before_hides_no_outage(send):
+    send([99], 503)
+    send(range(12))
+    send(range(5), 503)
+    assert problems()
+
+
+def test_failures_begin_before_their_breakers_open(send):
+    send(range(5), 503)
+    send(range(5, 10))
+    HeldValue.objects.update(held_at=Now())
+    assert problems() == []
 
 
 def test_endpoints_that_died_long_ago_do_not_count(send):
@@ -74,16 +101,16 @@ def test_endpoints_that_died_long_ago_do_not_count(send):
 
 
 def test_a_call_without_a_request_does_not_show_that_its_value_works(send):
-    send(range(10))
-    Attempt.objects.update(details=None)
     send(range(5), 503)
+    send(range(5, 10))
+    Attempt.objects.update(details=None)
     assert problems()
 
 
 def test_a_busy_value_does_not_hide_the_others_that_work(send, monkeypatch):
     monkeypatch.setattr(common_outage, "CHECKED", 5)
-    send([1, 2, 3, 4, *[5] * 6])
     send(range(10, 15), 503)
+    send([1, 2, 3, 4, *[5] * 6])
     assert problems() == []
 
 
