@@ -395,6 +395,18 @@ def test_a_call_outwaits_the_holder_and_is_reported_after_an_hour(jobs, waits, s
     assert try_again_after(jobs, row, minutes=120).state == "dead"
 
 
+@feature("Circuit breakers and `dependencies`")
+@pytest.mark.parametrize("as_locks", [True, False])
+def test_a_call_that_a_full_share_holds_is_reported_after_an_hour(jobs, waits, settings, as_locks):
+    settings.SEKALI_LEASES_AS_LOCKS = as_locks
+    row = try_again_after(jobs, waits.share(), minutes=50)
+    assert not stalled()
+    try_again_after(jobs, row, minutes=11)
+    (finding,) = stalled()
+    assert "1 call of contract.job is waiting for a service whose share is full" in finding.problem
+    assert (finding.advice, finding.page) == (False, ("operation", str(row.pk)))
+
+
 @feature(HELD)
 # Django 6.1 deprecates mail without MAILERS, which Django 5.2 doesn't have.
 @pytest.mark.filterwarnings("ignore:.*(mailers|MAILERS)")

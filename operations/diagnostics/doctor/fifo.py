@@ -1,6 +1,6 @@
-"""Finds calls that have waited long for a lease, or with ``order="fifo"`` behind a retrying call.
+"""Finds calls that have waited long for a lease or a ``share``, or behind a retrying ``fifo`` call.
 
-More workers would not start such calls, so the checks of the backlog ignore them.
+Such calls don't lack a free worker, so the checks of the backlog ignore them.
 """
 
 from collections.abc import Iterator
@@ -57,13 +57,13 @@ SELECT o.kind, count(*) AS resources, (array_agg(ahead.id ORDER BY o.not_before)
 FROM late AS o, LATERAL ({_RETRYING_AHEAD}) AS ahead
 WHERE ahead.seq < o.seq GROUP BY o.kind
 """  # noqa: S608
-#: Finds the calls that were still refused their lease after an hour. A call that has just been
-#: claimed counts, or the problem would seem to end during each try.
-_WITHOUT_LEASE = f"""
+#: Finds the calls that were still deferred with one of ``codes`` after an hour. A call that has
+#: just been claimed counts, or the problem would seem to end during each try.
+_DEFERRED = f"""
 SELECT kind, count(*) AS calls, (array_agg(id ORDER BY since))[1] AS oldest,
     date_part('epoch', statement_timestamp()) - min(since) AS waited
 FROM operations_operation AS o, LATERAL (SELECT (deferred_for -> 'since')::float8 AS since) AS wait
-WHERE {stored_wait.IS_INDEXED} AND deferred_for ->> 'code' IN {wait_reasons.FOR_HOLDER}
+WHERE {stored_wait.IS_INDEXED} AND deferred_for ->> 'code' = ANY(%(codes)s::text[])
     AND deferred_for -> 'since'
         < to_jsonb(date_part('epoch', statement_timestamp()) - {STALLED_AFTER})
     AND since < date_part('epoch', not_before) - {STALLED_AFTER}
@@ -77,22 +77,24 @@ GROUP BY kind
 def check_stalled_calls() -> Iterator[Finding]:
     yield from _behind_retries()
     if not wait_reasons.REASONS["lease"].is_limited():  # otherwise a dead letter reports the call
-        yield from _without_lease()
-
-
-def _without_lease() -> Iterator[Finding]:
-    """Report each task or operation with such calls, without the key, which may be personal."""
-    for row in fetch_in_index_order(_WITHOUT_LEASE, deployments.parameters()):
-        kind, count = row["kind"], row["calls"]
         remedy = "See who holds the lease, and stop the holder if it hangs"
+        yield from _deferred(wait_reasons.FOR_HOLDER, "a lease", remedy)
+    remedy = "See which service is busy, and raise its share or add workers"
+    yield from _deferred(("share",), "a service whose share is full", remedy)
+
+
+def _deferred(codes: tuple[str, ...], awaited: str, remedy: str) -> Iterator[Finding]:
+    """Report each task or operation with such calls. Omit a lease's key, which may be personal."""
+    for row in fetch_in_index_order(_DEFERRED, {"codes": array(codes), **deployments.parameters()}):
+        kind, count = row["kind"], row["calls"]
         yield Finding(
             f"{count:,} call{pluralize(count)} of {celery_kinds.task_name(kind)} "
-            f"{pluralize(count, 'is,are')} waiting for a lease, "
+            f"{pluralize(count, 'is,are')} waiting for {awaited}, "
             f"the oldest for {duration(row['waited'])}.",
             f"{remedy}: manage.py operation {row['oldest']}",
-            wait_reasons.REASONS["lease"].runbook,
+            wait_reasons.REASONS[codes[0]].runbook,
             action_on_page=f"{remedy}.",
-            subject=f"{kind} lease",
+            subject=f"{kind} {codes[0]}",
             page=("operation", str(row["oldest"])),
             calls=Calls("backlog", kind),
             tasks=(kind,),
