@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from django import forms
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
+from django.db import InternalError, transaction
 from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern, path
 
@@ -25,9 +26,11 @@ from operations.controls import kind_controls, kind_names
 from operations.dead_letters import access
 from operations.diagnostics.doctor.kinds import KindHealth
 from operations.diagnostics.figures import kind_status, pause_notes
+from operations.kinds import registry
 from operations.models import KindControl
 from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
+from sekali.database import is_read_only
 
 if TYPE_CHECKING:
     _ControlForm = forms.ModelForm[KindControl]
@@ -106,9 +109,16 @@ class KindControlAdmin(GuardedAdmin):
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> Any:
         """Look up a task or operation by the name in the URL, or else by its primary key."""
-        kind_controls.create_missing_rows()
-        named = self.get_queryset(request).filter(kind=kind_names.resolved(object_id)).first()
-        return named or super().get_object(request, object_id, from_field)
+        name, unsaved = kind_names.resolved(object_id), None
+        try:
+            with transaction.atomic():
+                kind_controls.create_missing_rows()
+        except InternalError as error:
+            if not is_read_only(error):
+                raise
+            unsaved = KindControl(kind=name) if registry.find(name) else None
+        named = self.get_queryset(request).filter(kind=name).first()
+        return named or unsaved or super().get_object(request, object_id, from_field)
 
     def change_view(self, request: HttpRequest, object_id: str, *args: Any, **more: Any) -> Any:
         """Show or change the controls. A POST without permission is recorded in the audit log."""

@@ -18,7 +18,7 @@ from django.utils import timezone
 
 from operations.controls import audit
 from operations.controls.audit import Author
-from operations.database import agenda, execute
+from operations.database import agenda, execute, fetch_all
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, LetterGroup, LetterGroupHour, Operation
@@ -32,6 +32,10 @@ SAMPLE = 100
 #: Digits of a signature that commands show. ``--group`` accepts as many, or more.
 SHORT_SIGNATURE = 12
 
+_ANY_CHANGE = """
+SELECT FROM operations_lettergroupchange WHERE current_setting('transaction_read_only') = 'off'
+ORDER BY id LIMIT 1
+"""
 _COUNT_CHANGES = """
 WITH taken AS (
     DELETE FROM operations_lettergroupchange WHERE id IN (
@@ -74,8 +78,8 @@ ON CONFLICT (signature) DO UPDATE SET
 
 
 def count_changes() -> None:
-    """Add the latest changes to the counters of their groups. One statement."""
-    if not agenda.rules_out("SELECT FROM operations_lettergroupchange ORDER BY id LIMIT 1", {}):
+    """Add the latest changes to the counters of their groups, unless the database is read-only."""
+    if not agenda.rules_out(_ANY_CHANGE, {}) and fetch_all(_ANY_CHANGE, {}):
         execute(_COUNT_CHANGES, {"limit": BATCH})
 
 

@@ -12,6 +12,8 @@ from sekali import celery_kinds
 RUNBOOK = (Path(__file__).parent / "runbook").resolve()
 #: A merged finding that would get too long keeps this many added sentences, and counts the rest.
 _ADDED = 3
+#: The checks of the servers without which no call starts.
+DATABASE, BROKER = SERVERS = "database", "broker"
 
 
 @dataclass(frozen=True)
@@ -76,6 +78,7 @@ class Finding:
     :param is_muted: an operator has muted the problem, so the overview omits the finding
     :param problem_in_notice: in a notification, replaces a ``problem`` that may quote arguments
     :param problem_on_page: replaces ``problem`` in the admin's overview
+    :param is_delay: calls start too slowly, which a failure of one of ``SERVERS`` would explain
     """
 
     problem: str
@@ -96,10 +99,16 @@ class Finding:
     is_muted: bool = False
     problem_in_notice: str = ""
     problem_on_page: str = ""
+    is_delay: bool = False
+
+    @property
+    def failed_servers(self) -> set[str]:
+        """Those of ``SERVERS`` that the ``facts`` report as down or read-only."""
+        return set(SERVERS).intersection(self.facts)
 
 
 def merged(report: Mapping[str, list[Finding]]) -> list[tuple[str, Finding]]:
-    """Return each problem once, with the name of its check.
+    """Return each problem once, with the name of its check. A failed server comes first.
 
     A finding whose ``facts`` are all reported already is merged into the finding that reported its
     first fact. The result is advice only if both are, so that it agrees with doctor's exit code.
@@ -115,7 +124,7 @@ def merged(report: Mapping[str, list[Finding]]) -> list[tuple[str, Finding]]:
                 groups.append((name, group := [finding]))
                 by_fact = dict.fromkeys(finding.facts, group) | by_fact
     order = list(report)
-    groups.sort(key=lambda each: order.index(each[0]))
+    groups.sort(key=lambda each: (not each[1][0].failed_servers, order.index(each[0])))
     return [(name, _joined(*group)) for name, group in groups]
 
 

@@ -54,7 +54,10 @@ def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
     action = f"Start one: {workers.command_for(Role.CELERY_WORKER, *needed)}"
     listed = [each.name for each in running if each.role == Role.CELERY_WORKER and each.seen_at]
     if listed:
-        action = f"{listed[0]} consumes no queue. Unless it is starting or stopping, restart it."
+        action = (
+            f"{listed[0]} consumes no queue. Check the broker first. If the broker works, and the "
+            "worker is not starting or stopping, restart it."
+        )
     yield Finding(
         "No Celery worker is running, or none has reached the broker.",
         action,

@@ -23,7 +23,7 @@ from operations.broker.redis import connect
 from operations.celery.calls import connections
 from operations.controls.needed_servers import needs_own_broker, uses_cache, uses_redis
 from operations.diagnostics.checks import TAGS
-from operations.diagnostics.doctor.finding import Finding
+from operations.diagnostics.doctor.finding import BROKER, DATABASE, Finding
 from operations.http.addresses import serves_staff_routes
 from operations.kinds import registry
 from operations.observability.running_workers import capacities, queues_by_worker
@@ -70,16 +70,27 @@ def _may_serve_staff_routes() -> bool:
 #: Counts client connections. PostgreSQL hides ``backend_type`` for other roles, so those count if
 #: they have both a database and a user, which background processes don't.
 _CONNECTIONS = """
-SELECT count(*), current_setting('max_connections')::int FROM pg_stat_activity
+SELECT count(*), current_setting('max_connections')::int,
+    current_setting('transaction_read_only')::boolean
+FROM pg_stat_activity
 WHERE COALESCE(backend_type = 'client backend', datid IS NOT NULL AND usesysid IS NOT NULL)
 """
 
 
 def check_database() -> Iterator[Finding]:
-    """Check that PostgreSQL responds and has connections left."""
+    """Check that PostgreSQL responds, takes writes and has connections left."""
     with sql_cursor() as cursor:
         cursor.execute(_CONNECTIONS)
-        used, most = cursor.fetchone() or (0, 1)
+        used, most, is_read_only = cursor.fetchone() or (0, 1, False)
+    if is_read_only:
+        yield Finding(
+            "PostgreSQL responds, but is read-only. No call can be stored, started or finished.",
+            "Check for a full disk, for default_transaction_read_only, and that the address leads "
+            "to the primary. Leave the workers running.",
+            "outage",
+            hides_others=True,
+            facts=(DATABASE,),
+        )
     if used > MOST_CONNECTIONS * most:
         yield Finding(
             f"{used} of {most} connections to PostgreSQL are in use.",
@@ -95,7 +106,7 @@ def check_worker_connections() -> Iterator[Finding]:
     needed = sum(each.connections for each in capacities(queues_by_worker()).values())
     with sql_cursor() as cursor:
         cursor.execute(_CONNECTIONS)
-        _, most = cursor.fetchone() or (0, 1)
+        _, most, _ = cursor.fetchone() or (0, 1, False)
     if needed > MOST_CONNECTIONS * most and not conf.DATABASE_POOLED:
         yield Finding(
             f"Busy workers open up to {needed:,} of {most:,} connections to PostgreSQL.",
@@ -202,7 +213,9 @@ def _refuses_writes(broker: str, reason: str) -> Finding:
         f"{broker} responds, but takes no messages: {reason}",
         "Let it take writes again, for example by raising maxmemory. Stored calls are sent then.",
         "outage",
-        facts=(f"refusal {reason}",),
+        subject=BROKER,
+        problem_in_notice="The broker responds, but takes no messages.",
+        facts=(f"refusal {reason}", BROKER),
     )
 
 

@@ -49,6 +49,10 @@ UPDATE operations_notice SET ended_at = statement_timestamp()
 WHERE deployment = ANY(%(names)s::text[]) AND source = %(source)s AND ended_at IS NULL
   AND subject <> ALL(%(subjects)s::text[]) AND NOT (subject || ' ') ^@ ANY(%(hidden)s::text[])
 """
+_LASTING = """
+SELECT FROM operations_notice
+WHERE deployment = ANY(%(names)s::text[]) AND source = %(source)s AND ended_at IS NULL LIMIT 1
+"""
 _IS_FREE = "(taken_until IS NULL OR taken_until < statement_timestamp())"
 _FORGET = f"""
 DELETE FROM operations_notice
@@ -103,6 +107,11 @@ def record(
         hidden = [_stored(each.stands_for) + " " for each in findings if each.stands_for]
         lasting = [*problems, *map(_stored, unknown)]
         execute(_END, check | {"subjects": lasting, "hidden": hidden})
+
+
+def lasts(source: str) -> bool:
+    """Return whether a problem of this check has begun, and has not ended."""
+    return bool(fetch_all(_LASTING, {"names": deployments.spellings(), "source": source}))
 
 
 def _stored(subject: str) -> str:

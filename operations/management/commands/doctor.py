@@ -58,7 +58,7 @@ class Command(ReportCommand):
 
     def _write_report(self, report: dict[str, list[Finding]]) -> None:
         """Write the findings. A database that is down or not migrated is reported only once."""
-        failed = [name for name in report if any(each.hides_others for each in report[name])]
+        failed = [name for name in report if report[name] and report[name][0].hides_others]
         unchecked = [name for name in failed if CHECKS[name].server == "PostgreSQL"]
         unchecked = unchecked[1:] if "database" in failed else []
         unmigrated = [name for name in failed if UNMIGRATED in report[name]]

@@ -485,3 +485,33 @@ def test_cron_reports_that_all_workers_are_gone(mailoutbox, settings):
     settings.SEKALI_NOTIFY = []
     with pytest.raises(CommandError, match="SEKALI_NOTIFY"):
         call_command("doctor", "--notify")
+
+
+@pytest.mark.parametrize("tell", [dispatchers_round, notify])
+def test_a_broker_that_is_down_is_told_instead_of_its_workers(broker, mailoutbox, tell):
+    def told():
+        mailoutbox.clear()
+        tell()
+        let_time_pass(600)
+        tell()
+        return subjects(mailoutbox)
+
+    queues = Node.objects.get().queues
+    broker.kill()
+    Node.objects.update(queues=[])
+    assert told() == ["The broker does not respond"]
+    Node.objects.update(queues=queues)
+    assert told() == []
+    broker.start()
+    assert told() == ["Resolved: The broker does not respond"]
+
+    Node.objects.update(queues=[])
+    assert told()[0].startswith("No Celery worker is running")
+    broker.kill()
+    assert told() == ["The broker does not respond"]  # and the worker's problem is not resolved
+
+
+def test_a_dispatcher_asks_no_broker_while_the_workers_consume(broker):
+    broker.kill()
+    dispatchers_round()
+    assert not Notice.objects.exists()
