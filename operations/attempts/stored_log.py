@@ -114,7 +114,8 @@ class StoredLog:
             log.warning("log_not_stored", extra={"reason": str(error)})
 
     def _columns(self, row: ClaimedRow) -> Row:
-        gap = [f"[{self._left_out:,} records are left out]\n"] if self._left_out else []
+        records = "record is" if self._left_out == 1 else "records are"
+        gap = [f"[{self._left_out:,} {records} left out]\n"] if self._left_out else []
         return {
             "id": row.id,
             "attempt": row.attempts,

@@ -4,6 +4,7 @@ import json
 from typing import Any
 
 from django.core.management.base import BaseCommand
+from django.template.defaultfilters import pluralize
 
 from operations.bulk_actions import runs
 from operations.bulk_actions.letter_filter import LetterFilter
@@ -34,11 +35,15 @@ def write_preview(
     if found.examined < found.count:
         command.stdout.write(f"{found.examined} were sampled:")
     if found.owners:
-        command.stdout.write(one_line(f"{found.owners} users own them: {owners}"))
+        own = pluralize(found.owners, "user owns,users own")
+        command.stdout.write(one_line(f"{found.owners} {own} them: {owners}"))
     if found.with_effects or not found.unknown_effects:
-        command.stdout.write(f"{found.with_effects} have had effects")
+        command.stdout.write(
+            f"{found.with_effects} ha{pluralize(found.with_effects, 's,ve')} had effects"
+        )
     if found.unknown_effects:
-        command.stdout.write(f"{found.unknown_effects} are not atomic, and may have had effects")
+        are = pluralize(found.unknown_effects, "is,are")
+        command.stdout.write(f"{found.unknown_effects} {are} not atomic, and may have had effects")
     expected = status_text.after_replay(letters.letters()) if action == RunAction.REPLAY else ()
     for sentence in (*found.warnings, *expected):
         command.stdout.write(one_line(sentence))

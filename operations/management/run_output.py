@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
+from django.template.defaultfilters import pluralize
 from tqdm import tqdm
 
 from operations.bulk_actions import stored
@@ -38,7 +39,8 @@ def write_runs(out: OutputWrapper, runs: list[ReplayRun], *, as_json: bool) -> N
         why = f" ({run.pause_reason})" if run.pause_reason else ""
         found = stored.count_uncollected(run)
         action = ACTIONS[run.action]
-        what = "calls so far" if action.unit == "call" and not run.collected else f"{action.unit}s"
+        what = action.unit + pluralize(run.total + found)
+        what += " so far" if action.unit == "call" and not run.collected else ""
         out.write(
             f"{run.pk}\t{run.action}\t{run.state}{one_line(why)}\t{run.total + found} {what}: "
             f"{run.waiting + found} waiting, {run.in_progress} in progress, "

@@ -33,7 +33,7 @@ def test_operations_are_exported_and_erased_and_the_account_stays(db):
     (exported,) = json.loads(run(export_user, "jane"))["operations"]
     assert (exported["payload"]["label"], exported["idempotency_key"]) == ("private", "private-key")
 
-    with pytest.raises(CommandError, match="1 operations have not ended"):
+    with pytest.raises(CommandError, match="1 operation has not ended"):
         run(erase_user, "jane", "--reason=asked")
     states.cancel(id, owner=owner("jane"), versions=None)
     run(erase_user, "jane", "--reason=asked")

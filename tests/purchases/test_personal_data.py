@@ -90,7 +90,7 @@ def test_a_person_is_exported_and_then_erased(market: Market) -> None:
 def test_an_open_operation_is_not_erased(market: Market) -> None:
     """But nothing new is accepted for its user."""
     id = market.order()
-    with pytest.raises(CommandError, match="1 operations have not ended"):
+    with pytest.raises(CommandError, match="1 operation has not ended"):
         call_command("erase_user", "customer", reason="A letter.")
     assert not User.objects.get(pk=market.customer).is_active
     assert market.work(id).state == "done"

@@ -35,6 +35,8 @@ _SENTENCES = {
 
 def as_texts(details: dict[str, Any]) -> dict[str, str]:
     """Return the non-empty details as texts, by readable names, without the internal ones."""
+    if details.get("dependency") and details.get("category") == "dependency":
+        details = details | {"category": None}  # the dependency's name says as much
     return {
         "task" if name == "kind" else name.replace("_", " "): shown(name, value)
         for name, value in details.items()

@@ -20,6 +20,7 @@ from pydantic import BaseModel, SecretStr
 from operations import Refused, operation, testing
 from operations.admin import timeline
 from operations.admin.time_axis import TimeAxis
+from operations.diagnostics.figures.event_text import as_texts
 from operations.models import Attempt, Operation, Step
 from tests.operations.dead_letters.pages import read
 
@@ -331,3 +332,9 @@ def test_any_moments_keep_their_order_on_the_axis():
         assert places == sorted(places)
         assert (places[0], places[-1]) == (0, 1 if len(set(moments)) > 1 else 0)
         assert axis.labels()[0] == (0, "0 s")
+
+
+def test_a_named_dependency_replaces_its_category():
+    assert as_texts({"category": "dependency", "dependency": "crm"}) == {"dependency": "crm"}
+    assert as_texts({"category": "dependency", "dependency": ""}) == {"category": "dependency"}
+    assert as_texts({"category": "data", "dependency": "crm"})["category"] == "data"

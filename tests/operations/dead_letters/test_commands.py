@@ -181,7 +181,7 @@ def test_runs_are_listed_and_controlled() -> None:
     with pytest.raises(CommandError, match="at least"):
         run("replay_runs", "rate", id, "--rate", "nan")
     run_progress.advance_runs()
-    assert "1 letters" in run("replay_runs", "list")
+    assert "1 letter:" in run("replay_runs", "list")
 
 
 def test_a_new_run_reports_how_many_letters_match():
