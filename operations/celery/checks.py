@@ -4,7 +4,9 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
+from django.conf import settings
 from django.core import checks
+from django.urls import get_resolver
 
 from operations.celery.caller import left_out
 from operations.celery.tasks import declaration, discovery, durability, other_applications
@@ -67,6 +69,37 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
     return messages
 
 
+def check_keywords(**_: Any) -> list[checks.CheckMessage]:
+    """Warn of options outside ``sekali=``, for the tasks that are imported anyway."""
+    # Django's check of URLs imports the views, and so their tasks, but may run after this one.
+    if getattr(settings, "ROOT_URLCONF", None):
+        get_resolver().url_patterns  # noqa: B018
+    applications = list(durability.applications)
+    tasks = {t.name: t for app in applications for t in discovery.create_tasks(app).values()}
+    return [warning for task in tasks.values() for warning in options_outside_sekali(task)]
+
+
+def options_outside_sekali(task: Any) -> Iterator[checks.CheckMessage]:
+    for option in _options_outside(task):
+        yield checks.Warning(
+            f"{task.name} has {option}= outside sekali=, where Sekali ignores it.",
+            hint=f"Write sekali={{{option!r}: ...}}, unless your own code reads this keyword.",
+            id="operations.W060",
+        )
+
+
+def _options_outside(task: Any) -> list[str]:
+    """Return the decorator's keywords that are Sekali's options, and that no base class has.
+
+    For example, ``expires`` is also Celery's, and a project's base class may have its ``unique``.
+    """
+    own, *bases = task.__class__.__mro__
+    if not vars(own).get("_decorated"):  # a hand-written task class may use these names freely
+        return []
+    names = (vars(own).keys() & declaration.OPTIONS) - durability.own_options_of(task).keys()
+    return sorted(name for name in names if not any(hasattr(base, name) for base in bases))
+
+
 def check_applications(**_: Any) -> list[checks.CheckMessage]:
     """Warn of each application that lacks ``make_durable()``, but needs it.
 
@@ -111,3 +144,4 @@ def register() -> None:
     """Register the checks, for ``manage.py check`` and for the start of a Celery worker."""
     for check in (check_selection, check_options, check_applications, check_store):
         checks.register(check, checks.Tags.compatibility)
+    checks.register(check_keywords, checks.Tags.urls)

@@ -9,24 +9,20 @@ from celery import Task
 from django.core import checks
 
 from locks.leases import marks
-from operations.celery.tasks import declaration, durability
+from operations.celery.checks import options_outside_sekali
+from operations.celery.tasks import durability
 from operations.middleware import chain
 
 
 def misplaced_options(app: Any) -> Iterator[checks.CheckMessage]:
     """Warn of options, leases and middleware that have no effect on a task.
 
-    Only a worker runs this check, because system checks don't import the modules of tasks.
+    A worker runs this check, because system checks don't import the modules of all tasks.
     """
     for name, task in sorted(app.tasks.items()):
         if name != task.name:
             continue  # an old name of a renamed task
-        for option in _options_outside(task):
-            yield checks.Warning(
-                f"{name} has {option}= outside sekali=, where Sekali ignores it.",
-                hint=f"Write sekali={{{option!r}: ...}}, unless your own code reads this keyword.",
-                id="operations.W060",
-            )
+        yield from options_outside_sekali(task)
         if _is_below_lease(task):
             yield checks.Warning(
                 f"@leased is above the task decorator of {name}, so a worker takes no lease.",
@@ -45,18 +41,6 @@ def misplaced_options(app: Any) -> Iterator[checks.CheckMessage]:
 def _left_to_celery(app: Any) -> list[str]:
     tasks = filter(durability.is_of_project, app.tasks.values())
     return sorted({task.name for task in tasks if not durability.is_durable(task)})
-
-
-def _options_outside(task: Any) -> list[str]:
-    """Return the decorator's keywords that are Sekali's options, and that no base class has.
-
-    For example, ``expires`` is also Celery's, and a project's base class may have its ``unique``.
-    """
-    own, *bases = task.__class__.__mro__
-    if not vars(own).get("_decorated"):  # a hand-written task class may use these names freely
-        return []
-    names = (vars(own).keys() & declaration.OPTIONS) - durability.own_options_of(task).keys()
-    return sorted(name for name in names if not any(hasattr(base, name) for base in bases))
 
 
 def _is_below_lease(task: Any) -> bool:

@@ -52,7 +52,7 @@ def declare_at_start(*, is_imported: bool) -> None:
                 import_module(module)
             except Exception as error:  # noqa: BLE001  (only workers imported it until now)
                 discovery.skipped[module] = f"{type(error).__name__}: {error}"
-        declaration.declare_all(_create_tasks(app))
+        declaration.declare_all(create_tasks(app))
 
 
 def _declare_current_application(*, is_imported: bool) -> None:
@@ -64,11 +64,11 @@ def _declare_current_application(*, is_imported: bool) -> None:
     if app not in durability.applications and (is_imported or has_base_class):
         for module in (*app.conf.imports, *app.conf.include):
             import_module(module)
-        declaration.declare_all(_create_tasks(app))
+        declaration.declare_all(create_tasks(app))
         add(app)
 
 
-def _create_tasks(app: Any) -> dict[str, Any]:
+def create_tasks(app: Any) -> dict[str, Any]:
     # Create the tasks without finalize(), which would also send ``on_after_finalize``. Modules that
     # beat has yet to import would miss that signal, and lose their schedules.
     if app.autofinalize and not app.finalized:
@@ -165,7 +165,7 @@ def tasks_to_choose_from(app: Any) -> dict[str, Any]:
         _autodiscover(app)
     elif chosen.only is None:
         return {}
-    return _create_tasks(app)
+    return create_tasks(app)
 
 
 def unmatched_patterns(app: Any, tasks: Iterable[str]) -> list[tuple[str, str, str]]:

@@ -2,6 +2,7 @@
 
 import pytest
 from celery import Task
+from django.core.checks import run_checks
 
 from locks import leased
 from operations.celery.main.misplaced_options import misplaced_options
@@ -43,3 +44,10 @@ def test_a_correct_task_with_keywords_of_celery_and_of_its_base_class(durable_ap
     monkeypatch.setitem(globals(), "export", leased("export", ttl=30)(export))
     declare(durable_app, export, base=ProjectTask, unique=True, expires=60, sekali={"atomic": True})
     assert warnings_of(durable_app) == []
+
+
+@pytest.mark.parametrize("keywords", [{"atomic": True}, {"sekali": {"atomic": True}}])
+def test_the_system_checks_report_an_option_outside_sekali(durable_app, keywords):
+    declare(durable_app, **keywords)
+    found = [each.id for each in run_checks() if "shop.export" in each.msg]
+    assert found == (["operations.W060"] if "atomic" in keywords else [])
