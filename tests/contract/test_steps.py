@@ -249,3 +249,21 @@ def test_a_cancelled_job_stops_at_its_check(jobs):
 
     row = jobs.call(count)
     assert (jobs.attempt(row).state, Counter.objects.count()) == ("cancelled", 0)
+
+
+@pytest.mark.parametrize("after_deploy", [["charge"], ["pay"], []])
+def test_a_call_that_ends_without_reaching_a_stored_step_warns(jobs, caplog, after_deploy):
+    versions = [["charge"], after_deploy]
+
+    @with_steps(jobs)
+    def fulfil():
+        for name in versions.pop(0):
+            current_claim().call(name, str)
+        if versions:
+            raise ConnectionError
+
+    row = jobs.attempt(jobs.call(fulfil))
+    jobs.skip_wait()
+    assert jobs.attempt(row).state == "done"
+    warned = [(r.levelname, r.step) for r in caplog.records if r.msg == "step_not_reached"]
+    assert warned == ([] if "charge" in after_deploy else [("WARNING", "charge")])
