@@ -17,8 +17,11 @@ class AttemptLog(PinnedModel):
     started_at = models.DateTimeField()
     text = models.TextField()
 
+    #: The attempts that ``attempt`` leaves out, because each replay starts again at 1.
+    before_replay = 0
+
     class Meta(PinnedModel.Meta):
         default_permissions = ("view",)
 
     def __str__(self) -> str:
-        return f"Log of attempt {self.attempt}"
+        return f"Log of attempt {self.before_replay + self.attempt}"

@@ -42,13 +42,14 @@ from operations.kinds.serializer_fields import fields_of, shape_of
 from operations.kinds.value_fields import accepts, read_for, with_type
 from operations.kinds.value_reader import FROM_TEXT, Reader
 from operations.kinds.value_text import loaded, printed
-from operations.management import letter_runs, rate_option, selecting, typed_values
+from operations.management import letter_runs, rate_option, selecting, summaries, typed_values
 from operations.management.author import add_author_arguments
 from operations.management.names import check_name, whole_name
 from operations.management.single_value import SingleValue
 from operations.management.spellings import is_verb, word_for
-from operations.models import DeadLetter
+from operations.models import DeadLetter, Requests
 from operations.observability.redaction import HIDDEN
+from operations.search.request_search import request_of
 from sekali.one_line import one_line, quoted
 from sekali.stored_call import MEMBERS, StoredCall
 
@@ -193,8 +194,15 @@ class Command(ReportCommand):
             details |= {"arguments": call.named}
             if call.is_erased:
                 details["payload"] = None
+        request = letter.operation and request_of(letter.operation, Requests.objects.all())
+        if request and request.sent_key:
+            details["request_idempotency_key"] = request.sent_key
         if options["json"]:
             self.stdout.write(json.dumps(details))
+            return
+        if is_verb(options):
+            for line in summaries.of_letter(letter, details, sensitive=options["sensitive"]):
+                self.stdout.write(line)
             return
         del details["function_finished"], details["links_sent"]
         if warning := finished.described(letter):

@@ -1,0 +1,117 @@
+"""``sekali calls show`` and ``sekali dead-letters show`` write for a person."""
+
+import json
+import logging
+import re
+
+import pytest
+
+from operations import Refused, current_claim
+from operations.attempts import stored_log
+from operations.models import DeadLetter
+from operations.states import dead_letters
+from tests.contract.test_steps import create, with_steps
+from tests.operations.controls.test_verbs import sekali
+from tests.operations.requests.rows import stored
+
+pytestmark = pytest.mark.slow
+
+
+def follow(text):
+    """Run the last command that the text advises."""
+    return sekali(re.findall(r"manage\.py sekali (.*)", text)[-1])
+
+
+def fail_after_a_step(jobs, error):
+    @with_steps(jobs)
+    def ship(order, password):
+        current_claim().step("reserve", create, "a")
+        raise error
+
+    return jobs.attempt(jobs.call(ship, order=7, password="open" + "-sesame"))
+
+
+def kill(jobs):
+    row = fail_after_a_step(jobs, ConnectionError("No carrier\x1b[2J"))
+    jobs.skip_wait()
+    jobs.work()
+    return row, DeadLetter.objects.get()
+
+
+@pytest.mark.quick
+def test_a_dead_call_leads_to_its_letter_and_to_a_replay(jobs):
+    row, letter = kill(jobs)
+    stored("order-7", calls=[row.pk])
+    of_call = sekali(f"calls show {row.pk}")
+    of_letter = follow(of_call)
+    assert of_call.startswith("contract.ship: dead after 2 attempts\nConnectionError: No carrier")
+    assert of_letter.startswith(f"Dead letter {letter.pk}: open\nConnectionError: No carrier")
+    for text in (of_call, of_letter):
+        assert "order=7" in text
+        assert "Idempotency key  order-7\n" in text
+        assert "1 finished, the last: reserve\n" in text
+        assert "open-sesame" not in text
+        assert "\x1b" not in text
+    assert follow(of_letter).startswith("1 match")
+    assert "open-sesame" in sekali(f"dead-letters show {letter.pk} --sensitive")
+
+    assert "\nrequest_idempotency_key: order-7\n" in sekali(f"dead_letters show {letter.pk}")
+    assert sekali(f"operation {row.pk}").startswith(f"{row.kind} {row.pk}\n")
+    assert sekali(f"operation {row.pk} --json") == sekali(f"calls show {row.pk} --json")
+
+
+def test_a_finished_function_is_named_first_and_no_replay_is_advised(jobs):
+    _, letter = kill(jobs)
+    DeadLetter.objects.update(function_finished=True)
+    lines = sekali(f"dead-letters show {letter.pk}").splitlines()
+    assert "finished" in lines[1]
+    assert "dead-letters discard" in lines[-1]
+    assert follow(lines[-1]).startswith("1 match")
+
+
+def test_an_edited_letter_has_its_first_arguments_without_secrets(jobs):
+    row, letter = kill(jobs)
+    DeadLetter.objects.update(replaced_payload=row.payload)
+    text = sekali(f"dead-letters show {letter.pk}")
+    assert "Before the edit  order=7" in text
+    assert "open-sesame" not in text
+
+
+def test_a_letter_without_a_call_is_shown(jobs):
+    _, letter = kill(jobs)
+    DeadLetter.objects.update(operation=None, body=b"unreadable")
+    assert "unreadable" not in sekali(f"dead-letters show {letter.pk}")
+    assert "unreadable" in sekali(f"dead-letters show {letter.pk} --sensitive")
+
+
+def test_a_retrying_call_begins_with_its_error_and_its_wait(jobs):
+    row = fail_after_a_step(jobs, ConnectionError("No carrier"))
+    text = sekali(f"calls show {row.pk}")
+    assert "pending after 1 attempt\nConnectionError: No carrier\nit waits: " in text
+    assert "is due now" in follow(text)
+
+
+def test_a_refused_call_begins_with_its_reason(jobs):
+    row = fail_after_a_step(jobs, Refused("sold_out", "No pens are left."))
+    text = sekali(f"calls show {row.pk}")
+    assert "refused after 1 attempt\nsold_out: No pens are left.\n" in text
+    assert "It runs again" in follow(text)
+
+
+def test_the_log_of_a_replay_continues_the_numbers(jobs, monkeypatch):
+    logger = logging.getLogger("shop")
+    monkeypatch.setattr(logger, "handlers", [stored_log._collector])
+
+    @with_steps(jobs)
+    def ship():
+        logger.warning("packing")
+        raise ConnectionError
+
+    row = jobs.attempt(jobs.call(ship))
+    jobs.skip_wait()
+    jobs.work()
+    assert dead_letters.replay(DeadLetter.objects.get().pk, by=None)
+    jobs.work()
+    assert re.findall(r"Log of attempt (\d)", sekali(f"calls show {row.pk}")) == ["1", "2", "3"]
+    (report,) = json.loads(sekali(f"calls show {row.pk} --json"))
+    assert [log["attempt"] for log in report["logs"]] == [1, 2, 1]
