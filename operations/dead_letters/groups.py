@@ -29,7 +29,7 @@ from sekali.database import sql_cursor
 BATCH = 5_000
 #: Dead letters of one group that :func:`blocked_operations` looks at, at most.
 SAMPLE = 100
-#: Digits of a signature that commands show. ``--group`` accepts as many, or more.
+#: Digits of a signature that commands show. ``--cause`` accepts as many, or more.
 SHORT_SIGNATURE = 12
 
 _ANY_CHANGE = """

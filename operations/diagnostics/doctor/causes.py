@@ -106,7 +106,7 @@ def check_causes() -> Iterator[Finding]:
             yield Finding(
                 f"Calls of {cause['name']} that failed with {cause['error']} have been replayed, "
                 "and have not ended yet.",
-                "Watch for new dead letters: manage.py dead_letters causes",
+                "Watch for new dead letters: manage.py sekali dead-letters causes",
                 "dead-letters",
                 advice=True,
                 tasks=(cause["name"],),
@@ -133,7 +133,7 @@ def _finding(cause: Row) -> Finding:
         f"{cause['error']} in {cause['name']} has left {'at least ' * cause['has_more']}"
         f"{count:,} dead letter{pluralize(count)}"
         + (f" (cause {short})." if signature else " with further messages."),
-        "Fix the cause, then replay or discard: manage.py dead_letters causes",
+        "Fix the cause, then replay or discard: manage.py sekali dead-letters causes",
         "dead-letters",
         action_on_page="Fix the cause, then replay or discard.",
         subject=cause["subject"],

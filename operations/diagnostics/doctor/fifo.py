@@ -91,7 +91,7 @@ def _deferred(codes: tuple[str, ...], awaited: str, remedy: str) -> Iterator[Fin
             f"{count:,} call{pluralize(count)} of {celery_kinds.task_name(kind)} "
             f"{pluralize(count, 'is,are')} waiting for {awaited}, "
             f"the oldest for {duration(row['waited'])}.",
-            f"{remedy}: manage.py operation {row['oldest']}",
+            f"{remedy}: manage.py sekali calls show {row['oldest']}",
             wait_reasons.REASONS[codes[0]].runbook,
             action_on_page=f"{remedy}.",
             subject=f"{kind} {codes[0]}",
@@ -116,7 +116,7 @@ def _behind_retries() -> Iterator[Finding]:
             f"Calls of {celery_kinds.task_name(kind)} wait behind a retrying call. "
             f"This affects {count:,} resource{pluralize(count)}, "
             f"and the oldest call has been due for {duration(row['due_for'])}.",
-            f"{remedy}: manage.py operation {row['ahead']}",
+            f"{remedy}: manage.py sekali calls show {row['ahead']}",
             "backlog",
             action_on_page=f"{remedy}.",
             subject=kind,

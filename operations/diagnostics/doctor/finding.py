@@ -47,14 +47,14 @@ class Calls:
     def command(self) -> str:
         """Return the management command that lists these calls."""
         if self.cause:
-            options = ["--group", self.cause, "--kind", self.kind]
-            return f"manage.py dead_letters list {shlex.join(options)}"
+            options = ["--cause", self.cause, "--task", self.kind]
+            return f"manage.py sekali dead-letters list {shlex.join(options)}"
         name = celery_kinds.task_name(self.kind)
         words = [glob.escape(name)] if name else []
         words += ["--state", self.state, *(["--queue", self.queue] if self.queue else [])]
         if name == self.kind and (name or self.of_operations):
             words.append("--operations")
-        return f"manage.py sekali_tasks waiting {shlex.join(words)}"
+        return f"manage.py sekali calls list {shlex.join(words)}"
 
 
 @dataclass(frozen=True)

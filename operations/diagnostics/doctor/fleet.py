@@ -152,7 +152,8 @@ def check_hanging() -> Iterator[Finding]:
             f"{duration(longest.seconds)}"
             + (f", and usually takes {duration(longest.usual)}." if longest.usual else ".")
             + (f" Other calls of it that hang: {len(others):,}." if others else ""),
-            f"Read its log, and terminate it if it is stuck: manage.py operation {longest.id}",
+            "Read its log, and terminate it if it is stuck: "
+            f"manage.py sekali calls show {longest.id}",
             "hanging-task",
             action_on_page="Read its log, and terminate it if it is stuck.",
             tasks=(kind,),
@@ -211,7 +212,7 @@ def _check_task_names(entries: list[beat.Entry]) -> Iterator[Finding]:
         if not any(discovery.find(app, task) for app in apps) and task not in of_workers():
             yield Finding(
                 f"Beat's entry {name} calls {task}, which is not a task of this project.",
-                "Unless another service runs it, correct the name: manage.py sekali_tasks",
+                "Unless another service runs it, correct the name: manage.py sekali tasks describe",
                 "beat",
                 action_on_page="Unless another service runs it, correct the name.",
                 advice=True,

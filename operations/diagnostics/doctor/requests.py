@@ -25,7 +25,7 @@ def check_unknown_outcomes() -> Iterator[Finding]:
             f"{number:,} request{pluralize(number, ' has,s have')} an unknown outcome. "
             f"{pluralize(number, 'It,The oldest')} began {age} ago.",
             "Find out what each has done, then free its key or mark it as checked: "
-            "manage.py sekali_requests unknown",
+            "manage.py sekali requests unknown",
             "requests",
             advice=True,
             needs_decision=True,

@@ -75,7 +75,7 @@ def test_closing_needs_the_permission_to_pause(courier, staff):
 
 
 def test_the_command_does_the_same(courier, waiting):
-    assert re.search("open, next trial .* opened 3 h.* sekali_tasks waiting shop.label", command())
+    assert re.search("open, next trial .* opened 3 h.* sekali calls list shop.label", command())
     for name, reason, error in (("post", "x", "No dependency"), (NAME, " ", "needs a reason")):
         with pytest.raises(CommandError, match=error):
             command("close", name, "--reason", reason)
