@@ -13,7 +13,8 @@ ATTRIBUTE = "sekali_idempotent"
 UNSAFE_METHODS = ("post", "put", "patch", "delete")
 NEEDS_MARK = (
     "With atomic=False the key must commit first, but the view runs in a transaction. Under "
-    "ATOMIC_REQUESTS, mark it with transaction.non_atomic_requests. Otherwise pass atomic=True."
+    "ATOMIC_REQUESTS, mark it with transaction.non_atomic_requests. If middleware or a decorator "
+    "opens the transaction, exempt the view there. Otherwise pass atomic=True."
 )
 INSIDE_DRF = "@idempotent must be above @api_view, or above the class of a DRF view."
 ON_DISPATCH = (

@@ -165,7 +165,7 @@ class KeyedRequest(ABC):
             yield
         except BaseException:
             if self._taken:
-                self._record_failure(self._taken)
+                self._record_failure(self._taken, 500)
             raise
         finally:
             self._transaction.commit()
@@ -316,7 +316,7 @@ class KeyedRequest(ABC):
             if status < 400:
                 raise TransactionManagementError(_BROKEN)
         if status >= 500 or transaction.is_doomed:
-            self._record_failure(taken)
+            self._record_failure(taken, status)
         elif transaction.is_pending or not self._is_atomic:
             try:
                 if self._is_to_repeat(response):
@@ -329,13 +329,13 @@ class KeyedRequest(ABC):
                 # Only log the error: the work has committed, so the client needs its response.
                 log.warning("response_not_stored", extra={"reason": str(error)})
 
-    def _record_failure(self, taken: TakenKey) -> None:
+    def _record_failure(self, taken: TakenKey, status: int) -> None:
         if self._is_atomic:
             self._transaction.roll_back()
             self._request.META[KEY_IS_USED] = ""
             return
         with suppress(Error):  # If this write fails, the row keeps no status, as after a crash.
-            taken.store_status(500)
+            taken.store_status(status)
 
     def _store(self, taken: TakenKey, response: Any) -> None:
         db, stored = self._transaction.db, len(taken.calls)

@@ -6,6 +6,7 @@ from contextvars import copy_context
 from functools import partial
 
 import pytest
+from django.core.management import call_command
 from django.db import connection, transaction
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
@@ -159,3 +160,11 @@ def test_a_checked_request_is_no_longer_in_progress(site):
     assert code_of(site.send()) == (409, "request_in_progress")
     StoredResponse.objects.update(checked_at=Now())
     assert code_of(site.send()) == (409, "outcome_unknown")
+
+
+@pytest.mark.parametrize("status", [500, 502, 503])
+def test_a_failed_request_is_listed_with_the_status_that_its_client_got(site, status, capsys):
+    site.serve(lambda _: Response(status=status), atomic=False)
+    assert site.statuses() == [status, 409]
+    call_command("sekali_requests", "unknown")
+    assert f"{status} unknown" in capsys.readouterr().out

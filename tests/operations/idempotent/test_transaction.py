@@ -271,3 +271,10 @@ def test_under_atomic_requests_only_a_marked_view_runs_without_a_transaction(sit
     view = site.serve(lambda _: Response(connection.in_atomic_block))
     site.route(transaction.non_atomic_requests(view))
     assert site.send().json() is False
+
+
+def test_the_refusal_of_atomic_false_names_middleware(site, settings):
+    settings.MIDDLEWARE = ["django.db.transaction.atomic"]
+    site.route(transaction.non_atomic_requests(site.serve(atomic=False)))
+    assert "If middleware" in str(site.send().exc_info[1])
+    assert saved() == 0
