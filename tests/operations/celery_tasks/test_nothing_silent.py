@@ -161,3 +161,12 @@ def test_a_filter_rejects_a_second_value(push):
                 manage(*command.split(), f"--{name}=1", f"--{name}=2")
     push.delay(1, 1)
     assert "calls: 1" in manage("sekali_tasks", "waiting", "--queue=celery", "--queue=celery")
+
+
+@pytest.mark.parametrize(("seats", "advice"), [(5, "Replay its dead letter"), (0, "Use a new key")])
+def test_only_the_key_of_a_dead_call_advises_a_replay(push, caplog, seats, advice):
+    for _ in range(2):
+        push.apply_async([1, seats], key="seats")
+        testing.drain(raise_errors=False)
+    (warning,) = (each for each in caplog.records if "key_already_used" in each.getMessage())
+    assert advice in warning.reason
