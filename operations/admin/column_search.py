@@ -22,7 +22,9 @@ from operations.controls.interrupted_calls import (
     repeated_after_lost_lease,
 )
 from operations.controls.operation_conditions import STATES, UNFINISHED
+from operations.diagnostics.figures.history import find as find_calls
 from operations.diagnostics.figures.history import redacted
+from operations.kinds import pasted_lists
 from operations.models import Attempt
 from operations.models.operation import NOT_DONE
 from operations.search import bounded, copied_text
@@ -79,6 +81,8 @@ class ColumnSearch:
         )
         yield "worker", partial(rows.filter, (STATES["running"] & now) | _has_attempt(earlier))
         yield "error message", self._by_message
+        if pasted_lists.uuids_in(text):
+            yield "id", lambda: rows.filter(pk__in=[call.pk for call in find_calls(text)])
 
     def _by_message(self) -> QuerySet[Any]:
         """Return the calls that haven't succeeded and have the text in an error message.

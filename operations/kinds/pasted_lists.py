@@ -9,22 +9,33 @@ PADDING = " \t\r\n\u00a0\u202f\u200b\u3000\ufeff"
 LINES = r"\r\n\v\x85\u2028\u2029"
 CELLS = rf"{LINES}\t,;"
 WORDS = rf"{CELLS}\s"
-_QUOTES = "\"'“”\u2018\u2019"
-_GROUPED = re.compile(r"(?<![\w-])[0-9]+[,\u00a0\u202f]0[0-9]+(?![\w-])")
+_QUOTES = "\"'`“”\u2018\u2019"
+#: An item in quotes. Only double quotes may span lines, since a single one may be an apostrophe.
+QUOTED = r""""[^"]*"|["“”][^"“”]*["“”]|['`\u2018\u2019][^'`\u2018\u2019\r\n]*['`\u2018\u2019]"""
+#: A number whose digits are grouped by narrow or no-break spaces, which nobody types between ids.
+SPACED_NUMBER = r"[0-9]{1,3}(?:[\u00a0\u2007-\u200a\u202f][0-9]{3})+"
+_GROUPED = re.compile(rf"(?<![\w-])(?:{SPACED_NUMBER}|[0-9]+[,\u00a0\u202f]0[0-9]+)(?![\w-])")
+#: A UUID that is not a part of a longer id, such as "refund:<uuid>" or "<uuid>-2".
+_UUID = r"(?i)(?<![\w-])(?<!\w[.:])[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}(?!-|[.:]?\w)"
 
 
 class Unclear(ValueError):
     """A text has several readings, of which the wrong one would select other things."""
 
 
-def split(text: str, separators: str = WORDS, quotes: str = _QUOTES) -> list[str]:
+def split(text: str, separators: str = WORDS) -> list[str]:
     """Return the items, without padding, quotes and the list's brackets. Quoted ones stay whole."""
     text = text.strip(PADDING)
     if text[:1] + text[-1:] in ("()", "[]", "{}"):
         text = text[1:-1]
-    quoted = rf"[{quotes}]([^{quotes}]*)[{quotes}](?=[{PADDING}]*(?:[{separators}]|$))"
+    quoted = rf"({QUOTED})(?=[{PADDING}]*(?:[{separators}]|$))"
     found = re.findall(rf"{quoted}|([^{separators}{PADDING}][^{separators}]*)", text)
-    return [inside or bare.strip(PADDING) for inside, bare in found if inside or bare]
+    return [item for in_quotes, bare in found if (item := in_quotes[1:-1] or bare.strip(PADDING))]
+
+
+def uuids_in(text: str) -> list[str]:
+    """Return the UUIDs in a log line, a shell's output or a sentence, as they are written."""
+    return re.findall(_UUID, text)
 
 
 def is_enclosed(text: str) -> bool:
@@ -56,6 +67,19 @@ def refuse_grouped_digits(text: str) -> None:
         )
 
 
+def refuse_columns(text: str, separators: str) -> None:
+    """Raise :class:`Unclear` for several rows of several cells, unless they are in brackets.
+
+    A tab always separates cells, and each of ``separators`` does if every row has it.
+    """
+    rows = [row for line in text.splitlines() if (row := line.strip(PADDING))]
+    if len(rows) < 2 or rows[0][0] + rows[-1][-1] in ("()", "[]"):
+        return
+    between = "\t" + "".join(each for each in separators if all(each in row for row in rows))
+    if any(len(split(row, between)) > 1 for row in rows):
+        raise Unclear("This has several columns. Enter only one row or one column.")
+
+
 def numbers(text: str) -> list[str]:
     """Return the whole numbers of a row, a column or a list.
 
@@ -71,6 +95,10 @@ def numbers(text: str) -> list[str]:
                 "with at most one header line and no other columns."
             )
     refuse_grouped_digits(text)
+    refuse_columns(body, "" if "," in body else " ")
+    # A search box turns a table's line ends into blanks.
+    if sum(len(split(row, r"\t;")) > 1 for row in body.split(" ")) > 1:
+        refuse_columns(body.replace(" ", "\n"), ";")
     # Plain numbers may mix separators, since a shell script may join several lists.
     if items != split_plainly(text) and not body.startswith(("[", "(")):
         rows = split(body, f"{LINES};" if "," in body else LINES)

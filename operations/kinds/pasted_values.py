@@ -50,10 +50,9 @@ class PastedValues:
         if cell != text and "\n" not in cell:
             text = self._without_padding(text, cell)
         value = self._tried(text)
-        if value is _REFUSED and straightened(text) != text:
-            return self.read_exactly(straightened(text))
         if value is _REFUSED:
-            items = None if self._may_be_one_number(cell) else self._read_list(cell)
+            text = straightened(text)
+            items = self._read_list(cell) if self._tried(text) is _REFUSED else None
             return items or self.read_exactly(text)
         if value == text:
             self._check_that_text_is_meant(text, cell)
@@ -91,6 +90,10 @@ class PastedValues:
         )
         whole = self._as_list(items)
         values = whole or (self._as_list(items[1:]) if has_header else None)
+        if values or self._tried("[]") == []:
+            _refuse_unclear(cell, items)
+        if self._may_be_one_number(cell):
+            return None
         if values and has_header and self.warn:
             fate = "but is passed as an item" if whole else "and is left out"
             self.warn(f"The first line looks like a header, {fate}.")
@@ -127,13 +130,30 @@ class PastedValues:
         self.warn(f"This is passed as text, but looks like {looks_like}. Put a text in quotes.")
 
 
+def _refuse_unclear(cell: str, items: list[str]) -> None:
+    """Raise ``ValidationError`` if a list has several columns, or a number with grouped digits."""
+    # A comma makes no column in "Smith, Ada", or in a list that continues on the next line.
+    parts = (part for item in items[1:] if "," in item for part in pasted_lists.split(item, ","))
+    has_prose = not all(map(_IDENTIFIER.fullmatch, parts))
+    has_other_commas = has_prose or re.match(r"[^\r\n]*, *[\r\n]", cell)
+    try:
+        pasted_lists.refuse_columns(cell, ";" if has_other_commas else ",;")
+        for item in pasted_lists.split(cell, pasted_lists.CELLS):
+            if re.fullmatch(pasted_lists.SPACED_NUMBER, item):  # the value may be a secret
+                raise pasted_lists.Unclear("Write each number without a thousands separator.")
+    except pasted_lists.Unclear as error:
+        raise forms.ValidationError(str(error)) from error
+
+
 def _items_in(cell: str) -> list[str]:
     """Split a pasted column, row or list of ids into items. Return ``[]`` for fewer than two."""
     if parsed(cell) is not cell:
         return []
     is_digits = re.fullmatch(r"[(\[]?[0-9 ]+[])]?", cell)
-    items = pasted_lists.split(cell, pasted_lists.WORDS if is_digits else pasted_lists.CELLS, '"')
-    if not all(map(_IDENTIFIER.fullmatch, items)):  # don't split "Smith, Ada" at its comma
-        items = pasted_lists.split(cell, r"\t\r\n", '"')
+    items = pasted_lists.split(cell, pasted_lists.WORDS if is_digits else pasted_lists.CELLS)
+    are_quoted = not re.search(r"\w", re.sub(pasted_lists.QUOTED, "", cell))
+    if not (are_quoted or all(map(_IDENTIFIER.fullmatch, items))):
+        # Don't split "Smith, Ada" at its comma, but drop a comma at either end of a line.
+        items = pasted_lists.split(re.sub(r"(?m)^ *,|[,;] *(?=[\t\r]|$)", "", cell), r"\t\r\n")
     is_json_with_typo = cell.startswith("{") or re.search(r'[][{}"]', "".join(items))
     return items if len(items) > 1 and not is_json_with_typo else []

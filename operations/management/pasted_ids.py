@@ -1,7 +1,9 @@
 """Reads the ids that an operator has pasted into a command, singly or as a list."""
 
+import re
+from argparse import ArgumentTypeError
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from itertools import chain
 from typing import NamedTuple
 from uuid import UUID
@@ -20,13 +22,29 @@ def calls_by_id(texts: Collection[str]) -> dict[str, set[UUID]]:
     A caller may choose a task id that contains a separator or a quote. So each text is split in
     the way in which known ids cover most of it.
 
-    :raises Unclear: an unknown id looks like a number with a thousands separator
+    :raises Unclear: a text has several columns, or a number with a thousands separator
     """
-    readings = [_readings(text) for text in texts]
-    found = _look_up({id for each in readings for ids in chain(*each) for id in ids})
-    chosen = {id: found[id] for each in readings for id in _best(each, found)}
+    readings = {text: _readings(text) for text in texts}
+    items = {id for each in readings.values() for ids in chain(*each) for id in ids}
+    found = _look_up(items.union(*map(pasted_lists.uuids_in, texts)))
+    chosen = {}
+    for text, each in readings.items():
+        ids = _best(each, found)
+        if _is_prose(text, [id for id in ids if not found[id]]):
+            ids = list(_in_prose(text, found))
+        _refuse_unclear(text, ids, found)
+        chosen |= {id: found[id] for id in ids}
     pasted_lists.refuse_grouped_digits(" ".join(id for id in chosen if not found[id]))
     return chosen
+
+
+def one_uuid(text: str) -> UUID:
+    """Read an argument that is or contains one UUID, as a ``type`` for argparse."""
+    try:
+        (id,) = set(map(UUID, pasted_lists.uuids_in(text) or [text]))
+    except ValueError:
+        raise ArgumentTypeError(f"invalid UUID value: {text!r}") from None
+    return id
 
 
 class _Readings(NamedTuple):
@@ -63,8 +81,38 @@ def _best(readings: _Readings, found: dict[str, set[UUID]]) -> list[str]:
     return max(filter(None, safe[::-1]), key=lambda ids: sum(len(id) for id in ids if found[id]))
 
 
+def _is_prose(text: str, unknown: list[str]) -> bool:
+    """Whether the unknown items show that the text has its UUIDs inside code or a sentence."""
+    is_wrapped = any(pasted_lists.uuids_in(id) not in ([], [id]) for id in unknown)
+    words = {id for id in unknown if id.isalpha()}.intersection(text.split(" "))
+    return is_wrapped or (len(words) > 1 and bool(pasted_lists.uuids_in(text)))
+
+
+def _in_prose(text: str, found: dict[str, set[UUID]]) -> Iterator[str]:
+    """Yield the UUIDs and other known ids. A mere word or number beside a UUID is no id."""
+    for line in pasted_lists.split(text, pasted_lists.LINES):
+        if found[line] or not pasted_lists.uuids_in(line):
+            yield line
+            continue
+        for word in pasted_lists.split(line):
+            is_id = found[word] and not (word.isalpha() or word.isdigit())
+            yield from [word] if is_id else pasted_lists.uuids_in(word)
+
+
+def _refuse_unclear(text: str, ids: list[str], found: dict[str, set[UUID]]) -> None:
+    for id in ids:
+        if found[id] and re.search(r"[\s;]", id):  # a known id may contain any separator
+            text = text.replace(id, "id")
+    is_split_at_blanks = ids == text.split()
+    pasted_lists.refuse_columns(text, "; " if is_split_at_blanks else ";")
+    if re.search(r'","[^"]*"[\r\n]', text):  # a row of a CSV file, unlike comma-separated ids
+        pasted_lists.refuse_columns(text, ",")
+    pasted_lists.refuse_grouped_digits(text.replace(",", " "))
+
+
 def _look_up(ids: set[str]) -> dict[str, set[UUID]]:
     keys = {id: key for id in ids if (key := operation_id_of(id))}
+    ids = ids.union(map(str.lower, keys), map(str.upper, keys))
     # Repeat the index's condition, which PostgreSQL doesn't infer from a list of over 100 values.
     chosen = Q(request_id__in=[request_id_of(id) for id in ids]) & ~Q(request_id="")
     rows = Operation.objects.filter(Q(pk__in=keys.values()) | chosen).order_by()
@@ -72,4 +120,6 @@ def _look_up(ids: set[str]) -> dict[str, set[UUID]]:
     found = defaultdict(set, {id: {key} for id, key in keys.items() if key in task_ids})
     for key, task_id in task_ids.items():
         found[task_id].add(key)
+    for id in keys:  # a UUID that the caller has chosen is stored as text
+        found[id] = found[id] or found[id.lower()] or found[id.upper()]
     return found

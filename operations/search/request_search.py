@@ -11,6 +11,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import reduce
+from operator import or_
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 from uuid import UUID
@@ -18,6 +20,7 @@ from uuid import UUID
 from django.db.models import F, Q, QuerySet, Subquery
 
 from operations.controls.users import users_named_in_any_case
+from operations.kinds import pasted_lists
 from operations.models import Operation
 from operations.models.requests import LONGEST_REQUEST, Requests
 from operations.models.stored_response import has_public_id, public_id_of
@@ -92,6 +95,10 @@ def find(
     if wanted or not text:
         walked, rest = _walk(rows.filter(wanted), top, limit, deadline)
         found += walked
+    if not (found or rest) and (uuids := pasted_lists.uuids_in(text)):
+        keys = Q(key__in=[*uuids, *map(str.lower, uuids), *map(str.upper, uuids)])
+        named = reduce(or_, (has_public_id(UUID(each)) for each in uuids), keys)
+        found = _first(rows.filter(named).order_by("-created_at"), limit + 1)
     places = sorted(set(found), reverse=True)
     if len(places) > limit:
         rest = max(places[limit], rest or places[limit])

@@ -20,6 +20,7 @@ from operations.controls.unknown_outcomes import CHECK, FREE, NeedsForce, NotSet
 from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
 from operations.management.author import add_author_arguments, author_of
 from operations.management.finding import mention_losses
+from operations.management.pasted_ids import one_uuid
 from operations.management.selecting import limit_of, write_remarks
 from operations.models import Operation
 from operations.models.requests import Requests, RequestState
@@ -62,7 +63,7 @@ class Command(ReportCommand):
         actions.add_parser("unknown", help="List the unknown outcomes that nobody has checked.")
         for name, (_, text, _) in _DECISIONS.items():
             decision = actions.add_parser(name, help=text)
-            decision.add_argument("id", type=UUID, metavar="ID", help="As the lists print it.")
+            decision.add_argument("id", type=one_uuid, metavar="ID", help="As the lists print it.")
             decision.add_argument(
                 "--force",
                 action="store_true",

@@ -1,9 +1,11 @@
 """Commands and the admin read lists and rates as people paste them, and drop nothing silently."""
 
 import argparse
+import uuid
 
 import pytest
 from django.core.management import CommandError
+from django.forms import ValidationError
 
 from operations import testing
 from operations.kinds import pasted_lists
@@ -11,6 +13,7 @@ from operations.management.rate_option import per_second
 from operations.models import DeadLetter, KindControl, Operation, ReplayRun
 from tests.operations.celery_tasks.test_nothing_silent import CANCEL, manage, push
 from tests.operations.celery_tasks.test_pasted_values import in_command, in_form
+from tests.operations.requests.rows import failed
 
 pytestmark = pytest.mark.slow
 stored = pytest.mark.usefixtures("database", "locks")
@@ -176,3 +179,112 @@ def test_a_repeated_flag_is_used_or_named(push):
     testing.drain(raise_errors=False)
     edit = "dead_letters", "edit", DeadLetter.objects.get().pk, "--reason=r", "--dry-run"
     assert "seats: Only the last" in manage(*edit, "--set=seats=1", "--set=seats=2")
+
+
+UNCLEAR = {
+    '"234","1"\n"235","2"': "several columns",
+    "234\t1\n235\t2": "several columns",
+    "234\t1\r\n235\t\r\n": "several columns",
+    "234;1\n235;2": "several columns",
+    **{f"1{space}234": "thousands separator" for space in "\u202f\u2009\u00a0"},
+    "2\n1\u202f234": "thousands separator",
+}
+
+
+@stored
+@pytest.mark.parametrize(("text", "cause"), [*UNCLEAR.items(), ("234  1\n235  2", "several col")])
+def test_a_table_or_a_grouped_number_selects_nothing(push, admin_client, text, cause):
+    for id in ("1", "2", "234", "235"):
+        push.apply_async([1, 1], task_id=id)
+    for command in ("dead_letters", "discard", "--reason=r"), (*CANCEL, "--id"):
+        with pytest.raises(CommandError, match=cause):
+            manage(*command, text)
+    for field in ("q", "id"):
+        assert cause in admin_client.get("/admin/operations/deadletter/", {field: text}).text
+    push.apply_async([1, 1], task_id=text)
+    manage(*CANCEL, "--id", text)
+    assert Operation.objects.get(state="cancelled").task_id == text
+
+
+@pytest.mark.parametrize("text", ["234\t1 235\t2", "234;1 235;2", "234\t1 235\t 236\t2"])
+def test_a_table_is_refused_after_a_search_box_has_joined_its_rows(text):
+    with pytest.raises(pasted_lists.Unclear, match="several columns"):
+        pasted_lists.numbers(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["1 2 3 456", "1,2,3,456", "1, 2\n3, 456", "1\n2 3\n456", "1\t2\t3\t456", "1\t\n2\n 3\n456"],
+)
+def test_lists_that_scripts_write_are_no_table(text):
+    assert pasted_lists.numbers(text) == ["1", "2", "3", "456"]
+
+
+@pytest.mark.parametrize(("text", "cause"), [*UNCLEAR.items(), ("234,1\n235,2", "several col")])
+def test_a_table_or_a_grouped_number_is_no_list_of_values_but_may_be_a_text(text, cause):
+    for read in (in_form, in_command):
+        for annotation in (list[int], list[str]):
+            with pytest.raises(ValidationError, match=cause):
+                read(text, annotation)
+    assert in_command(text, str)[0] == in_command(text)[0] == text.replace("\r", "")
+
+
+@pytest.mark.parametrize("items", [["A-1", "B-2"], ["ann", "bo"], ["Smith, Ada", "Lee, Bo"]])
+@pytest.mark.parametrize(
+    "form",
+    ["'{}', '{}'", '"{}",\n"{}",', "{},\r\n{},\r\n", "“{}”\n“{}”", "('{}', '{}')", "{}\n, {}"],
+)
+def test_items_lose_the_quotes_and_commas_around_them(form, items):
+    assert in_form(form.format(*items), list[str]) == items
+
+
+@pytest.mark.parametrize("text", ["id,tries\n234,1\n235,2", "234,1\n235,2\n,\n,\n"])
+def test_a_header_or_an_empty_row_hides_no_column(text):
+    with pytest.raises(ValidationError, match="several columns"):
+        in_form(text, list[str])
+
+
+def test_items_keep_their_own_punctuation():
+    assert in_form('"O\'Brien"\n"a,"', list[str]) == ["O'Brien", "a,"]
+    assert in_form("'t Hooft\nJones'\na; b", list[str]) == ["'t Hooft", "Jones'", "a; b"]
+    assert in_form("1, 2,\n3, 4", list[int]) == [1, 2, 3, 4]
+
+
+AROUND_A_UUID = ["{}", "[UUID('{}')]", "shop.push[{}]", "`{}`", "See {}.", "Call {} failed 3 times"]
+
+
+@stored
+@pytest.mark.parametrize("case", [str.lower, str.upper])
+@pytest.mark.parametrize("own", [lambda _: None, str.lower, str.upper])
+def test_a_uuid_is_found_inside_other_text(push, admin_client, own, case):
+    push.apply_async([1, 1], task_id="3")
+    for form in AROUND_A_UUID:
+        id = push.apply_async([1, 1], task_id=own(str(uuid.uuid4()))).id
+        text = form.format(case(id))
+        assert id in manage("operation", text, "--json")
+        page = admin_client.get("/admin/operations/operation/", {"q": text})
+        assert [call.task_id for call in page.context["cl"].result_list] == [id], form
+        assert manage(*CANCEL, "--id", text) == "Cancelled calls: 1.\n", form
+    assert Operation.objects.get(state="pending").task_id == "3"
+
+
+@stored
+def test_a_uuid_in_another_id_selects_nothing(push):
+    spared = push.delay(1, 1).id
+    exact = push.apply_async([1, 1], task_id=f"undo[{spared}]").id
+    manage("operation", exact, "--cancel", "--reason=r")
+    for text in (exact, f"undo-{spared}", f"undo:{spared}", f"{spared}.2"):
+        with pytest.raises(CommandError, match="No such"):
+            manage(*CANCEL, "--id", text)
+    assert Operation.objects.get(state="pending").task_id == spared
+
+
+@stored
+def test_a_request_is_found_by_a_uuid_inside_other_text():
+    row = failed(key := str(uuid.uuid4()))
+    for id in (key.upper(), row.public_id):
+        assert key in manage("sekali_requests", "find", f"`{id}`")
+    with pytest.raises(CommandError, match="invalid UUID"):
+        manage("sekali_requests", "checked", f"{row.public_id} or {key}", "--reason=r")
+    manage("sekali_requests", "checked", repr(row.public_id), "--reason=r")
+    assert key not in manage("sekali_requests", "unknown")

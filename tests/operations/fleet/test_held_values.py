@@ -86,6 +86,15 @@ def test_the_command_releases_one_value(service, by_value):
     assert service.work() == ["ann"] * 2
 
 
+def test_a_pasted_value_is_released_without_its_line_end(service):
+    service.held(JOBS, waiting=2)
+    service.responses.clear()
+    call_command("dependencies", "release", "crm", "\n", "--reason=Back")
+    assert service.work() == []
+    call_command("dependencies", "release", "crm", "ann\r\n", "--reason=Back")
+    assert service.work() == ["ann"] * 2
+
+
 def test_the_retry_after_of_a_whole_service_is_listed_and_released(service, capsys):
     service.declare(rate="9/s")
     service.responses["ann"], service.retry_after = 429, "900"
