@@ -27,7 +27,7 @@ def calls_by_id(texts: Collection[str]) -> dict[str, set[UUID]]:
     readings = {text: _readings(text) for text in texts}
     items = {id for each in readings.values() for ids in chain(*each) for id in ids}
     found = _look_up(items.union(*map(pasted_lists.uuids_in, texts)))
-    chosen = {}
+    chosen: dict[str, set[UUID]] = {}
     for text, each in readings.items():
         ids = _best(each, found)
         if _is_prose(text, [id for id in ids if not found[id]]):

@@ -114,7 +114,7 @@ def test_the_runbook_frees_one_key_and_checks_another_and_only_then_verifies(sit
     freed, checked = AuditEntry.objects.order_by("pk")
     assert sentence(freed).endswith(f" freed request {ids['free']}.")
     assert sentence(checked).endswith(f" marked request {ids['checked']} as checked.")
-    assert (freed.reason, freed.before["status"]) == ("The bank has no such payment", 500)
+    assert (freed.reason, freed.before["status"]) == ("The bank has no such payment", 502)
 
 
 def test_the_runbook_finds_the_session_of_a_request_in_its_transaction(site):
