@@ -22,7 +22,13 @@ PROJECT = Path(__file__).parent / "compared"
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of
 #: ``docs/upgrading.md``. What differs is written as "step: path", and matched as a pattern.
-DIFFERENCES = []
+DIFFERENCES = [
+    (
+        "kinds list --json",
+        r"^doctor --json: json\.(causes|dead letters)\.action$",
+        "The advice in `doctor --json` names the new spelling of each command.",
+    ),
+]
 
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\b[0-9a-f]{32,}")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z]*")
