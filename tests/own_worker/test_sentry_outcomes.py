@@ -66,3 +66,29 @@ def errors(sentry):
     events = [each for each in sentry.sentry_items("event") if "exception" in each]
     texts = [each["exception"]["values"][-1]["value"] for each in events]
     return [how for text in texts for how in {*ALWAYS, *EXPECTED} if how in text]
+
+
+LOST = """
+import os, signal, time
+from celery import shared_task
+
+@shared_task(sekali={"rerun_lost": False})
+def lose(how):
+    os.kill(*((os.getpid(), signal.SIGKILL) if how == "child" else (os.getppid(), signal.SIGQUIT)))
+    time.sleep(300)
+"""
+
+
+def test_sentry_gets_one_event_for_each_call_that_dies_with_its_worker(new_shop, lab):
+    with receiver(lab.port()) as sentry:
+        shop = new_shop("durable", ADD_ONS="sentry", SENTRY_DSN=sentry.env["SENTRY_DSN"])
+        shop.project.append("shop/tasks.py", LOST)
+        worker = shop.worker("-c 1")
+        for how in ("child", "child", "cold shutdown"):
+            shop.evaluate("shop.tasks", f"lose.delay({how!r}).id")
+            shop.wait_until_settled()
+        wait_until(lambda: len(sentry.sentry_items("event")) >= 3)
+        worker.terminate()
+    events = [each for each in sentry.sentry_items("event") if "exception" in each]
+    assert [each["exception"]["values"][-1]["type"] for each in events] == ["WorkerLostError"] * 3
+    assert len({each["extra"]["operation_id"] for each in events}) == 3
