@@ -52,6 +52,8 @@ def confirm(
     title: str,
     text: str,
     act: Callable[..., HttpResponse | None],
+    *,
+    warnings: Sequence[str] = (),
 ) -> HttpResponse | None:
     """Show the page, or call ``act(reason, shown_at)`` once it has been submitted.
 
@@ -74,6 +76,7 @@ def confirm(
         "count": capped(total, COUNTED),
         "examples": examples,
         "selection": selection,
+        "warnings": warnings,
     }
     context["has_more"] = total > len(examples)
     return show(request, admin.site, "confirm", title, text=text, form=form, **context)

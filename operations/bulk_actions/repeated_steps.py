@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Iterable
 
 from operations.bulk_actions import call_filter
+from operations.dead_letters.certain import Certain
 from operations.kinds.hidden import Filter
 from operations.observability.redaction import redact
 from operations.states.steps import WITH_EFFECTS
@@ -27,7 +28,7 @@ def warnings(ids: Iterable[uuid.UUID]) -> list[str]:
         hidden = Filter.of(call)
         with hidden.applied():
             names += (hidden.name(redact(name)) for name in steps.values_list("name", flat=True))
-    warning = (
+    warning = Certain(
         f"{len(found):,} {'call has' if len(found) == 1 else 'calls have'} finished steps. Those "
         "steps run again with new idempotency keys, so a payment or an email can happen twice. "
         f"They include: {', '.join(list(dict.fromkeys(names))[:NAMED])}."

@@ -8,6 +8,7 @@
 ``blocked_operations``  finds what waits for a decision about a dead call
 ``access``              tells who may see and decide what
 ``skip_reasons``        tells why a bulk action skips a dead letter
+``certain``             marks the warnings about finished work
 ``payload_edit``        makes the new payload of a dead call
 ``review``              replays or discards one dead letter
 ``representation``      serializes dead letters as JSON
