@@ -87,8 +87,8 @@ def test_sentry_gets_one_event_for_each_call_that_dies_with_its_worker(new_shop,
         for how in ("child", "child", "cold shutdown"):
             shop.evaluate("shop.tasks", f"lose.delay({how!r}).id")
             shop.wait_until_settled()
-        wait_until(lambda: len(sentry.sentry_items("event")) >= 3)
+        wait_until(lambda: sum("exception" in each for each in sentry.sentry_items("event")) >= 3)
         worker.terminate()
     events = [each for each in sentry.sentry_items("event") if "exception" in each]
-    assert [each["exception"]["values"][-1]["type"] for each in events] == ["WorkerLostError"] * 3
+    assert [each["exception"]["values"][-1]["type"] for each in events] == ["WorkerLost"] * 3
     assert len({each["extra"]["operation_id"] for each in events}) == 3
