@@ -84,7 +84,9 @@ def test_a_silent_worker_has_finished_under_a_lost_lease(
     has_finished = returns and not options["atomic"]
     page = chief.get(f"{LETTERS}{letter.pk}/change/")
     assert ("has finished after all" in boxes(page)) == has_finished
-    assert bool(re.search('"button default"[^>]*>Replay', page.text)) != has_finished
+    for each in (page, chief.get(f"{LIST}{letter.operation_id}/change/")):
+        assert ("has finished after all" in each.text) == has_finished
+        assert bool(re.search('"button default"[^>]*>Replay', each.text)) != has_finished
     for address in (REPLAY, f"{LETTERS}{letter.pk}/edit/"):
         assert bool(boxes(chief.get(address))) == has_finished
 
