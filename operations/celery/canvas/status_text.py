@@ -142,9 +142,7 @@ def after_replay(letters: QuerySet[DeadLetter]) -> list[str]:
         replayed = letters.filter(operation__in=dead).values_list("operation", flat=True)
         sentences += _consequences(outline, set(replayed))
     if len(canvases) > PREVIEWED:
-        sentences.append(
-            "Further calls belong to other canvases, which also go on if they succeed."
-        )
+        sentences.append("Any other chain or chord also goes on if its replayed calls succeed.")
     return list(dict.fromkeys(sentences))
 
 
