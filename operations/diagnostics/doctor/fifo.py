@@ -61,6 +61,7 @@ WHERE ahead.seq < o.seq GROUP BY o.kind
 #: just been claimed counts, or the problem would seem to end during each try.
 _DEFERRED = f"""
 SELECT kind, count(*) AS calls, (array_agg(id ORDER BY since))[1] AS oldest,
+    CASE deferred_for ->> 'code' WHEN 'share' THEN 'share' ELSE 'lease' END AS code,
     date_part('epoch', statement_timestamp()) - min(since) AS waited
 FROM operations_operation AS o, LATERAL (SELECT (deferred_for -> 'since')::float8 AS since) AS wait
 WHERE {stored_wait.IS_INDEXED} AND deferred_for ->> 'code' = ANY(%(codes)s::text[])
@@ -70,31 +71,36 @@ WHERE {stored_wait.IS_INDEXED} AND deferred_for ->> 'code' = ANY(%(codes)s::text
     AND ({stored_wait.IS_CURRENT}
         OR state = 'running' AND started_at > statement_timestamp() - interval '2 minutes')
     AND {deployments.IS_OURS} AND {wait_reasons.condition("paused")} IS NOT TRUE
-GROUP BY kind
+GROUP BY kind, code
 """  # noqa: S608
+#: What such a call waits for, and the remedy.
+_WORDS = {
+    "lease": ("a lease", "See who holds the lease, and stop the holder if it hangs"),
+    "share": ("a service whose share is full", "Raise that service's share, or add workers"),
+}
 
 
 def check_stalled_calls() -> Iterator[Finding]:
     yield from _behind_retries()
-    if not wait_reasons.REASONS["lease"].is_limited():  # otherwise a dead letter reports the call
-        remedy = "See who holds the lease, and stop the holder if it hangs"
-        yield from _deferred(wait_reasons.FOR_HOLDER, "a lease", remedy)
-    remedy = "See which service is busy, and raise its share or add workers"
-    yield from _deferred(("share",), "a service whose share is full", remedy)
+    yield from _deferred()
 
 
-def _deferred(codes: tuple[str, ...], awaited: str, remedy: str) -> Iterator[Finding]:
+def _deferred() -> Iterator[Finding]:
     """Report each task or operation with such calls. Omit a lease's key, which may be personal."""
+    codes = ["share"]
+    if not wait_reasons.REASONS["lease"].is_limited():  # otherwise a dead letter reports the call
+        codes += wait_reasons.FOR_HOLDER
     for row in fetch_in_index_order(_DEFERRED, {"codes": array(codes), **deployments.parameters()}):
-        kind, count = row["kind"], row["calls"]
+        kind, count, code = row["kind"], row["calls"], row["code"]
+        awaited, remedy = _WORDS[code]
         yield Finding(
             f"{count:,} call{pluralize(count)} of {celery_kinds.task_name(kind)} "
             f"{pluralize(count, 'is,are')} waiting for {awaited}, "
             f"the oldest for {duration(row['waited'])}.",
             f"{remedy}: manage.py sekali calls show {row['oldest']}",
-            wait_reasons.REASONS[codes[0]].runbook,
+            wait_reasons.REASONS[code].runbook,
             action_on_page=f"{remedy}.",
-            subject=f"{kind} {codes[0]}",
+            subject=f"{kind} {code}",
             page=("operation", str(row["oldest"])),
             calls=Calls("backlog", kind),
             tasks=(kind,),
