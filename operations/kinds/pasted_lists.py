@@ -15,8 +15,12 @@ QUOTED = r""""[^"]*"|["“”][^"“”]*["“”]|['`\u2018\u2019][^'`\u2018\u2
 #: A number whose digits are grouped by narrow or no-break spaces, which nobody types between ids.
 SPACED_NUMBER = r"[0-9]{1,3}(?:[\u00a0\u2007-\u200a\u202f][0-9]{3})+"
 _GROUPED = re.compile(rf"(?<![\w-])(?:{SPACED_NUMBER}|[0-9]+[,\u00a0\u202f]0[0-9]+)(?![\w-])")
-#: A UUID that is not a part of a longer id, such as "refund:<uuid>" or "<uuid>-2".
-_UUID = r"(?i)(?<![\w-])(?<!\w[.:])[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}(?!-|[.:]?\w)"
+#: A UUID that is not a part of a longer id, such as "refund/<uuid>" or "<uuid>-2".
+_UUID = (
+    rf"(?i)(?<![^{WORDS}{PADDING}{_QUOTES}(<{{\[])(?<!\w[(<{{])"
+    r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+    rf"(?=[.:!?]*(?:[{WORDS}{PADDING}{_QUOTES})>}}\]]|$))"
+)
 
 
 class Unclear(ValueError):

@@ -89,13 +89,13 @@ def _is_prose(text: str, unknown: list[str]) -> bool:
 
 
 def _in_prose(text: str, found: dict[str, set[UUID]]) -> Iterator[str]:
-    """Yield the UUIDs and other known ids. A mere word or number beside a UUID is no id."""
+    """Yield the UUIDs and other known ids. A mere number beside a UUID is no id."""
     for line in pasted_lists.split(text, pasted_lists.LINES):
         if found[line] or not pasted_lists.uuids_in(line):
             yield line
             continue
         for word in pasted_lists.split(line):
-            is_id = found[word] and not (word.isalpha() or word.isdigit())
+            is_id = found[word] and not word.isdigit()
             yield from [word] if is_id else pasted_lists.uuids_in(word)
 
 

@@ -273,10 +273,30 @@ def test_a_uuid_in_another_id_selects_nothing(push):
     spared = push.delay(1, 1).id
     exact = push.apply_async([1, 1], task_id=f"undo[{spared}]").id
     manage("operation", exact, "--cancel", "--reason=r")
-    for text in (exact, f"undo-{spared}", f"undo:{spared}", f"{spared}.2"):
+    joined = [text for mark in "-:./#|@=+(" for text in (f"undo{mark}{spared}", f"{spared}{mark}2")]
+    for text in (exact, *joined):
         with pytest.raises(CommandError, match="No such"):
             manage(*CANCEL, "--id", text)
     assert Operation.objects.get(state="pending").task_id == spared
+
+
+@stored
+def test_a_scripts_key_or_request_id_does_not_act_on_the_uuid_in_it(push):
+    spared, meant = push.delay(1, 1).id, push.delay(1, 1).id
+    with pytest.raises(CommandError, match="There is no operation"):
+        manage("operation", f"refund {spared}", "--cancel", "--reason=r")
+    Operation.objects.filter(pk=meant).update(request_id=f"task[{spared}]")
+    manage("sekali", "calls", "cancel", f"task[{spared}]", "--reason=r")
+    assert Operation.objects.get(state="pending").task_id == spared
+    manage("sekali", "calls", "cancel", f"`{spared}`", "--reason=r")
+    assert not Operation.objects.filter(state="pending").exists()
+
+
+@stored
+def test_a_known_word_is_selected_beside_unknown_words_and_a_uuid(push):
+    push.apply_async([1, 1], task_id="nightly")
+    text = f"nightly weekly monthly {push.delay(1, 1).id}"
+    assert manage(*CANCEL, "--id", text).endswith("Cancelled calls: 2.\n")
 
 
 @stored
