@@ -24,9 +24,9 @@ from django.db.models import Exists, OuterRef, Q
 from operations.bulk_actions import letter_filter, pause_causes
 from operations.bulk_actions.call_filter import CallFilter
 from operations.bulk_actions.query import Item, Selection
-from operations.choices import ItemState
+from operations.choices import ItemState, RunAction
 from operations.database import array
-from operations.models import Operation, ReplayItem, ReplayRun
+from operations.models import DeadLetter, Operation, ReplayItem, ReplayRun
 from operations.models.run_state_field import stored_state
 from operations.states import map_calls
 from sekali.database import sql_cursor
@@ -161,6 +161,17 @@ def count_uncollected(run: ReplayRun) -> int:
 def state_column(action: str, state: str) -> dict[str, str]:
     """Return the keyword argument for ``update()`` that gives a bulk action this state."""
     return {"state": stored_state(action, state)}
+
+
+def only_call(run: ReplayRun) -> UUID | None:
+    """Return the id of the call, if the bulk action replays a single dead letter."""
+    if run.action != RunAction.REPLAY:
+        return None
+    letter = run.filter.get("id", "")  # known before a dispatcher has collected the items
+    if run.collected and run.total == 1:
+        letter = run.items.values_list("letter", flat=True).first()
+    letters = DeadLetter.objects.filter(pk=letter if str(letter).isdecimal() else 0)
+    return letters.values_list("operation", flat=True).first()
 
 
 def undoes_cancel(run: ReplayRun) -> bool:

@@ -88,6 +88,8 @@ def report_start(command: BaseCommand, run: ReplayRun, options: dict[str, Any]) 
     if options["wait"]:
         wait_for_end(run)
     write_run(command.stdout, run, as_json=options["json"])
+    if not options["json"] and (call := stored.only_call(run)):
+        command.stderr.write(f"See the call: manage.py sekali calls show {call}", str)
     if options["wait"]:
         exit_unless_complete(run)
     elif not options["json"]:

@@ -4,8 +4,10 @@ import logging
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from io import StringIO
 
 import pytest
+from django.core.management import call_command
 from django.db import connection
 
 from locks import Lease, LeaseLost, leased
@@ -151,3 +153,16 @@ def test_the_replay_of_one_letter_leads_to_its_call(jobs, chief, settings, count
     if not by_id:
         advance_runs()
     assert (f'{LIST}{rows[0].pk}/change/">Show the call' in chief.get(page).text) == (count == 1)
+
+
+@feature(DEAD)
+@pytest.mark.parametrize("count", [1, 2])
+def test_the_command_that_replays_one_letter_names_its_call(jobs, count):
+    @jobs.declare(for_operation=NO_RETRY)
+    def ship():
+        raise ValueError
+
+    rows = [jobs.attempt(jobs.call(ship)) for _ in range(count)]
+    ids = [str(row.letters.get().pk) for row in rows]
+    call_command("sekali", "dead-letters", "replay", *ids, stderr=(hints := StringIO()))
+    assert (f"sekali calls show {rows[0].pk}" in hints.getvalue()) == (count == 1)
