@@ -133,7 +133,7 @@ def test_without_the_server_the_command_fails_in_time(
     assert json.loads(text) == {"shared": False, "dependencies": []}
     assert "does not respond" in said
     assert "a breaker of its own" in command()[2]
-    with pytest.raises(SharedStateUnavailable):
+    with pytest.raises(SharedStateUnavailable, match="The lease server"):
         list_statuses()
 
 
