@@ -26,6 +26,11 @@ def reports_read_only(raw: psycopg.Connection[Any]) -> bool:
     return b"on" in (reported(b"default_transaction_read_only"), reported(b"in_hot_standby"))
 
 
+def is_session_read_only() -> bool:
+    """Whether Django's default connection is open and read-only."""
+    return connection.connection is not None and reports_read_only(connection.connection)
+
+
 def confirming_absence(read: Callable[[], T]) -> T:
     """Return what ``read`` finds. If a read-only connection finds nothing, try a new connection.
 
@@ -35,7 +40,7 @@ def confirming_absence(read: Callable[[], T]) -> T:
     :raises DatabaseUnavailable: no try succeeded
     """
     found = persistently(read)
-    if found or connection.connection is None or not reports_read_only(connection.connection):
+    if found or not is_session_read_only():
         return found
     with forks.separate_connection():
         return persistently(read)

@@ -22,6 +22,7 @@ from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.observability.durations import local_text
 from operations.observability.redaction import redact
 from operations.states.steps import WITH_EFFECTS
+from operations.states.wait_reasons import state_of
 from sekali.one_line import one_line, quoted
 
 
@@ -117,7 +118,7 @@ def _next_command(call: Operation, letter: DeadLetter | None) -> dict[str, str]:
         label, verb = "To run it again", "run-again"
     elif call.state != State.PENDING:
         return {}
-    elif call.not_before > timezone.now() and not call.waiting:
+    elif call.not_before > timezone.now() and state_of(call) in ("scheduled", "retrying"):
         label, verb = "To run it now", "run-now"
     else:
         return {"If it is stuck": "manage.py doctor"}

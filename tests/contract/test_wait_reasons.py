@@ -171,6 +171,10 @@ class Waits:
 
         return self.jobs.call(job, "pen")
 
+    def read_only(self):
+        self.patch(waiting, "is_session_read_only", lambda: True)
+        return self._call()
+
     def no_worker(self):
         return self._call()
 
@@ -209,6 +213,7 @@ EXPECTED = {
     "resource": ("queued", "resource", "the resource r, behind contract.job"),
     "batch": ("queued", "batch", "to fill"),
     "not_on_worker": ("queued", None, "a worker that has its task"),
+    "read_only": ("queued", None, "the database is read-only"),
     "no_worker": ("queued", None, "no worker serves"),
     "worker": ("queued", None, "a free worker"),
 }
@@ -315,6 +320,18 @@ def test_all_reports_agree(jobs, waits, chief, code):
         named = ["dependency"] if code == "held_value" else list(held)
         assert [name for name in LABELS if f"1 {LABELS[name]}" in line] == named
         assert ("rate_key" in line) == (code == "rate_key")
+
+
+def test_show_says_when_the_wait_for_a_lease_began(waits):
+    row = waits.lease()
+    change(row, deferred_for=row.deferred_for | {"since": 1_000_000_000})
+    assert "Deferred since 2001-09" in command("sekali", "calls", "show", str(row.pk))
+
+
+@pytest.mark.parametrize("code", ["lease", "retry"])
+def test_run_now_is_not_advised_for_a_deferred_call(waits, code):
+    shown = command("sekali", "calls", "show", str(getattr(waits, code)().pk))
+    assert ("run-now" in shown) == (code == "retry")
 
 
 @pytest.mark.parametrize("code", ["held_value", "service"])

@@ -83,6 +83,21 @@ def test_pages_open_while_the_database_is_read_only(letter, chief, monkeypatch, 
     assert "No Celery worker" in read(chief, OVERVIEW)
 
 
+def test_no_page_asks_for_workers_while_the_database_is_read_only(letter, chief):
+    call = Operation.objects.get(state="pending")
+    advice = {
+        "worker": "Start one",
+        "queue": "Start one",
+        f"operation/{call.pk}/change": "no-worker.md",
+    }
+    for page, words in advice.items():
+        with read_only():
+            during = chief.get(f"/admin/operations/{page}/").text
+        after = chief.get(f"/admin/operations/{page}/").text
+        assert ("is read-only" in during, words in during) == (True, False)
+        assert ("is read-only" in after, words in after) == (False, True)
+
+
 def test_a_listed_service_that_is_not_imported_gets_advice(mail_task, chief):
     @mail_task.app.task(shared=False, sekali={"dependencies": ["crm"]})
     def push(): ...
