@@ -10,11 +10,14 @@ from operations import Refused, current_claim
 from operations.attempts import stored_log
 from operations.models import DeadLetter
 from operations.states import dead_letters
+from tests.contract import feature
 from tests.contract.test_steps import create, with_steps
 from tests.operations.controls.test_verbs import sekali
 from tests.operations.requests.rows import stored
 
 pytestmark = pytest.mark.slow
+
+DEAD = "Retries and dead letters"
 
 
 def follow(text):
@@ -38,6 +41,7 @@ def kill(jobs):
     return row, DeadLetter.objects.get()
 
 
+@feature(DEAD)
 @pytest.mark.quick
 def test_a_dead_call_leads_to_its_letter_and_to_a_replay(jobs):
     row, letter = kill(jobs)
@@ -60,6 +64,7 @@ def test_a_dead_call_leads_to_its_letter_and_to_a_replay(jobs):
     assert sekali(f"operation {row.pk} --json") == sekali(f"calls show {row.pk} --json")
 
 
+@feature(DEAD)
 def test_a_finished_function_is_named_first_and_no_replay_is_advised(jobs):
     _, letter = kill(jobs)
     DeadLetter.objects.update(function_finished=True)
@@ -69,6 +74,7 @@ def test_a_finished_function_is_named_first_and_no_replay_is_advised(jobs):
     assert follow(lines[-1]).startswith("1 match")
 
 
+@feature(DEAD)
 def test_an_edited_letter_has_its_first_arguments_without_secrets(jobs):
     row, letter = kill(jobs)
     DeadLetter.objects.update(replaced_payload=row.payload)
@@ -77,6 +83,7 @@ def test_an_edited_letter_has_its_first_arguments_without_secrets(jobs):
     assert "open-sesame" not in text
 
 
+@feature(DEAD)
 def test_a_letter_without_a_call_is_shown(jobs):
     _, letter = kill(jobs)
     DeadLetter.objects.update(operation=None, body=b"unreadable")
@@ -84,6 +91,7 @@ def test_a_letter_without_a_call_is_shown(jobs):
     assert "unreadable" in sekali(f"dead-letters show {letter.pk} --sensitive")
 
 
+@feature(DEAD)
 def test_a_retrying_call_begins_with_its_error_and_its_wait(jobs):
     row = fail_after_a_step(jobs, ConnectionError("No carrier"))
     text = sekali(f"calls show {row.pk}")
@@ -91,6 +99,7 @@ def test_a_retrying_call_begins_with_its_error_and_its_wait(jobs):
     assert "is due now" in follow(text)
 
 
+@feature(DEAD)
 def test_a_refused_call_begins_with_its_reason(jobs):
     row = fail_after_a_step(jobs, Refused("sold_out", "No pens are left."))
     text = sekali(f"calls show {row.pk}")
@@ -98,6 +107,7 @@ def test_a_refused_call_begins_with_its_reason(jobs):
     assert "It runs again" in follow(text)
 
 
+@feature(DEAD)
 def test_the_log_of_a_replay_continues_the_numbers(jobs, monkeypatch):
     logger = logging.getLogger("shop")
     monkeypatch.setattr(logger, "handlers", [stored_log._collector])

@@ -251,6 +251,7 @@ def test_a_cancelled_job_stops_at_its_check(jobs):
     assert (jobs.attempt(row).state, Counter.objects.count()) == ("cancelled", 0)
 
 
+@feature(STEPS)
 @pytest.mark.parametrize("after_deploy", [["charge"], ["pay"], []])
 def test_a_call_that_ends_without_reaching_a_stored_step_warns(jobs, caplog, after_deploy):
     versions = [["charge"], after_deploy]

@@ -322,12 +322,14 @@ def test_all_reports_agree(jobs, waits, chief, code):
         assert ("rate_key" in line) == (code == "rate_key")
 
 
+@feature(HELD)
 def test_show_says_when_the_wait_for_a_lease_began(waits):
     row = waits.lease()
     change(row, deferred_for=row.deferred_for | {"since": 1_000_000_000})
     assert "Deferred since 2001-09" in command("sekali", "calls", "show", str(row.pk))
 
 
+@feature(HELD)
 @pytest.mark.parametrize("code", ["lease", "retry"])
 def test_run_now_is_not_advised_for_a_deferred_call(waits, code):
     shown = command("sekali", "calls", "show", str(getattr(waits, code)().pk))
