@@ -70,18 +70,22 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
 
 
 def check_keywords(**_: Any) -> list[checks.CheckMessage]:
-    """Warn of options outside ``sekali=``, for the tasks that are imported anyway."""
+    """Report options outside ``sekali=``, for the tasks that are imported anyway.
+
+    A task may read such a keyword itself, so the messages don't fail ``--fail-level WARNING``.
+    """
     # Django's check of URLs imports the views, and so their tasks, but may run after this one.
     if getattr(settings, "ROOT_URLCONF", None):
         get_resolver().url_patterns  # noqa: B018
     applications = list(durability.applications)
     tasks = {t.name: t for app in applications for t in discovery.create_tasks(app).values()}
-    return [warning for task in tasks.values() for warning in options_outside_sekali(task)]
+    return [each for task in tasks.values() for each in options_outside_sekali(task, checks.INFO)]
 
 
-def options_outside_sekali(task: Any) -> Iterator[checks.CheckMessage]:
+def options_outside_sekali(task: Any, level: int) -> Iterator[checks.CheckMessage]:
     for option in _options_outside(task):
-        yield checks.Warning(
+        yield checks.CheckMessage(
+            level,
             f"{task.name} has {option}= outside sekali=, where Sekali ignores it.",
             hint=f"Write sekali={{{option!r}: ...}}, unless your own code reads this keyword.",
             id="operations.W060",

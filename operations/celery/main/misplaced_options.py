@@ -22,7 +22,7 @@ def misplaced_options(app: Any) -> Iterator[checks.CheckMessage]:
     for name, task in sorted(app.tasks.items()):
         if name != task.name:
             continue  # an old name of a renamed task
-        yield from options_outside_sekali(task)
+        yield from options_outside_sekali(task, checks.WARNING)
         if _is_below_lease(task):
             yield checks.Warning(
                 f"@leased is above the task decorator of {name}, so a worker takes no lease.",

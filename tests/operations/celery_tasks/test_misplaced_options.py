@@ -2,7 +2,7 @@
 
 import pytest
 from celery import Task
-from django.core.checks import run_checks
+from django.core.checks import INFO, run_checks
 
 from locks import leased
 from operations.celery.main.misplaced_options import misplaced_options
@@ -49,5 +49,5 @@ def test_a_correct_task_with_keywords_of_celery_and_of_its_base_class(durable_ap
 @pytest.mark.parametrize("keywords", [{"atomic": True}, {"sekali": {"atomic": True}}])
 def test_the_system_checks_report_an_option_outside_sekali(durable_app, keywords):
     declare(durable_app, **keywords)
-    found = [each.id for each in run_checks() if "shop.export" in each.msg]
-    assert found == (["operations.W060"] if "atomic" in keywords else [])
+    found = [(each.id, each.level) for each in run_checks() if "shop.export" in each.msg]
+    assert found == ([("operations.W060", INFO)] if "atomic" in keywords else [])
