@@ -412,7 +412,7 @@ def test_a_pause_of_all_reaches_other_deployments_unless_it_is_limited(shop, set
     operation("billing.charge")(lambda: None)
     pauses.end_due()
     assert ("billing.charge" in paused()) == (not limit)
-    kinds(*shlex.split(pauses.resume_command(pauses.name_of(Pause.objects.get())))[2:])
+    call_command(*shlex.split(pauses.resume_command(pauses.name_of(Pause.objects.get())))[1:])
     assert paused() == set()
 
 
