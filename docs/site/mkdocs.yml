@@ -21,32 +21,40 @@ markdown_extensions:
   - toc: {permalink: true, toc_depth: 3}
 nav:
   - Home: README.md
-  - Start:
+  - tutorial.md
+  - Guide:
       - Install: install.md
-      - tutorial.md
-      - adopt.md
-      - Celery's settings: celery-settings.md
-  - Concepts:
-      - states.md
-      - guarantees.md
-      - choosing.md
-  - Guides:
+      - guides/tasks.md
       - guides/endpoints.md
       - guides/forms.md
       - guides/retries.md
-      - Receive webhooks: guides/webhooks.md
-      - Send webhooks: guides/sending.md
-      - Other services: guides/services.md
       - guides/leases.md
-      - guides/merging.md
-      - Cache: guides/cache.md
-      - Steps: guides/steps.md
-      - Tenants: guides/tenants.md
-      - Testing: guides/testing.md
-  - Operations:
-      - Declaring them: operations/declaring.md
-      - operations/schedules.md
-      - operations/signals.md
+      - guides/cache.md
+      - guides/habits.md
+      - guides/testing.md
+      - guides/going-live.md
+  - Recipes: recipes.md
+  - Concepts:
+      - states.md
+      - guarantees.md
+      - Celery's settings: celery-settings.md
+  - Advanced:
+      - Overview: advanced/README.md
+      - advanced/services.md
+      - advanced/sending.md
+      - advanced/views.md
+      - advanced/keys.md
+      - advanced/webhooks.md
+      - advanced/leases.md
+      - advanced/merging.md
+      - advanced/cache.md
+      - advanced/steps.md
+      - advanced/tenants.md
+      - Operations:
+          - advanced/choosing.md
+          - advanced/declaring.md
+          - advanced/schedules.md
+          - advanced/signals.md
   - Running it:
       - deploy.md
       - Admin: operators.md
@@ -89,6 +97,7 @@ nav:
       - Behaviour:
           - reference/celery.md
           - reference/views.md
+          - reference/forms.md
           - reference/features.md
           - reference/jobs.md
           - reference/handlers.md

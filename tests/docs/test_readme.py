@@ -25,13 +25,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 def test_the_application_in_the_readme_is_the_one_that_the_guides_run_on():
     in_readme, in_guide = (
         [re.sub("  # .*", "", code) for _, file, code in blocks(read(page)) if "celery" in file]
-        for page in ("../README", "adopt")
+        for page in ("../README", "guides/tasks")
     )
     assert in_readme == in_guide != []
 
 
 def test_the_manual_names_the_worker_before_it_declares_an_operation():
-    assert "`python manage.py sekali_worker`" in read("choosing").partition("\n@operation")[0]
+    assert "`python manage.py sekali_worker`" in read("advanced/choosing").partition("\n@operation")[0]
 
 
 @isolate_apps("inventory")
@@ -46,7 +46,7 @@ def test_the_first_operation_in_the_manual_works(db, monkeypatch):
         editor.create_model(Customer)
     Customer.objects.create(pk=7)
     monkeypatch.setitem(sys.modules, "shop.models", SimpleNamespace(Customer=Customer))
-    code, call = (code for _, _, code in blocks(read("choosing")) if "add_points" in code)
+    code, call = (code for _, _, code in blocks(read("advanced/choosing")) if "add_points" in code)
     enqueue = call.splitlines(keepends=True)[-1]
     exec(code + enqueue * 10, {"__name__": "shop"})  # noqa: S102
     testing.drain(crash=True)

@@ -29,7 +29,7 @@ def test_a_resent_post_a_killed_worker_and_two_replays(lab, postgres, broker, tm
     create, build, kill, restart, replay = re.split(
         "Append each block|When it prints|With Celery's default|We have no courier", page
     )
-    chord = read("guides/steps").partition("## Repair a chord")[2]
+    chord = read("advanced/steps").partition("## Repair a chord")[2]
     break_chord, repair_chord = chord.split("Add the price")
 
     with Reader(new_project(lab, tmp_path, postgres.create("tutorial"))) as reader:
