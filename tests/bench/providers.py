@@ -122,8 +122,7 @@ def _deliver(side, task, hanging, events):
 
 def section(side, _options):
     def case(tool, pool, measure):
-        env = {"BENCH_JOBS": "providers", "SEKALI_DEFAULTS": "0.15"}
-        return Case(side(tool, workers=[f"{_WORKER} {pool}"], **env), measure, 1)
+        return Case(side(tool, workers=[f"{_WORKER} {pool}"], BENCH_JOBS="providers"), measure, 1)
 
     shared = "Three tasks, one provider"
     cases = {

@@ -1,4 +1,4 @@
-"""The same for every tool: kept connections, no middleware, and the tool's default logging."""
+"""The same for every tool: kept connections, and only the tool's own middleware and logging."""
 
 import os
 from urllib.parse import unquote, urlsplit
@@ -29,6 +29,7 @@ INSTALLED_APPS = [
     *_APPS[TOOL],
     "tests.bench.shop",
 ]
+MIDDLEWARE = ["operations.http.busy.BusyMiddleware"] if "SEKALI_DEFAULTS" in os.environ else []
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.postgresql",
@@ -50,7 +51,7 @@ if "BENCH_KEYS" in os.environ:
     ROOT_URLCONF = "tests.bench.shop.keyed_urls"
 if "BENCH_FORMS" in os.environ:
     INSTALLED_APPS += ["django.contrib.sessions", "django.contrib.messages"]
-    MIDDLEWARE = [
+    MIDDLEWARE += [
         "django.contrib.sessions.middleware.SessionMiddleware",
         "django.middleware.csrf.CsrfViewMiddleware",
         "django.contrib.auth.middleware.AuthenticationMiddleware",
@@ -61,7 +62,7 @@ if "BENCH_MAX_AGE" in os.environ:
     DATABASES["default"] |= {"CONN_MAX_AGE": 60, "CONN_HEALTH_CHECKS": True}
 if "BENCH_CONSOLE" in os.environ:
     INSTALLED_APPS += [f"django.contrib.{name}" for name in ("admin", "sessions", "messages")]
-    MIDDLEWARE = [
+    MIDDLEWARE += [
         "django.contrib.sessions.middleware.SessionMiddleware",
         "django.contrib.auth.middleware.AuthenticationMiddleware",
         "django.contrib.messages.middleware.MessageMiddleware",
