@@ -30,6 +30,14 @@ def read(page):
     return (TREE / "docs" / f"{page}.md").read_text()
 
 
+def pages_in(*sections):
+    return [
+        f"{section}/{path.stem}"
+        for section in sections
+        for path in sorted((TREE / "docs" / section).glob("*.md"))
+    ]
+
+
 def blocks(text):
     """Each code block as (language, the file that its first line names or "", code)."""
     pattern = r"^```(\w+)\n(?:# (\S+\.py)\n)?(.*?)^```"

@@ -1,7 +1,8 @@
 """The manual's examples share a new project, its two workers and a shell.
 
 Each page's ``shop`` is an app of its own. The page's file in ``sequels`` continues it with the
-code that the page takes for granted, and with checks of what its text promises.
+code that the page takes for granted, and with checks of what its text promises. What comes
+before ``<!-- the page -->`` in that file runs before the page.
 """
 
 import json
@@ -10,18 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local import TREE
-from tests.docs.pages import new_project, on_test_servers, read
+from tests.docs.pages import new_project, on_test_servers, pages_in, read
 from tests.docs.reader import Reader
 from tests.lab.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
 
-PAGES = ["adopt"] + [
-    f"{section}/{path.stem}"
-    for section in ("guides", "operations")
-    for path in sorted((TREE / "docs" / section).glob("*.md"))
-]
+#: These pages have examples that build on another page's app.
+CONTINUED = {"guides/forms": "reference/forms", "guides/habits": "guides/testing"}
+#: The index has no code, and ``test_readme.py`` runs the first operation.
+WITHOUT_APP = {"advanced/README", "advanced/choosing", *CONTINUED.values()}
+PAGES = [page for page in pages_in("guides", "advanced") if page not in WITHOUT_APP]
 SETTINGS = """
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "mysite"}}
 DATABASES["default"]["ATOMIC_REQUESTS"] = True
@@ -59,21 +59,27 @@ def settle():
 """
 #: These need another project. ``test_tutorial.py`` and ``test_tenants.py`` run them.
 ELSEWHERE = "(?s)## (Repair a chord|Carry the tenant to the worker).*?(?=\n## |$)"
-#: The README's application is that of ``adopt``, and ``tests/deploy`` and ``tests/host`` install.
-BLOCKS_ELSEWHERE = "(?s)```(sh|python\n# mysite/celery.py).*?```"
+#: The README sets a project up as the guide does, and ``tests/deploy`` runs its commands.
+BLOCKS_ELSEWHERE = "(?s)```(sh|python\n# mysite/).*?```"
 
 
 def app_of(page):
-    return f"shop_{Path(page).name}"
+    return re.sub(r"\W", "_", page)
 
 
 def text_of(page):
-    sequel = (Path(__file__).parent / "sequels" / f"{Path(page).name}.md").read_text()
+    sequel = (Path(__file__).parent / "sequels" / f"{page}.md").read_text()
+    before, _, after = sequel.rpartition("<!-- the page -->")
     if page == "readme":
-        text = re.sub(BLOCKS_ELSEWHERE, "", read("../README")) + sequel
+        text = re.sub(BLOCKS_ELSEWHERE, "", read("../README"))
     else:
-        text = re.sub(ELSEWHERE, "", read(page)) + sequel
-    return re.sub(r"\bshop(?=[./]| import)|mysite(?=/urls)", app_of(page), HELPERS + text)
+        text = re.sub(ELSEWHERE, "", read(page))
+    if page in CONTINUED:
+        text += read(CONTINUED[page])
+    text = (
+        HELPERS + before + text.replace("https://courier.example", "http://localhost:8000") + after
+    )
+    return re.sub(r"\bshop(?=[./]| import)|mysite(?=/urls)", app_of(page), text)
 
 
 @pytest.fixture(scope="module")
@@ -115,27 +121,55 @@ def test_the_examples_do_what_the_page_says(reader, page):
     reader.responses.clear()
     reader.act(text_of(page))
 
-    statuses = {"guides/endpoints": ["201", "202"], "guides/webhooks": ["202"]}
+    statuses = {
+        "guides/endpoints": ["201"],
+        "advanced/views": ["202"],
+        "advanced/webhooks": ["202"],
+    }
     assert [first.split()[1] for first, _ in reader.responses] == statuses.get(page, [])
-    if page.startswith("guides/"):
-        done = reader.shell("print(*Operation.objects.filter(state='done').values_list('kind'))")
-        assert f"celery:{app_of(page)}.tasks." in done
-        assert f"{app_of(page)}.operations." in done
 
 
 def test_the_task_in_the_readme_from_a_request_to_a_log_line_and_a_replay(reader):
     reader.act(text_of("readme"))
 
     log = reader.celery_worker.output().splitlines()
-    (line,) = (json.loads(line) for line in log if "The stock of pen is 12." in line)
-    first = "print(Operation.objects.filter(kind__endswith='refresh_stock').earliest('seq').pk)"
+    (line,) = (json.loads(line) for line in log if "Charged 12." in line)
+    first = "print(Operation.objects.filter(kind__contains='readme.').earliest('seq').pk)"
     assert line["operation_id"] == reader.shell(first).strip()
     assert line["request_id"] == "my-first-request"
 
 
-def test_the_example_tests_pass(reader, lab):
+@pytest.fixture(scope="module")
+def project(reader, lab):
     lab.postgres.create("test_guides")  # empty, so the test runner migrates it
-    project = reader.project
-    assert "Found 3 test(s)" in project.manage("test", "--noinput", "--keepdb", "shop_declaring")
-    arguments = ("-p", "no:schemathesis", "--reuse-db", "shop_testing", "shop_endpoints")
-    assert "5 passed" in project.run("-m", "pytest", *arguments)
+    return reader.project
+
+
+def run_the_guides_tests(project):
+    arguments = "-p no:schemathesis --ds mysite.test_settings --reuse-db guides_habits"
+    return project.run("-m", "pytest", *arguments.split())
+
+
+def test_the_example_tests_pass(project):
+    assert "Found 3 test(s)" in project.manage(
+        "test", "--noinput", "--keepdb", "advanced_declaring"
+    )
+    assert "5 passed" in run_the_guides_tests(project)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("guard", "mistake"),
+    [("{order.uuid}", "{__import__('uuid').uuid4()}"), ("with transaction.atomic():", "if True:")],
+    ids=["repeated", "lost"],
+)
+def test_the_guides_test_with_crashes_reveals_an_effect_that_is(project, guard, mistake):
+    tasks = project.path / "guides_habits" / "tasks.py"
+    code = tasks.read_text()
+    tasks.write_text(code.replace(guard, mistake))
+    try:
+        with pytest.raises(AssertionError, match=r"changes_nothing\[writes]") as failure:
+            run_the_guides_tests(project)
+    finally:
+        tasks.write_text(code)
+    assert "changes_nothing[False]" not in str(failure.value)

@@ -30,6 +30,12 @@ def test_the_application_in_the_readme_is_the_one_that_the_guides_run_on():
     assert in_readme == in_guide != []
 
 
+def test_the_settings_in_the_readme_are_those_that_the_guides_run_on():
+    (settings,) = (code for _, file, code in blocks(read("../README")) if "settings" in file)
+    lines = re.sub("  # .*", "", settings).splitlines()
+    assert [line for line in lines if line not in read("install")] == []
+
+
 def test_the_manual_names_the_worker_before_it_declares_an_operation():
     assert (
         "`python manage.py sekali_worker`" in read("advanced/choosing").partition("\n@operation")[0]

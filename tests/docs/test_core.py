@@ -1,0 +1,78 @@
+"""The code of the README, the tutorial, the guide and the recipes uses only the core."""
+
+import ast
+import re
+
+import pytest
+
+from tests.docs.pages import blocks, pages_in, read
+from tests.host.installation import WHEEL
+
+PAGES = ["../README", "tutorial", "install", "recipes", *pages_in("guides", "recipes")]
+IMPORTS = {
+    "locks.cache.cached",
+    "locks.leased",
+    "operations.Refused",
+    "operations.api.idempotent",
+    "operations.celery.make_durable",
+    "operations.testing.drain",
+    "operations.testing.resend_requests",
+    "operations.testing.stored_calls",
+}
+OPTIONS = {"atomic", "rerun_lost", "resource", "order"}
+KEYWORDS = {
+    "apply_async": {"countdown", "eta", "queue", "task_id"},
+    "cached": {"ttl"},
+    "idempotent": {"field", "required", "scope"},
+    "leased": {"ttl", "if_held"},
+    "make_durable": {"rerun_lost"},
+}
+#: ``sekali``, and Django's own.
+COMMANDS = {
+    "sekali",
+    "check",
+    "createsuperuser",
+    "makemigrations",
+    "migrate",
+    "runserver",
+    "startapp",
+}
+
+
+def beyond_the_core(language, code):
+    if language != "python":
+        return set(re.findall(r"manage\.py (\w+)", code)) - COMMANDS
+    found = set()
+    for node in ast.walk(ast.parse(code)):
+        match node:
+            case ast.Import(names):
+                found |= {each.name for each in names if each.name.partition(".")[0] in WHEEL}
+            case ast.ImportFrom(str(module), names) if module.partition(".")[0] in WHEEL:
+                found |= {f"{module}.{each.name}" for each in names} - IMPORTS
+            case ast.keyword("sekali", options):
+                found |= set(ast.literal_eval(options)) - OPTIONS
+            case ast.Call(ast.Name(name) | ast.Attribute(attr=name)) if name in KEYWORDS:
+                found |= {each.arg for each in node.keywords} - KEYWORDS[name]
+    return found
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_a_page_uses_only_the_core(page):
+    examples = blocks(read(page))
+    assert examples
+    assert [name for kind, _, code in examples for name in beyond_the_core(kind, code)] == []
+
+
+@pytest.mark.parametrize(
+    ("language", "code", "name"),
+    [
+        ("python", "import locks", "locks"),
+        ("python", "from locks import Lease, leased", "locks.Lease"),
+        ("python", "shared_task(sekali={'atomic': True, 'unique': 'all'})", "unique"),
+        ("python", "ship.apply_async([7], key='ship-7')", "key"),
+        ("python", "idempotent(atomic=False)", "atomic"),
+        ("sh", "python manage.py dead_letters causes", "dead_letters"),
+    ],
+)
+def test_an_advanced_feature_is_noticed(language, code, name):
+    assert beyond_the_core(language, code) == {name}
