@@ -33,7 +33,13 @@ nav:
       - guides/habits.md
       - guides/testing.md
       - guides/going-live.md
-  - Recipes: recipes.md
+  - Recipes:
+      - recipes.md
+      - recipes/payments.md
+      - recipes/mail.md
+      - recipes/data.md
+      - recipes/webhooks.md
+      - recipes/tokens.md
   - Concepts:
       - states.md
       - guarantees.md
