@@ -34,7 +34,7 @@ nav:
       - guides/testing.md
       - guides/going-live.md
   - Recipes:
-      - recipes.md
+      - Overview: recipes.md
       - recipes/payments.md
       - recipes/mail.md
       - recipes/data.md

@@ -161,7 +161,7 @@ def send_invoice(pk):
     work.mail(plan(pk))
 
 
-# The README's task. Its backoff ends at a second here, so that an outage can outlast the retries.
+# A refresh of the stock. Its backoff ends at a second, so that an outage can outlast the retries.
 
 SUPPLIER = Dependency("supplier", connect_timeout=2, total_timeout=10, failures=[httpx.HTTPError])
 

@@ -1,4 +1,4 @@
-"""The README's task, in which a lease, the cache and a circuit breaker meet."""
+"""The task from the README of 0.15.0, in which a lease, the cache and a circuit breaker meet."""
 
 import signal
 import time
