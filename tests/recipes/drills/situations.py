@@ -1,0 +1,312 @@
+"""The races and refusals that single recipes must get through. Each returns what was seen."""
+
+import json
+import logging
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from io import StringIO
+from unittest import mock
+
+import httpx
+from catalog import files
+from catalog.tasks import start_import
+from crm import client
+from crm.models import Contact, Token
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+from django.db import connection, connections, transaction
+from django.utils import timezone
+from drills import moments
+from drills.faults import begin, calls, drain, empty_redis, outcome, replay
+from drills.outside import world
+from drills.stories import column, courier_posts, endpoint, request
+from drills.waiting import PATIENCE, wait_until
+from hooks.models import Endpoint
+from hooks.tasks import send_event
+from invoices.models import Invoice
+from mail.tasks import queue_mail
+from newsletter.models import Subscriber
+from parcels.models import Event, Parcel
+from posts.models import Post
+from posts.tasks import change_post, publish_now
+from prices.models import Plan, plan_price
+from rates.tasks import poll_rates
+from seats.models import Concert, Ticket
+from stock.tasks import refresh_stock
+from usage.models import Usage
+
+from operations import testing
+from operations.models import Attempt, Operation
+
+
+def _in_thread(action):
+    """Return the action's result, or the name of its error."""
+    try:
+        return action()
+    except Exception as error:  # noqa: BLE001
+        return type(error).__name__
+    finally:
+        connections.close_all()
+
+
+def _somebody_waits_for_us():
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT FROM pg_locks WHERE NOT granted"
+            " AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+        )
+        return cursor.rowcount
+
+
+@contextmanager
+def meanwhile(moment, action):
+    """At the first such moment, another thread runs ``action`` until it ends or needs our lock."""
+    futures, first = [], threading.Lock()
+
+    def interrupt(app, kind):
+        if kind == moment and first.acquire(blocking=False):
+            futures.append(pool.submit(_in_thread, action))
+            wait_until(lambda: futures[0].done() or _somebody_waits_for_us())
+
+    with moments.listening(interrupt), ThreadPoolExecutor() as pool:
+        yield lambda: futures[0].result()  # noqa: PLW0108  (the future comes later)
+
+
+def failing(moment, error):
+    def fail(app, kind):
+        if kind == moment:
+            raise error("from the drill")
+
+    return moments.listening(fail)
+
+
+def rejection(recipe, path):
+    begin(recipe)()
+    world.rejected_paths.add(path)
+    drain(crash="writes")
+    return outcome(recipe)
+
+
+def replay_after_outage(*, keys_expire):
+    begin("refunds")()
+    with failing("request", httpx.ReadTimeout):
+        drain()
+    before = outcome("refunds")["result"][1]
+    if keys_expire:
+        world.answers.clear()
+    replay()
+    return [before, len(world.effects["/refunds"])]
+
+
+def usage_during_a_retry():
+    start = begin("usage")
+    start()
+    with failing("request", ZeroDivisionError):
+        drain()
+    Usage.objects.create(tenant="acme", units=5)
+    replay()
+    start()
+    drain()
+    return outcome("usage")["result"]
+
+
+def invoice_replayed_months_later():
+    with mock.patch.object(timezone, "localdate") as today:
+        today.return_value = timezone.now().date().replace(2030, 2, 1)
+        begin("invoices")()
+        with failing("write", ZeroDivisionError):
+            drain()
+        today.return_value += timedelta(days=40)
+        replay()
+    return column(Invoice, "month")
+
+
+def mail_after_reply(code, to="a@mail.test"):
+    begin()
+    world.smtp_replies.append(code)
+    queue_mail("first", to, "Hello", "Hello.")
+    queue_mail("second", "b@mail.test", "Hello", "Hello.")
+    drain()
+    return [sorted(mail[0] for mail in world.inbox), len(calls("failed"))]
+
+
+def long_newsletter():
+    start = begin("newsletter")
+    Subscriber.objects.bulk_create(Subscriber(email=f"{n}@newsletter.test") for n in range(49))
+    start()
+    drain()
+    return [len(world.inbox), len(set(world.inbox))]
+
+
+def post_moved_as_it_becomes_due():
+    begin("posts")()
+    post = Post.objects.get(text="due")
+    with meanwhile("read", lambda: change_post(post.pk, due=post.due + timedelta(days=3))) as moved:
+        drain()
+    return {"moved": moved(), "published": len(world.effects["/posts"])}
+
+
+def button_clicked_as_the_post_becomes_due():
+    begin("posts")()
+    post = Post.objects.get(text="due")
+    with meanwhile("read", lambda: publish_now(post.pk)):
+        drain()
+    return [Operation.objects.filter(kind__endswith=".publish").count(), world.effects["/posts"]]
+
+
+def two_buyers_of_the_last_seat():
+    begin()
+    url = f"/concerts/{Concert.objects.create(capacity=1).pk}/tickets/"
+    with meanwhile("read", request("other", url)) as second:
+        first = request("seats", url)()
+    return [first.status_code, second().status_code, column(Ticket, "number")]
+
+
+def price_saved_and_deleted():
+    begin("prices")
+    plan = Plan.objects.get()
+    pk, plan.price = plan.pk, 150
+    with transaction.atomic():
+        plan.save()
+    saved = plan_price(pk)
+    plan.delete()
+    return [saved, plan_price(pk)]
+
+
+def file_import():
+    begin("catalog")
+    text = "\ufeffsku,name\n" + "pen,Pen\n" * 500 + 'ink,"Blue\nink"\n'
+    start_import(default_storage.save("upload.csv", ContentFile(text.encode())))
+    with mock.patch("catalog.tasks.read_page", files.read_page):
+        testing.drain()
+    return outcome("catalog")["result"]
+
+
+def stock_fetched_under_a_lost_lease():
+    def overtake():
+        empty_redis()
+        world.data["/stock"] = {"quantity": 7}
+        refresh_stock("pen")
+
+    begin("stock")()
+    world.data["/stock"] = {"quantity": 100}
+    with meanwhile("request", overtake):
+        drain()
+    return outcome("stock")["result"][0]
+
+
+def overlapping_polls():
+    """Return the rate that a second poll has saved, and the rate at the end."""
+
+    def poll_again():
+        world.data["/rates"] = {"EUR": "2"}
+        poll_rates()
+        return outcome("rates")["result"]
+
+    begin("rates")()
+    with meanwhile("request", poll_again) as second:
+        drain()
+    return [second(), outcome("rates")["result"]]
+
+
+def event(body, signature=None):
+    begin("parcels")
+    return [courier_posts(body, signature), Event.objects.count(), len(calls("pending"))]
+
+
+def event_before_its_parcel():
+    begin()
+    courier_posts(json.dumps({"id": "e1", "parcel": "P-8"}))
+    drain(once=True)
+    Parcel.objects.create(number="P-8", email="a@parcels.test")
+    drain()
+    return column(Parcel, "status")
+
+
+def send_hooks(*names):
+    begin()
+    endpoints = {name: endpoint(name) for name in set(names)}
+    send_event({}, [endpoints[name] for name in names])
+
+
+def reached_endpoints():
+    return [hook["name"] for hook in world.hooks]
+
+
+def first_deliveries(*names):
+    send_hooks(*names)
+    log, root = StringIO(), logging.getLogger()
+    with mock.patch.object(root, "handlers", [logging.StreamHandler(log)]):
+        root.setLevel(logging.INFO)
+        drain(once=True)
+        root.setLevel(logging.WARNING)
+    return {
+        "reached": reached_endpoints(),
+        "states": column(Operation, "state"),
+        "cookies": [hook["Cookie"] for hook in world.hooks if "Cookie" in hook],
+        "url_is_logged": "hush" in log.getvalue(),
+        "url_is_in_error": "hush" in str([*Operation.objects.values(), *Attempt.objects.values()]),
+    }
+
+
+def backlog_of_an_inactive_endpoint():
+    send_hooks("200")
+    Endpoint.objects.update(is_active=False)
+    drain()
+    return [reached_endpoints(), calls("pending", "dead")]
+
+
+def _strict_token():
+    begin("crm")
+    world.accepts_previous_token = False
+    return Token.objects.get().pk
+
+
+def eight_threads_get_401():
+    """Each is in a transaction, and has seen the rejected token before any refreshes it."""
+    pk, together, thread = _strict_token(), threading.Barrier(8), threading.local()
+
+    def gather(app, kind):
+        thread.moments = [*getattr(thread, "moments", []), kind]
+        if thread.moments == ["read", "request", "read"]:
+            together.wait(PATIENCE)
+
+    @transaction.atomic
+    def view():
+        Contact.objects.create(token_id=pk)
+        connection.check_constraints()  # takes the foreign key's lock on the token
+        return client.get(pk, "/contacts")
+
+    with moments.listening(gather), ThreadPoolExecutor(8) as pool:
+        answers = list(pool.map(_in_thread, [view] * 8))
+    return {"served": answers.count([{"email": "lead@crm.test"}]), "rotations": world.rotations}
+
+
+def token_refreshed_before_a_rollback():
+    pk = _strict_token()
+    Token.objects.update(expires=timezone.now())
+    with suppress(ZeroDivisionError), transaction.atomic():
+        client.get(pk, "/contacts")
+        raise ZeroDivisionError
+    return column(Token, "refresh")
+
+
+def caller_has_locked_the_token():
+    pk = _strict_token()
+
+    @transaction.atomic
+    def view():
+        Token.objects.update(expires=timezone.now())
+        return client.get(pk, "/contacts")
+
+    return _in_thread(view)
+
+
+def new_token_is_lost():
+    begin("crm")()
+    world.accepts_previous_token = False
+    with failing("write", httpx.ReadTimeout):
+        drain()
+    return [column(Token, "refresh"), len(calls("dead"))]

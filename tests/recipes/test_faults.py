@@ -1,0 +1,161 @@
+"""The recipes do what their pages promise. ``test_without_guards.py`` has the negative controls."""
+
+import pytest
+
+from tests.recipes.outcomes import EXPECTED, outcome, without_copies
+from tests.recipes.project import RECIPES
+
+pytestmark = pytest.mark.slow
+each_recipe = pytest.mark.parametrize("recipe", RECIPES)
+
+
+def assert_unharmed(recipe, runs):
+    expected = EXPECTED[recipe]
+    assert runs
+    for run in runs:
+        copies = 2 if run["moment"] == "mail" else 1
+        assert run["outcome"] == expected | {"inbox": expected["inbox"] * copies}
+
+
+@each_recipe
+def test_crashes_end_as_a_run_without_them(site, recipe):
+    undisturbed = site(f"faults.undisturbed({recipe!r})")
+    assert undisturbed == EXPECTED[recipe]
+    assert without_copies(site(f"faults.crashes({recipe!r})")) == undisturbed
+
+
+@each_recipe
+def test_duplicate_requests_and_calls_have_one_effect(site, recipe):
+    assert site(f"faults.duplicates({recipe!r})") == EXPECTED[recipe]
+
+
+@each_recipe
+def test_a_timeout_at_any_moment_needs_no_operator(site, recipe):
+    runs = site(f"faults.timeouts({recipe!r})")
+    assert_unharmed(recipe, runs)
+    assert not any(run["replayed"] for run in runs)
+
+
+@each_recipe
+def test_a_replay_finishes_what_a_bug_has_interrupted(site, recipe):
+    runs = site(f"faults.bugs({recipe!r})")
+    assert_unharmed(recipe, runs)
+    assert any(run["replayed"] for run in runs)
+
+
+@pytest.mark.parametrize("recipe", ["orders", "seats", "parcels"])
+def test_the_views_work_under_atomic_requests(site, recipe):
+    assert_unharmed(recipe, site(f"faults.timeouts({recipe!r}, atomic_requests=True)"))
+
+
+def test_a_rejected_refund_sends_no_receipt(site):
+    assert site("situations.rejection('refunds', '/refunds')") == outcome([[], ["rejected"]])
+
+
+def test_a_declined_card_reserves_no_room(site):
+    nothing = outcome([[], [], [], ["declined", "declined"]])
+    assert site("situations.rejection('trips', '/charges')") == nothing
+
+
+def test_a_replay_pays_again_only_if_the_provider_has_forgotten_the_key(site):
+    assert site("situations.replay_after_outage(keys_expire=False)") == [["pending"], 1]
+    assert site("situations.replay_after_outage(keys_expire=True)") == [["pending"], 2]
+
+
+def test_late_usage_joins_the_next_batch(site):
+    assert site("situations.usage_during_a_retry()") == [7, 5]
+
+
+def test_a_replay_in_march_creates_the_invoice_of_january(site):
+    assert site("situations.invoice_replayed_months_later()") == ["2030-01"]
+
+
+def test_only_a_bad_address_is_refused_and_other_mail_goes_on(site):
+    assert site("situations.mail_after_reply(451)") == [["a", "b"], 0]
+    assert site("situations.mail_after_reply(554)") == [["b"], 1]
+    assert site("situations.mail_after_reply(250, to='')") == [["b"], 1]
+
+
+def test_a_newsletter_goes_on_after_fifty_subscribers(site):
+    assert site("situations.long_newsletter()") == [51, 51]
+
+
+def test_an_author_learns_that_a_move_came_too_late(site):
+    assert site("situations.post_moved_as_it_becomes_due()") == {"moved": False, "published": 1}
+
+
+def test_the_button_and_the_schedule_make_one_call(site):
+    assert site("situations.button_clicked_as_the_post_becomes_due()") == [1, [{"text": "due"}]]
+
+
+def test_the_last_seat_is_sold_once(site):
+    assert site("situations.two_buyers_of_the_last_seat()") == [201, 400, [1]]
+
+
+def test_saving_and_deleting_invalidate_the_price(site):
+    assert site("situations.price_saved_and_deleted()") == [150, None]
+
+
+def test_a_file_is_imported_in_pages(site):
+    assert site("situations.file_import()") == [["Blue\nink", "Pen"], [501], [None]]
+
+
+def test_a_worker_that_has_lost_its_lease_saves_no_old_stock(site):
+    assert site("situations.stock_fetched_under_a_lost_lease()") == [7]
+
+
+def test_an_overlapping_poll_is_skipped(site):
+    assert site("situations.overlapping_polls()") == [[], [1.25]]
+
+
+@pytest.mark.parametrize("signature", ["", "wrong", "é"])
+def test_an_event_with_a_wrong_signature_leaves_nothing(site, signature):
+    body = '{"id": "e1", "parcel": "P-7"}'
+    assert site(f"situations.event({body!r}, {signature!r})") == [403, 0, 0]
+
+
+@pytest.mark.parametrize("body", ["{", "[]", "{}", r'{"id": "\u0000"}'])
+def test_a_malformed_event_gets_400(site, body):
+    assert site(f"situations.event({body!r})") == [400, 0, 0]
+
+
+def test_an_event_about_no_parcel_is_accepted(site):
+    assert site("""situations.event('{"id": "e1"}')""") == [202, 1, 0]
+
+
+def test_an_early_event_waits_for_its_parcel(site):
+    assert site("situations.event_before_its_parcel()") == ["delivered"]
+
+
+def test_webhooks_use_the_proxy_and_keep_no_cookie_redirect_or_url(site):
+    assert site("situations.first_deliveries('200', '307', '410', '500', 'internal')") == {
+        "reached": ["200", "307", "410", "500"],
+        "states": ["done", "failed", "pending", "pending", "pending"],
+        "cookies": [],
+        "url_is_logged": False,
+        "url_is_in_error": False,
+    }
+
+
+def test_an_inactive_endpoint_loses_its_backlog(site):
+    assert site("situations.backlog_of_an_inactive_endpoint()") == [[], []]
+
+
+def test_eight_threads_share_one_refresh_after_a_401(site):
+    assert site("situations.eight_threads_get_401()") == {"served": 8, "rotations": 1}
+
+
+def test_a_new_token_survives_the_rollback_of_its_caller(site):
+    assert site("situations.token_refreshed_before_a_rollback()") == ["refresh-1"]
+
+
+def test_a_caller_that_has_locked_the_token_gets_an_error_instead_of_hanging(site):
+    assert site("situations.caller_has_locked_the_token()") == "OperationalError"
+
+
+def test_a_token_that_was_never_saved_ends_in_a_dead_letter(site):
+    assert site("situations.new_token_is_lost()") == [["refresh-0"], 1]
+
+
+def test_the_project_passes_its_system_checks(site):
+    assert "no issues" in site.project.manage("check")
