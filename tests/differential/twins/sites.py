@@ -323,6 +323,11 @@ class SekaliSite(Site):
         self._give_up_on_worker()
         wait_until(lambda: self._calls("announced"))
 
+    def replay(self, task):
+        """Replay a task's dead letters, as an operator would."""
+        options = f"--task {PROJECT}.with_sekali.{task} --reason Repaired --wait"
+        self._project.run(*f"-m django sekali dead-letters replay {options}".split())
+
     def deferred_calls(self):
         return self._calls("deferrals > 0")
 

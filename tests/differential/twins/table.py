@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.differential.twins.harm import Harm
-from tests.differential.twins.scenarios import cache, leases, lost_workers, readme, requests
+from tests.differential.twins.scenarios import cache, leases, lost_workers, readme, requests, stock
 from tests.differential.twins.scenarios.faults import (
     cold_shutdown,
     database_restart,
@@ -76,6 +76,15 @@ LOST_WORKER = kill, cold_shutdown
 
 # fmt: off
 TABLE = [
+    *twins(readme.resend,
+           plain=Harm(repeated=2), sekali=NONE),
+    *twins(readme.during_payment, kill,
+           plain=Harm(lost=1, failed=1), sekali=NONE),
+    *twins(readme.broker_loses_call,
+           plain=Harm(lost=2, failed=1), sekali=NONE, is_long=True),
+    *twins(readme.error_outlasts_retries,
+           plain=Harm(lost=2, failed=1), sekali=NONE, is_long=True),
+
     *twins(lost_workers.mail, *LOST_WORKER,
            plain=Harm(failed=1), sekali=Harm(failed=1), is_control=True),
     *twins(lost_workers.loop_of_mails, *LOST_WORKER,
@@ -154,29 +163,29 @@ TABLE = [
     *twins(requests.two_clients_and_refreshed_token_with_scope,
            plain=Harm(repeated=1), sekali=NONE),
 
-    *twins(readme.calls_for_one_product,
+    *twins(stock.calls_for_one_product,
            plain=NONE, sekali=NONE),
-    *twins(readme.during_request, *LOST_WORKER,
+    *twins(stock.during_request, *LOST_WORKER,
            plain=Harm(lost=1, failed=1), sekali=NONE),
-    *twins(readme.before_invalidation, *LOST_WORKER,
+    *twins(stock.before_invalidation, *LOST_WORKER,
            plain=Harm(failed=1, stale=1), sekali=NONE),
-    *twins(readme.during_request, redis_restart,
+    *twins(stock.during_request, redis_restart,
            plain=Harm(failed=1), sekali=NONE),
-    *twins(readme.during_request, database_restart,
+    *twins(stock.during_request, database_restart,
            plain=NONE, sekali=NONE, is_long=True),
-    *twins(readme.before_invalidation, database_restart,
+    *twins(stock.before_invalidation, database_restart,
            plain=NONE, sekali=NONE, is_long=True),
-    *twins(readme.call_while_redis_is_down,
+    *twins(stock.call_while_redis_is_down,
            plain=Harm(lost=1, failed=1), sekali=NONE),
-    *twins(readme.broker_loses_call,
+    *twins(stock.broker_loses_call,
            plain=Harm(lost=1, failed=1), sekali=NONE, is_long=True),
-    *twins(readme.outage_outlasts_retries,
+    *twins(stock.outage_outlasts_retries,
            plain=Harm(lost=6, failed=6), sekali=NONE, is_long=True),
-    *twins(readme.trial_waits_for_lease,
+    *twins(stock.trial_waits_for_lease,
            plain=NONE, sekali=NONE),
-    *twins(readme.during_trial, *LOST_WORKER,
+    *twins(stock.during_trial, *LOST_WORKER,
            plain=Harm(lost=1, failed=1), sekali=NONE, is_long=True),
-    *twins(readme.during_trial, redis_restart,
+    *twins(stock.during_trial, redis_restart,
            plain=Harm(failed=1), sekali=NONE),
 ]
 # fmt: on

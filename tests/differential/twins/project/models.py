@@ -1,4 +1,6 @@
 # ruff: noqa: DJ008
+from uuid import uuid4
+
 from django.db import models
 
 
@@ -11,6 +13,12 @@ class Account(models.Model):
 
 class Document(models.Model):
     version = models.IntegerField(db_default=0)
+
+
+class Order(models.Model):
+    uuid = models.UUIDField(default=uuid4)
+    customer = models.ForeignKey(Account, models.CASCADE)
+    status = models.TextField(default="unpaid")
 
 
 class Product(models.Model):

@@ -7,8 +7,10 @@ import os
 
 import httpx
 from celery import shared_task
+from celery.exceptions import SoftTimeLimitExceeded
 from django.core.cache import cache
-from django.db import transaction
+from django.db import OperationalError, transaction
+from django.http import JsonResponse
 from redis import Redis
 
 from tests.differential.twins.project import work
@@ -16,6 +18,27 @@ from tests.differential.twins.project.models import Account, Document, Product
 from tests.differential.twins.world import world
 
 redis = Redis.from_url(os.environ["REDIS_URL"])
+
+# The README's example. Its backoff ends at a second here, so that an error can outlast the retries.
+
+
+def create_order(request):
+    order = work.save_order(request)
+    charge_order.delay_on_commit(order.pk)
+    return JsonResponse({"id": order.pk}, status=201)
+
+
+@shared_task(
+    autoretry_for=(httpx.HTTPError, OperationalError, SoftTimeLimitExceeded),
+    retry_backoff=5,
+    retry_backoff_max=1,
+    max_retries=10,
+    soft_time_limit=60,
+)
+def charge_order(pk):
+    with redis.lock(f"order:{pk}", timeout=30):
+        work.pay(pk)
+
 
 # Lost workers
 

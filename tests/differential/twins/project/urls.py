@@ -33,6 +33,7 @@ urlpatterns = [
     path("view/<name>", view),
     path("delay/<name>", delay),
     path("active", active),
+    path("orders", code.create_order),
     path("export", code.export),
     path("export_for_client", code.export_for_client),
 ]

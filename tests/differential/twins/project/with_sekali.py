@@ -5,7 +5,9 @@ A function without ``@shared_task`` is a helper, or a view under ``ATOMIC_REQUES
 
 import httpx
 from celery import shared_task
-from django.db import transaction
+from celery.exceptions import SoftTimeLimitExceeded
+from django.db import OperationalError, transaction
+from django.http import JsonResponse
 
 from locks import Lease, leased
 from locks.cache import cached
@@ -15,6 +17,29 @@ from operations.celery import task_options
 from tests.differential.twins.project import work
 from tests.differential.twins.project.models import Account, Document, Product
 from tests.differential.twins.world import world
+
+# The README's example. Its backoff ends at a second here, so that an error can outlast the retries.
+
+
+@idempotent(required=True)
+def create_order(request):
+    order = work.save_order(request)
+    charge_order.delay(order.pk)
+    return JsonResponse({"id": order.pk}, status=201)
+
+
+@shared_task(
+    autoretry_for=(httpx.HTTPError, OperationalError, SoftTimeLimitExceeded),
+    retry_backoff=5,
+    retry_backoff_max=1,
+    max_retries=10,
+    soft_time_limit=60,
+    sekali={"rerun_lost": True},
+)
+@leased("order:{pk}", ttl=30)
+def charge_order(pk):
+    work.pay(pk)
+
 
 # Lost workers
 

@@ -1,9 +1,11 @@
 """The code that both twins share, because it needs neither Celery, a lock nor a cache."""
 
+import json
+
 import httpx
 from django.http import JsonResponse
 
-from tests.differential.twins.project.models import Account
+from tests.differential.twins.project.models import Account, Order
 from tests.differential.twins.world import world
 
 
@@ -72,3 +74,24 @@ def offered_quantity():
         raise httpx.ConnectError("The supplier is down.")
     world.gate("supplier")
     return quantity
+
+
+def save_order(request):
+    return Order.objects.create(customer_id=json.loads(request.body)["customer"])
+
+
+def pay(pk):
+    unpaid = Order.objects.filter(pk=pk, status="unpaid")
+    if order := unpaid.first():
+        charge_card(idempotency_key=f"charge-{order.uuid}")
+        unpaid.update(status="paid")
+
+
+def charge_card(idempotency_key):
+    """Ask the payment provider, which charges once for each key."""
+    world.note("payment request", idempotency_key)
+    if world.noted("provider")[-1:] == ["down"]:
+        raise httpx.ConnectError("The provider is down.")
+    if idempotency_key not in world.noted("charge"):
+        world.note("charge", idempotency_key)
+    world.gate("charged")

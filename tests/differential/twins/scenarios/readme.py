@@ -1,120 +1,61 @@
-"""The task from the README of 0.15.0, in which a lease, the cache and a circuit breaker meet."""
+"""The README's order and its payment, with a scenario for each row of the README's table."""
 
 import signal
-import time
+from uuid import uuid4
 
 from tests.differential.twins.harm import harm_of
-from tests.lab.waiting import wait_until
 
-QUANTITY = 7
-#: The most seconds that the backoff of all ten retries can add up to.
-ALL_RETRIES = 10
+#: The first attempt, and ten retries.
+ALL_ATTEMPTS = 11
 
 
-def during_request(site, fault, gate="supplier"):
-    [sku] = _cached_products(site, 1)
-    with site.paused_at(gate, site.delay, "refresh_stock", sku):
+def resend(site):
+    customer, key = site.create("account"), uuid4()
+    first, second = _order(site, customer, key), _order(site, customer, key)
+    assert (first == second) == site.uses_sekali
+    return _harm(site, customer)
+
+
+def during_payment(site, fault):
+    """The provider has charged the card, and the order is still unpaid."""
+    customer = site.create("account")
+    with site.paused_at("charged", _order, site, customer, uuid4()):
         fault(site)
-    return _harm(site, [sku])
-
-
-def before_invalidation(site, fault):
-    """The new quantity is committed, and the old one is still cached."""
-    return during_request(site, fault, gate="saved")
-
-
-def calls_for_one_product(site):
-    [sku] = _cached_products(site, 1)
-    with site.paused_at("supplier", site.delay, "refresh_stock", sku):
-        site.delay("refresh_stock", sku)
-        site.wait_for_rival()
-    return _harm(site, [sku])
-
-
-def call_while_redis_is_down(site):
-    [sku] = _cached_products(site, 1)
-    site.redis.ask("SAVE")
-    site.redis.shut_down()
-    site.delay("refresh_stock", sku)
-    wait_until(lambda: not site.open_calls() or (site.uses_sekali and site.deferred_calls()))
-    site.redis.start()
-    return _harm(site, [sku])
+    return _harm(site, customer)
 
 
 def broker_loses_call(site):
-    [sku] = _cached_products(site, 1)
+    customer = site.create("account")
     site.lose_worker(signal.SIGKILL)
-    site.delay("refresh_stock", sku)
+    _order(site, customer, uuid4())
     site.lose_messages()
     site.start_worker()
-    return _harm(site, [sku])
+    return _harm(site, customer)
 
 
-def outage_outlasts_retries(site):
-    skus = _cached_products(site, 6)
-    _take_supplier_down(site)
-    for sku in skus:
-        site.delay("refresh_stock", sku)
-    time.sleep(ALL_RETRIES)
-    wait_until(lambda: not site.open_calls() or _is_breaker_open(site))
-    site.world.note("supplier", QUANTITY)
-    return _harm(site, skus)
-
-
-def trial_waits_for_lease(site):
-    """The first call after an outage finds its product locked. Other products must not wait."""
-    locked, *others = _cached_products(site, 3)
-    _outage_in_views(site)
-    with site.paused_at("counting", site.begin_request, "count_stock", locked) as holder:
-        site.delay("refresh_stock", locked)
-        site.wait_for_rival()
-        assert _is_breaker_open(site) == site.uses_sekali
-        for sku in others:
-            site.delay("refresh_stock", sku)
-        wait_until(lambda: len(site.open_calls()) <= 1)
-    holder.result()
-    return _harm(site, [locked, *others])
-
-
-def during_trial(site, fault):
-    """The fault hits the first request after an outage."""
-    _outage_in_views(site)
-    return during_request(site, fault)
-
-
-def _outage_in_views(site):
-    """Open the breaker without leaving a call, so that the next call will be the trial."""
-    _take_supplier_down(site)
-
-    def has_failed_enough():
-        assert site.request("show_offer").is_server_error
-        return not site.uses_sekali or _is_breaker_open(site)
-
-    wait_until(has_failed_enough)
-    site.failed_requests.clear()
-    site.world.note("supplier", QUANTITY)
-
-
-def _take_supplier_down(site):
-    site.use_only_once()  # the breaker would remember
-    site.world.note("supplier", None)
-
-
-def _is_breaker_open(site):
-    return site.uses_sekali and site.read("breaker_state") in {"open", "half-open"}
-
-
-def _cached_products(site, count):
-    site.world.note("supplier", QUANTITY)
-    skus = [site.create("product", "sku") for _ in range(count)]
-    assert [site.read("stock", sku) for sku in skus] == [0] * count
-    return skus
-
-
-def _harm(site, skus):
-    """Asking the supplier again harms nobody, so only the rows and the cache count."""
+def error_outlasts_retries(site):
+    """Both twins give up. When the provider is back, only Sekali's has a call to replay."""
+    customer = site.create("account")
+    site.world.note("provider", "down")
+    _order(site, customer, uuid4())
     site.finish()
-    sql = "SELECT sku FROM project_product WHERE sku = ANY(%s) AND available = %s"
-    refreshed = site.column(sql, skus, QUANTITY)
-    stale = sum(site.read("stock", sku) != QUANTITY for sku in refreshed)
-    return harm_of(site, wanted=skus, happened=refreshed, stale=stale)
+    assert len(site.world.noted("payment request")) == ALL_ATTEMPTS
+    assert site.failed_calls() == 1
+    site.world.note("provider", "up")
+    if site.uses_sekali:
+        site.replay("charge_order")
+    return _harm(site, customer)
+
+
+def _order(site, customer, key):
+    headers = {"Idempotency-Key": str(key)}
+    response = site.post("/orders", json={"customer": customer}, headers=headers)
+    return response.raise_for_status().json()
+
+
+def _harm(site, customer):
+    """The customer wants two effects: one charge, and one order that is marked as paid."""
+    site.finish()
+    charges = ["charge" for _ in site.world.noted("charge")]
+    sql = "SELECT status FROM project_order WHERE customer_id = %s AND status = 'paid'"
+    return harm_of(site, wanted=["charge", "paid"], happened=charges + site.column(sql, customer))
