@@ -100,6 +100,10 @@ def test_a_file_is_imported_in_pages(site):
     assert site("situations.file_import()") == [["Blue\nink", "Pen"], [501], [None]]
 
 
+def test_an_older_import_keeps_a_newer_ones_rows(site):
+    assert site("situations.correction_overtakes_an_import()") == ["New ink", "Pen"]
+
+
 def test_a_worker_that_has_lost_its_lease_saves_no_old_stock(site):
     assert site("situations.stock_fetched_under_a_lost_lease()") == [7]
 
@@ -135,6 +139,10 @@ def test_webhooks_use_the_proxy_and_keep_no_cookie_redirect_or_url(site):
         "url_is_logged": False,
         "url_is_in_error": False,
     }
+
+
+def test_an_endpoint_that_is_still_working_on_an_event_is_asked_again(site):
+    assert site("situations.first_deliveries('409')")["states"] == ["pending"]
 
 
 def test_an_inactive_endpoint_loses_its_backlog(site):

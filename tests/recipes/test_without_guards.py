@@ -23,6 +23,7 @@ EDITS = [
     ("seats/views.py", ".select_for_update()", ""),
     ("prices/tasks.py", "plan_price.invalidate(pk)", "pass"),
     ("prices/models.py", "plan_price.invalidate(instance.pk)", "pass"),
+    ("catalog/tasks.py", ", last_import__lte=pk", ""),
     ("catalog/tasks.py", "pk=pk, cursor=cursor", "pk=pk"),
     ("stock/tasks.py", ATOMIC, NOT_ATOMIC),
     ("exports/tasks.py", "with transaction.atomic():", "if True:"),
@@ -96,6 +97,10 @@ def test_without_invalidation_the_old_price_stays(site):
 
 def test_without_comparing_the_cursor_duplicate_calls_multiply(site):
     assert site("faults.duplicates('catalog')")["result"][1] == [6]
+
+
+def test_without_comparing_imports_a_correction_is_lost(site):
+    assert site("situations.correction_overtakes_an_import()") == ["Old ink", "Pen"]
 
 
 def test_without_atomic_a_former_holder_saves_old_stock(site):

@@ -184,6 +184,15 @@ def file_import():
     return outcome("catalog")["result"]
 
 
+def correction_overtakes_an_import():
+    begin("catalog")
+    for rows in "pen,Pen\n" * 500 + "ink,Old ink\n", "ink,New ink\n":
+        start_import(default_storage.save("upload.csv", ContentFile(f"sku,name\n{rows}".encode())))
+    with mock.patch("catalog.tasks.read_page", files.read_page):
+        testing.drain()
+    return outcome("catalog")["result"][0]
+
+
 def stock_fetched_under_a_lost_lease():
     def overtake():
         empty_redis()
