@@ -11,6 +11,7 @@ from unittest import mock
 
 import httpx
 from catalog import files
+from catalog.models import Article
 from catalog.tasks import start_import
 from crm import client
 from crm.models import Contact, Token
@@ -190,7 +191,7 @@ def correction_overtakes_an_import():
         start_import(default_storage.save("upload.csv", ContentFile(f"sku,name\n{rows}".encode())))
     with mock.patch("catalog.tasks.read_page", files.read_page):
         testing.drain()
-    return outcome("catalog")["result"][0]
+    return column(Article, "name")
 
 
 def stock_fetched_under_a_lost_lease():
