@@ -12,9 +12,10 @@ from playwright.sync_api import expect
 from operations.api import idempotent
 from tests.lab.chromium import browser, new_context, picture
 from tests.lab.waiting import PATIENCE
+from tests.operations.idempotent.conftest import site
 from tests.operations.idempotent.site import save, saved
 
-__all__ = ["browser"]
+__all__ = ["browser", "site"]
 
 pytestmark = pytest.mark.release
 
