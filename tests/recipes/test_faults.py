@@ -100,6 +100,11 @@ def test_a_file_is_imported_in_pages(site):
     assert site("situations.file_import()") == [["Blue\nink", "Pen"], [501], [None]]
 
 
+def test_a_corrected_file_needs_a_new_import(site):
+    assert site("situations.import_of_a_corrected_file(replayed=False)") == 502
+    assert site("situations.import_of_a_corrected_file(replayed=True)") == 501
+
+
 def test_an_older_import_keeps_a_newer_ones_rows(site):
     assert site("situations.correction_overtakes_an_import()") == ["New ink", "Pen"]
 
@@ -129,6 +134,10 @@ def test_an_event_about_no_parcel_is_accepted(site):
 
 def test_an_early_event_waits_for_its_parcel(site):
     assert site("situations.event_before_its_parcel()") == ["delivered"]
+
+
+def test_each_delivery_of_a_parcel_sends_one_mail(site):
+    assert site("situations.parcel_is_delivered_twice()") == 2
 
 
 def test_webhooks_use_the_proxy_and_keep_no_cookie_redirect_or_url(site):

@@ -30,6 +30,7 @@ EDITS = [
     ("rates/tasks.py", '@leased("rates", ttl=30, if_held="skip")\n', ""),
     ("parcels/views.py", "[HasCourierSignature]", "[]"),
     ("parcels/views.py", "@transaction.atomic", ""),
+    ("parcels/tasks.py", "-{parcel.changes}", ""),
     ("hooks/tasks.py", "proxy=settings.WEBHOOK_PROXY,", ""),
     ("hooks/tasks.py", "httpx.stream(", "shared.stream("),
     ("hooks/tasks.py", "HOOK_RETRIES = ", "shared = httpx.Client()\nHOOK_RETRIES = "),
@@ -117,6 +118,10 @@ def test_without_the_permission_an_unsigned_event_starts_a_call(site):
 
 def test_without_a_transaction_a_recorded_event_is_never_handled(site):
     assert ["new"] in [run["outcome"]["result"] for run in site("faults.timeouts('parcels')")]
+
+
+def test_without_counting_the_changes_a_second_delivery_sends_no_mail(site):
+    assert site("situations.parcel_is_delivered_twice()") == 1
 
 
 def test_an_ordinary_client_bypasses_the_proxy_and_leaks_cookies_and_urls(site):

@@ -185,6 +185,26 @@ def file_import():
     return outcome("catalog")["result"]
 
 
+def import_of_a_corrected_file(*, replayed):
+    """The first page has a row too many, and the second page has a row without a name."""
+    begin("catalog")
+    rows = [f"sku-{number},Name\n" for number in range(502)]
+    text = "".join(["sku,name\n", "subtotal,500\n", *rows, "total\n"])
+    name = default_storage.save("upload.csv", ContentFile(text.encode()))
+    with mock.patch("catalog.tasks.read_page", files.read_page):
+        start_import(name)
+        drain()
+        assert calls("dead")
+        with default_storage.open(name, "w") as file:
+            file.write("".join(["sku,name\n", *rows]))
+        if replayed:
+            replay()
+        else:
+            start_import(name)
+            drain()
+    return Article.objects.filter(sku__startswith="sku-").count()
+
+
 def correction_overtakes_an_import():
     begin("catalog")
     for rows in "pen,Pen\n" * 500 + "ink,Old ink\n", "ink,New ink\n":
@@ -233,6 +253,15 @@ def event_before_its_parcel():
     Parcel.objects.create(number="P-8", email="a@parcels.test")
     drain()
     return column(Parcel, "status")
+
+
+def parcel_is_delivered_twice():
+    begin("parcels")
+    for number, status in enumerate(["delivered", "delivered", "returned", "delivered"]):
+        world.data["/parcels"] = {"status": status}
+        courier_posts(json.dumps({"id": f"e{number}", "parcel": "P-7"}))
+        drain()
+    return outcome("parcels")["queued"]
 
 
 def send_hooks(*names):
