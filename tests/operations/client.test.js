@@ -47,7 +47,7 @@ function open(options = {}) {
     return timer.delay;
   };
   page.respond = (status, body, headers = {}) =>
-    page.last.done(status ? { status, text: JSON.stringify(body), header: (name) => headers[name] ?? null } : null);
+    page.last.done(status ? { status, text: JSON.stringify(body), redirected: false, header: (name) => headers[name] ?? null } : null);
   page.buy = (data = { sku: "a" }) => page.client.submit("order", "https://api.test/buy", data);
   return page;
 }
@@ -183,7 +183,7 @@ test("an ordinary view's success ends the action, whatever its fields", () => {
 test("a login page, a cut response or a poll's other JSON ends nothing", () => {
   const page = buying();
   const replayed = { "Idempotent-Replayed": "true", "Content-Type": "application/json" };
-  for (const response of [{ text: "<html>" }, { text: "{}", redirected: true }, { text: "{", header: (name) => replayed[name] }]) {
+  for (const response of [{ text: "<html>" }, { text: "{}" }, { text: "{}", redirected: true }, { text: "{", header: (name) => replayed[name] }]) {
     page.last.done({ status: 200, header: () => null, ...response });
     page.tick();
   }
@@ -204,7 +204,9 @@ test("a 409 keeps the key only if the first request may have an effect", () => {
   const later = { "Retry-After": "1" };
   for (const [body, headers, resends, kept] of [
     [{ type: "urn:sekali:problem:request_in_progress" }, {}, 1, true],
-    [{ message: "Still running" }, later, 1, true],
+    [{ type: "refund_request_in_progress" }, {}, 0, false],
+    [{ type: "payment_outcome_unknown" }, {}, 0, false],
+    [{ message: "Try again" }, later, 0, false],
     [{ type: "urn:sekali:problem:outcome_unknown" }, {}, 0, true],
     [{ errors: [{ code: "outcome_unknown" }] }, {}, 0, true],
     [{ type: "urn:sekali:problem:resource_busy" }, later, 0, false],
