@@ -27,6 +27,11 @@ class Breaker:
         """Whether calls must skip the server now. Unlike :meth:`may_ask`, this changes nothing."""
         return bool(self._ask_again_at) and time.monotonic() < self._ask_again_at
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the server has responded since its last failure."""
+        return not self._ask_again_at
+
     def may_ask(self) -> bool:
         """Return whether the caller may contact the server.
 

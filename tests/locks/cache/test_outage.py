@@ -50,6 +50,19 @@ def test_a_slow_read_delays_no_invalidation(cached, wire, settings, monkeypatch,
     assert cached.get() == (2 if has_own_breaker else 1)
 
 
+@pytest.mark.parametrize("has_responded", [True, False])
+def test_deletions_go_on_as_soon_as_a_read_has_succeeded(cached, wire, settings, has_responded):
+    settings.CACHE_REST = 600
+    cached.put(value=1)
+    cached.get()
+    CacheServer().deletion_breaker.failed()  # as during another thread's trial
+    if not has_responded:
+        breaker_for(wire.url).failed()
+    cached.count_up()
+    breaker_for(wire.url).succeeded()
+    assert cached.get() == (2 if has_responded else 1)
+
+
 def test_answers_just_below_the_time_out_cost_a_request_a_bounded_time(
     cached: CachedCounter, wire: Proxy, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
