@@ -28,8 +28,9 @@ SHORTEST_SCOPED_KEY = 21
 _CREDENTIALS = "credentials "
 #: Matches an ``Authorization`` that is signed anew for each request, by its scheme or a parameter.
 _SIGNED = (
-    r"(?i)(\S{0,30}(signature|hmac)\S*|aws\S*|apiauth|hawk|mac|digest|negotiate|ntlm|sharedkey\w*) "
-    r"|(?!bearer ).*[ ,;_](signature|sig|nonce)=[^=]"
+    r"(?i)(\S{0,30}(signature|hmac)\S*|aws\S*|sharedkey\w*|amx|apiauth|digest|hawk|mac|negotiate"
+    r"|nostr|ntlm|oss) |(hmac-?)?sha-?\d+=[^=]|t=\d+,"
+    r"|(?!bearer )(.*[ ,;_])?(signature|sig|nonce)=[^=]"
 )
 
 
@@ -151,7 +152,10 @@ def _credentials_of(request: Any) -> tuple[str, ...]:
         with suppress(AttributeError, KeyError):
             if isinstance(value := getattr(auth, name), str | int | UUID):
                 return _hashes_of([auth.__class__.__name__, name, str(value)])
-    sent = request.META.get("HTTP_AUTHORIZATION"), request.META.get("HTTP_X_API_KEY"), auth
+    header = request.META.get("HTTP_AUTHORIZATION")
+    if isinstance(header, str) and re.match(_SIGNED, header):
+        header = auth = None  # ``auth`` may be the signature too
+    sent = header, request.META.get("HTTP_X_API_KEY"), auth
     texts = [each if isinstance(each, str) and not re.match(_SIGNED, each) else "" for each in sent]
     return _hashes_of(texts) if any(texts) else ()
 

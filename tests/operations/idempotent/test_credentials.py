@@ -86,11 +86,18 @@ def test_only_the_stored_hash_keeps_a_plain_views_response_from_others(site, ato
         'Digest username="north", nonce="1", response="{}"',
         "Negotiate {}",
         "Acme client=north;sig={}",
+        "amx north:{}",
+        "Nostr {}",
+        "OSS north:{}",
+        "hmac-sha256={}",
+        "sha256={}",
+        "signature={}",
+        "t=1,v1={}",
     ],
 )
 def test_a_request_that_is_signed_anew_gets_its_response(site, header):
     serve(site)
-    responses = [send(site, HTTP_AUTHORIZATION=header.format(each)) for each in "ab"]
+    responses = [send(site, HTTP_AUTHORIZATION=header.format(each), auth=each) for each in "ab"]
     assert list(map(is_replay, responses)) == [False, True]
 
 
