@@ -154,6 +154,6 @@ def _items_in(cell: str) -> list[str]:
     are_quoted = not re.search(r"\w", re.sub(pasted_lists.QUOTED, "", cell))
     if not (are_quoted or all(map(_IDENTIFIER.fullmatch, items))):
         # Don't split "Smith, Ada" at its comma, but drop a comma at either end of a line.
-        items = pasted_lists.split(re.sub(r"(?m)^ *,|[,;] *(?=[\t\r]|$)", "", cell), r"\t\r\n")
+        items = pasted_lists.split(re.sub(r"(?m)^ *,|, *(?=[\t\r]|$)", "", cell), r"\t\r\n")
     is_json_with_typo = cell.startswith("{") or re.search(r'[][{}"]', "".join(items))
     return items if len(items) > 1 and not is_json_with_typo else []

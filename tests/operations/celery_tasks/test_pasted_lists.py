@@ -247,6 +247,7 @@ def test_a_header_or_an_empty_row_hides_no_column(text):
 def test_items_keep_their_own_punctuation():
     assert in_form('"O\'Brien"\n"a,"', list[str]) == ["O'Brien", "a,"]
     assert in_form("'t Hooft\nJones'\na; b", list[str]) == ["'t Hooft", "Jones'", "a; b"]
+    assert in_form("select 1;\nselect 2;", list[str]) == ["select 1;", "select 2;"]
     assert in_form("1, 2,\n3, 4", list[int]) == [1, 2, 3, 4]
 
 
@@ -261,7 +262,8 @@ def test_a_uuid_is_found_inside_other_text(push, admin_client, own, case):
     for form in AROUND_A_UUID:
         id = push.apply_async([1, 1], task_id=own(str(uuid.uuid4()))).id
         text = form.format(case(id))
-        assert id in manage("operation", text, "--json")
+        assert id in manage("operation", text)
+        assert id in manage("sekali", "calls", "show", text, "--json")
         page = admin_client.get("/admin/operations/operation/", {"q": text})
         assert [call.task_id for call in page.context["cl"].result_list] == [id], form
         assert manage(*CANCEL, "--id", text) == "Cancelled calls: 1.\n", form
@@ -283,8 +285,9 @@ def test_a_uuid_in_another_id_selects_nothing(push):
 @stored
 def test_a_scripts_key_or_request_id_does_not_act_on_the_uuid_in_it(push):
     spared, meant = push.delay(1, 1).id, push.delay(1, 1).id
-    with pytest.raises(CommandError, match="There is no operation"):
-        manage("operation", f"refund {spared}", "--cancel", "--reason=r")
+    for flags in ("--cancel", "--reason=r"), ("--json",):
+        with pytest.raises(CommandError, match="There is no operation"):
+            manage("operation", f"refund {spared}", *flags)
     Operation.objects.filter(pk=meant).update(request_id=f"task[{spared}]")
     manage("sekali", "calls", "cancel", f"task[{spared}]", "--reason=r")
     assert Operation.objects.get(state="pending").task_id == spared
