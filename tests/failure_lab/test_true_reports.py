@@ -215,6 +215,6 @@ def test_control_the_false_reports_of_an_earlier_release_are_found(
     for name in WHEEL:
         (drill.path / name).symlink_to(check_out(WITH_FALSE_REPORTS, tmp_path_factory) / name)
     suffer(drill, fault)
-    Operator(drill).follow_the_page_on_dead_letters()
+    Operator(drill, "dead_letters").follow_the_page_on_dead_letters()
     drill.settle()
     assert set(false_reports(gather(drill))) == {check.__name__ for check in checks}

@@ -15,14 +15,16 @@ def says_finished(text):
 
 
 class Operator:
-    def __init__(self, drill):
-        self.drill = drill
+    def __init__(self, drill, dead_letters="sekali dead-letters"):
+        """``dead_letters`` is the command's spelling in the release that the drill runs."""
+        self.drill, self.dead_letters = drill, dead_letters
 
     def type(self, page, beginning, *options, letter=""):
         """Run the page's first command that begins with these words, and return its output."""
         lines = "".join(code_in(PAGES[page], "sh")).splitlines()
         line = next(line for line in lines if line.startswith(f"manage.py {beginning}"))
         line = line.replace("LETTER", str(letter)).replace("--task TASK", "")
+        line = line.replace("sekali dead-letters", self.dead_letters)
         done = self.drill.attempt("-m", "django", *shlex.split(line, comments=True)[1:], *options)
         assert done.returncode == 0 or beginning == "doctor", done.stdout + done.stderr
         return done.stdout
