@@ -111,6 +111,15 @@ class Pool(asynpool.AsynPool):
         if proc.exitcode in (EX_OK, EX_RECYCLE):
             super().process_flush_queues(proc)
 
+    def _track_child_process(self, proc: Any, hub: Any) -> None:
+        """Skip a child that Celery has stopped watching, or every reconnection would fail.
+
+        When children die together, Celery can take the end of one for the end of a new child that
+        has the same file descriptor. The consumer's timer still notices when the new child dies.
+        """
+        if getattr(proc, "_sentinel_poll", "not watched yet") is not None:
+            super()._track_child_process(proc, hub)
+
 
 class TaskPool(prefork.TaskPool):
     Pool = Pool
