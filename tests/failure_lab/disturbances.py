@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from amqp.exceptions import AMQPError
-from django.db import transaction
+from django.db import InternalError, connection, transaction
 from redis.exceptions import RedisError
 
 from inventory.caches import PRODUCT
@@ -20,7 +20,7 @@ from operations.bulk_actions import replay_runs
 from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import RunAction
 from operations.controls import kind_controls
-from operations.database import persistently
+from operations.database import persistently, was_idle_too_long
 from operations.housekeeping.prune import prune
 from tests.lab.accepting import backlog, operator
 from tests.lab.proxy import Proxy
@@ -147,5 +147,16 @@ class Disturbances:
 
 
 def _decide(decision: Callable[[], object]) -> None:
-    """Wait for the database, which may be down."""
-    persistently(decision, patience=60)
+    """Wait for the database, which may be down.
+
+    On a busy machine, the lab's short timeout may also end a decision's transaction.
+    """
+    while True:
+        try:
+            persistently(decision, patience=60)
+        except InternalError as error:
+            if not was_idle_too_long(error):
+                raise
+            connection.close()
+        else:
+            return

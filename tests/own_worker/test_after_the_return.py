@@ -59,8 +59,8 @@ def test_everything_runs_once_and_gets_its_result(new_shop, broker, wires, pool,
         wire.heal()
     else:
         wait_until(lambda: unreported() == len(RUNS))
+    broker.delete_data()  # a flush after the start could remove a result that was just stored
     broker.start()
-    broker.flush()
     wait_until(lambda: len(shop.notes("follow")) >= len(FOLLOW_UPS | PARTS) and not unreported())
     shop.wait_until_settled()
 
