@@ -93,6 +93,7 @@ SEKALI_WORKER = (
     *_names("celery.apps.worker:Worker.", "install_platform_tweaks"),
     *_names("celery.concurrency.asynpool:AsynPool.", "WorkerProcess process_flush_queues"),
     *_names("celery.concurrency.asynpool:AsynPool.", "apply_async terminate_job"),
+    *_names("celery.concurrency.asynpool:AsynPool.", "_track_child_process"),
     *_names("celery.concurrency.asynpool:Worker.", "workloop"),
     *_names("celery.concurrency.thread:TaskPool.", "on_apply on_stop"),
     *_names("celery.events.dispatcher:EventDispatcher.", "send"),

@@ -20,7 +20,7 @@ from sekali.celery_hooks import CELERY_WORKER, SEKALI_WORKER
 HOOKS = (*CELERY_WORKER, *SEKALI_WORKER)
 #: The page also names these. They are not Celery's, or exist only on objects that are made later.
 NOT_CHECKED = {"__init__", "_decorated", "_orig_run", "authkey", "executor", "groups"}
-NOT_CHECKED |= {"_waiting", "loop", "outbound_buffer", "run", "task_events"}
+NOT_CHECKED |= {"_sentinel_poll", "_waiting", "loop", "outbound_buffer", "run", "task_events"}
 NOT_CHECKED |= {"_eta_timer_entry"}  # only assigned, and missing in Celery 5.6
 
 
