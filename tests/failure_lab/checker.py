@@ -40,6 +40,8 @@ MOST_GROWTH = {
     "metric series": 100,
     "disk without the database, MB": 1_000,  # PostgreSQL keeps as much of its log
 }
+#: A dispatcher starts a thread for each set of servers that it needs, and none while it stands by.
+DISPATCHER_HELPERS = 6
 #: A process that was sampled less often has just been started.
 LEAST_SAMPLES = 10
 
@@ -289,6 +291,8 @@ def nothing_grows(run: Evidence) -> Iterator[str]:
             allowed += len(run.clients)  # each keeps a connection
         if allowed and name.endswith(("child threads", "child descriptors")):
             allowed += run.threads.get(name.split()[0], 0)  # a thread starts when it is needed
+        if allowed and name.startswith("dispatcher") and name.endswith("threads"):
+            allowed += DISPATCHER_HELPERS
         if allowed is not None and len(series) >= LEAST_SAMPLES and growth(series) > allowed:
             yield f"{name} grew by {growth(series):.0f}, to {series[-1][1]:.0f}"
 
