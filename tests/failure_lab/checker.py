@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
+from fnmatch import fnmatch
 
 from django.db import connection
 
@@ -40,8 +41,8 @@ MOST_GROWTH = {
     "metric series": 100,
     "disk without the database, MB": 1_000,  # PostgreSQL keeps as much of its log
 }
-#: A dispatcher starts a thread for each set of servers that it needs, and none while it stands by.
-DISPATCHER_HELPERS = 6
+#: The threads of a dispatcher at work. One that stands by starts most of them when it takes over.
+DISPATCHER_THREADS = 8
 #: A process that was sampled less often has just been started.
 LEAST_SAMPLES = 10
 
@@ -285,14 +286,14 @@ def a_lease_is_not_taken_away(run: Evidence) -> Iterator[str]:
 
 def nothing_grows(run: Evidence) -> Iterator[str]:
     """What processes use that live on, database sessions, metrics, and the disk."""
-    for name, series in run.usage.items():
+    for name, samples in run.usage.items():
+        least = DISPATCHER_THREADS if fnmatch(name, "dispatcher-* threads") else 0
+        series = [(at, max(value, least)) for at, value in samples]
         allowed = next((most for what, most in MOST_GROWTH.items() if name.endswith(what)), None)
         if allowed and name.startswith("api") and name.endswith("descriptors"):
             allowed += len(run.clients)  # each keeps a connection
         if allowed and name.endswith(("child threads", "child descriptors")):
             allowed += run.threads.get(name.split()[0], 0)  # a thread starts when it is needed
-        if allowed and name.startswith("dispatcher") and name.endswith("threads"):
-            allowed += DISPATCHER_HELPERS
         if allowed is not None and len(series) >= LEAST_SAMPLES and growth(series) > allowed:
             yield f"{name} grew by {growth(series):.0f}, to {series[-1][1]:.0f}"
 

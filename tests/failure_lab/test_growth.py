@@ -23,6 +23,7 @@ def test_a_dispatcher_that_takes_over_has_no_leak():
     ("name", "values", "violation"),
     [
         ("dispatcher-1 threads", range(8, 25), "dispatcher-1 threads grew by 11, to 24"),
+        ("dispatcher-1 threads", range(8, 18), "dispatcher-1 threads grew by 6, to 17"),
         ("exporter threads", TAKEOVER, "exporter threads grew by 6, to 8"),
     ],
 )
