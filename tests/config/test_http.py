@@ -8,8 +8,7 @@ from tests.config.nginx import nginx
 from tests.config.wire import Answer, Wire
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import SCRIPTED, Client
-from tests.operations.api.expect import count, problem
-from tests.operations.api.test_invalid_input import status_and_type
+from tests.operations.api.expect import count, problem, status_and_type
 
 pytestmark = pytest.mark.slow
 

@@ -1,7 +1,10 @@
 """Declares a function as an operation or as a Celery task, and runs it in the test's process."""
 
+from datetime import timedelta
+
 from celery.app.trace import build_tracer
 from django.db.models import F
+from django.db.models.functions import Now
 
 from operations import operation
 from operations.attempts import executor
@@ -12,6 +15,8 @@ from operations.celery.tasks import declaration
 from operations.models import Operation
 from operations.states import expiry, simulation
 from tests.lab.waiting import PATIENCE
+
+HOUR = timedelta(hours=1)
 
 
 class Jobs:
@@ -112,3 +117,16 @@ def act_as_child(monkeypatch):
 def fresh(row):
     """Read a call's row again."""
     return Operation.objects.get(pk=row.pk)
+
+
+def is_waiting(row):
+    return (row.state, row.attempts, row.history.count()) == ("pending", 0, 0)
+
+
+def change(row, **values):
+    Operation.objects.filter(pk=row.pk).update(**values)
+    return fresh(row)
+
+
+def hold(row):
+    return change(row, state="running", epoch=1, claimed_by="w", due_at=Now() + HOUR)

@@ -13,7 +13,7 @@ from operations.attempts.lease_waits import WaitsForHolder
 from operations.dependencies import BreakerPolicy, RetryBudget, bulkhead, dependency, hanging
 from operations.models import Attempt, DeadLetter, Operation
 from tests.contract import feature
-from tests.contract.test_exceptions import retrying
+from tests.contract.job_declarations import retrying
 from tests.lab.closed_port import CLOSED_PORT
 from tests.operations.dependencies.conftest import pass_time  # noqa: F401
 

@@ -12,36 +12,21 @@ from locks import LeaseHeld, LeaseLost
 from operations import Dependency, DependencyError, NotReady, Refused, states, testing
 from operations.bulk_actions.run_again import run_again
 from operations.controls.audit import Author
-from operations.dependencies import BreakerPolicy, bulkhead, dependency
+from operations.dependencies import bulkhead, dependency
 from operations.diagnostics.figures import history
 from operations.errors import BadPayload, UnusableAnswer
 from operations.models import DeadLetter, Operation
 from operations.states import simulation
 from tests.contract import feature
+from tests.contract.job_declarations import courier, open_breaker, retrying
 from tests.contract.jobs import fresh
+
+__all__ = ["courier"]
 
 pytestmark = pytest.mark.slow
 
 #: With these defaults, a dependency also stops calls that don't list it, or that are running.
 interrupting = pytest.mark.defaults("0.14", "")
-
-
-def retrying(*errors, times=1):
-    options = {"autoretry_for": errors, "max_retries": times}
-    return {"for_operation": options, "for_task": options}
-
-
-@pytest.fixture
-def courier(jobs, monkeypatch):
-    monkeypatch.setattr(dependency, "_registered", {})
-    monkeypatch.setattr(dependency, "STATE_TTL", 0)
-    policy = BreakerPolicy(minimum=1, window=600, cooldown=600, longest_cooldown=600)
-    return Dependency("courier", connect_timeout=1, total_timeout=60, breaker=policy)
-
-
-def open_breaker(service):
-    with pytest.raises(DependencyError), service.call():
-        raise DependencyError(service.name, "503")
 
 
 @pytest.mark.quick

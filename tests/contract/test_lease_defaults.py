@@ -18,18 +18,18 @@ from operations.models import Operation
 from operations.states import rescue
 from sekali.conf import conf
 from tests.contract import feature
-from tests.contract.jobs import fresh
-from tests.contract.test_leases import COVERS, WAITS, before_commit, held  # noqa: F401
+from tests.contract.job_declarations import STEPS
+from tests.contract.jobs import fresh, is_waiting
+from tests.contract.lease_features import COVERS, HELD, WAITS, before_commit, held
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE
-from tests.locks.leases.test_keyed_request import block
-from tests.locks.leases.test_until_commit import take_away, unavailable
+from tests.locks.leases.holding import block, take_away, unavailable
 from tests.operations.attempts.conftest import as_worker  # noqa: F401
 from tests.operations.idempotent.site import closing
 
+__all__ = ["before_commit"]
+
 pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15", "0.14")]
-HELD = "A call waits while its `@leased` is held"
-STEPS = {"atomic": False, "for_task": {"sekali": {"steps": True}}}
 
 
 def declare(jobs, if_held=None, retrying=(), **options):
@@ -44,10 +44,6 @@ def declare(jobs, if_held=None, retrying=(), **options):
         return "built"
 
     return build
-
-
-def is_waiting(row):
-    return (row.state, row.attempts, row.history.count()) == ("pending", 0, 0)
 
 
 def is_undone(row):

@@ -8,37 +8,17 @@ from django.db import transaction
 from locks import Lease, LeaseHeld, LeaseLost, leased, release
 from locks.leases.held_leases import held_leases
 from operations import current_claim
-from operations.attempts import fence
 from operations.states import cancellation, rescue
 from sekali.conf import conf
 from tests.contract import feature
 from tests.contract.jobs import fresh
+from tests.contract.lease_features import COVERS, WAITS, before_commit, held
 from tests.lab.scripted.models import Counter
-from tests.locks.leases.test_until_commit import take_away
+from tests.locks.leases.holding import take_away
+
+__all__ = ["before_commit"]
 
 pytestmark = pytest.mark.slow
-
-COVERS = "`@leased` covers the attempt's transaction"
-WAITS = "A call waits for the lease of its own lost attempt"
-
-
-def held():
-    return sorted(lease.key for lease in held_leases())
-
-
-@pytest.fixture
-def before_commit(monkeypatch):
-    """Functions to call between the last statement of a job's transaction and its COMMIT."""
-    functions = []
-    write_last = fence.FencedClaim._fence
-
-    def write_and_call(*args):
-        write_last(*args)
-        for function in functions:
-            function()
-
-    monkeypatch.setattr(fence.FencedClaim, "_fence", write_and_call)
-    return functions
 
 
 @pytest.mark.quick

@@ -16,25 +16,20 @@ from operations.controls.interrupted_calls import DESPITE_LOST_LEASE, marks_of
 from operations.models import Operation
 from operations.states import claims, dead_letters, debounced_order, rescue
 from tests.contract import feature
-from tests.contract.jobs import fresh
-from tests.contract.test_lease_defaults import HELD, STEPS, is_waiting
-from tests.contract.test_leases import COVERS, held
+from tests.contract.job_declarations import STEPS, both
+from tests.contract.jobs import fresh, is_waiting
+from tests.contract.lease_features import COVERS, HELD, held
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.leases.conftest import pass_time
-from tests.locks.leases.test_deadlocks import take, together
-from tests.locks.leases.test_until_commit import take_away
+from tests.locks.leases.holding import take, take_away, together
+from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST
 from tests.operations.idempotent.site import elsewhere
 
 pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
 
 __all__ = ["chief", "pass_time", "staff"]
-
-
-def both(**options):
-    return {"for_operation": options, "for_task": options}
 
 
 def hold_elsewhere():

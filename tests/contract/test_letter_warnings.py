@@ -17,9 +17,9 @@ from operations.bulk_actions.progress import advance_runs
 from operations.dead_letters import finished
 from operations.states import rescue
 from tests.contract import feature
-from tests.contract.test_wait_reasons import change, hold
+from tests.contract.jobs import change, hold
+from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief
-from tests.operations.admin.test_operations import LIST
 
 pytestmark = pytest.mark.slow
 

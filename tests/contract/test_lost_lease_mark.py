@@ -6,8 +6,8 @@ from locks import LeaseLost, leased
 from operations.controls.interrupted_calls import LOST_LEASE
 from operations.dead_letters import finished
 from tests.contract import feature
+from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST
 from tests.operations.dead_letters.pages import read
 
 pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15", "0.14")]

@@ -24,9 +24,9 @@ from operations import current_claim
 from operations.api import idempotent
 from operations.models import StoredResponse
 from tests.contract import feature
+from tests.contract.job_declarations import STEPS
 from tests.contract.jobs import Operations
-from tests.contract.test_lease_defaults import STEPS
-from tests.contract.test_leases import COVERS
+from tests.contract.lease_features import COVERS
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.idempotent.browser import MIDDLEWARE, NAVIGATION, Browser, page

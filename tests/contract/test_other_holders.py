@@ -11,11 +11,11 @@ from locks.leases.lease_state import LeaseState
 from locks.models import LeaseRow
 from operations.controls.interrupted_calls import DESPITE_LOST_LEASE, marks_of
 from tests.contract import feature
-from tests.contract.test_leases import COVERS, held
-from tests.contract.test_leases_as_locks import both
+from tests.contract.job_declarations import both
+from tests.contract.lease_features import COVERS, held
 from tests.lab.waiting import wait_until
 from tests.locks.leases.conftest import pass_time, proxy
-from tests.locks.leases.test_until_commit import take_away
+from tests.locks.leases.holding import take_away
 from tests.operations.idempotent.site import elsewhere
 
 pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]

@@ -14,8 +14,7 @@ from operations import current_claim
 from operations.models import Operation
 from operations.states import task_payloads
 from tests.contract import feature
-from tests.contract.test_resource_lease import RESOURCE
-from tests.contract.test_skipping import SKIP
+from tests.contract.lease_features import RESOURCE, SKIP
 from tests.lab.scripted.models import Counter
 
 pytestmark = pytest.mark.slow

@@ -10,11 +10,10 @@ from locks.leases.held_leases import held_leases
 from operations import current_claim
 from operations.kinds import payload
 from tests.contract import feature
+from tests.contract.lease_features import RESOURCE
 from tests.lab.scripted.models import Counter
 
 pytestmark = pytest.mark.slow
-
-RESOURCE = "`resource` and `concurrency`"
 
 
 @feature(RESOURCE)

@@ -11,8 +11,8 @@ from operations.attempts import stored_log
 from operations.models import DeadLetter
 from operations.states import dead_letters
 from tests.contract import feature
-from tests.contract.test_steps import create, with_steps
-from tests.operations.controls.test_verbs import sekali
+from tests.contract.job_declarations import create, with_steps
+from tests.lab.commands import sekali
 from tests.operations.requests.rows import stored
 
 pytestmark = pytest.mark.slow

@@ -7,10 +7,9 @@ from operations import NotReady, current_claim
 from operations.models import DeadLetter
 from operations.states import dead_letters
 from tests.contract import feature
+from tests.contract.lease_features import SKIP
 
 pytestmark = pytest.mark.slow
-
-SKIP = '`if_held="skip"`'
 
 
 @pytest.mark.quick

@@ -16,8 +16,8 @@ from operations.kinds.records import UnknownField
 from operations.models import DeadLetter, Step
 from operations.testing import drain
 from tests.contract import feature
+from tests.contract.job_declarations import with_steps
 from tests.contract.jobs import fresh
-from tests.contract.test_steps import with_steps
 
 pytestmark = pytest.mark.slow
 KEY = "not-a-real-key"

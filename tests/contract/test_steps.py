@@ -12,6 +12,7 @@ from operations.models import DeadLetter
 from operations.states import dead_letters, rescue
 from operations.testing import drain
 from tests.contract import feature
+from tests.contract.job_declarations import create, with_steps
 from tests.contract.jobs import fresh
 from tests.lab.scripted.models import Counter
 
@@ -21,20 +22,6 @@ STEPS = "`steps`"
 RETRY_FAILED = "`retry_failed_steps`"
 WAITS = "`sleep()`, `wait_for()` and `map()`"
 PROGRESS = "`progress()` and `check_cancelled()`"
-
-
-def with_steps(jobs, **options):
-    retrying = {"autoretry_for": (ConnectionError,), "max_retries": 1, "retry_backoff": 500}
-    retrying["retry_jitter"] = False
-    return jobs.declare(
-        for_operation=retrying | {"atomic": False},
-        for_task=retrying | {"sekali": {"steps": True}},
-        **options,
-    )
-
-
-def create(name):
-    return Counter.objects.create(name=name).name
 
 
 @pytest.mark.quick

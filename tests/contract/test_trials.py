@@ -14,7 +14,7 @@ from operations.dispatch.dispatcher import Dispatcher
 from operations.models import KindControl, Operation
 from operations.states import outbox
 from tests.contract import feature
-from tests.contract.test_exceptions import open_breaker, retrying
+from tests.contract.job_declarations import open_breaker, retrying
 
 pytestmark = pytest.mark.slow
 

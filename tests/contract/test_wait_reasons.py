@@ -38,10 +38,10 @@ from operations.observability import metrics
 from operations.states import outbox, unknown_kinds, wait_reasons
 from operations.states.wait_reasons import LABELS, REASONS
 from tests.contract import feature
-from tests.contract.jobs import fresh
+from tests.contract.jobs import HOUR, change, fresh, hold
 from tests.lab.limited_service import service
-from tests.locks.leases.test_until_commit import unavailable
-from tests.operations.erasure.test_text import ERIN, erase, tables_with
+from tests.locks.leases.holding import unavailable
+from tests.operations.erasure.erasing import ERIN, erase, tables_with
 
 __all__ = ["service"]
 
@@ -49,7 +49,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
 CALLS, LEASES = "/admin/operations/operation/", "/admin/locks/leaserow/"
 PENDING = ("queued", "retrying", "deferred", "scheduled", "waiting")
 HELD = "A call waits while its `@leased` is held"
-HOUR = timedelta(hours=1)
 
 
 class Waits:
@@ -241,18 +240,9 @@ def viewer(*codenames):
     return client
 
 
-def change(row, **values):
-    Operation.objects.filter(pk=row.pk).update(**values)
-    return fresh(row)
-
-
 def postpone(row):
     """Keep a short delay from ending during the test."""
     return change(row, not_before=Now() + HOUR, due_at=Now() + HOUR)
-
-
-def hold(row):
-    return change(row, state="running", epoch=1, claimed_by="w", due_at=Now() + HOUR)
 
 
 def try_again_after(jobs, row, minutes):

@@ -4,11 +4,9 @@ Timings vary too much to show one more statement. Raise a number here only for a
 The worker's main process is left out, since it also dispatches.
 """
 
-import re
 import sys
 import uuid
 from contextlib import ExitStack
-from typing import NamedTuple
 
 import httpx
 import psycopg
@@ -16,50 +14,14 @@ import pytest
 
 from deploy.local import TREE
 from operations.celery.child.kept_sessions import IN_A_ROW
+from tests.costs.meter import Cost, Meter
 from tests.host.installation import Project
 from tests.lab.fixtures import DATABASE
-from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = pytest.mark.slow
 
-#: PostgreSQL's message that ends a session. It may arrive after the response.
-TERMINATE = b"X\0\0\0\4"
 MAX_AGES = (0, 3600)
-
-
-class Cost(NamedTuple):
-    statements: int
-    sessions: int
-    redis: str
-
-
-class Meter:
-    """The proxies of one process."""
-
-    def __init__(self, opened, *urls):
-        self.postgres, self.redis = (opened.enter_context(Proxy(url)) for url in urls)
-        self.env = {"PROXIES": f"{self.postgres.port} {self.redis.port}"}
-
-    def take(self):
-        """Return what the process has sent since the last time."""
-        statements = sessions = 0
-        data = self._sent_to(self.postgres)
-        while data:
-            if data[0] == 0:  # only the first message of a session has no type
-                sessions, data = sessions + 1, b"?" + data
-            end = 1 + int.from_bytes(data[1:5])
-            if data.startswith(b"Q"):
-                statements += len(data[5:end].rstrip(b"\0; \n").split(b";"))
-            statements += data.startswith(b"E")  # it executes a prepared one
-            data = data[end:]
-        commands = re.findall(rb"\*\d+\r\n\$\d+\r\n(\w+)\r\n", self._sent_to(self.redis))
-        return Cost(statements, sessions, b" ".join(commands).decode())
-
-    @staticmethod
-    def _sent_to(proxy):
-        chunks, proxy.requests = proxy.requests, []
-        return b"".join(chunk for chunk in chunks if chunk != TERMINATE)
 
 
 class Installation(ExitStack):

@@ -18,7 +18,7 @@ from operations.dispatch.dispatcher import Dispatcher
 from operations.dispatch.presence import Presence
 from operations.kinds import registry
 from operations.models import DeadLetter
-from tests.costs.test_budget import Meter
+from tests.costs.meter import Meter
 from tests.lab.rounds import rounds_of, run_rounds
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.conftest import _own_applications, durable_app

@@ -12,13 +12,13 @@ from deploy.grafana.generate import DASHBOARDS
 from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.ports import HOST
-from tests.docs.test_runbook import lines
+from tests.docs.runbook import lines
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack, answers
 from tests.lab.waiting import wait_until
 from tests.lab.without_tls import WITHOUT_TLS
 from tests.operations.api.client import new_client
-from tests.operations.exporter.test_exporter import submit_one_of_each
+from tests.operations.exporter.scrape import submit_one_of_each
 
 pytestmark = pytest.mark.slow
 

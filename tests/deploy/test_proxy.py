@@ -3,7 +3,6 @@
 import re
 import socket
 import ssl
-import subprocess
 import threading
 import time
 from collections import Counter
@@ -21,6 +20,7 @@ from sekali import env
 from tests.config.nginx import nginx as local_nginx
 from tests.deploy.upstreams import Upstream, upstreams
 from tests.lab.buyers import new_token
+from tests.lab.certificates import certificate
 from tests.lab.processes import Stack
 from tests.lab.services import Lab
 from tests.lab.waiting import wait_until
@@ -36,12 +36,6 @@ class Proxy(NamedTuple):
 
     def requests(self) -> list[tuple[str, dict[str, str], bytes]]:
         return [request for server in self.servers for request in server.requests]
-
-
-def certificate(folder: Path) -> None:
-    key = ("-newkey", "rsa:2048", "-nodes", "-keyout", folder / "key.pem")
-    subject = ("-subj", "/CN=api.example.org", "-days", "2", "-out", folder / "cert.pem")
-    subprocess.run(["openssl", "req", "-x509", *key, *subject], capture_output=True, check=True)
 
 
 @contextmanager

@@ -23,11 +23,11 @@ from deploy.local.private_files import private_directory
 from deploy.local.server_account import server_account
 from operations.worker.child_watch import RECOVERY_PATIENCE
 from sekali import env
+from tests.lab.certificates import readable_certificate
 from tests.lab.process import Process
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.lab.without_tls import WITHOUT_TLS
-from tests.operations.broker.test_tls_and_sentinel import certificate
 
 FOLDER = TREE / "deploy" / "systemd"
 UNITS = sorted(path.name for path in FOLDER.glob("*.*") if path.is_file())
@@ -209,7 +209,7 @@ def test_postgresql_is_reached_with_tls(lab, postgres, request):
     """``ProtectHome=yes`` mounts a directory that nobody may enter, and ``tmpfs`` an empty one."""
     account = server_account()
     keys, homes = (private_directory(lab.directory / name, account) for name in ("keys", "homes"))
-    certificate(keys)
+    readable_certificate(keys)
     (keys / "key.pem").chmod(0o600)
     shutil.chown(keys / "key.pem", keys.stat().st_uid)
     tls = {"ssl": "on", "ssl_cert_file": f"{keys}/cert.pem", "ssl_key_file": f"{keys}/key.pem"}

@@ -23,3 +23,12 @@ def code_in(text, language):
 
 def verify_blocks(page, language):
     return code_in(section(page, "Verify"), language)
+
+
+def blocks(language: str) -> list[str]:
+    """The blocks of code in this language, on all pages, each once."""
+    return list(dict.fromkeys(code for page in PAGES.values() for code in code_in(page, language)))
+
+
+def lines(language: str) -> list[str]:
+    return list(dict.fromkeys(line for block in blocks(language) for line in block.splitlines()))

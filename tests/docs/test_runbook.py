@@ -13,7 +13,7 @@ from django.test import Client
 from deploy.local import TREE
 from locks import Lease
 from operations.bulk_actions import replay_runs
-from tests.docs.runbook import PAGES, code_in
+from tests.docs.runbook import PAGES, blocks, lines
 from tests.lab import promql
 from tests.lab.accepting import operator
 from tests.lab.processes import Stack
@@ -22,15 +22,6 @@ from tests.operations.dead_letters.runs import start
 
 #: These report problems by their exit status.
 REPORTS = ("doctor", "caches")
-
-
-def blocks(language: str) -> list[str]:
-    """The blocks of code in this language, on all pages, each once."""
-    return list(dict.fromkeys(code for page in PAGES.values() for code in code_in(page, language)))
-
-
-def lines(language: str) -> list[str]:
-    return list(dict.fromkeys(line for block in blocks(language) for line in block.splitlines()))
 
 
 def test_every_link_leads_to_a_page_of_the_runbook() -> None:

@@ -1,19 +1,14 @@
 """``docs/schema.sql`` and ``docs/statements.sql`` show today's schema and statements."""
 
 import os
-import tomllib
 
 from django.db import connection
 
 from deploy.local import TREE
 from tests.lab import statements
-from tests.lab.schema import MISSING, Schema
+from tests.lab.schema import MISSING, PURPOSES, Schema, purposes
 
-FILE, PURPOSES = "docs/schema.sql", "docs/site/schema_purposes.toml"
-
-
-def purposes():
-    return tomllib.loads((TREE / PURPOSES).read_text())
+FILE = "docs/schema.sql"
 
 
 def test_the_file_is_current(db):

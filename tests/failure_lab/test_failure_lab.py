@@ -1,7 +1,6 @@
 """Everything goes wrong at once, and every effect still happens once."""
 
 import os
-import random
 
 import pytest
 
@@ -10,17 +9,14 @@ from tests.failure_lab import report
 from tests.failure_lab.clients import Habits
 from tests.failure_lab.mixed.kinds import DEBOUNCED, LONG, SCARCE, SCHEDULED
 from tests.failure_lab.run import Plan, run
+from tests.failure_lab.seed import IS_CHAOS, SEED
 from tests.lab.suites import in_ci_on
 from tests.operations.broker.conftest import Platform
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "20"))
-#: The same faults in each run of the suite; `make chaos` without a seed takes another one.
-SEED = int(os.environ.get("CHAOS_SEED", "7") or random.randrange(1_000_000))
 
-#: Only `make chaos` has a machine to itself.
-IS_CHAOS = "CHAOS_SECONDS" in os.environ
 #: Each acts every two seconds on average.
 CLIENTS = 200 if IS_CHAOS else 20
 FIRST = (

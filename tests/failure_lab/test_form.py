@@ -7,23 +7,21 @@ import hashlib
 import random
 import re
 import socket
-import sys
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 
 import httpx
 import pytest
 
-from deploy.local import platform_commands
 from deploy.local.ports import HOST
 from inventory.models import Product, Review
 from operations.idempotency.second_click import PLACES
 from operations.models import StoredResponse
 from tests.failure_lab.forms.gate import closed_gate
-from tests.failure_lab.test_failure_lab import SEED
+from tests.failure_lab.seed import SEED
+from tests.failure_lab.web_servers import add_server
 from tests.inventory.shop_tasks import add_review_worker, review_calls
 from tests.lab.crash import Crash
 from tests.lab.processes import answers
@@ -180,18 +178,6 @@ class Visitors:
     def restart(self):
         self.stack.apis[0].kill()
         self.stack.apis[0].start()
-
-
-def add_server(stack, server):
-    """Start a web process, and return its port."""
-    port, name = stack.lab.port(), f"api-{len(stack.apis) + 1}"
-    command = platform_commands.api(stack.env, port, processes=1, name=name)
-    if server == "asgi":
-        line = f"-m uvicorn config.asgi:application --host {HOST} --port {port}"
-        command = replace(command, argv=[sys.executable, *line.split()])
-    process = stack.process(command, lambda _: answers(f"http://{HOST}:{port}/healthz"))
-    stack.apis.append(process.start(wait=False))
-    return port
 
 
 def review_during(stack, faults, *, server="wsgi", path=FORM):

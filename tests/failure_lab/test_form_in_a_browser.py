@@ -12,12 +12,12 @@ from inventory.models import Product, Review
 from operations.idempotency.second_click import PLACES
 from operations.models import Operation, Requests
 from tests.failure_lab.forms.gate import closed_gate
-from tests.failure_lab.test_form import add_server
+from tests.failure_lab.web_servers import add_server
+from tests.lab.admin_in_browser import page, send_password
 from tests.lab.chromium import browser, picture
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 from tests.lab.without_guard.removal import remove_guards
-from tests.operations.dead_letters.test_in_a_browser import page, send_password
 
 __all__ = ["browser", "page"]
 

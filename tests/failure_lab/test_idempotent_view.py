@@ -16,7 +16,7 @@ import pytest
 
 from inventory.models import Product, Review
 from operations.models import StoredResponse
-from tests.failure_lab.test_failure_lab import IS_CHAOS, SEED
+from tests.failure_lab.seed import IS_CHAOS, SEED
 from tests.inventory.shop_tasks import add_review_worker, review_calls
 from tests.lab.crash import Crash
 from tests.lab.threads import together

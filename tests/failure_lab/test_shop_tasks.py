@@ -17,7 +17,7 @@ from inventory.user_inventory import UserInventory, read_inventory
 from operations.models import Operation
 from tests.failure_lab.faults import Faults, heal
 from tests.failure_lab.run import drain
-from tests.failure_lab.test_failure_lab import IS_CHAOS, SEED
+from tests.failure_lab.seed import IS_CHAOS, SEED
 from tests.inventory.restocking import add_restocking_worker
 from tests.inventory.shop_tasks import EVENT, REVIEW, SYNC, Customer, add_role
 from tests.lab.crash import Crash

@@ -18,7 +18,7 @@ from inventory.models import Product
 from operations.models import Operation
 from tests.failure_lab.faults import Faults, heal
 from tests.failure_lab.run import drain
-from tests.failure_lab.test_failure_lab import IS_CHAOS, SEED
+from tests.failure_lab.seed import IS_CHAOS, SEED
 from tests.inventory.restocking import Manager, add_restocking_worker
 from tests.lab.crash import Crash
 from tests.lab.shifted_clock import ShiftedClock

@@ -10,7 +10,7 @@ import pytest
 
 from operations.models import DeadLetter
 from sekali.conf import conf
-from tests.failure_lab.test_failure_lab import SEED
+from tests.failure_lab.seed import SEED
 from tests.failure_lab.truth import comparison
 from tests.failure_lab.truth.comparison import false_reports, gather
 from tests.failure_lab.truth.drill import Drill

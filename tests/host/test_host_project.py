@@ -5,14 +5,12 @@ import json
 import os
 import re
 import shutil
-import tomllib
 from pathlib import Path
 from types import SimpleNamespace
 
 import httpx
 import pytest
 
-from deploy.local import TREE
 from deploy.local.ports import HOST
 from tests.host.installation import (
     Project,
@@ -23,14 +21,12 @@ from tests.host.installation import (
     install,
     wheel,
 )
+from tests.host.package_metadata import EXTRAS, OPTIONAL, PROJECT
 from tests.lab.receiver import receiver
 from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-PROJECT = tomllib.loads((TREE / "pyproject.toml").read_text())["project"]
-EXTRAS = PROJECT["optional-dependencies"]
-OPTIONAL = [requirement for extra in EXTRAS.values() for requirement in extra]
 #: The Python, and more arguments of the installer. Only what is named there counts as direct.
 VERSIONS = {
     "oldest": ("3.11", ["--resolution=lowest-direct", *PROJECT["dependencies"]]),

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.host.installation import empty_environment, install, run, wheel
-from tests.host.test_host_project import OPTIONAL, PROJECT
+from tests.host.package_metadata import OPTIONAL, PROJECT
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.host.installation import WHEEL
-from tests.incidents.test_incidents import click, comes_to_say, count, go, look, says, succeeds
+from tests.incidents.operator_steps import click, comes_to_say, count, go, look, says, succeeds
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.upgrade.releases import check_out
 

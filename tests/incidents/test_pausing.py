@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.incidents.test_incidents import click, comes_to_say, count, go, look, says, search
+from tests.incidents.operator_steps import click, comes_to_say, count, go, look, says, search
 from tests.lab.waiting import wait_until
 
 pytestmark = pytest.mark.slow

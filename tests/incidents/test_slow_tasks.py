@@ -3,7 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
-from tests.incidents.test_incidents import click, count, go, look, says
+from tests.incidents.operator_steps import click, count, go, look, says
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from inventory.models import Product
 from locks.cache import invalidation_records, load_limits
 from locks.models import InvalidationRecord
 from tests.inventory.client import Api
-from tests.inventory.test_sync import sync, tell
+from tests.inventory.syncing import sync, tell
 from tests.lab.processes import Stack
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import PATIENCE, wait_until

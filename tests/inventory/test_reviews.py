@@ -14,7 +14,7 @@ from operations.http import rate_limits
 from operations.models import Operation
 from operations.submission import Submission
 from tests.inventory.client import Api
-from tests.purchases.test_personal_data import everything_stored, export
+from tests.purchases.personal_data import everything_stored, export
 
 pytestmark = pytest.mark.slow
 

@@ -1,10 +1,8 @@
 """The sync of a user's inventory. The test's own process makes each attempt."""
 
 import uuid
-from collections.abc import Mapping
 
 import pytest
-from django.db.models.functions import Now
 from pytest_django import Settings
 
 from inventory.supplier import Snapshot
@@ -16,8 +14,9 @@ from inventory.user_inventory import (
     read_inventory,
 )
 from operations import testing
-from operations.attempts import DeliveryOutcome, execute
+from operations.attempts import DeliveryOutcome
 from operations.models import DeadLetter, Operation
+from tests.inventory.syncing import KIND, USER, attempt, request, sync, tell
 from tests.lab.accepting import accept, owner
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack
@@ -27,34 +26,9 @@ from tests.sandbox.process import SandboxProcess
 
 pytestmark = pytest.mark.slow
 
-KIND = "inventory.sync"
-USER = "demo"
-
-
-def tell(supplier: SandboxProcess, revision: int, items: Mapping[str, int]) -> None:
-    """Set the items that the supplier returns for the user."""
-    listed = [{"sku": sku, "quantity": quantity} for sku, quantity in items.items()]
-    snapshot = {"revision": revision, "items": listed}
-    supplier.http.put(f"/supplier/users/{USER}", json=snapshot).raise_for_status()
-
-
-def request(*, precondition: dict[str, object] | None = None) -> uuid.UUID:
-    return accept(KIND, publish=False, user=owner(USER), precondition=precondition)
-
-
-def attempt(id: uuid.UUID) -> DeliveryOutcome:
-    Operation.objects.filter(pk=id).update(not_before=Now())
-    return execute(id, KIND, process="test:1")
-
 
 def error_code(operation: Operation) -> object:
     return None if operation.error is None else operation.error["code"]
-
-
-def sync() -> Operation:
-    id = request()
-    attempt(id)
-    return Operation.objects.get(pk=id)
 
 
 @pytest.mark.quick

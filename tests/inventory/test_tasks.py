@@ -15,7 +15,7 @@ from tests.lab.crash import Crash
 from tests.lab.suites import in_ci_on
 from tests.lab.waiting import wait_until
 from tests.purchases.market import settle_down
-from tests.purchases.test_webhook import SECRET, an_event, signed
+from tests.purchases.stripe_events import SECRET, an_event, signed
 
 pytestmark = pytest.mark.slow
 

@@ -16,6 +16,9 @@
 ``waiting``            waits until a condition is true
 ``time_limit``         interrupts the test's own code after some seconds
 ``scripts``            runs Python code in a process of its own
+``commands``           runs a management command in the test's own process
+``certificates``       self-signed TLS certificates
+``admin_in_browser``   logs in to the admin in Chromium
 ``requirements``       writes the page that shows which test proves which requirement
 ``suites``             the markers that choose between the quick, slow and release suites
 ``defaults``           chooses the ``SEKALI_DEFAULTS`` of each test

@@ -9,7 +9,23 @@ import secrets
 
 import pytest
 
-pytest.register_assert_rewrite("tests.lab.services", "tests.lab.processes", "tests.lab.accepting")
+# The bare asserts of these modules show their values. Not all of ``tests`` is listed, because
+# pytest also shortens and extends the messages that negative controls match.
+pytest.register_assert_rewrite(
+    "tests.incidents.operator_steps",
+    "tests.lab.accepting",
+    "tests.lab.processes",
+    "tests.lab.services",
+    "tests.locks.leases.holding",
+    "tests.operations.admin.call_pages",
+    "tests.operations.api.expect",
+    "tests.operations.attempts.step_handlers",
+    "tests.operations.celery_tasks.worker_child",
+    "tests.operations.erasure.erasing",
+    "tests.operations.exporter.scrape",
+    "tests.operations.idempotent.clicks",
+    "tests.operations.states.large_table",
+)
 
 from tests.lab import timeouts  # noqa: E402
 from tests.lab.services import Lab  # noqa: E402

@@ -161,3 +161,22 @@ class Process:
         if self._record:
             self._launcher.ended(self._record)
         self._record = None
+
+
+def revive(process: Process) -> None:
+    """Start a dead process again, as a supervisor does."""
+    wait_until(lambda: not process.is_running, message=f"{process.name} was to die")
+    process.discard()
+    process.start()
+
+
+def members(worker: Process) -> list[int]:
+    """Ids of the worker's processes."""
+    return [worker.pid, *sorted(child.pid for child in worker.children())]
+
+
+def is_gone(pid):
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True

@@ -2,10 +2,13 @@
 
 import re
 import textwrap
+import tomllib
 from collections.abc import Mapping
 
 from django.apps import apps
 from django.db import connection
+
+from deploy.local import TREE
 
 #: Stands where a purpose is missing.
 MISSING = "NO PURPOSE GIVEN"
@@ -50,6 +53,7 @@ _FUNCTIONS = f"""
 SELECT proname, pg_get_functiondef(oid) FROM pg_proc WHERE proname {_OURS}
 ORDER BY proname COLLATE "C", pronargs
 """
+PURPOSES = "docs/site/schema_purposes.toml"
 
 
 class Schema:
@@ -147,3 +151,7 @@ def _wrapped(sql: str, indent: int = 0) -> str:
 
 def _comment(text: str) -> str:
     return "".join(f"-- {line}\n" for line in textwrap.wrap(" ".join(text.split()), 97))
+
+
+def purposes():
+    return tomllib.loads((TREE / PURPOSES).read_text())

@@ -2,7 +2,8 @@
 
 from io import StringIO
 
-from django.core.management import call_command
+import pytest
+from django.core.management import CommandError, call_command
 
 
 def output_of(command: str, *arguments: str) -> str:
@@ -10,3 +11,11 @@ def output_of(command: str, *arguments: str) -> str:
     output = StringIO()
     call_command(command, *arguments, stdout=output)
     return output.getvalue()
+
+
+def refused(command: str, *arguments: str) -> tuple[str, str]:
+    """Run a command that fails. Returns its output and its error."""
+    out = StringIO()
+    with pytest.raises(CommandError) as error:
+        call_command(command, *arguments, stdout=out)
+    return out.getvalue(), str(error.value)

@@ -14,8 +14,7 @@ from django.db.migrations.state import ModelState
 
 from operations.dispatch.migrating import wait_for_migrations
 from sekali import migration as base
-from tests.docs.test_schema import purposes
-from tests.lab.schema import Schema
+from tests.lab.schema import Schema, purposes
 from tests.lab.waiting import PATIENCE
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database"), pytest.mark.new_database]

@@ -2,6 +2,8 @@
 
 from collections import defaultdict
 
+import pytest
+
 from tests.lab.waiting import wait_until
 
 
@@ -65,3 +67,20 @@ class Drill:
 
     def chord_result(self, prefix):
         return self.shop.evaluate("mysite", f"app.AsyncResult('{prefix}-chord').get()")
+
+
+@pytest.fixture(params=["redis", "rabbitmq"])
+def new_drill(request, new_shop, broker):
+    """Makes a drill, whose ``wipe()`` deletes all that the broker has."""
+    url, wipe = broker.url, broker.flush
+    if request.param == "rabbitmq":
+        rabbit = request.getfixturevalue("rabbit_server")
+        url, wipe = rabbit.url, rabbit.wipe
+        wipe()
+
+    def make(stage="durable", **env):
+        drill = Drill(new_shop(stage, BROKER_URL=url, EARLY_RESEND="1", **env))
+        drill.wipe = wipe
+        return drill
+
+    return make

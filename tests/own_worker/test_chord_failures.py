@@ -5,7 +5,8 @@ import pytest
 
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
-from tests.own_worker.test_failures import new_drill, rabbit_server
+from tests.operations.broker.conftest import rabbit_server
+from tests.own_worker.drill import new_drill
 
 pytestmark = pytest.mark.slow
 

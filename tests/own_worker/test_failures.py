@@ -8,31 +8,14 @@ import pytest
 from tests.lab.suites import in_ci_on
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import rabbit_server
-from tests.own_worker.drill import Drill
+from tests.own_worker.drill import new_drill
 
 pytestmark = pytest.mark.slow
 
-__all__ = ["rabbit_server"]
+__all__ = ["new_drill", "rabbit_server"]
 
 #: For the tests that wait for a claim to expire.
 SHORT_CLAIMS = {"CLAIM_TTL": "6"}
-
-
-@pytest.fixture(params=["redis", "rabbitmq"])
-def new_drill(request, new_shop, broker):
-    """Makes a drill, whose ``wipe()`` deletes all that the broker has."""
-    url, wipe = broker.url, broker.flush
-    if request.param == "rabbitmq":
-        rabbit = request.getfixturevalue("rabbit_server")
-        url, wipe = rabbit.url, rabbit.wipe
-        wipe()
-
-    def make(stage="durable", **env):
-        drill = Drill(new_shop(stage, BROKER_URL=url, EARLY_RESEND="1", **env))
-        drill.wipe = wipe
-        return drill
-
-    return make
 
 
 @in_ci_on("redis", "new_drill")

@@ -11,8 +11,8 @@ import psycopg
 import pytest
 
 from deploy.local.server_account import server_account
-from tests.deploy.test_proxy import certificate
 from tests.host.installation import PIP, run
+from tests.lab.certificates import certificate
 from tests.lab.pgbouncer import pgbouncer
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.lab.waiting import wait_until
-from tests.own_worker.test_outages import ATTEMPTS, Service, service
+from tests.own_worker.failing_service import ATTEMPTS, Service, service
 
 __all__ = ["service"]
 

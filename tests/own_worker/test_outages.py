@@ -1,14 +1,14 @@
 """A project with a circuit breaker does no worse than the same project without one."""
 
-import threading
 from collections import Counter
-from contextlib import suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import psycopg
 import pytest
 
 from tests.lab.waiting import PATIENCE, wait_until
+from tests.own_worker.failing_service import ATTEMPTS, service
+
+__all__ = ["service"]
 
 pytestmark = pytest.mark.slow
 
@@ -16,35 +16,6 @@ SETTINGS = """
 SEKALI_RETRY_BACKOFF = [0.1, 0.1]
 ROOT_URLCONF, ALLOWED_HOSTS = "shop.outages", ["testserver"]
 """
-#: The requests of a call that uses up its retries.
-ATTEMPTS = 6
-
-
-class Service(BaseHTTPRequestHandler):
-    def do_GET(self):
-        _, side, caller, record = self.path.split("/")
-        mode = self.server.mode
-        if has_failed := mode != "up" or record == "broken":
-            self.server.failed.append((side, caller))
-        with suppress(OSError):
-            if mode == "hangs":
-                self.rfile.read()  # until the client gives up
-            self.send_response(503 if has_failed else 200)
-            self.end_headers()
-
-    def log_message(self, *_):
-        pass
-
-
-@pytest.fixture
-def service():
-    with ThreadingHTTPServer(("127.0.0.1", 0), Service) as server:
-        server.mode, server.failed = "up", []
-        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
-        thread.start()
-        yield server
-        server.shutdown()
-        thread.join()
 
 
 @pytest.fixture

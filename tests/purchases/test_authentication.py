@@ -11,8 +11,8 @@ from purchases import gateway
 from purchases.operations import purchase
 from tests.inventory.client import Api
 from tests.purchases.market import error_code
-from tests.purchases.test_personal_data import everything_stored
-from tests.purchases.test_webhook import SECRET, an_event, send, signed
+from tests.purchases.personal_data import everything_stored
+from tests.purchases.stripe_events import SECRET, an_event, send, signed
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache_server")]
 

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from django.contrib.auth.models import User
 from django.core.management import CommandError, call_command
-from django.db import connection
 from django.test import Client
 
 from inventory.models import OwnedItem
@@ -21,25 +20,9 @@ from operations.dead_letters import groups, review
 from operations.models import AuditEntry, DeadLetter
 from tests.lab.accepting import accept
 from tests.purchases.market import Market
+from tests.purchases.personal_data import everything_stored, export
 
 pytestmark = pytest.mark.slow
-
-
-def export(username: str) -> dict[str, Any]:
-    out = io.StringIO()
-    call_command("export_user", username, stdout=out)
-    found: dict[str, Any] = json.loads(out.getvalue())
-    return found
-
-
-def everything_stored() -> str:
-    """All rows of all tables, as text."""
-    with connection.cursor() as cursor:
-        rows = []
-        for table in connection.introspection.table_names(cursor):
-            cursor.execute(f'SELECT t::text FROM "{table}" AS t')
-            rows += [row[0] for row in cursor.fetchall()]
-    return "\n".join(rows)
 
 
 def look_after_customer(customer: int) -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 import httpx
 import pytest
 from django.contrib.auth.models import User
-from django.db import connections
 from django.utils import timezone
 from pytest_django import Settings
 
@@ -23,7 +22,10 @@ from tests.lab.waiting import wait_until
 from tests.purchases.backups import RECOVER, Backup, BaseBackup, Dump
 from tests.purchases.market import SKU, Market
 from tests.purchases.reconciliation.runs import compare_all, open_drifts
+from tests.purchases.restored_server import _same_server_afterwards, use_server
 from tests.sandbox.controls import SandboxControls
+
+__all__ = ["_same_server_afterwards"]
 
 pytestmark = pytest.mark.slow
 
@@ -52,28 +54,6 @@ class Customer:
         assert answer.status_code in {200, 202}, answer.text
         self.sent.append(key)
         return str(answer.json()["id"])
-
-
-def use_server(url: str) -> None:
-    """Let the test's own process look into this database."""
-    connection = connections["default"]
-    connection.close()
-    found = httpx.URL(url)
-    connection.settings_dict |= {
-        "HOST": found.host,
-        "PORT": str(found.port),
-        "USER": found.username,
-        "PASSWORD": found.password,
-        "NAME": found.path.strip("/"),
-    }
-
-
-@pytest.fixture
-def _same_server_afterwards(database: str) -> Iterator[None]:
-    before = dict(connections["default"].settings_dict)
-    yield
-    connections["default"].close()
-    connections["default"].settings_dict |= before
 
 
 @pytest.mark.usefixtures("_same_server_afterwards")

@@ -1,13 +1,7 @@
 """Stripe's events at the webhook."""
 
-import json
-import time
-from typing import Any
-
 import pytest
-import stripe
 from django.db import OperationalError, connection
-from django.test import Client
 from pytest_django import Settings
 
 from operations.choices import Category
@@ -17,25 +11,8 @@ from purchases.reconciliation.event_operation import EVENT_KIND
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.purchases.market import Market, settle_down
+from tests.purchases.stripe_events import ADDRESS, SECRET, an_event, send, signed
 from tests.sandbox.controls import SandboxControls
-
-ADDRESS = "/api/v1/stripe/events"
-SECRET = "whsec_of_this_test"
-
-
-def an_event(type: str = "payment_intent.succeeded", event: str = "evt_1", **concerned: str) -> str:
-    concerned = concerned or {"object": "payment_intent", "id": "pi_1"}
-    return json.dumps({"id": event, "type": type, "data": {"object": concerned}})
-
-
-def signed(body: str, secret: str = SECRET, *, age: int = 0) -> str:
-    at = int(time.time()) - age
-    return str(stripe.WebhookSignature.generate_signature_header(body, secret, at))
-
-
-def send(body: str, signature: str) -> Any:
-    headers = {"Stripe-Signature": signature}
-    return Client().post(ADDRESS, body, content_type="application/json", headers=headers)
 
 
 @pytest.fixture

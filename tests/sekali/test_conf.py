@@ -1,9 +1,7 @@
 """Where a setting gets its value."""
 
-import os
 from datetime import timedelta
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
@@ -11,18 +9,10 @@ from django.test import override_settings
 
 from operations.controls import needed_servers
 from sekali import env
-from sekali.conf import Conf, conf
+from sekali.conf import conf
+from tests.sekali.configuring import environ, project
 
-
-@pytest.fixture
-def environ(monkeypatch):
-    monkeypatch.setattr(env, "VARIABLES", {})
-    monkeypatch.setattr(os, "environ", {})
-    return os.environ
-
-
-def project(**settings):
-    return Conf(SimpleNamespace(**settings))
+__all__ = ["environ"]
 
 
 def servers(found):

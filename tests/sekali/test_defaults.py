@@ -14,7 +14,7 @@ from sekali import __version__
 from sekali.conf import Conf
 from sekali.defaults import NEWEST, Defaults, defaults_of
 from tests.host.installation import Project
-from tests.sekali.test_conf import environ, project
+from tests.sekali.configuring import environ, project
 
 __all__ = ["environ"]
 

@@ -20,10 +20,10 @@ from operations.diagnostics.doctor import servers
 from operations.http.rate_limits import Counters
 from sekali.redis_urls import completed
 from tests.lab.accepting import accept
+from tests.lab.certificates import readable_certificate
 from tests.lab.outcome import expect_done_once
 from tests.lab.sentinels import server
 from tests.lab.waiting import wait_until
-from tests.operations.broker.test_tls_and_sentinel import certificate
 
 pytestmark = pytest.mark.slow
 
@@ -65,7 +65,7 @@ def reached_by(form, lab):
         pytest.skip("redis-server or openssl is not installed")
     port = lab.port()
     home = private_directory(lab.directory / f"r{port}", server_account())
-    certificate(home)
+    readable_certificate(home)
     options = (
         f"--port 0 --bind {HOST} --dir {home} --unixsocket {home}/s --requirepass secret "
         f"--tls-port {port} --tls-cert-file {home}/cert.pem --tls-key-file {home}/key.pem "

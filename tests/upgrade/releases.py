@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from deploy.local import TREE
-from tests.host.installation import built_once, run
+from tests.host.installation import WHEEL, built_once, run
 
 COMMITS = {
     "0.1.0": "d5691fe",
@@ -35,3 +35,11 @@ def check_out(commit, tmp_path_factory):
         run("tar", "xf", "release.tar", cwd=directory)
 
     return built_once(tmp_path_factory, commit, export)
+
+
+def previous_release(tmp_path, tmp_path_factory, commit=PREVIOUS):
+    """The environment in which a process of the shop imports that release."""
+    (packages := tmp_path / "previous").mkdir()
+    for name in WHEEL:
+        (packages / name).symlink_to(check_out(commit, tmp_path_factory) / name)
+    return {"PYTHONPATH": str(packages)}

@@ -2,21 +2,13 @@
 
 import pytest
 
-from tests.host.installation import WHEEL, commands
+from tests.host.installation import commands
 from tests.lab.waiting import wait_until
 from tests.own_worker.drill import Drill
 from tests.own_worker.shop import Shop
-from tests.upgrade.releases import PREVIOUS, check_out
+from tests.upgrade.releases import previous_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.defaults("")]
-
-
-def previous_release(tmp_path, tmp_path_factory, commit=PREVIOUS):
-    """The environment in which a process of the shop imports that release."""
-    (packages := tmp_path / "previous").mkdir()
-    for name in WHEEL:
-        (packages / name).symlink_to(check_out(commit, tmp_path_factory) / name)
-    return {"PYTHONPATH": str(packages)}
 
 
 def test_each_release_runs_the_calls_of_the_other_once(

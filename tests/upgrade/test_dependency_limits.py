@@ -7,8 +7,7 @@ import pytest
 
 from tests.lab.waiting import wait_until
 from tests.own_worker.shop import Shop
-from tests.upgrade.releases import COMMITS
-from tests.upgrade.test_celery_workers import previous_release
+from tests.upgrade.releases import COMMITS, previous_release
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(600), pytest.mark.defaults("")]
 

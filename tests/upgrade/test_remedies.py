@@ -18,11 +18,11 @@ from operations.models import DeadLetter, Operation
 from operations.states import dead_letters
 from operations.testing import drain
 from tests.contract.conftest import _own_applications, durable_app, jobs
-from tests.contract.test_exceptions import courier
+from tests.contract.job_declarations import courier
 from tests.docs.pages import read
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
-from tests.operations.celery_tasks.test_argument_filters import preview
+from tests.operations.celery_tasks.console_tasks import preview
 
 pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
 

@@ -7,8 +7,8 @@ import pytest
 
 from deploy.local import TREE
 from tests.host.installation import WHEEL, Project
+from tests.upgrade.comparison import PROJECT, differences
 from tests.upgrade.releases import check_out
-from tests.upgrade.test_same_results import PROJECT, differences
 
 pytestmark = [pytest.mark.release, pytest.mark.defaults("")]
 ACTIONS = {"cancel", "run_again", "replay", "discard"}

@@ -8,7 +8,7 @@ from tests.docs.runbook import code_in, section
 from tests.incidents.drills.site import query, wait_for_calls
 from tests.lab.waiting import wait_until
 from tests.purchases.backups import Dump
-from tests.purchases.test_restore import _same_server_afterwards, use_server
+from tests.purchases.restored_server import _same_server_afterwards, use_server
 
 __all__ = ["_same_server_afterwards"]
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
+from django.db import connection, connections
 from pytest_django import DjangoDbBlocker, Settings
 
 from locks.cache import consistency_audit
@@ -70,3 +71,11 @@ def is_strict(request, settings):
     """Runs a test with ``SEKALI_STRICT_INVALIDATION``, and without it as the negative control."""
     settings.SEKALI_STRICT_INVALIDATION = request.param
     return request.param
+
+
+@pytest.fixture
+def other_database(counter):
+    connections.settings["other"] = dict(connection.settings_dict)
+    yield "other"
+    connections["other"].close()
+    del connections["other"], connections.settings["other"]

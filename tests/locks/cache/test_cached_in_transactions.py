@@ -1,15 +1,14 @@
 """``@cached`` after a write, and in the transactions of tasks."""
 
-from contextlib import suppress
-
 import pytest
-from django.db import DataError, connection, connections, transaction
+from django.db import connection, transaction
 
 from locks.cache import in_transactions, invalidation
 from operations import operation
 from operations.testing import drain
 from tests.lab.scripted.models import Counter
 from tests.locks.cache.cached_function import declare, elsewhere, events
+from tests.locks.failed_transactions import swallow_an_error
 
 pytestmark = pytest.mark.slow
 
@@ -31,11 +30,6 @@ def test_another_reader_gets_no_uncommitted_value(counter, monkeypatch, is_guard
         counter.put(value=2)
         counter.get()
         assert elsewhere(counter.get) == (1 if is_guarded else 2)
-
-
-def swallow_an_error(_savepoint):
-    with suppress(DataError), connection.cursor() as cursor:
-        cursor.execute("SELECT 1 / 0")
 
 
 @pytest.mark.parametrize(
@@ -106,14 +100,6 @@ def test_an_atomic_call_uses_the_cache_unless_it_invalidates(database, counter, 
     handle = write.enqueue()
     drain()
     assert [*handle.wait(), counter.get()] == ([2, 2, 2] if how == "never" else [2, 3, 3])
-
-
-@pytest.fixture
-def other_database(counter):
-    connections.settings["other"] = dict(connection.settings_dict)
-    yield "other"
-    connections["other"].close()
-    del connections["other"], connections.settings["other"]
 
 
 @pytest.mark.parametrize("writes", [True, False])

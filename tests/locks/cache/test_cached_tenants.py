@@ -1,8 +1,5 @@
 """``@cached`` in a project with tenants. ``tests/docs/test_tenants.py`` has django-tenants."""
 
-from contextlib import contextmanager
-from contextvars import ContextVar
-
 import pytest
 from django.db import connection
 from django.utils.functional import lazy
@@ -12,23 +9,11 @@ from locks.cache.keys import name_of
 from locks.cache.server import CacheServer
 from operations import operation
 from operations.testing import drain
+from tests.lab.tenants import SEPARATE, SHARED, TENANT, tenant
 from tests.locks.cache.cached_counter import CachedCounter
 from tests.locks.cache.cached_function import events
 
 pytestmark = pytest.mark.slow
-
-TENANT = ContextVar("tenant")
-SHARED = {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}
-SEPARATE = SHARED | {"KEY_FUNCTION": lambda key, *_: f"{TENANT.get()}:{key}"}
-
-
-@contextmanager
-def tenant(name):
-    token = TENANT.set(name)
-    try:
-        yield
-    finally:
-        TENANT.reset(token)
 
 
 class Tenant:

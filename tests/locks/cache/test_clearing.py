@@ -6,8 +6,7 @@ from locks.cache.definition import definitions
 from tests.lab.waiting import PATIENCE
 from tests.locks.cache.cached_counter import CachedCounter
 from tests.locks.cache.cached_function import CounterFunction
-from tests.locks.cache.test_commands import refused
-from tests.locks.command_output import output_of
+from tests.locks.command_output import output_of, refused
 
 pytestmark = pytest.mark.slow
 

@@ -2,11 +2,9 @@
 
 import json
 from collections.abc import Iterator
-from io import StringIO
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
 from django.db import connection
 from pytest_django import DjangoAssertNumQueries, Settings
 
@@ -14,16 +12,8 @@ from locks.cache import invalidation_records
 from tests.lab.proxy import Proxy
 from tests.lab.scripted.models import Counter
 from tests.locks.cache.cached_counter import CachedCounter
-from tests.locks.command_output import output_of
+from tests.locks.command_output import output_of, refused
 from tests.locks.conftest import SpareServers
-
-
-def refused(command: str, *arguments: str) -> tuple[str, str]:
-    """Run a command that fails. Returns its output and its error."""
-    out = StringIO()
-    with pytest.raises(CommandError) as error:
-        call_command(command, *arguments, stdout=out)
-    return out.getvalue(), str(error.value)
 
 
 def wait_since(seconds: float) -> None:

@@ -13,10 +13,7 @@ from operations import Refused, operation
 from operations.testing import drain
 from tests.locks.cache.cached_counter import Failure
 from tests.locks.cache.cached_function import elsewhere, events
-from tests.locks.cache.test_cached_in_transactions import (
-    other_database,  # noqa: F401
-    swallow_an_error,
-)
+from tests.locks.failed_transactions import swallow_an_error
 
 pytestmark = pytest.mark.slow
 

@@ -1,20 +1,18 @@
 """The leases of a request with an idempotency key last until its transaction has ended."""
 
 import asyncio
-from contextlib import contextmanager, suppress
-from contextvars import Context
+from contextlib import suppress
 
 import pytest
 from django.core.signals import request_finished
 from django.db import transaction
 
-from locks import Lease, LeaseHeld, LeaseLost, leased, release
+from locks import Lease, LeaseHeld, LeaseLost, release
 from locks.cache import invalidation
-from locks.leases import side_thread
-from locks.leases.held_leases import held_leases
 from locks.leases.requests import keyed_request
 from sekali.conf import conf
 from sekali.defaults import NEWEST
+from tests.locks.leases.holding import block, decorator, elsewhere, function, held, method, request
 
 pytestmark = pytest.mark.slow
 
@@ -25,48 +23,12 @@ def _either_defaults(request, settings):
     settings.SEKALI_DEFAULTS = request.param
 
 
-def elsewhere(function):
-    return Context().run(side_thread.start, function).result()
-
-
-def held():
-    return [lease.key for lease in elsewhere(held_leases)]
-
-
-@contextmanager
-def request():
-    with keyed_request() as leases, transaction.atomic():
-        yield
-        leases.confirm()
-
-
-def block():
-    with Lease("a", ttl=600) as lease:
-        pass
-    assert not lease.held
-
-
 def async_block():
     async def take():
         async with Lease("a", ttl=600):
             pass
 
     asyncio.run(take())
-
-
-@leased("a", ttl=600)
-def decorator():
-    pass
-
-
-def method():
-    lease = Lease("a", ttl=600)
-    assert [lease.acquire(), lease.release(), lease.release()] == [True, True, False]
-
-
-def function():
-    assert Lease("a", ttl=600, owner="me").acquire()
-    assert [release("a", "you"), release("a", "me"), release("a", "me")] == [False, True, False]
 
 
 WAYS = [block, async_block, decorator, method, function]

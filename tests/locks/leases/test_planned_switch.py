@@ -8,8 +8,7 @@ import redis
 from locks import Lease, LeaseUnavailable
 from tests.lab.sentinels import Sentinels
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.locks.leases.test_deadlocks import together
-from tests.locks.leases.test_stalled_server import acquire
+from tests.locks.leases.holding import acquire, together
 
 pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
 

@@ -2,9 +2,10 @@
 
 import pytest
 
-from locks import Lease, LeaseUnavailable
+from locks import LeaseUnavailable
 from locks.leases.backends.valkey.server import Server
 from tests.lab.waiting import PATIENCE
+from tests.locks.leases.holding import acquire
 
 pytestmark = [
     pytest.mark.slow,
@@ -27,10 +28,6 @@ def stalled(locks, monkeypatch):
     locks.stop()
     yield
     locks.cont()
-
-
-def acquire(wait):
-    return Lease("seat", ttl=600, wait=wait, fenced=False).acquire()
 
 
 def test_a_caller_that_may_wait_gets_its_lease(stalled):

@@ -13,31 +13,21 @@ from locks import Lease, LeaseError, LeaseHeld, LeaseLost, LeaseUnavailable, lea
 from locks.cache import invalidation
 from locks.leases.backends.memory import MemoryBackend
 from locks.leases.backends.valkey.backend import ValkeyBackend
-from locks.leases.held_leases import held_leases
 from locks.leases.this_thread import holds_any_lease
 from tests.lab.waiting import wait_until
+from tests.locks.failed_transactions import FAILURES
 from tests.locks.leases.conftest import wake_the_renewal_thread
-from tests.locks.leases.test_keyed_request import (
+from tests.locks.leases.holding import (
+    WAYS,
     block,
-    decorator,
     elsewhere,
-    function,
     held,
-    method,
     request,
+    take_away,
+    unavailable,
 )
-from tests.locks.test_transaction_end import FAILURES
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("locks")]
-WAYS = [block, decorator, method, function]
-
-
-def take_away():
-    assert elsewhere(lambda: release("a", held_leases()[0].owner))
-
-
-def unavailable(*_, **__):
-    raise LeaseUnavailable("No response.", answered=True)
 
 
 @pytest.mark.quick

@@ -19,10 +19,11 @@ from operations.kinds import registry
 from operations.models import AuditEntry, DeadLetter, Operation, Signal
 from operations.states.expiry import expire
 from tests.lab.accepting import operator, owner
-from tests.operations.admin.test_operations import LIST, confirmation
+from tests.lab.commands import command as run
+from tests.lab.commands import read
+from tests.operations.admin.call_pages import LIST, confirmation
 from tests.operations.dead_letters.pages import LETTERS
 from tests.operations.dead_letters.pages import read as page_of
-from tests.operations.dead_letters.test_commands import read, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "db", "locks")]
 DAY = timedelta(days=1)

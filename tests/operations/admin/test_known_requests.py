@@ -10,7 +10,7 @@ from rest_framework.response import Response
 
 from operations.admin import IdempotencyRecordAdmin, OperationAdmin
 from operations.models import StoredResponse
-from tests.operations.admin.test_operations import LIST
+from tests.operations.admin.call_pages import LIST
 from tests.operations.dead_letters.pages import read
 from tests.operations.idempotent.site import Site
 

@@ -13,28 +13,14 @@ from operations.admin import operations as pages
 from operations.admin import read_only, search
 from operations.models import AuditEntry, Operation, Schedule
 from tests.lab.accepting import accept, backlog, owner
+from tests.operations.admin.call_pages import LIST, confirmation, found
 from tests.operations.dead_letters.dead import KIND, advance, die, succeed
 from tests.operations.dead_letters.pages import read
 from tests.operations.dead_letters.runs import notes, start
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
-LIST = "/admin/operations/operation/"
 SCHEDULES = "/admin/operations/schedule/"
 DAY = timedelta(days=1)
-
-
-def found(client, **query):
-    response = client.get(LIST, query)
-    assert response.status_code == 200
-    return {row.pk for row in response.context["cl"].result_list}
-
-
-def confirmation(client, action, *ids, url=LIST, across=0):
-    """Open the confirmation page; return a function that submits it."""
-    form = {"action": action, "_selected_action": ids, "select_across": across}
-    shown_at = client.post(url, {**form, "index": 0}).context["form"]["shown_at"].value()
-    form |= {"reason": "incident", "shown_at": shown_at}
-    return lambda: client.post(url, form, follow=True).text
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from operations.controls.interval_field import IntervalField
 from operations.kinds import registry
 from operations.models import AuditEntry, Operation, Schedule, StoredSchedule
 from sekali import discovery
-from tests.operations.admin.test_operations import confirmation
+from tests.operations.admin.call_pages import confirmation
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "db")]
 LIST, STORED = "/admin/operations/schedule/", "/admin/operations/storedschedule/"

@@ -1,5 +1,6 @@
 """Checks that every error of the API must pass."""
 
+import json
 from typing import Any
 
 import httpx
@@ -23,3 +24,13 @@ def problem(response: httpx.Response, status: int, name: str) -> dict[str, Any]:
 def count(client: Client) -> int:
     """The number of stored operations of this client."""
     return Operation.objects.filter(owner_id=client.user).count()
+
+
+def status_and_type(answer: bytes) -> tuple[int, str]:
+    """Of a raw answer, which must be a complete problem."""
+    head, _, body = answer.partition(b"\r\n\r\n")
+    assert b"application/problem+json" in head, answer[:500]
+    problem_object = json.loads(body)
+    status = int(head.split()[1])
+    assert problem_object["status"] == status
+    return status, problem_object["type"].removeprefix("urn:sekali:problem:")

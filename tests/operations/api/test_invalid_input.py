@@ -1,6 +1,5 @@
 """Invalid requests are answered with 4xx, and store nothing."""
 
-import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,7 +9,7 @@ from hypothesis import strategies as st
 
 from operations.models import IdempotencyRecord, Operation
 from tests.operations.api.client import SCRIPTED, Client
-from tests.operations.api.expect import problem
+from tests.operations.api.expect import problem, status_and_type
 
 pytestmark = pytest.mark.slow
 
@@ -23,16 +22,6 @@ def nothing_is_stored(api: Client) -> Iterator[None]:
     yield
     assert Operation.objects.filter(owner_id=api.user).count() == 0
     assert IdempotencyRecord.objects.filter(owner_id=api.user).count() == 0
-
-
-def status_and_type(answer: bytes) -> tuple[int, str]:
-    """Of a raw answer, which must be a complete problem."""
-    head, _, body = answer.partition(b"\r\n\r\n")
-    assert b"application/problem+json" in head, answer[:500]
-    problem_object = json.loads(body)
-    status = int(head.split()[1])
-    assert problem_object["status"] == status
-    return status, problem_object["type"].removeprefix("urn:sekali:problem:")
 
 
 @pytest.mark.parametrize("key", ["", "a b", "a,b", "a;b", 'a"b', '"a', "k" * 256, '""', '"a", "b"'])

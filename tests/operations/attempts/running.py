@@ -1,10 +1,12 @@
 """Attempts in the test's own process."""
 
+import logging
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from django.db import connection
 
-from operations.attempts import execute
+from operations.attempts import execute, stored_log
 from operations.models import Attempt, Operation
 from tests.lab.scripted.models import Effect
 
@@ -49,3 +51,12 @@ def elsewhere(function):
 
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(call).result()
+
+
+@pytest.fixture
+def listen(database, broker, monkeypatch):
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    for logger in loggers:
+        if isinstance(logger, logging.Logger):
+            monkeypatch.setattr(logger, "handlers", list(logger.handlers))
+    return stored_log.listen

@@ -15,7 +15,7 @@ from operations import DependencyError, operation
 from operations.models import Step
 from operations.testing import drain
 from tests.operations.attempts.running import failures, row, write, written
-from tests.operations.attempts.test_steps import start
+from tests.operations.attempts.step_handlers import start
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 

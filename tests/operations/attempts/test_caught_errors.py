@@ -20,7 +20,7 @@ from operations.models import DeadLetter, Step
 from operations.states import stored_errors
 from operations.testing import drain
 from tests.operations.attempts.running import failures, row, write, written
-from tests.operations.attempts.test_steps import replay, start, undo
+from tests.operations.attempts.step_handlers import replay, start, undo
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 

@@ -29,7 +29,7 @@ from operations.states.cancellation import request_cancel
 from operations.testing import drain
 from tests.lab.accepting import owner
 from tests.operations.attempts.running import failures, row, write, written
-from tests.operations.attempts.test_steps import start, undo
+from tests.operations.attempts.step_handlers import start, undo
 from tests.operations.kinds.declared import Input
 from tests.operations.states.steps import claim as take
 

@@ -15,7 +15,7 @@ from operations.states import Envelope, steps
 from sekali.crashpoints import crash_point
 from tests.lab.accepting import accept
 from tests.lab.crash import Crash
-from tests.lab.process import Process
+from tests.lab.process import revive
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
@@ -46,13 +46,6 @@ def done_once(id: uuid.UUID) -> None:
     assert Effect.objects.filter(operation_id=id, label="x").count() == 1
     assert Effect.objects.filter(operation_id=id, label="reserved").count() <= 1
     assert Attempt.objects.filter(operation_id=id, outcome="done").count() == 1
-
-
-def revive(process: Process) -> None:
-    """Start a dead process again, as a supervisor does."""
-    wait_until(lambda: not process.is_running, message=f"{process.name} was to die")
-    process.discard()
-    process.start()
 
 
 @pytest.mark.quick

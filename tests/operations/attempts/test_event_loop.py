@@ -20,7 +20,7 @@ from operations.observability.redaction import redact
 from operations.testing import drain
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, failures, row, sql, write, written
-from tests.operations.attempts.test_steps import start
+from tests.operations.attempts.step_handlers import start
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 

@@ -15,16 +15,9 @@ from operations.states.cancellation import request_cancel
 from operations.testing import drain
 from tests.lab.accepting import owner
 from tests.operations.attempts.running import failures, row, write, written
+from tests.operations.attempts.step_handlers import replay, start, undo
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
-
-
-def start(body, **options):
-    return operation(f"t.{uuid7()}", **{"atomic": False} | options)(body).enqueue()
-
-
-def replay():
-    assert states.replay(DeadLetter.objects.get(state="open").pk, by=None)
 
 
 def discard():
@@ -33,10 +26,6 @@ def discard():
     states.discard(
         letter, compensation=None, compensation_id=uuid7(), retention=kept, by=None, reason="test"
     )
-
-
-def undo(claim, _payload):
-    claim.step("undo", write, claim, "undone")
 
 
 @pytest.fixture

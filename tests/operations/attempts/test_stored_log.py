@@ -22,21 +22,22 @@ from operations.models import Heartbeat, Operation
 from operations.models.attempt_log import AttemptLog
 from tests.lab.accepting import accept, owner
 from tests.lab.waiting import wait_until
-from tests.operations.attempts.running import attempt, elsewhere, failures, sql, write, written
+from tests.operations.attempts.running import (
+    attempt,
+    elsewhere,
+    failures,
+    listen,
+    sql,
+    write,
+    written,
+)
 from tests.operations.worker.threaded.helpers import start
+
+__all__ = ["listen"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 log = logging.getLogger("shop.emails")
-
-
-@pytest.fixture
-def listen(database, broker, monkeypatch):
-    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
-    for logger in loggers:
-        if isinstance(logger, logging.Logger):
-            monkeypatch.setattr(logger, "handlers", list(logger.handlers))
-    return stored_log.listen
 
 
 @pytest.fixture

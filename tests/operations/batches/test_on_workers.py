@@ -9,7 +9,7 @@ from operations.broker import get_broker
 from operations.models import Attempt, DeadLetter, Operation
 from tests.lab.waiting import wait_until
 from tests.operations.batches.app.kinds import declare
-from tests.operations.worker.test_sekali_worker import start
+from tests.operations.worker.guest_project import start
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 on_both_pools = pytest.mark.parametrize("pool", [[], ["--threads=4"]], ids=["processes", "threads"])

@@ -10,7 +10,7 @@ from tests.lab.processes import FLOWER_LOGIN, answers
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, everywhere
 from tests.operations.broker.conftest import Platform
-from tests.operations.worker.test_sekali_worker import django, run, start
+from tests.operations.worker.guest_project import django, run, start
 
 
 def test_flower_shows_the_length_of_each_queue(platform: Platform) -> None:

@@ -1,9 +1,7 @@
 """Brokers with TLS, also behind sentinels."""
 
 import shutil
-import subprocess
 from contextlib import closing
-from pathlib import Path
 from urllib.parse import quote
 
 import pytest
@@ -16,6 +14,7 @@ from deploy.local.server_account import server_account
 from locks.sentinel import client_for
 from operations.models import Operation
 from tests.lab.accepting import accept
+from tests.lab.certificates import readable_certificate
 from tests.lab.processes import Stack
 from tests.lab.rabbitmq import Node, RabbitServer, require_rabbitmq
 from tests.lab.sentinels import server
@@ -39,7 +38,7 @@ def test_the_certificate_of_the_broker_is_verified(
     if not program or not shutil.which("openssl"):
         pytest.skip("redis-server or openssl is not installed")
     home = private_directory(lab.directory / "tls", server_account())
-    certificate(home)
+    readable_certificate(home)
     port = lab.port()
     arguments = [
         *("--port", "0", "--tls-port", str(port), "--bind", HOST, "--save", ""),
@@ -61,22 +60,6 @@ def test_the_certificate_of_the_broker_is_verified(
             wait_until(lambda: "certificate verify failed" in stranger.output(), timeout=15)
 
 
-def certificate(home: Path) -> None:
-    subprocess.run(
-        [
-            *("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2"),
-            *("-subj", "/CN=localhost", "-addext", f"subjectAltName=IP:{HOST}"),
-            *("-keyout", str(home / "key.pem"), "-out", str(home / "cert.pem")),
-        ],
-        check=True,
-        capture_output=True,
-    )
-    # The server runs as another user. Only this test uses the key.
-    home.chmod(0o755)
-    for file in home.iterdir():
-        file.chmod(0o644)
-
-
 def test_each_node_has_a_certificate_for_its_own_name(
     lab: Lab, database: str, locks: ValkeyServer, cache_server: ValkeyServer
 ) -> None:
@@ -84,7 +67,7 @@ def test_each_node_has_a_certificate_for_its_own_name(
     require_rabbitmq()
     account = server_account()
     home = private_directory(lab.directory / "rabbitmq-tls", account)
-    certificate(home)
+    readable_certificate(home)
     port = lab.port()
     node = Node(
         data=private_directory(lab.directory / "rabbitmq-node", account),
@@ -124,7 +107,7 @@ def test_sentinels_and_their_master_may_speak_tls(
     if not program or not shutil.which("openssl"):
         pytest.skip("redis-server or openssl is not installed")
     home = private_directory(lab.directory / "sentinel-tls", server_account())
-    certificate(home)
+    readable_certificate(home)
     home.chmod(0o777)
     port, sentinel_port = lab.port(), lab.port()
     options = {

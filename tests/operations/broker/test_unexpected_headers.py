@@ -8,10 +8,10 @@ import pytest
 
 from operations.models import Attempt, DeadLetter, Operation
 from tests.lab.accepting import accept
+from tests.lab.process import members
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, Bad, message_of
 from tests.operations.broker.conftest import Platform
-from tests.operations.broker.test_unreadable_messages import members
 
 pytestmark = pytest.mark.slow
 

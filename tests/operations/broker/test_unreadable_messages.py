@@ -6,17 +6,12 @@ from typing import Any
 import pytest
 
 from operations.models import DeadLetter
-from tests.lab.process import Process
+from tests.lab.process import members
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, Bad, everywhere, in_lists
 from tests.operations.broker.conftest import Platform
 
 pytestmark = pytest.mark.slow
-
-
-def members(worker: Process) -> list[int]:
-    """Ids of the worker's processes."""
-    return [worker.pid, *sorted(child.pid for child in worker.children())]
 
 
 def expect_letters(count: int) -> list[DeadLetter]:

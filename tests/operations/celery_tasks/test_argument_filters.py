@@ -15,12 +15,12 @@ from operations.celery.calls import arguments
 from operations.choices import BulkAction
 from operations.models import Operation, ReplayRun
 from operations.search.filter_remarks import remarks
+from tests.lab.commands import command
+from tests.operations.admin.call_pages import LIST, confirm, found
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST, found
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.test_bulk_actions import states
-from tests.operations.celery_tasks.test_confirmations import confirm
-from tests.operations.celery_tasks.test_console import command
+from tests.operations.celery_tasks.bulk_runs import states
+from tests.operations.celery_tasks.console_tasks import preview
 from tests.operations.dead_letters.dead import advance
 from tests.operations.dead_letters.pages import LETTERS, read
 
@@ -32,10 +32,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 @pytest.fixture
 def task(durable_app):
     return partial(declare, durable_app, name="shop.ship")
-
-
-def preview(condition):
-    return command("sekali_tasks", "cancel", "shop.ship", "--where", condition)
 
 
 def remarks_on(name, text):

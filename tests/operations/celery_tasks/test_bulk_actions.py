@@ -1,23 +1,20 @@
 """Grouping, cancelling and running again by a filter, and making a call by hand."""
 
-import io
-import json
 import math
 import re
 import uuid
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from functools import partial
 
 import psycopg
 import pytest
 from celery import chord
 from django.contrib.auth.models import Group
 from django.core import serializers
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db import IntegrityError, connection, transaction
 
-from operations import Refused, operation, submission, testing
+from operations import submission, testing
 from operations.admin import bulk_pages
 from operations.admin import operations as pages
 from operations.bulk_actions import (
@@ -30,82 +27,30 @@ from operations.bulk_actions import (
 )
 from operations.celery.tasks import declaration
 from operations.controls import kind_controls
-from operations.controls.audit import Author
 from operations.kinds import registry
 from operations.models import AuditEntry, Operation, ReplayRun
 from operations.search import argument_values
 from operations.states import acceptance
+from tests.operations.admin.call_pages import LIST, confirmation, found
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST, confirmation, found
-from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.bulk_runs import (
+    ADA,
+    FAST,
+    command,
+    export,
+    finish,
+    grouped,
+    ran,
+    ship,
+    states,
+    task,
+)
 from tests.operations.dead_letters.dead import advance
 from tests.operations.dead_letters.pages import CARE, RUNS, read
 
-__all__ = ["chief", "staff"]
+__all__ = ["chief", "export", "ran", "ship", "staff", "task"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
-ADA = Author("ada")
-FAST = "--rate=1000", "--reason=Wrong prices"
-
-
-@pytest.fixture
-def task(durable_app):
-    durable_app.conf.accept_content = ["json", "pickle"]
-
-    def task(name, sekali=(), **options):
-        own = {"keep_arguments": True, **dict(sekali)}
-        return partial(declare, durable_app, name=f"shop.{name}", sekali=own, **options)
-
-    return task
-
-
-@pytest.fixture
-def ran():
-    return []
-
-
-@pytest.fixture
-def export(task, ran):
-    @task("export", {"personal": ["email"]})
-    def export(customer_id, page=0, token="", email=""):
-        ran.append(customer_id)
-
-    return export
-
-
-@pytest.fixture
-def ship(ran):
-    @operation("depot.ship")
-    def ship(order: int, note: str = "", price: Decimal = Decimal(0)) -> None:
-        ran.append((order, note, price))
-        if note == "refuse":
-            raise Refused("no")
-
-    return ship
-
-
-def command(*arguments, name="sekali_tasks"):
-    call_command(name, *map(str, arguments), stdout=(out := io.StringIO()), stderr=io.StringIO())
-    return out.getvalue()
-
-
-def states():
-    return list(Operation.objects.order_by("seq").values_list("state", flat=True))
-
-
-def finish():
-    run = ReplayRun.objects.latest("pk")
-    for _ in range(50):
-        if advance(run).state != "running":
-            return run
-        if run.in_progress:
-            testing.drain(raise_errors=False)
-    raise AssertionError(vars(run))
-
-
-def grouped(*arguments):
-    rows = json.loads(command("waiting", *arguments, "--json"))
-    return {row["value"]: row["count"] for row in rows}
 
 
 @pytest.mark.quick

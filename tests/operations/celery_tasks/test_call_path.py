@@ -25,22 +25,17 @@ from operations.database import deadline
 from operations.database.forks import separate_connection
 from operations.models import DeadLetter, Operation
 from operations.states import acceptance
-from tests.lab.connecting import connected_with
+from tests.lab.connecting import connected_with, login
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations import celery_tasks
 from tests.operations.broker.conftest import rabbit_server
-from tests.operations.celery_tasks.test_callers import app, echo, either, proxy, sent, sql
-from tests.operations.celery_tasks.test_make_durable import declare, resend, take
-from tests.operations.states.test_deadlines import login
+from tests.operations.celery_tasks.callers import app, echo, either, proxy, sent, sql, stored
+from tests.operations.celery_tasks.echo_app import declare, resend, take
 
 pytestmark = pytest.mark.slow
 
 __all__ = ["app", "echo", "either", "login", "proxy", "rabbit_server"]
-
-
-def stored():
-    return [row.payload["args"][0] for row in Operation.objects.order_by("seq")]
 
 
 @pytest.mark.parametrize("age", [0, None])

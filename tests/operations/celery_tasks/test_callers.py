@@ -35,37 +35,13 @@ from operations.models import IdempotencyRecord, Operation
 from sekali import discovery, task_ids
 from tests.lab.accepting import operator
 from tests.lab.connecting import connected_with
-from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.operations.celery_tasks.test_make_durable import declare, take
+from tests.operations.celery_tasks.callers import app, echo, either, proxy, sent, sql
+from tests.operations.celery_tasks.echo_app import declare, take
+
+__all__ = ["app", "echo", "either", "proxy"]
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def app(durable_app, database):
-    return durable_app
-
-
-@pytest.fixture
-def echo(app):
-    return declare(app, base=DjangoTask)
-
-
-@pytest.fixture(params=["plain", "durable"])
-def either(request, app):
-    """The same task on plain Celery, as the control, and with its calls stored."""
-    return declare(app, base=DjangoTask, sekali=request.param == "durable")
-
-
-def sql(text):
-    with connection.cursor() as cursor:
-        cursor.execute(text)
-        return cursor.fetchone() if cursor.description else None
-
-
-def sent(app):
-    return [message.payload[0][0] for message in take(app)]
 
 
 def assert_delivered(task, values):
@@ -422,12 +398,6 @@ def test_a_group_that_follows_a_task_is_stored_whole_or_not_at_all(app, echo, mo
     (echo.s(1) | group(echo.s(), last.s())).delay()
     testing.drain()
     assert Operation.objects.filter(kind="celery:echo").count() == 1
-
-
-@pytest.fixture
-def proxy(app, database):
-    with Proxy(database) as proxy, connected_with(HOST="127.0.0.1", PORT=proxy.port):
-        yield proxy
 
 
 def test_a_group_whose_response_is_lost_is_stored_once(app, echo, proxy):

@@ -24,7 +24,7 @@ from operations.submission import Submission
 from tests.lab.accepting import operator
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
-from tests.operations.celery_tasks.test_make_durable import take
+from tests.operations.celery_tasks.echo_app import take
 
 pytestmark = pytest.mark.slow
 

@@ -8,10 +8,10 @@ from django.utils import timezone
 
 from operations import operation, testing
 from operations.models import Operation, ReplayRun
+from tests.operations.admin.call_pages import LIST, confirm
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.test_bulk_actions import finish, states
+from tests.operations.celery_tasks.bulk_runs import finish, states
 from tests.operations.dead_letters.dead import advance, dead_letter
 from tests.operations.dead_letters.pages import CARE, LETTERS, RUNS, read
 from tests.operations.dead_letters.runs import counts, start
@@ -41,14 +41,6 @@ def remind(request, durable_app, settings):
     else:
         job = operation("shop.remind", max_retries=0)(fail)
     return remind
-
-
-def confirm(client, query, **pace):
-    """Confirm a bulk action, and return the text of its preview."""
-    page = client.get(f"{LIST}bulk/?{query}")
-    form = CARE | pace | {"shown": page.context["shown"]}
-    assert client.post(f"{LIST}bulk/?{query}", form).status_code == 302
-    return page.text
 
 
 @pytest.mark.parametrize("seconds", [0, 500], ids=["now", "in the time to undo"])

@@ -1,13 +1,12 @@
 """What pages and commands say about Celery tasks, and what they keep to themselves."""
 
-import io
 import json
 import uuid
 from functools import partial
 from unittest import mock
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db.models.functions import Now
 
 from operations import operation, testing
@@ -21,42 +20,16 @@ from operations.models import (
     ReplayRun,
     StoredSchedule,
 )
+from tests.lab.commands import command
 from tests.lab.nodes import add_node
+from tests.operations.admin.call_pages import LIST, found
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST, found
-from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.console_tasks import SECRET, dead, mail, task
 from tests.operations.dead_letters.pages import GROUPS, LETTERS, read
 
-__all__ = ["chief", "staff"]
+__all__ = ["chief", "mail", "staff", "task"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
-SECRET = "open-sesame"
-
-
-@pytest.fixture
-def task(durable_app):
-    durable_app.conf.accept_content = ["json", "pickle"]
-    return lambda **options: partial(declare, durable_app, **{"name": "shop.mail"} | options)
-
-
-@pytest.fixture
-def mail(task):
-    @task()
-    def mail(customer: int, to, token="", *, copies: list | None = None):
-        raise ValueError(f"Refused {to} with {token} and {copies}")
-
-    return mail
-
-
-def command(*arguments):
-    output = io.StringIO()
-    call_command(*map(str, arguments), stdout=output, stderr=output)
-    return output.getvalue()
-
-
-def dead():
-    testing.drain(skip_waits=True, raise_errors=False)
-    return DeadLetter.objects.latest("pk")
 
 
 def all_that_viewers_see(staff, letter):

@@ -8,9 +8,10 @@ from rest_framework.renderers import JSONRenderer
 from operations import testing
 from operations.dead_letters.representation import LetterDetails
 from operations.models import Operation, ReplayRun
+from tests.lab.commands import command
+from tests.operations.admin.call_pages import LIST, found
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST, found
-from tests.operations.celery_tasks.test_console import SECRET, command, dead, mail, task
+from tests.operations.celery_tasks.console_tasks import SECRET, dead, mail, task
 from tests.operations.dead_letters.pages import LETTERS, read
 
 __all__ = ["chief", "mail", "staff", "task"]

@@ -19,10 +19,10 @@ from operations.controls import kind_controls
 from operations.models import Attempt, AuditEntry, DeadLetter, Operation, ReplayRun
 from operations.search import argument_search
 from tests.lab.accepting import operator, owner
+from tests.operations.admin.call_pages import LIST, found
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST, found
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.test_bulk_actions import command
+from tests.operations.celery_tasks.bulk_runs import command
 from tests.operations.dead_letters.dead import KIND, advance, dead_letter, failure
 from tests.operations.dead_letters.pages import CARE, GROUPS, LETTERS, read
 from tests.operations.dead_letters.runs import start

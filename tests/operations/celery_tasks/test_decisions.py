@@ -15,9 +15,11 @@ from operations.bulk_actions import run_again
 from operations.controls import audit
 from operations.dead_letters import review
 from operations.models import AuditEntry, Operation, ReplayRun
-from tests.operations.celery_tasks.test_bulk_actions import (
+from tests.operations.admin.call_pages import ADMIN
+from tests.operations.celery_tasks.bulk_runs import (
     ADA,
     FAST,
+    cancel_all,
     command,
     export,
     finish,
@@ -32,12 +34,6 @@ from tests.operations.dead_letters.pages import CARE, read
 __all__ = ["export", "ran", "ship", "task"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
-ADMIN = "/admin/operations"
-
-
-def cancel_all(*options):
-    command("cancel", "*", *options, "--reason=Broken")
-    return ReplayRun.objects.latest("pk").pk
 
 
 @pytest.mark.quick

@@ -15,8 +15,8 @@ from operations.models import DeadLetter, Operation
 from operations.states import rescue
 from purchases.tasks import handle_stripe_event
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.test_finished_letters import command
-from tests.operations.celery_tasks.test_outcomes import child, claim, replay
+from tests.operations.celery_tasks.worker_child import child, claim, replay
+from tests.operations.dead_letters.command_line import command
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from operations.celery.dispatcher import dispatching
 from operations.diagnostics.doctor.kinds import check_unknown_kinds
 from operations.models import AuditEntry, Node, Operation
 from operations.states import deployments, expiry, outbox, rescue, unknown_kinds
-from tests.operations.celery_tasks.test_make_durable import app, echo, make_overdue, resend, take
+from tests.operations.celery_tasks.echo_app import app, echo, make_overdue, resend, take
 
 pytestmark = pytest.mark.slow
 

@@ -19,8 +19,8 @@ from operations.celery.eager import applying
 from operations.celery.tasks import declaration
 from operations.errors import BadResult, OperationNotFound
 from tests.contract.site import Site
+from tests.lab.tenants import SEPARATE, tenant
 from tests.locks.cache.cached_function import declare
-from tests.locks.cache.test_cached_tenants import SEPARATE, tenant
 from tests.operations.celery_tasks.conftest import closing
 
 pytestmark = pytest.mark.slow

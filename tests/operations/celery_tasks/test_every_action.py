@@ -18,23 +18,20 @@ from operations.bulk_actions.call_filter import Limits
 from operations.celery.calls.message import Message
 from operations.controls import kind_controls
 from operations.models import Attempt, DeadLetter, Operation, ReplayRun
+from tests.operations.admin.call_pages import LIST, confirmation, found, hidden_fields
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST, confirmation, found
-from tests.operations.celery_tasks.test_bulk_actions import (
+from tests.operations.celery_tasks.bulk_runs import (
     ADA,
     FAST,
+    cancel_the_running_call,
     command,
+    deliver,
+    down,
     export,
     finish,
     ran,
     states,
     task,
-)
-from tests.operations.celery_tasks.test_selection import (
-    cancel_the_running_call,
-    deliver,
-    down,
-    hidden_fields,
 )
 from tests.operations.dead_letters.dead import advance
 from tests.operations.dead_letters.pages import CARE, LETTERS, RUNS, read

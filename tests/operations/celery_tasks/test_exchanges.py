@@ -13,8 +13,7 @@ from operations.celery.main import requeueing
 from operations.models import Operation
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import rabbit_server
-from tests.operations.celery_tasks.test_make_durable import app, declare, echo, take
-from tests.operations.celery_tasks.test_queues import tasks_in
+from tests.operations.celery_tasks.echo_app import app, declare, echo, take, tasks_in
 
 __all__ = ["app", "echo", "rabbit_server"]
 

@@ -13,11 +13,11 @@ from operations.admin.audit_text import sentence
 from operations.diagnostics.figures import cancelled_messages
 from operations.models import AuditEntry, DeadLetter, KindControl, Operation
 from operations.states import receipts
+from tests.lab.commands import command
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.test_console import command
 from tests.operations.dead_letters.pages import GROUPS, LETTERS, read
 
 __all__ = ["chief", "staff"]

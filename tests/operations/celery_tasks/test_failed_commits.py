@@ -3,60 +3,33 @@
 import psycopg
 import pytest
 from django.contrib.auth.models import Group
-from django.db import IntegrityError, OperationalError, connection, transaction
+from django.db import OperationalError, transaction
 
 from operations.celery.child.session import ProjectSession
 from operations.dead_letters import finished
 from operations.models import DeadLetter, Operation
 from operations.states import dead_letters
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.celery_tasks.test_finished_letters import command
-from tests.operations.celery_tasks.test_outcomes import attempts, child
+from tests.operations.celery_tasks.worker_child import (
+    RETRYING,
+    attempts,
+    child,
+    lose_session,
+    outcomes,
+    rows,
+    run,
+)
+from tests.operations.dead_letters.command_line import command
 from tests.operations.dead_letters.pages import LETTERS, read
 
 pytestmark = pytest.mark.slow
 
 __all__ = ["chief", "child", "staff"]
 
-RETRYING = {
-    "autoretry_for": (OperationalError, IntegrityError),
-    "retry_kwargs": {"countdown": 0, "max_retries": 2},
-}
-
 
 def break_foreign_key():
     """Django defers the check of a foreign key until the commit."""
     Group.permissions.through.objects.create(group_id=0, permission_id=0)
-
-
-def lose_session():
-    with psycopg.connect(**connection.get_connection_params()) as other:
-        pid = connection.connection.info.backend_pid
-        other.execute("SELECT pg_terminate_backend(%s, 10000)", [pid])
-
-
-def run(child, fault=None, *, times=1, **options):
-    """Run an atomic task that writes a row, and ends with the fault. Return its runs."""
-    runs = []
-
-    @child.app.task(name="write", shared=False, lazy=False, sekali={"atomic": True}, **options)
-    def write():
-        runs.append(Group.objects.create(name=f"run {len(runs)}"))
-        if fault and len(runs) <= times:
-            fault()
-
-    child.call(write)
-    for _ in range(4):
-        child.work()
-    return runs
-
-
-def rows():
-    return Group.objects.filter(name__startswith="run ").count()
-
-
-def outcomes():
-    return [outcome for outcome, _ in attempts()]
 
 
 @pytest.mark.parametrize(

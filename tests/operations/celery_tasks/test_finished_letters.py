@@ -1,13 +1,11 @@
 """A dead letter says whether a replay would repeat a function that had finished."""
 
-import io
 import json
 from unittest import mock
 
 import pytest
 from celery import chord
 from django.contrib.auth.models import Group
-from django.core.management import call_command
 from django.db import transaction
 from kombu.exceptions import EncodeError
 
@@ -16,21 +14,16 @@ from operations import operation, testing
 from operations.bulk_actions import run_preview
 from operations.dead_letters import finished
 from operations.models import DeadLetter
+from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
+from tests.operations.dead_letters.command_line import command
 from tests.operations.dead_letters.pages import LETTERS, read
 
 pytestmark = pytest.mark.slow
 
 __all__ = ["chief", "staff", "tasks"]
-
-
-def command(*arguments):
-    output = io.StringIO()
-    call_command("dead_letters", *map(str, arguments), stdout=output, stderr=output)
-    return output.getvalue()
 
 
 def only_letter():

@@ -15,8 +15,8 @@ from operations import testing
 from operations.celery import DurableTask
 from operations.celery.caller import waiting
 from tests.operations import celery_tasks
-from tests.operations.celery_tasks.test_callers import app
-from tests.operations.celery_tasks.test_make_durable import declare
+from tests.operations.celery_tasks.callers import app
+from tests.operations.celery_tasks.echo_app import declare
 
 pytestmark = pytest.mark.slow
 

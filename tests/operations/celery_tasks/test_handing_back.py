@@ -17,7 +17,7 @@ from operations.models import AuditEntry, Operation
 from operations.states import announcements
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import rabbit_server
-from tests.operations.celery_tasks.test_make_durable import app, echo
+from tests.operations.celery_tasks.echo_app import app, echo
 
 __all__ = ["app", "echo", "rabbit_server"]
 

@@ -20,14 +20,14 @@ from operations.models import Attempt, DeadLetter, Operation
 from operations.states import rescue
 from tests.lab.waiting import wait_until
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.test_failed_commits import (
+from tests.operations.celery_tasks.worker_child import (
     RETRYING,
+    child,
     lose_session,
     outcomes,
     rows,
     run,
 )
-from tests.operations.celery_tasks.test_outcomes import child
 
 pytestmark = pytest.mark.slow
 

@@ -7,13 +7,13 @@ import os
 import signal
 import sys
 import uuid
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from unittest import mock
 
 import pytest
 from amqp.exceptions import MessageNacked, PreconditionFailed
-from celery import group, signals
+from celery import group
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import SoftTimeLimitExceeded
 from django.contrib.auth.models import Group
@@ -35,48 +35,27 @@ from operations.database.swapping import as_default
 from operations.models import Operation
 from tests.lab.accepting import operator
 from tests.lab.connecting import connected_with
-from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE
 from tests.operations.broker.conftest import rabbit_server
-from tests.operations.celery_tasks.test_call_path import stored
-from tests.operations.celery_tasks.test_callers import app, echo, sent, sql
-from tests.operations.celery_tasks.test_make_durable import declare, make_overdue, resend, take
-from tests.operations.celery_tasks.test_transactional import dropped, rolled_back
+from tests.operations.celery_tasks.call_loops import (
+    ROWS,
+    call,
+    loop,
+    receiving,
+    redis_proxy,
+    unsent,
+)
+from tests.operations.celery_tasks.callers import app, echo, sent, sql, stored
+from tests.operations.celery_tasks.echo_app import declare, make_overdue, resend, take
+from tests.operations.celery_tasks.rollbacks import dropped, rolled_back
 
 pytestmark = pytest.mark.slow
 
-__all__ = ["app", "echo", "rabbit_server"]
-
-ROWS = list(range(24))
-
-
-@pytest.fixture(params=["apply_async", "apply_async_on_commit"])
-def call(request, echo):
-    """Calls the task with one argument."""
-    return lambda row, **options: getattr(echo, request.param)([row], **options)
-
-
-def loop(call, rows=ROWS):
-    with transaction.atomic():
-        for row in rows:
-            call(row)
+__all__ = ["app", "call", "echo", "rabbit_server", "redis_proxy"]
 
 
 def inserts(queries):
     return sum("INSERT INTO operations_operation" in query["sql"] for query in queries)
-
-
-def unsent():
-    return [row.payload["args"][0] for row in Operation.objects.filter(sent_at=None)]
-
-
-@contextmanager
-def receiving(name, receiver):
-    getattr(signals, name).connect(receiver)
-    try:
-        yield
-    finally:
-        getattr(signals, name).disconnect(receiver)
 
 
 @pytest.mark.quick
@@ -295,13 +274,6 @@ def test_no_member_of_a_group_passes_one_that_its_queue_has_refused(app, echo):
         group(echo.s(1), echo.s("full"), echo.s(3)).delay()
         echo.delay(4)
     assert (sent(app), set(unsent())) == ([1, 4], {"full", 3})
-
-
-@pytest.fixture
-def redis_proxy(app, broker):
-    with Proxy(broker.url) as proxy:
-        app.conf.broker_url = proxy.url
-        yield proxy
 
 
 def test_a_connection_that_breaks_during_a_batch_delays_no_call(app, redis_proxy, call):

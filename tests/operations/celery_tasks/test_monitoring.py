@@ -16,7 +16,7 @@ from operations.observability.metrics import PUBLISHED
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.waiting import PATIENCE
 from tests.operations.broker.conftest import rabbit_server
-from tests.operations.celery_tasks.test_make_durable import app, echo
+from tests.operations.celery_tasks.echo_app import app, echo
 
 __all__ = ["app", "echo", "rabbit_server"]
 

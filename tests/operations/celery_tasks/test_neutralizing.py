@@ -13,7 +13,7 @@ from operations.dispatch.presence import Presence
 from operations.models import AuditEntry, DeadLetter, Node, Operation, UnreportedSuccess
 from operations.states import announcements
 from tests.lab.accepting import accept
-from tests.operations.celery_tasks.test_make_durable import app, echo
+from tests.operations.celery_tasks.echo_app import app, echo
 from tests.operations.dead_letters.dead import dead_letter
 
 __all__ = ["app", "echo"]

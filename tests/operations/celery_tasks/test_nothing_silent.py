@@ -1,39 +1,23 @@
 """Pasted ids, repeated filters, used keys and outdated replays never fail without a word."""
 
-import io
 import json
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from operations import Handle, Refused, operation, testing
+from operations import Handle, operation, testing
 from operations.dead_letters import newer_calls
 from operations.models import DeadLetter, Operation, ReplayRun
-from tests.operations.celery_tasks import declare
+from tests.lab.commands import command as manage
+from tests.operations.celery_tasks.console_tasks import CANCEL, push, set_seats
 from tests.operations.dead_letters.pages import read
+
+__all__ = ["push"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 REPLAY = "dead_letters", "replay", "--all"
-CANCEL = "sekali_tasks", "cancel", "--reason=Mistake"
-
-
-def manage(*arguments):
-    call_command(*arguments, stdout=(out := io.StringIO()), stderr=out)
-    return out.getvalue()
-
-
-def set_seats(account: int, seats: int) -> None:
-    if seats == 0:
-        raise Refused("no_seats")
-    if seats == 5:
-        raise KeyError("plan")
-
-
-@pytest.fixture
-def push(durable_app):
-    return declare(durable_app, set_seats, name="shop.push", sekali={"resource": "crm:{account}"})
 
 
 @pytest.fixture

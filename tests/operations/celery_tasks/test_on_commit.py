@@ -26,8 +26,8 @@ from operations.controls import kind_controls
 from operations.models import Operation
 from tests.lab.accepting import operator
 from tests.operations import celery_tasks
-from tests.operations.celery_tasks.test_callers import app, echo, either, sent, sql
-from tests.operations.celery_tasks.test_make_durable import resend, take
+from tests.operations.celery_tasks.callers import app, echo, either, sent, sql
+from tests.operations.celery_tasks.echo_app import resend, take
 
 pytestmark = pytest.mark.slow
 

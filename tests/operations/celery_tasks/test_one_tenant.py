@@ -5,10 +5,10 @@ import pytest
 from operations import operation, testing
 from operations.models import ReplayRun
 from operations.search.filter_remarks import HOW_VALUES_MATCH
+from tests.lab.commands import command
+from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.test_console import command
 from tests.operations.dead_letters.dead import advance
 from tests.operations.dead_letters.pages import read
 

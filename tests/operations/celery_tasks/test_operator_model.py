@@ -29,7 +29,7 @@ from operations.kinds import registry
 from operations.models import Operation, Pause
 from operations.states import map_calls
 from tests.operations.celery_tasks import declare
-from tests.operations.controls.test_pauses import kinds, time_passes
+from tests.operations.controls.pausing import kinds, time_passes
 from tests.operations.dead_letters.dead import advance
 
 pytestmark = [

@@ -10,16 +10,18 @@ from django.db import transaction
 from django.urls import reverse
 from django.utils import timezone
 
-from operations import Dependency, DependencyError, NotReady, Refused, states, testing
+from operations import Dependency, DependencyError, NotReady, Refused, testing
 from operations.celery import make_durable
 from operations.celery.dispatcher import dispatching, endings
 from operations.celery.tasks import declaration
 from operations.dependencies import BreakerPolicy, dependency
 from operations.housekeeping import ledger_totals
-from operations.models import Attempt, DeadLetter, Operation
-from operations.states import dead_letters, outbox, rescue
-from tests.contract.jobs import Tasks, act_as_child
+from operations.models import DeadLetter, Operation
+from operations.states import outbox, rescue
 from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.worker_child import attempts, child, claim, replay
+
+__all__ = ["child"]
 
 pytestmark = pytest.mark.slow
 
@@ -27,26 +29,6 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def task(either_app):
     return lambda **options: partial(declare, either_app, **options)
-
-
-@pytest.fixture
-def child(database, durable_app, monkeypatch):
-    """Runs tasks as a child of the project's worker does."""
-    act_as_child(monkeypatch)
-    return Tasks(durable_app)
-
-
-def attempts():
-    return list(Attempt.objects.order_by("epoch").values_list("outcome", "error_type"))
-
-
-def claim(process="gone"):
-    row = Operation.objects.get()
-    assert states.claim(row.id, row.kind, claimed_by=f"{process}#1", fifo=False)
-
-
-def replay():
-    assert dead_letters.replay(DeadLetter.objects.get().pk, by=None, reason="It is fixed.")
 
 
 def test_a_wait_keeps_the_arguments_of_a_retry_and_its_chain(task):

@@ -20,10 +20,7 @@ from locks.transactions import commit_hooks, run_commit_hooks, run_last_hook_fir
 from operations.celery import DurableTask
 from operations.celery.caller import after_commit, groups, packing, uncommitted
 from operations.models import Operation
-from tests.operations.celery_tasks.test_call_path import stored
-from tests.operations.celery_tasks.test_callers import app, echo, sent
-from tests.operations.celery_tasks.test_make_durable import declare, take
-from tests.operations.celery_tasks.test_many_calls import (
+from tests.operations.celery_tasks.call_loops import (
     ROWS,
     call,
     loop,
@@ -31,8 +28,9 @@ from tests.operations.celery_tasks.test_many_calls import (
     redis_proxy,
     unsent,
 )
-from tests.operations.celery_tasks.test_rollbacks import undone_by_hand, warnings_in
-from tests.operations.celery_tasks.test_transactional import rolled_back
+from tests.operations.celery_tasks.callers import app, echo, sent, stored
+from tests.operations.celery_tasks.echo_app import declare, take
+from tests.operations.celery_tasks.rollbacks import rolled_back, undone_by_hand, warnings_in
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,9 @@ from operations import testing
 from operations.kinds import pasted_lists
 from operations.management.rate_option import per_second
 from operations.models import DeadLetter, KindControl, Operation, ReplayRun
-from tests.operations.celery_tasks.test_nothing_silent import CANCEL, manage, push
-from tests.operations.celery_tasks.test_pasted_values import in_command, in_form
+from tests.lab.commands import command as manage
+from tests.operations.celery_tasks.console_tasks import CANCEL, push
+from tests.operations.celery_tasks.typed_values import in_command, in_form
 from tests.operations.requests.rows import failed
 
 pytestmark = pytest.mark.slow

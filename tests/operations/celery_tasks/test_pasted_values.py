@@ -18,24 +18,14 @@ from operations.bulk_actions.filter_fields import Instant
 from operations.kinds.value_fields import ValueField, read_for
 from operations.models import Operation, ReplayRun
 from operations.templatetags.sekali_admin import relative
-from tests.operations.celery_tasks.test_console import SECRET, dead, task
-from tests.operations.celery_tasks.test_typed_values import NONE, reader, stored
+from tests.operations.celery_tasks.console_tasks import SECRET, dead, task
+from tests.operations.celery_tasks.typed_values import NONE, in_command, in_form, stored
 
 pytestmark = pytest.mark.slow
 
 __all__ = ["task"]
 
 LISTS = ["4711, 4712", "4711,4712", "4711\n4712\n", "4711\t4712", "4711; 4712", "(4711, 4712)"]
-
-
-def in_form(text, *parameter):
-    return ValueField(reader(*parameter).read).clean(text)
-
-
-def in_command(text, *parameter):
-    """The value, and whether the command has warned."""
-    warnings = []
-    return ValueField(reader(*parameter).read, warn=warnings.append).clean(text), bool(warnings)
 
 
 @pytest.mark.parametrize(

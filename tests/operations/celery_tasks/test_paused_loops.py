@@ -11,7 +11,7 @@ from operations.diagnostics.figures import kind_status, waiting
 from operations.models import Operation
 from operations.states import claims, deferral, map_calls
 from tests.operations.celery_tasks import declare
-from tests.operations.controls.test_pauses import kinds
+from tests.operations.controls.pausing import kinds
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 MAIL = "celery:shop.mail"

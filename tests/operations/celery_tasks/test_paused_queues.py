@@ -15,16 +15,9 @@ from operations.diagnostics.figures import kind_status, waiting
 from operations.models import KindControl, Operation
 from operations.states import deferral
 from tests.lab.waiting import wait_until
+from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery_tasks import DURABLE, declare
-from tests.operations.controls.test_pauses import (
-    PAGE,
-    chief,
-    kinds,
-    paused,
-    staff,
-    starts,
-    time_passes,
-)
+from tests.operations.controls.pausing import PAGE, kinds, paused, starts, time_passes
 
 __all__ = ["chief", "staff"]
 

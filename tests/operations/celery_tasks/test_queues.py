@@ -26,13 +26,14 @@ from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import rabbit_server
 from tests.operations.celery_tasks.conftest import closing
-from tests.operations.celery_tasks.test_make_durable import (
+from tests.operations.celery_tasks.echo_app import (
     app,
     declare,
     echo,
     make_overdue,
     resend,
     take,
+    tasks_in,
 )
 
 pytestmark = pytest.mark.slow
@@ -132,10 +133,6 @@ def test_a_call_without_a_route_takes_that_of_its_task(app, echo):
     make_overdue()
     assert resend() == 0
     assert len(take(app, "reports")) == resend() == 1
-
-
-def tasks_in(messages):
-    return [each.headers["task"] for each in messages]
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,8 @@ from operations.celery.caller import groups
 from operations.celery.calls import publishing, report
 from operations.models import Operation
 from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.backend_faults import configured, down
 from tests.operations.celery_tasks.canvas_app import tasks
-from tests.operations.celery_tasks.test_unreported import configured, down
 
 pytestmark = pytest.mark.slow
 

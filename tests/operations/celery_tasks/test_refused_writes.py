@@ -5,7 +5,7 @@ import pytest
 from operations.diagnostics.doctor import servers
 from tests.lab.closed_port import CLOSED_PORT
 from tests.locks.conftest import spare
-from tests.operations.celery_tasks.test_make_durable import app
+from tests.operations.celery_tasks.echo_app import app
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 

@@ -12,7 +12,7 @@ from operations.celery.calls import publishing
 from operations.models import Operation
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import Tasks
-from tests.operations.celery_tasks.test_outcomes import child
+from tests.operations.celery_tasks.worker_child import child
 
 pytestmark = pytest.mark.slow
 

@@ -1,7 +1,7 @@
 """What a rollback drops and logs, also one to a savepoint that the project has made by hand."""
 
 import uuid
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import pytest
 from celery import group
@@ -9,26 +9,13 @@ from django.db import DataError, connection, transaction
 from django.test import TestCase
 
 from operations.celery.caller import many_calls, rollbacks
-from tests.operations.celery_tasks.test_call_path import stored
-from tests.operations.celery_tasks.test_callers import app, echo, sent, sql
-from tests.operations.celery_tasks.test_make_durable import declare
-from tests.operations.celery_tasks.test_transactional import audit, rolled_back
+from tests.operations.celery_tasks.callers import app, echo, sent, sql, stored
+from tests.operations.celery_tasks.echo_app import declare
+from tests.operations.celery_tasks.rollbacks import audit, rolled_back, undone_by_hand, warnings_in
 
 pytestmark = pytest.mark.slow
 
 __all__ = ["app", "audit", "echo"]
-
-
-@contextmanager
-def undone_by_hand():
-    savepoint = connection.savepoint()
-    yield
-    transaction.savepoint_rollback(savepoint)
-
-
-def warnings_in(caplog):
-    records = [each for each in caplog.records if "task_rolled_back" in each.getMessage()]
-    return [(each.task, each.task_id, each.count) for each in records]
 
 
 @pytest.mark.quick

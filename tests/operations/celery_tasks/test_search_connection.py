@@ -6,7 +6,7 @@ from operations.celery.calls import connections
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.proxy import Proxy
 from tests.locks.conftest import spare
-from tests.operations.celery_tasks.test_make_durable import app, declare, make_overdue, resend
+from tests.operations.celery_tasks.echo_app import app, declare, make_overdue, resend
 
 pytestmark = pytest.mark.slow
 

@@ -25,11 +25,12 @@ from operations.models import (
 )
 from operations.models.attempt_log import AttemptLog
 from operations.observability.redaction import HIDDEN, hiding, redact, redact_key, redact_value
+from tests.lab.commands import command
 from tests.lab.scripted.caches import COUNTER
+from tests.operations.admin.call_pages import LIST, found
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST, found
-from tests.operations.attempts.test_stored_log import listen
-from tests.operations.celery_tasks.test_console import command, dead, task
+from tests.operations.attempts.running import listen
+from tests.operations.celery_tasks.console_tasks import dead, task
 from tests.operations.dead_letters.pages import GROUPS, LETTERS, read
 
 __all__ = ["chief", "listen", "staff", "task"]

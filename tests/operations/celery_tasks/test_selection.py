@@ -15,14 +15,16 @@ from operations.bulk_actions.call_filter import Limits
 from operations.bulk_actions.filter_fields import InvalidFilter
 from operations.bulk_actions.representation import RunRepresentation
 from operations.celery.calls import canvas_position
-from operations.celery.tasks import declaration
 from operations.models import DeadLetter, Operation, ReplayRun
 from operations.search import argument_values
+from tests.operations.admin.call_pages import LIST, found, hidden_fields
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST, found
-from tests.operations.celery_tasks.test_bulk_actions import (
+from tests.operations.celery_tasks.bulk_runs import (
     FAST,
+    cancel_the_running_call,
     command,
+    deliver,
+    down,
     export,
     finish,
     grouped,
@@ -33,26 +35,9 @@ from tests.operations.celery_tasks.test_bulk_actions import (
 from tests.operations.dead_letters.dead import advance
 from tests.operations.dead_letters.pages import CARE, LETTERS, RUNS, read
 
-__all__ = ["chief", "export", "ran", "staff", "task"]
+__all__ = ["chief", "deliver", "down", "export", "ran", "staff", "task"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
-
-
-@pytest.fixture
-def down():
-    return {1, 2}
-
-
-@pytest.fixture
-def deliver(task, ran, down):
-    @task("deliver")
-    def deliver(customer_id, event=0):
-        if customer_id in down:
-            raise ConnectionError
-        ran.append((customer_id, event))
-
-    declaration.declare(deliver)
-    return deliver
 
 
 @pytest.fixture
@@ -62,10 +47,6 @@ def dead(database, locks, deliver, down):
         deliver.apply_async([customer, event], scope=scope)
     testing.drain(raise_errors=False)
     down.clear()
-
-
-def hidden_fields(client, url):
-    return dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', read(client, url)))
 
 
 @pytest.mark.usefixtures("dead")
@@ -302,11 +283,6 @@ def test_a_confirmation_of_no_rows_cannot_be_submitted(export, chief):
     for action, has_rows in ("cancel", True), ("run_again", False):
         page = chief.post(LIST, all_rows | {"action": action}).text
         assert ('type="submit" class="default"' in page) == has_rows
-
-
-def cancel_the_running_call():
-    running = Operation.objects.get(state="running")
-    command(running.pk, "--cancel", "--reason=r", name="operation")
 
 
 @pytest.mark.parametrize("is_stored", [True, False])

@@ -7,10 +7,10 @@ from django.urls import reverse
 from operations import operation, testing
 from operations.controls import kind_names
 from operations.models import KindControl, Operation
+from tests.lab.commands import command
+from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief
-from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.test_console import command
 from tests.operations.dead_letters.pages import GROUPS, LETTERS
 
 __all__ = ["chief"]

@@ -7,7 +7,7 @@ from operations.dispatch.presence import Presence
 from operations.dispatch.stranded_calls import StrandedCalls
 from operations.models import Node, Operation
 from operations.states import deployments
-from tests.operations.celery_tasks.test_make_durable import app, echo
+from tests.operations.celery_tasks.echo_app import app, echo
 
 __all__ = ["app", "echo"]
 

@@ -1,12 +1,11 @@
 """``transactional=False`` lets a call outlive a rollback. Without it, the loss is logged."""
 
 import uuid
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from unittest import mock
 
 import pytest
 from celery import group
-from celery.contrib.django.task import DjangoTask
 from django.contrib.auth.models import User
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DataError, transaction
@@ -24,29 +23,13 @@ from operations.models import Operation
 from tests.lab.connecting import connected_with
 from tests.lab.waiting import PATIENCE
 from tests.operations import celery_tasks
-from tests.operations.celery_tasks.test_call_path import stored
-from tests.operations.celery_tasks.test_callers import app, echo, sent, sql
-from tests.operations.celery_tasks.test_make_durable import declare
+from tests.operations.celery_tasks.callers import app, echo, sent, sql, stored
+from tests.operations.celery_tasks.echo_app import declare
+from tests.operations.celery_tasks.rollbacks import audit, dropped, rolled_back
 
 pytestmark = pytest.mark.slow
 
-__all__ = ["app", "echo"]
-
-
-@pytest.fixture
-def audit(app):
-    return declare(app, "audit", base=DjangoTask, sekali={"transactional": False})
-
-
-@contextmanager
-def rolled_back():
-    with transaction.atomic():
-        yield
-        transaction.set_rollback(True)
-
-
-def dropped(caplog):
-    return [each.task_id for each in caplog.records if "task_rolled_back" in each.getMessage()]
+__all__ = ["app", "audit", "echo"]
 
 
 @pytest.mark.parametrize("switch", ["transactional", "rerun_lost"])

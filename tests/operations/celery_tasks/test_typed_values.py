@@ -8,7 +8,6 @@ import uuid
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import StrEnum
-from inspect import Parameter
 from typing import Any, Literal
 
 import pytest
@@ -29,18 +28,19 @@ from operations.kinds.value_reader import Reader
 from operations.kinds.value_text import printed
 from operations.models import AuditEntry, Operation, ReplayRun
 from operations.search import argument_values
+from tests.lab.commands import command
+from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST
-from tests.operations.celery_tasks.test_console import SECRET, command, dead, task
+from tests.operations.celery_tasks.console_tasks import SECRET, dead, task
+from tests.operations.celery_tasks.typed_values import NONE, reader, stored
 from tests.operations.dead_letters.pages import LETTERS, read
 
 pytestmark = pytest.mark.slow
 
 __all__ = ["chief", "staff", "task"]
 
-stored = pytest.mark.usefixtures("database", "locks")
 seeded = settings(derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
-ID, DAY, NONE = uuid.UUID("0b7e4d1c-5a52-4c0e-9f3b-6d2a8c71e9af"), date(2026, 4, 3), Parameter.empty
+ID, DAY = uuid.UUID("0b7e4d1c-5a52-4c0e-9f3b-6d2a8c71e9af"), date(2026, 4, 3)
 
 LOOKALIKES = [
     "",
@@ -96,10 +96,6 @@ def parameters_with_values(draw):
         )
     )
     return reader(annotation, default), draw(values)
-
-
-def reader(annotation=NONE, default=NONE):
-    return Reader.of(Parameter("x", Parameter.KEYWORD_ONLY, annotation=annotation, default=default))
 
 
 @settings(seeded, max_examples=600)

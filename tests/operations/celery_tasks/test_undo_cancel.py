@@ -16,9 +16,9 @@ from operations.models import KindControl, Operation, ReplayRun
 from operations.states import outbox, unique_values
 from operations.states.ending_types import Done
 from tests.lab.accepting import operator
+from tests.operations.admin.call_pages import ADMIN
 from tests.operations.attempts.running import elsewhere
-from tests.operations.celery_tasks.test_bulk_actions import FAST, command, export, ran, task
-from tests.operations.celery_tasks.test_decisions import ADMIN, cancel_all
+from tests.operations.celery_tasks.bulk_runs import FAST, cancel_all, command, export, ran, task
 from tests.operations.dead_letters.dead import advance
 from tests.operations.dead_letters.pages import read
 from tests.operations.states.steps import RETENTION

@@ -29,9 +29,10 @@ from operations.housekeeping.text_erasure import TextErasure
 from operations.models import Chord, DeadLetter, Operation, UnreportedSuccess
 from operations.states import deployments, neutralizing, unreported
 from tests.lab.closed_port import CLOSED_PORT
+from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.backend_faults import REFUSED, configured, down
 from tests.operations.celery_tasks.canvas_app import tasks
 from tests.operations.celery_tasks.conftest import closing
 from tests.operations.dead_letters.pages import read
@@ -40,21 +41,12 @@ pytestmark = pytest.mark.slow
 
 __all__ = ["chief", "staff", "tasks"]
 
-REFUSED = redis.ConnectionError("Connection refused.")
-
 
 @pytest.fixture(autouse=True)
 def _as_in_worker(monkeypatch):
     """Let ``drain()`` ask the servers before it sends a link, as a worker does."""
     in_worker = mock.Mock(wraps=running, current=running.current, is_in_worker=lambda: True)
     monkeypatch.setattr(reporting, "running", in_worker)
-
-
-def down(app, error=REFUSED):
-    """Every command of the backend fails. ``tests/own_worker`` stops a real server."""
-    return mock.patch.object(
-        app.backend.client.connection_pool, "get_connection", side_effect=error
-    )
 
 
 def dispatch():
@@ -119,17 +111,6 @@ def test_only_an_outage_lets_a_success_wait(tasks, error, state):
         testing.drain(raise_errors=False)
     assert (call_states(), UnreportedSuccess.objects.count()) == ({state}, state == "done")
     assert all(letter.function_finished for letter in DeadLetter.objects.all())
-
-
-@contextmanager
-def configured(app, name, value):
-    client = app.backend.client
-    before = client.config_get(name)[name]
-    client.config_set(name, value)
-    try:
-        yield
-    finally:
-        client.config_set(name, before)
 
 
 @pytest.mark.parametrize("setting", ["maxmemory", "min-replicas-to-write"])

@@ -1,6 +1,5 @@
 """Pauses of patterns and queues, for operations. ``celery_tasks`` has those of routed calls."""
 
-import io
 import json
 import math
 import shlex
@@ -12,7 +11,6 @@ from datetime import timedelta
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
-from django.db.models import F
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
@@ -22,35 +20,14 @@ from operations.controls import kind_controls, pauses
 from operations.controls.pause_set import all_kinds, key_of
 from operations.kinds import registry
 from operations.models import AuditEntry, KindControl, Node, Operation, Pause
-from operations.states import claims, rates
+from operations.states import rates
 from tests.lab.accepting import operator
 from tests.operations.admin.conftest import chief, staff
+from tests.operations.controls.pausing import PAGE, kinds, paused, starts, time_passes
 
 __all__ = ["chief", "staff"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "broker", "own_kinds")]
-PAGE = "/admin/operations/kindcontrol/pause/"
-
-
-def kinds(*arguments):
-    call_command("kinds", *arguments, stdout=(output := io.StringIO()), stderr=io.StringIO())
-    return output.getvalue()
-
-
-def starts(handle):
-    row = Operation.objects.get(pk=handle.id)
-    return claims.claim(row.pk, row.kind, claimed_by="test", fifo=False) is not None
-
-
-def time_passes(time=timedelta(hours=1)):
-    past = F("paused_until") - time
-    for model in (Pause, KindControl):
-        model.objects.exclude(paused_until=None).update(paused_until=past)
-    pauses.end_due()
-
-
-def paused():
-    return set(KindControl.objects.filter(paused=True).values_list("kind", flat=True))
 
 
 @pytest.fixture

@@ -1,16 +1,13 @@
 """``manage.py sekali NOUN VERB`` reaches the command that does the work, or its subclass."""
 
 import re
-import shlex
 import sys
-from io import StringIO
 from types import SimpleNamespace
 
 import pytest
 from django.core.management import (
     BaseCommand,
     CommandError,
-    call_command,
     execute_from_command_line,
     get_commands,
     load_command_class,
@@ -18,11 +15,7 @@ from django.core.management import (
 
 from operations.management.spellings import NOUNS
 from operations.management.verbs import command_for
-
-
-def sekali(line):
-    call_command("sekali", *shlex.split(line), stdout=(out := StringIO()))
-    return out.getvalue()
+from tests.lab.commands import sekali
 
 
 def exit_code(line):

@@ -1,34 +1,22 @@
 """``manage.py dead_letters`` and ``manage.py replay_runs``."""
 
-import json
 import os
-from io import StringIO
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command, execute_from_command_line
+from django.core.management import CommandError, execute_from_command_line
 
 from operations.bulk_actions import run_progress
 from operations.management import run_output
 from operations.models import AuditEntry, DeadLetter, Operation, ReplayRun
 from tests.lab.accepting import owner
+from tests.lab.commands import command as run
+from tests.lab.commands import read
 from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import KIND, advance, dead_letter, die, failure
 from tests.operations.states.steps import in_thread
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
-
-
-def run(*arguments: object) -> str:
-    """Run a command and return what it writes."""
-    out = StringIO()
-    call_command(*map(str, arguments), stdout=out, stderr=out)
-    return out.getvalue()
-
-
-def read(*arguments: object) -> Any:
-    return json.loads(run(*arguments, "--json"))
 
 
 def exit_code(*arguments: object) -> object:

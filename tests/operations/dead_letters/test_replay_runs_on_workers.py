@@ -9,11 +9,11 @@ from operations.choices import RunAction
 from operations.models import Attempt, DeadLetter, Operation, ReplayRun
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.crash import Crash
+from tests.lab.process import revive
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
-from tests.operations.attempts.test_crash_points import revive
 from tests.operations.dead_letters.dead import die, failure, many_dead_letters
 
 pytestmark = pytest.mark.slow

@@ -6,22 +6,18 @@ from collections.abc import Iterator
 from datetime import timedelta
 
 import pytest
-from django.contrib.auth import get_user_model
 from django.db.models import F, Sum
 from django.db.models.functions import Now
 
-from operations.broker import get_broker
 from operations.models import Attempt, Operation
-from operations.states import Envelope
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 from tests.operations.dependencies.fake_supplier import FakeSupplier
+from tests.operations.dependencies.supplier_calls import KIND, many
 
 pytestmark = pytest.mark.slow
-
-KIND = "inventory.sync"
 
 
 @pytest.fixture
@@ -30,15 +26,6 @@ def outside(stack: Stack) -> Iterator[FakeSupplier]:
     with FakeSupplier() as outside:
         stack.env["SUPPLIER_URL"] = outside.url
         yield outside
-
-
-def many(count: int) -> list[uuid.UUID]:
-    """Accept and publish operations that call the supplier, each of another owner."""
-    model = get_user_model()
-    users = model.objects.bulk_create(model(username=f"user-{n}") for n in range(count))
-    ids = [accept(KIND, publish=False, user=user.pk) for user in users]
-    get_broker().publish([Envelope(id, KIND) for id in ids])
-    return ids
 
 
 def done(ids: list[uuid.UUID]) -> int:

@@ -25,7 +25,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.dependencies.breaker_calls import listed_call
 from tests.operations.dependencies.bulkhead_places import a_pool
 from tests.operations.dependencies.fake_supplier import FakeSupplier
-from tests.operations.dependencies.test_outage import many
+from tests.operations.dependencies.supplier_calls import many
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from operations.housekeeping.personal_text import PersonalText
 from operations.models import Operation
 from operations.testing import drain
 from tests.operations.dead_letters.runs import start
-from tests.operations.erasure.test_text import ERIN, OTHER, erase
+from tests.operations.erasure.erasing import ERIN, OTHER, erase
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 

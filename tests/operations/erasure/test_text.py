@@ -38,30 +38,12 @@ from operations.states import chords
 from operations.testing import drain
 from tests.contract.jobs import fresh
 from tests.operations.dead_letters.runs import start
+from tests.operations.erasure.erasing import ERIN, OTHER, erase, tables_with
 from tests.operations.idempotent.site import code_of, is_replay
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
-ERIN, OTHER = "erin@example.com", "katherin@example.com"
 PAST = Now() - timedelta(seconds=1)
-
-
-def erase(*arguments, command=None):
-    out = io.StringIO()
-    call_command(command or erase_user.Command(), "--reason=Her request", *arguments, stdout=out)
-    assert ERIN not in out.getvalue()
-    return out.getvalue()
-
-
-def tables_with(pattern=f"(?<!kath){ERIN}"):
-    """Ask PostgreSQL, without the code under test."""
-    with connection.cursor() as cursor:
-        return {
-            table.removeprefix("operations_")
-            for table in connection.introspection.table_names()
-            if table.startswith(("operations_", "locks_"))
-            and cursor.execute(f"SELECT 1 FROM {table} AS t WHERE t::text ~ %s", [pattern]).rowcount
-        }
 
 
 def nothing(*_):

@@ -1,4 +1,4 @@
-"""Reads what an exporter answers."""
+"""Gives an exporter operations to count, and reads what it answers."""
 
 from urllib.parse import urlsplit
 
@@ -7,6 +7,7 @@ import redis
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.lab.without_tls import WITHOUT_TLS
+from tests.operations.api.client import Client
 
 
 def count_apart(stack):
@@ -43,3 +44,13 @@ class Scrape:
             for sample in self.samples
             if sample.name == name and labels.items() <= sample.labels.items()
         )
+
+
+def submit_one_of_each(client: Client) -> None:
+    """One that succeeds and its replay, a retry, a deferral, a refusal, a dead letter."""
+    for _ in range(2):
+        assert client.post(key="same").status_code in (200, 202)
+    client.post("/api/v1/scripted/split", {"script": ["dependency", "ok"]})
+    client.post("/api/v1/scripted/split", {"script": ["later:1800"]})
+    client.post(body={"script": ["refuse"]})
+    client.post(body={"script": ["payload"], "on": "resource"})

@@ -9,8 +9,8 @@ from operations.observability import metrics
 from operations.observability.metrics import METRICS
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
-from tests.operations.api.client import Client, new_client
-from tests.operations.exporter.scrape import Scrape, count_apart
+from tests.operations.api.client import new_client
+from tests.operations.exporter.scrape import Scrape, count_apart, submit_one_of_each
 
 pytestmark = pytest.mark.slow
 
@@ -19,16 +19,6 @@ LOCAL, SPLIT = "scripted.local", "scripted.split"
 
 def attempts(scrape: Scrape, **labels: str) -> float:
     return scrape.sum("sekali_attempts_total", **labels)
-
-
-def submit_one_of_each(client: Client) -> None:
-    """One that succeeds and its replay, a retry, a deferral, a refusal, a dead letter."""
-    for _ in range(2):
-        assert client.post(key="same").status_code in (200, 202)
-    client.post("/api/v1/scripted/split", {"script": ["dependency", "ok"]})
-    client.post("/api/v1/scripted/split", {"script": ["later:1800"]})
-    client.post(body={"script": ["refuse"]})
-    client.post(body={"script": ["payload"], "on": "resource"})
 
 
 @pytest.mark.req("H1")

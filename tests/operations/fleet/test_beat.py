@@ -29,9 +29,9 @@ from operations.states import delivery
 from operations.submission import Submission
 from tests.lab.accepting import operator
 from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.bulk_runs import command
 from tests.operations.celery_tasks.conftest import SITE
-from tests.operations.celery_tasks.test_bulk_actions import command
-from tests.operations.celery_tasks.test_make_durable import take
+from tests.operations.celery_tasks.echo_app import take
 
 pytestmark = pytest.mark.slow
 

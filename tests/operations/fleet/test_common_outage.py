@@ -14,9 +14,8 @@ from operations.states import held_values
 from tests.lab.limited_service import service
 from tests.operations.admin.conftest import chief
 from tests.operations.dead_letters.pages import read
-from tests.operations.fleet.test_held_calls import findings
-from tests.operations.fleet.test_held_values import IN_ORDER, JOBS
-from tests.operations.fleet.test_notifications import let_time_pass
+from tests.operations.fleet.examining import IN_ORDER, JOBS, findings
+from tests.operations.fleet.notifying import let_time_pass
 
 __all__ = ["chief", "service"]
 

@@ -17,7 +17,7 @@ from operations.models import Attempt, Operation
 from tests.lab.nodes import add_node
 from tests.operations.admin.conftest import chief
 from tests.operations.dead_letters.pages import read
-from tests.operations.fleet.test_notifications import fail
+from tests.operations.fleet.notifying import fail
 
 __all__ = ["chief"]
 

@@ -8,11 +8,11 @@ from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 
 from operations import operation, states
-from operations.diagnostics.doctor import examine
 from operations.models import KindControl, Operation
 from operations.states.ending_types import Done, Retry
 from tests.operations.dead_letters.pages import read
-from tests.operations.fleet.test_notifications import _healthy_project, notify, subjects
+from tests.operations.fleet.examining import findings
+from tests.operations.fleet.notifying import _healthy_project, notify, subjects
 from tests.operations.states.steps import FAILURE, RETENTION, pull
 
 __all__ = ["_healthy_project"]
@@ -32,10 +32,6 @@ def enqueue(accounts, **options):
 def work(ending):
     while claimed := pull(KIND):
         states.settle(claimed, ending, retention=RETENTION)
-
-
-def findings(check):
-    return dict(examine([check]))[check]
 
 
 def make_due_for(minutes):

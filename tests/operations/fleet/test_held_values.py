@@ -13,17 +13,15 @@ from operations.diagnostics.exporter import operation_metrics
 from operations.diagnostics.figures import waiting
 from operations.models import Attempt, AuditEntry, HeldValue, Operation
 from operations.observability import metrics
-from tests.contract.jobs import Operations
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.limited_service import service
 from tests.operations.dead_letters.pages import read
-from tests.operations.fleet.test_held_calls import findings
+from tests.operations.fleet.examining import IN_ORDER, JOBS, findings
 
 __all__ = ["service"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "broker", "locks")]
-JOBS, PAGE = Operations(), "/admin/operations/service/"
-IN_ORDER = {"resource": "{account}", "order": "fifo", "for_operation": {"retry_backoff": [900]}}
+PAGE = "/admin/operations/service/"
 
 
 @pytest.fixture

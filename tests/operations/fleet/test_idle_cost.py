@@ -5,7 +5,7 @@ import time
 import pytest
 
 from tests.lab.waiting import wait_until
-from tests.operations.fleet.test_real_nodes import use_defaults
+from tests.operations.fleet.examining import use_defaults
 
 pytestmark = pytest.mark.slow
 

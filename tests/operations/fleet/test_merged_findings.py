@@ -20,10 +20,10 @@ from operations.controls.audit import Author
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.notifications import wording
 from operations.models import Attempt, BrokerMark, Operation
+from tests.lab.commands import command
 from tests.lab.nodes import add_node
 from tests.operations.admin.conftest import chief
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.test_console import command
 
 __all__ = ["chief"]
 

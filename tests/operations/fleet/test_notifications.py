@@ -14,7 +14,6 @@ import requests
 from django.core import mail as django_mail
 from django.core.mail.backends import locmem, smtp
 from django.core.management import CommandError, call_command
-from django.db.models import F
 from django.db.models.functions import Now
 
 from operations import Dependency, operation, states
@@ -33,56 +32,27 @@ from tests.lab.receiver import receiver
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.dead_letters.dead import die, failure, succeed
 from tests.operations.dependencies import breaker_calls
+from tests.operations.fleet.notifying import (
+    _healthy_project,
+    dispatchers_round,
+    fail,
+    join,
+    let_time_pass,
+    notify,
+    subjects,
+)
 from tests.operations.states.steps import claim
+
+__all__ = ["_healthy_project"]
 
 pytestmark = pytest.mark.slow
 
 EARLIER = Now() - timedelta(minutes=10)
 
 
-@pytest.fixture(autouse=True)
-def _healthy_project(settings, mail_task, monkeypatch):
-    monkeypatch.setattr(rounds, "sleep", let_time_pass)
-    settings.SEKALI_NOTIFY = ["ops@example.com"]
-    settings.CSRF_TRUSTED_ORIGINS = ["https://*.example.com", "https://shop.example.com"]
-    add_node(seen_at=Now() + timedelta(hours=1))
-    mail_task.delay()
-
-
-def let_time_pass(seconds):
-    passed = timedelta(seconds=seconds)
-    Notice.objects.update(began_at=F("began_at") - passed, ended_at=F("ended_at") - passed)
-
-
-def notify():
-    return rounds.notify_now(dict(examine(rounds.PATIENCE)))
-
-
-def join(prefix):
-    for thread in threading.enumerate():
-        if thread.name.startswith(prefix):
-            thread.join(PATIENCE)
-
-
-def dispatchers_round():
-    rounds.start()
-    join("sekali-doctor")
-    join("sekali-receiver")
-
-
-def fail(task, cause):
-    task.delay("4111-1111")
-    call = Operation.objects.latest("seq")
-    return die(call.pk, call.kind, failure(f"{cause:0<64}", "No card 4111-1111"))
-
-
 def repair(letter):
     assert states.replay(letter.pk, by=None)
     succeed(letter.operation_id, letter.kind)
-
-
-def subjects(outbox):
-    return [mail.subject.removeprefix("Sekali: ") for mail in outbox]
 
 
 @pytest.mark.quick

@@ -16,6 +16,7 @@ from operations.models.node import BeatEntry, Notice
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 from tests.operations.celery_tasks.conftest import SITE
+from tests.operations.fleet.examining import use_defaults
 
 pytestmark = pytest.mark.slow
 
@@ -28,10 +29,6 @@ def app(site):
 
 def state_of(result):
     return Operation.objects.get(payload__celery__id=result.id).state
-
-
-def use_defaults(site):
-    site.env = {name: value for name, value in site.env.items() if not name.startswith("SEKALI_")}
 
 
 def test_behind_pgbouncer_another_worker_takes_over_from_a_killed_one(site, app, pooler, tmp_path):

@@ -8,8 +8,10 @@ from unittest import mock
 import pytest
 from django.core import checks
 from django.core.management import CommandError, call_command
-from django.db import ConnectionHandler, connections
+from django.db import connections
 from django.test import override_settings
+
+from tests.lab.connecting import on_sqlite
 
 pytestmark = pytest.mark.slow
 
@@ -22,20 +24,6 @@ def sekali_tasks(*arguments):
 def warnings():
     found = checks.run_checks(tags=[checks.Tags.compatibility])
     return [each.msg for each in found if each.id == "operations.W033"]
-
-
-@contextmanager
-def on_sqlite():
-    sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
-    postgres = connections["default"]
-    connections["default"] = ConnectionHandler({"default": sqlite})["default"]
-    try:
-        yield
-    finally:
-        # Django never closes a database in memory, and Python 3.13 warns of an open one.
-        if opened := connections["default"].connection:
-            opened.close()
-        connections["default"] = postgres
 
 
 @contextmanager

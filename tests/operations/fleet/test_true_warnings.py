@@ -19,9 +19,9 @@ from operations.kinds import registry
 from operations.models import LetterGroup, Node, Operation
 from operations.states import deployments, unknown_kinds
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.test_bulk_actions import command
+from tests.operations.celery_tasks.bulk_runs import command
 from tests.operations.dead_letters.pages import read
-from tests.operations.fleet.test_notifications import (
+from tests.operations.fleet.notifying import (
     _healthy_project,
     dispatchers_round,
     fail,

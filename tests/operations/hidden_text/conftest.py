@@ -1,5 +1,19 @@
+from contextlib import ExitStack
+
+import pytest
+
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery_tasks.conftest import _own_applications, durable_app
-from tests.operations.celery_tasks.test_console import task
+from tests.operations.celery_tasks.console_tasks import task
+from tests.operations.hidden_text import markers
 
 __all__ = ["_own_applications", "chief", "durable_app", "staff", "task"]
+
+
+@pytest.fixture
+def _planted(task, monkeypatch, settings):
+    monkeypatch.setattr("operations.diagnostics.doctor.work.is_old", lambda _: True)
+    settings.SEKALI_HIDE_TEXT = True
+    with ExitStack() as stack:
+        markers.plant(task, stack)
+        yield

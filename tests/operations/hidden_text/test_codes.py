@@ -13,7 +13,7 @@ from operations.models import Attempt, DeadLetter, LetterGroup, Operation
 from operations.models.ledger import LedgerTotal
 from operations.observability import metrics
 from tests.lab.waiting import wait_until
-from tests.operations.celery_tasks.test_bulk_actions import ADA, command
+from tests.operations.celery_tasks.bulk_runs import ADA, command
 from tests.operations.dead_letters.pages import read
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]

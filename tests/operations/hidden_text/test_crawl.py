@@ -1,7 +1,5 @@
 """No page and no staff route shows users' text to somebody without ``view_sensitive``."""
 
-from contextlib import ExitStack
-
 import pytest
 from django.contrib.auth.models import Permission
 
@@ -23,15 +21,6 @@ CLOSED = {
         )
     ),
 }
-
-
-@pytest.fixture
-def _planted(task, monkeypatch, settings):
-    monkeypatch.setattr("operations.diagnostics.doctor.work.is_old", lambda _: True)
-    settings.SEKALI_HIDE_TEXT = True
-    with ExitStack() as stack:
-        markers.plant(task, stack)
-        yield
 
 
 def markers_in(page):

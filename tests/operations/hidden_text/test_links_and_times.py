@@ -9,10 +9,6 @@ import pytest
 from django.contrib.auth.models import Permission
 from django.urls import resolve
 
-from tests.operations.hidden_text.test_crawl import _planted
-
-__all__ = ["_planted"]
-
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks", "_planted")]
 
 #: Of the links that differ only in ids and filters, so many are followed.

@@ -13,7 +13,7 @@ from operations import operation, testing
 from operations.bulk_actions import letter_filter, runs
 from operations.controls import audit
 from operations.models import DeadLetter, Operation, ReplayRun
-from tests.operations.admin.test_operations import LIST, found
+from tests.operations.admin.call_pages import LIST, found
 from tests.operations.dead_letters.pages import CARE, GROUPS, LETTERS, read
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]

@@ -24,19 +24,19 @@ from tests.operations.idempotent.browser import (
     hidden_fields,
     use_templates,
 )
+from tests.operations.idempotent.clicks import (
+    APP,
+    INPUT,
+    KEY,
+    first_click_running,
+    keyed,
+    let_pass,
+    send,
+    waiting_clicks,
+)
 from tests.operations.idempotent.site import closing, code_of, is_replay, save, saved
-from tests.operations.idempotent.test_forms import first_click_running, let_pass, waiting_clicks
 
 pytestmark = pytest.mark.slow
-
-KEY = "0f8fad5b-d9cb-469f-a165-70867728950e"
-INPUT = f'<input name="idempotency_key" value="{KEY}">'
-APP = NAVIGATION | {"X-Requested-With": "com.example.app"}
-keyed = idempotent(field="idempotency_key")
-
-
-def send(browser, headers=HTMX, **fields):
-    return browser.submit(headers, **{"idempotency_key": KEY} | fields)
 
 
 def validating(request):

@@ -34,8 +34,8 @@ from operations.models import Requests, StoredResponse
 from operations.testing import resend_requests
 from tests.lab.waiting import PATIENCE
 from tests.operations.idempotent.browser import MIDDLEWARE, Browser, hidden_fields, use_templates
+from tests.operations.idempotent.clicks import let_pass
 from tests.operations.idempotent.site import closing, is_replay, save, saved
-from tests.operations.idempotent.test_forms import let_pass
 
 pytestmark = pytest.mark.slow
 

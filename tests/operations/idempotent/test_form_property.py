@@ -25,8 +25,8 @@ from tests.operations.idempotent.browser import (
     use_sessions,
     use_templates,
 )
+from tests.operations.idempotent.clicks import waiting_clicks
 from tests.operations.idempotent.site import closing, save, saved
-from tests.operations.idempotent.test_forms import waiting_clicks
 
 STORAGES = ["fallback.FallbackStorage", "session.SessionStorage"]
 

@@ -4,13 +4,12 @@ import warnings
 
 import pytest
 from django.contrib import admin
-from django.contrib.auth import login, logout
+from django.contrib.auth import login
 from django.contrib.auth.decorators import login_required
 from django.contrib.auth.mixins import LoginRequiredMixin
 from django.contrib.auth.models import Group
-from django.http import HttpResponse, StreamingHttpResponse
+from django.http import HttpResponse
 from django.shortcuts import redirect
-from django.template.response import TemplateResponse
 from django.utils.decorators import method_decorator
 from django.views import View
 from django.views.decorators.csrf import csrf_exempt
@@ -20,9 +19,8 @@ from operations.api import idempotent
 from operations.api.checks import check_views
 from operations.idempotency import form_protection
 from operations.idempotency.form_protection import Ending, Unprotected
-from operations.observability import logs
 from operations.testing import resend_requests
-from tests.operations.fleet.test_set_ups import on_sqlite
+from tests.lab.connecting import on_sqlite
 from tests.operations.idempotent.browser import (
     HTMX,
     MIDDLEWARE,
@@ -33,68 +31,18 @@ from tests.operations.idempotent.browser import (
     use_sessions,
     use_templates,
 )
+from tests.operations.idempotent.form_views import (
+    EXITS,
+    LARGE,
+    WITHOUT_TOKEN,
+    of_class,
+    reports,
+    status,
+    streamed,
+)
 from tests.operations.idempotent.site import Open, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
-
-LARGE = "x" * (2**20 + 1)
-
-
-def function(respond, **options):
-    return lambda: idempotent(**options)(lambda request: save() and respond(request))
-
-
-def of_class(base=View, **methods):
-    methods = {"post": lambda _self, _request: save() and HttpResponse()} | methods
-    return lambda: idempotent(type("Act", (base,), methods)).as_view()
-
-
-def status(code):
-    return function(lambda _: HttpResponse(status=code))
-
-
-def streamed(_request):
-    return StreamingHttpResponse([b"a"])
-
-
-def logging_out(request):
-    return logout(request) or redirect("/page")
-
-
-#: The view, the request's headers and fields, the exit of the decision, and the runs of two clicks.
-WITHOUT_TOKEN = {"csrfmiddlewaretoken": ""}
-EXITS = {
-    "redirect": (status(302), NAVIGATION, {}, Ending.STORED, 1),
-    "page": (status(200), NAVIGATION, {}, Ending.STORED, 1),
-    "no content": (status(204), NAVIGATION, {}, Ending.STORED, 1),
-    "rare 3xx": (status(304), NAVIGATION, {}, Ending.STORED, 1),
-    "script streams": (function(streamed, field="k"), HTMX, {"k": "a"}, Ending.ONLY_STATUS, 1),
-    "4xx": (status(400), NAVIGATION, {}, Ending.REFUSED, 2),
-    "4xx to script": (status(400), HTMX, {}, Ending.REFUSED, 2),
-    "5xx to script": (status(503), HTMX, {}, Ending.REFUSED, 2),
-    "307": (status(307), NAVIGATION, {}, Ending.REFUSED, 2),
-    "308": (status(308), NAVIGATION, WITHOUT_TOKEN, Ending.REFUSED, 2),
-    "no browser": (status(200), {"Sec-Fetch-Mode": "cors"}, {}, Ending.NO_FORM, 2),
-    "script": (status(200), HTMX, {}, Unprotected.SCRIPT, 2),
-    "script lacks field": (function(streamed, field="k"), HTMX, {}, Unprotected.SCRIPT, 2),
-    "no token": (status(302), NAVIGATION, WITHOUT_TOKEN, Unprotected.NO_TOKEN, 2),
-    "DRF": (of_class(Open), NAVIGATION, {}, Unprotected.DRF, 2),
-    "streamed": (function(streamed), NAVIGATION, {}, Unprotected.TOO_LARGE, 2),
-    "large": (function(lambda _: HttpResponse(LARGE)), NAVIGATION, {}, Unprotected.TOO_LARGE, 2),
-    "large template": (
-        function(lambda request: TemplateResponse(request, "large")),
-        *(NAVIGATION, {}, Unprotected.TOO_LARGE, 2),
-    ),
-    "logout": (function(logging_out), NAVIGATION, {}, Unprotected.NEW_SESSION, 2),
-    "no handler": (
-        lambda: idempotent(type("Act", (View,), {"dispatch": lambda _, each: add(each)})).as_view(),
-        *(NAVIGATION, {}, Unprotected.IN_DISPATCH, 2),
-    ),
-    "in dispatch": (
-        of_class(dispatch=lambda _self, _request: save() and HttpResponse()),
-        *(NAVIGATION, {}, Unprotected.IN_DISPATCH, 2),
-    ),
-}
 
 
 @pytest.fixture
@@ -107,11 +55,6 @@ def decisions(monkeypatch):
 
     monkeypatch.setattr(form_protection, "decide", noting)
     return made
-
-
-def reports(caplog):
-    records = [each for each in caplog.records if each.msg == "form_not_protected"]
-    return [logs.TextFormatter().format(each) for each in records]
 
 
 @pytest.mark.quick

@@ -29,29 +29,11 @@ from tests.operations.idempotent.browser import (
     use_sessions,
     use_templates,
 )
+from tests.operations.idempotent.clicks import first_click_running, let_pass, waiting_clicks
+from tests.operations.idempotent.form_views import checkout, failing_hook, fill_cart, shop
 from tests.operations.idempotent.site import closing, is_replay, save, saved
-from tests.operations.idempotent.test_forms import first_click_running, let_pass, waiting_clicks
 
 pytestmark = pytest.mark.slow
-
-
-def fill_cart(request):
-    request.session["cart"] = request.GET.getlist("item")
-    return HttpResponse()
-
-
-def checkout(request):
-    if not request.session.pop("cart", None):
-        return redirect("/empty")
-    response = redirect("/thanks")
-    request.session["order"] = save().pk
-    response.set_cookie("ordered", "a b", max_age=60, samesite="Lax")
-    return response
-
-
-def shop(browser, view=checkout, **options):
-    browser.serve(idempotent(**options)(view), path("cart", fill_cart))
-    browser.client.get("/cart?item=pen")
 
 
 @pytest.fixture(params=SESSION_ENGINES)
@@ -211,11 +193,6 @@ def test_a_second_click_does_not_undo_a_logout(browser):
     browser.dropping_responses().submit()
     assert is_replay(browser.submit())
     assert dict(browser.client.session.items()) == {}
-
-
-def failing_hook(request):
-    transaction.on_commit(lambda: 1 / 0)
-    return checkout(request)
 
 
 def test_after_a_failed_hook_one_reload_saves_the_session(visitor, either_mode):

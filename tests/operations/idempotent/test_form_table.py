@@ -11,14 +11,28 @@ from django.views.decorators.csrf import csrf_exempt
 from operations.api import idempotent
 from operations.idempotency import second_click
 from tests.docs.pages import read
+from tests.lab.connecting import on_sqlite
 from tests.lab.waiting import wait_until
-from tests.operations.fleet.test_set_ups import on_sqlite
 from tests.operations.idempotent.browser import HTMX, NAVIGATION, Browser, add, use_sessions
+from tests.operations.idempotent.clicks import (
+    APP,
+    INPUT,
+    first_click_running,
+    keyed,
+    let_pass,
+    send,
+    waiting_clicks,
+)
+from tests.operations.idempotent.form_views import (
+    EXITS,
+    LARGE,
+    checkout,
+    failing_hook,
+    reports,
+    shop,
+    streamed,
+)
 from tests.operations.idempotent.site import is_replay, save, saved
-from tests.operations.idempotent.test_form_keys import APP, INPUT, keyed, send
-from tests.operations.idempotent.test_form_protection import EXITS, LARGE, reports, streamed
-from tests.operations.idempotent.test_form_sessions import checkout, failing_hook, shop
-from tests.operations.idempotent.test_forms import first_click_running, let_pass, waiting_clicks
 
 pytestmark = pytest.mark.slow
 

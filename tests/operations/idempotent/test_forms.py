@@ -1,11 +1,8 @@
 """Forms that a browser submits to Django's own views."""
 
 import io
-import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from datetime import timedelta
-from functools import partial
 from unittest import mock
 from urllib.parse import urlencode
 
@@ -15,7 +12,6 @@ from django.contrib.auth import login
 from django.core.exceptions import PermissionDenied
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import DEFAULT_DB_ALIAS, connection, connections, transaction
-from django.db.models import F
 from django.http import Http404, HttpResponse
 from django.shortcuts import redirect
 from django.test.client import MULTIPART_CONTENT, encode_multipart
@@ -29,55 +25,12 @@ from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.models.stored_response import has_public_id
 from operations.testing import resend_requests
-from tests.lab.waiting import PATIENCE, wait_until
+from tests.lab.waiting import wait_until
 from tests.operations.idempotent.browser import NAVIGATION, add
+from tests.operations.idempotent.clicks import first_click_running, let_pass, waiting_clicks
 from tests.operations.idempotent.site import closing, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
-
-
-def let_pass(seconds):
-    time = timedelta(seconds=seconds)
-    StoredResponse.objects.update(
-        ended_at=F("ended_at") - time, repeated_at=F("repeated_at") - time
-    )
-
-
-def waiting_clicks():
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 2 "
-            "AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
-        )
-        return cursor.fetchone()[0]
-
-
-@contextmanager
-def first_click_running(browser, ending=add, sent=None, **options):
-    """Yield a function that clicks again. The first click ends when the block does.
-
-    :param sent: the arguments of each click's ``submit()``
-    """
-    sent = sent or {}
-    has_begun, may_end = threading.Event(), threading.Event()
-
-    def view(request):
-        if has_begun.is_set():
-            return add(request)
-        has_begun.set()
-        assert may_end.wait(PATIENCE)
-        return ending(request)
-
-    browser.serve(idempotent(**options)(view))
-    with ThreadPoolExecutor(8) as pool:
-        try:
-            pool.submit(closing, partial(browser.dropping_responses().submit, **sent))
-            assert has_begun.wait(PATIENCE)
-            yield lambda who=None, **edits: pool.submit(
-                closing, partial((who or browser.dropping_responses()).submit, **sent | edits)
-            )
-        finally:
-            may_end.set()
 
 
 @pytest.mark.quick

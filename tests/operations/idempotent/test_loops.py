@@ -7,7 +7,7 @@ from rest_framework.response import Response
 from operations.admin import search
 from operations.models import Operation
 from tests.operations.celery_tasks.conftest import _own_applications, durable_app
-from tests.operations.celery_tasks.test_make_durable import declare, take
+from tests.operations.celery_tasks.echo_app import declare, take
 
 pytestmark = pytest.mark.slow
 

@@ -1,6 +1,7 @@
 """Stored requests, and the command that reads them."""
 
 import json
+import re
 import uuid
 from datetime import timedelta
 from io import StringIO
@@ -10,6 +11,7 @@ from django.db import connection
 from django.utils import timezone
 
 from operations.models import Requests
+from tests.operations.dead_letters.pages import read
 
 REQUESTS = "/admin/operations/requests/"
 CALLS = "/admin/operations/operation/"
@@ -55,3 +57,11 @@ def reports(*arguments):
 
 def keys(*arguments):
     return [each["key"] for each in reports(*arguments)]
+
+
+def page_of(row):
+    return f"{REQUESTS}{row.public_id}/change/"
+
+
+def listed(client, query=""):
+    return re.findall(r'field-its_key">([^<]*)', read(client, f"{REQUESTS}?{query}"))

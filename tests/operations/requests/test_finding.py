@@ -20,18 +20,21 @@ from operations.search import request_search
 from tests.lab.accepting import accept
 from tests.lab.query_plans import explained
 from tests.operations.dead_letters.pages import read
-from tests.operations.requests.rows import CALLS, REQUESTS, failed, keys, many, reports, run, stored
+from tests.operations.requests.rows import (
+    CALLS,
+    REQUESTS,
+    failed,
+    keys,
+    listed,
+    many,
+    page_of,
+    reports,
+    run,
+    stored,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 STILL_RUNNING = "still running in its transaction"
-
-
-def page_of(row):
-    return f"{REQUESTS}{row.public_id}/change/"
-
-
-def listed(client, query=""):
-    return re.findall(r'field-its_key">([^<]*)', read(client, f"{REQUESTS}?{query}"))
 
 
 def test_a_repeated_request_is_shown_with_its_call_and_without_its_content(site, jobs, staff):

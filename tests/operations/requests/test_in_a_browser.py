@@ -12,8 +12,8 @@ from playwright.sync_api import expect
 
 from operations.models import Requests
 from tests.lab.accepting import accept
+from tests.lab.admin_in_browser import HIDDEN_AT_THE_SIDE, log_in, page, watch
 from tests.lab.chromium import browser, picture
-from tests.operations.dead_letters.test_in_a_browser import HIDDEN_AT_THE_SIDE, log_in, page, watch
 from tests.operations.requests.rows import failed, stored
 
 __all__ = ["browser", "page"]

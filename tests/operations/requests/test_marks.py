@@ -12,7 +12,7 @@ from django.utils import timezone
 from operations import testing
 from operations.celery.beat.process import Diary
 from operations.models import Attempt, Operation, Schedule
-from tests.operations.celery_tasks.test_bulk_actions import task
+from tests.operations.celery_tasks.bulk_runs import task
 from tests.operations.dead_letters.pages import read
 from tests.operations.requests.rows import CALLS, REQUESTS, stored
 

@@ -17,8 +17,17 @@ from operations.models import AuditEntry, Requests
 from tests.lab.accepting import accept
 from tests.operations.dead_letters.pages import read
 from tests.operations.idempotent.browser import MIDDLEWARE, Browser, add
-from tests.operations.requests.rows import CALLS, REQUESTS, failed, keys, reports, run, stored
-from tests.operations.requests.test_finding import listed, page_of
+from tests.operations.requests.rows import (
+    CALLS,
+    REQUESTS,
+    failed,
+    keys,
+    listed,
+    page_of,
+    reports,
+    run,
+    stored,
+)
 
 pytestmark = pytest.mark.usefixtures("database")
 AUDIT = "/admin/operations/auditentry/"

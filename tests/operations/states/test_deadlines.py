@@ -7,8 +7,10 @@ from psycopg import waiting
 
 from operations.database import DatabaseUnavailable, deadline, execute, persistently
 from operations.database.forks import separate_connection
-from tests.lab.connecting import connected_with
+from tests.lab.connecting import connected_with, login
 from tests.lab.proxy import Proxy
+
+__all__ = ["login"]
 
 pytestmark = pytest.mark.slow
 
@@ -82,17 +84,6 @@ def test_a_statement_that_the_server_works_on_is_waited_for(proxy):
 def test_it_is_also_waited_for_behind_a_pooler(pooler):
     with connected_with(HOST="127.0.0.1", PORT=pooler(2).port, OPTIONS={}), deadline.unless_busy(2):
         assert execute("SELECT pg_sleep(3)", {}) == 1
-
-
-@pytest.fixture
-def login(database, postgres):
-    """A login that becomes another role, as where the owner of the tables may not log in."""
-    owner = connection.settings_dict["USER"]
-    with postgres.connect() as admin:
-        admin.execute(f"CREATE ROLE deployer LOGIN PASSWORD 'p' IN ROLE {owner}")
-        admin.execute(f"ALTER ROLE deployer SET role = {owner}")
-        yield {"USER": "deployer", "PASSWORD": "p"}
-        admin.execute("DROP ROLE deployer")
 
 
 def test_it_is_also_waited_for_if_the_login_has_set_another_role(login, monkeypatch):

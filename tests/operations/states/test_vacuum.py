@@ -6,7 +6,7 @@ import re
 import pytest
 
 from tests.lab.services import DATABASE
-from tests.operations.states.test_many_rows import costs, store
+from tests.operations.states.large_table import costs, store
 
 pytestmark = pytest.mark.slow
 

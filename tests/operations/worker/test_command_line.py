@@ -1,29 +1,16 @@
 """Celery's own commands, as operators run them."""
 
 import socket
-import subprocess
 from urllib.parse import urlsplit
 
 import pytest
 
-from deploy.local import platform_commands
 from tests.lab.processes import Stack
+from tests.operations.worker.celery_command import celery, run_celery
 
 pytestmark = pytest.mark.slow
 
 KIND = "scripted.local"
-
-
-def run_celery(stack: Stack, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = platform_commands.celery(stack.env, *arguments)
-    return stack.lab.launcher.run(command, timeout=60)
-
-
-def celery(stack: Stack, *arguments: str) -> str:
-    """Run a command, which must succeed. Returns its output."""
-    done = run_celery(stack, *arguments)
-    assert done.returncode == 0, f"{arguments}: {done.stdout[-2000:]}{done.stderr[-2000:]}"
-    return done.stdout
 
 
 @pytest.mark.req("H6")

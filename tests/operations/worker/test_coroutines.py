@@ -9,7 +9,7 @@ from django.db import transaction
 
 from operations.models import DeadLetter
 from tests.lab.waiting import wait_until
-from tests.operations.worker.test_sekali_worker import run, start, store
+from tests.operations.worker.guest_project import run, start, store
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,8 @@ import pytest
 
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
-from tests.operations.worker.test_command_line import celery
-from tests.operations.worker.test_overdue_threads import OVERDUE
-from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
+from tests.operations.worker.celery_command import celery
+from tests.operations.worker.threaded.helpers import OVERDUE, at_gate, ended, jobs, labels, start
 
 pytestmark = pytest.mark.slow
 

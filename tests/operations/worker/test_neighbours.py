@@ -5,7 +5,7 @@ from django.contrib.auth.models import Group
 
 from operations.models import AttemptLog
 from tests.lab.waiting import wait_until
-from tests.operations.worker.test_sekali_worker import start, store
+from tests.operations.worker.guest_project import start, store
 
 pytestmark = pytest.mark.slow
 

@@ -4,9 +4,9 @@ import pytest
 from django.db import connection
 
 from operations.models import Attempt, Operation
+from tests.lab.process import is_gone
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
-from tests.operations.worker.test_sekali_worker import is_gone
 from tests.operations.worker.threaded.helpers import ended, jobs, labels, start
 
 pytestmark = pytest.mark.slow

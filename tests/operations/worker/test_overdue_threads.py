@@ -5,11 +5,9 @@ from collections import Counter
 import pytest
 
 from operations.models import Attempt, Operation
-from tests.operations.worker.threaded.helpers import APPS, at_gate, ended, jobs, start
+from tests.operations.worker.threaded.helpers import OVERDUE, at_gate, ended, jobs, start
 
 pytestmark = pytest.mark.slow
-
-OVERDUE = {"EXTRA_APPS": f"tests.lab.scripted,{APPS}.threaded,{APPS}.overdue"}
 
 
 @pytest.fixture(scope="module")

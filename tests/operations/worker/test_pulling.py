@@ -18,35 +18,12 @@ from operations.states import Envelope
 from tests.lab.accepting import operator
 from tests.lab.processes import answers
 from tests.lab.waiting import wait_until
-from tests.operations.worker.test_sekali_worker import django, start
+from tests.operations.worker.guest_project import django, start
+from tests.operations.worker.pulled_jobs import PROJECT, count_tasks, ended, job, jobs
+
+__all__ = ["job"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
-
-PROJECT = {"DJANGO_SETTINGS_MODULE": "tests.operations.worker.pulling.settings"}
-
-
-@pytest.fixture
-def job(stack, monkeypatch):
-    """Lets this process enqueue the kind of the project."""
-    monkeypatch.setattr(get_broker(), "prefix", "sekali.")
-
-    @operation("pulling.job")
-    def job(action: str = ""): ...
-
-    return job
-
-
-def ended():
-    wait_until(lambda: not jobs().filter(finished_at=None).exists())
-    return list(jobs())
-
-
-def jobs():
-    return Operation.objects.filter(kind="pulling.job").order_by("seq")
-
-
-def count_tasks():
-    return len({row.result["task"] for row in ended() if row.result})
 
 
 def effects():

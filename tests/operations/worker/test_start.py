@@ -9,7 +9,7 @@ from operations.controls import pauses
 from operations.models import Attempt, KindControl, Pause
 from tests.lab.accepting import operator
 from tests.lab.waiting import wait_until
-from tests.operations.worker.test_sekali_worker import django, run, start
+from tests.operations.worker.guest_project import django, run, start
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ import pytest
 from django.db import connection
 
 from operations.models import DeadLetter, Heartbeat
+from tests.lab.process import is_gone
 from tests.lab.waiting import wait_until
-from tests.operations.worker.test_sekali_worker import is_gone
 from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
 
 pytestmark = pytest.mark.slow

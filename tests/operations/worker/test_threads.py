@@ -9,8 +9,8 @@ from operations.broker import get_broker
 from operations.broker.messages import Outgoing
 from operations.models import Attempt, DeadLetter
 from operations.python_api.handles import Handle
+from tests.lab.process import is_gone
 from tests.lab.waiting import wait_until
-from tests.operations.worker.test_sekali_worker import is_gone
 from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
 
 pytestmark = pytest.mark.slow

@@ -4,9 +4,10 @@ from deploy.local import platform_commands
 from operations.models import Operation
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
-from tests.operations.worker.test_sekali_worker import store
+from tests.operations.worker.guest_project import store
 
 APPS = "tests.operations.worker"
+OVERDUE = {"EXTRA_APPS": f"tests.lab.scripted,{APPS}.threaded,{APPS}.overdue"}
 
 
 def start(stack, *arguments, processes=1, **env):

@@ -1,0 +1,19 @@
+"""A current tenant, and settings for Django's cache with and without a key for each tenant."""
+
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+TENANT = ContextVar("tenant")
+SHARED = {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}
+
+
+SEPARATE = SHARED | {"KEY_FUNCTION": lambda key, *_: f"{TENANT.get()}:{key}"}
+
+
+@contextmanager
+def tenant(name):
+    token = TENANT.set(name)
+    try:
+        yield
+    finally:
+        TENANT.reset(token)
