@@ -13,7 +13,7 @@ import pytest
 
 from deploy.local import TREE
 from tests.celery_suite.verdict import Run
-from tests.host.installation import Project
+from tests.host.installation import HostProject
 from tests.lab.services import Lab
 
 FILES = ("t/integration/test_tasks.py", "t/integration/test_canvas.py")
@@ -56,7 +56,7 @@ def _run_part(side, source, output, selection, part):
         env = _environment(lab, source, output) | {"SUITE_PART": f"{part}/{PARTS}"}
         if side == "durable":
             env["DJANGO_SETTINGS_MODULE"] = "tests.celery_suite.settings"
-        with Project(lab, sys.executable, output, lab.postgres.create(side), **env) as project:
+        with HostProject(lab, sys.executable, output, lab.postgres.create(side), **env) as project:
             if side == "durable":
                 project.run("-m", "django", "migrate")
             project.start(_WORKER, ready=" ready.")

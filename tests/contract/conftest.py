@@ -1,15 +1,15 @@
 import pytest
 
 from tests.contract.jobs import Operations, Tasks, act_as_child
-from tests.contract.project import Project
-from tests.contract.site import Site
+from tests.contract.project import RedeployableProject
+from tests.contract.site import SubmitViewSite
 from tests.operations.celery_tasks.conftest import _own_applications, durable_app  # noqa: F401
 
 
 @pytest.fixture
 def site(database, cache_server, settings):
     """Serves a job through a ``SubmitView``."""
-    settings.ROOT_URLCONF = Site()
+    settings.ROOT_URLCONF = SubmitViewSite()
     return settings.ROOT_URLCONF
 
 
@@ -26,4 +26,4 @@ def jobs(request, database, broker, locks, cache_server, monkeypatch):
 def project(request, database, broker, locks, cache_server, monkeypatch):
     """Declares and runs Celery tasks whose calls pass through the dispatcher and the broker."""
     act_as_child(monkeypatch)
-    return Project(request.getfixturevalue("durable_app"))
+    return RedeployableProject(request.getfixturevalue("durable_app"))

@@ -15,7 +15,7 @@ from tests.contract.option_rows import LEASED
 from tests.lab.waiting import wait_until
 
 
-class Project:
+class RedeployableProject:
     """Unlike with ``jobs.Tasks``, a call runs only if a message for it has reached the broker."""
 
     def __init__(self, app):

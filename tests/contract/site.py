@@ -8,7 +8,7 @@ from operations.api import SubmitView
 from operations.api.checks import check_views
 
 
-class Site:
+class SubmitViewSite:
     """It also serves as ``ROOT_URLCONF``."""
 
     def __init__(self):

@@ -13,7 +13,7 @@ from operations.models import HeldValue, Operation
 from operations.states import rates
 from tests.contract import feature
 from tests.lab.closed_port import CLOSED_PORT
-from tests.lab.limited_service import Service, pass_time, service
+from tests.lab.limited_service import LimitedService, pass_time, service
 
 __all__ = ["service"]
 
@@ -143,7 +143,7 @@ def test_drain_ignores_rates_and_holds(service, jobs):
         ({"rate": "1/s"}, {"rate": "2/s"}, "set the rate only there"),
         ({"rate": "1/s"}, {"rate_key": "{account}"}, "would multiply"),
         ({"per": "{customer}"}, {}, "per of crm names 'customer'"),
-        ({"rate": "1/s"}, {"dependencies": [Service.NAME, "mail"]}, "crm and mail"),
+        ({"rate": "1/s"}, {"dependencies": [LimitedService.NAME, "mail"]}, "crm and mail"),
     ],
 )
 def test_options_that_would_escape_the_limits_are_rejected(service, jobs, limits, options, message):
@@ -157,7 +157,7 @@ def test_options_that_would_escape_the_limits_are_rejected(service, jobs, limits
 def test_a_rate_that_comes_after_its_task_is_rejected(service, jobs):
     service.job(jobs)
     with pytest.raises(ValueError, match="must be imported before"):
-        Dependency(Service.NAME, connect_timeout=1, total_timeout=1, rate="1/s")
+        Dependency(LimitedService.NAME, connect_timeout=1, total_timeout=1, rate="1/s")
 
 
 @per

@@ -30,7 +30,7 @@ from tests.contract.lease_features import COVERS
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.idempotent.browser import MIDDLEWARE, NAVIGATION, Browser, page
-from tests.operations.idempotent.site import Site, closing
+from tests.operations.idempotent.site import IdempotentSite, closing
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("jobs", ["task"], indirect=True)]
 NAME = "counter:{pk}"
@@ -184,7 +184,7 @@ def cases():
 
 @pytest.fixture
 def world(jobs, settings, monkeypatch):
-    world = SimpleNamespace(tasks=jobs, site=Site(), has_met=threading.Event())
+    world = SimpleNamespace(tasks=jobs, site=IdempotentSite(), has_met=threading.Event())
     world.site.urlpatterns = [path("page", page)]
     settings.ROOT_URLCONF, settings.ALLOWED_HOSTS = world.site, ["*"]
     settings.MIDDLEWARE = ["operations.http.busy.BusyMiddleware", *MIDDLEWARE]

@@ -15,7 +15,7 @@ import pytest
 from deploy.local import TREE
 from operations.celery.child.kept_sessions import IN_A_ROW
 from tests.costs.meter import Cost, Meter
-from tests.host.installation import Project
+from tests.host.installation import HostProject
 from tests.lab.fixtures import DATABASE
 from tests.lab.waiting import PATIENCE, wait_until
 
@@ -38,7 +38,7 @@ class Installation(ExitStack):
         env = {"DJANGO_SETTINGS_MODULE": "tests.costs.settings", "REDIS_URL": lab.broker.url}
         env |= {"PYTHONPATH": str(TREE), "C_FORCE_ROOT": "1", "PGTZ": "UTC"}
         env |= {"PGSSLMODE": "disable", "PGGSSENCMODE": "disable", **self.child.env}
-        project = self.enter_context(Project(lab, sys.executable, directory, database, **env))
+        project = self.enter_context(HostProject(lab, sys.executable, directory, database, **env))
         worker = "-m celery -A tests.costs.project worker -c 1 -l INFO --without-mingle"
         project.start(f"{worker} --without-gossip", ready="ready.")
         self.ports = {age: lab.port() for age in MAX_AGES}

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from deploy.local import TREE
-from tests.host.installation import Project
+from tests.host.installation import HostProject
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import rabbit_server
 
@@ -29,7 +29,7 @@ ENVIRONMENT = {
 }
 
 
-class Service(Project):
+class ServiceDeployment(HostProject):
     """One deployment of ``service``. All those of a test note their runs in one file."""
 
     def __init__(self, lab, path, database, options):
@@ -124,7 +124,9 @@ def new_service(lab, postgres, migrated_template, tmp_path, is_durable):
             database = database or postgres.create(f"service_{next(numbers)}", migrated_template)
             options = {"is_durable": is_durable and durable, "task": task, "apps": apps}
             options["celery"] = {"broker_url": broker_url, **celery}
-            service = stack.enter_context(Service(lab, tmp_path / name, database, options))
+            service = stack.enter_context(
+                ServiceDeployment(lab, tmp_path / name, database, options)
+            )
             stack.callback(service.print_logs)
             return service
 
@@ -141,6 +143,6 @@ def rabbit(rabbit_server):
 def sqs(lab, tmp_path_factory):
     """The host and port of moto, which stands in for SQS."""
     port, path = lab.port(), tmp_path_factory.mktemp("moto")
-    with Project(lab, sys.executable, path, lab.postgres.url, **ENVIRONMENT) as project:
+    with HostProject(lab, sys.executable, path, lab.postgres.url, **ENVIRONMENT) as project:
         project.start(f"-m moto.server -H 127.0.0.1 -p {port}", ready="Running on")
         yield f"127.0.0.1:{port}"

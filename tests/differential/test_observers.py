@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from deploy.grafana.generate import DASHBOARDS
-from tests.differential.conftest import SERVICE, Service, read
+from tests.differential.conftest import SERVICE, ServiceDeployment, read
 from tests.lab import promql
 from tests.lab.fixtures import make_available
 from tests.lab.waiting import PATIENCE, poll, wait_until
@@ -90,7 +90,7 @@ def sides(lab, migrated_template, tmp_path_factory, has_backend):
             if name == "durable" and not has_backend:
                 del celery["result_backend"]
             options = {"is_durable": name == "durable", "task": "note", "apps": []}
-            side = Service(lab, home / name, database, options | {"celery": celery})
+            side = ServiceDeployment(lab, home / name, database, options | {"celery": celery})
             sides.append(stack.enter_context(side))
             side.env |= {"SEKALI_REDIS_URL": url, "SEKALI_BREAKER_WINDOW": "3600"}
             side.start(f"-m {SERVICE}.observers")

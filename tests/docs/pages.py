@@ -7,7 +7,7 @@ import sys
 from contextlib import contextmanager
 
 from deploy.local import TREE
-from tests.host.installation import WHEEL, Project
+from tests.host.installation import WHEEL, HostProject
 from tests.lab.waiting import PATIENCE
 
 _SHELL = """
@@ -51,7 +51,7 @@ def new_project(lab, directory, database):
     path.mkdir()
     for name in WHEEL:
         (packages / name).symlink_to(TREE / name)
-    return Project(lab, sys.executable, path, database, PYTHONPATH=str(packages))
+    return HostProject(lab, sys.executable, path, database, PYTHONPATH=str(packages))
 
 
 def on_test_servers(text, project):

@@ -10,7 +10,7 @@ from playwright.sync_api import Error, expect
 
 from deploy.local import TREE
 from deploy.local.ports import HOST
-from tests.host.installation import WHEEL, Project, built_once, empty_environment, install
+from tests.host.installation import WHEEL, HostProject, built_once, empty_environment, install
 from tests.lab.chromium import browser, new_context, picture
 from tests.lab.processes import answers
 from tests.lab.waiting import wait_until
@@ -30,7 +30,7 @@ WHERE locktype = 'advisory' AND datname = current_database() AND objsubid = 2
 """
 
 
-class Shop:
+class BrowserCheckout:
     def __init__(self, project, database, page, server):
         self.project, self.database, self.page = project, database, page
         port = project.lab.port()
@@ -144,12 +144,12 @@ def open_shop(lab, postgres, browser, tmp_path, tmp_path_factory):
         python = newest_python(tmp_path_factory) if is_newest else sys.executable
         url = postgres.create(f"checkout_{tmp_path.name[-8:]}")
         with (
-            Project(lab, python, tmp_path, url, **env) as project,
+            HostProject(lab, python, tmp_path, url, **env) as project,
             psycopg.connect(url, autocommit=True) as database,
             new_context(browser) as context,
         ):
             project.run("-m", "django", "migrate")
-            yield Shop(project, database, context.new_page(), server)
+            yield BrowserCheckout(project, database, context.new_page(), server)
 
     return start
 

@@ -30,7 +30,7 @@ def run(*arguments, **options):
 
 
 def commands(*lines):
-    """Code for ``Project.shell`` that runs these commands, which spares each a start of Django."""
+    """Code for ``HostProject.shell`` that runs these commands with only one start of Django."""
     return f"""
 import importlib, django.core.management
 for arguments in {[shlex.split(line) for line in lines]!r}:
@@ -113,7 +113,7 @@ def install(python, *arguments):
     run(*uv, "pip", "install", f"--python={python}", *arguments, cwd=python.parent)
 
 
-class Project:
+class HostProject:
     """Runs a project's commands with only the time-outs and defaults of the test run."""
 
     def __init__(self, lab, python, path, database_url, **env):

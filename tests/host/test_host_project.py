@@ -13,7 +13,7 @@ import pytest
 
 from deploy.local.ports import HOST
 from tests.host.installation import (
-    Project,
+    HostProject,
     commands,
     empty_environment,
     from_wheel,
@@ -165,7 +165,7 @@ def installed(lab, tmp_path_factory):
             python = from_wheel(tmp_path_factory)
         path = shutil.copytree(Path(__file__).parent / "project", directory / "project")
         env = {"REDIS_URL": lab.broker.url, "CACHE_URL": "locmem://"}
-        host = Project(lab, python, path, lab.postgres.create("host"), **env)
+        host = HostProject(lab, python, path, lab.postgres.create("host"), **env)
         if name == "replica":
             host.append("shop/settings.py", REPLICA_SETTINGS)
         before = host.shell(commands("makemigrations people -v0") + "import snapshot")
@@ -193,7 +193,7 @@ def host(original, lab, postgres, tmp_path):
     """A copy of the migrated project."""
     path = shutil.copytree(original.path, tmp_path / "project")
     database = postgres.create("host", original.template)
-    with Project(lab, original.python, path, database, **original.env) as project:
+    with HostProject(lab, original.python, path, database, **original.env) as project:
         yield project
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from deploy.local import TREE
-from tests.host.installation import Project, commands
+from tests.host.installation import HostProject, commands
 from tests.lab.closed_port import CLOSED_PORT
 
 pytestmark = pytest.mark.slow
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 def host(lab, postgres, tmp_path):
     path = shutil.copytree(Path(__file__).parent / "project", tmp_path / "project")
     env = {"REDIS_URL": f"redis://127.0.0.1:{CLOSED_PORT}/0", "PYTHONPATH": str(TREE)}
-    with Project(lab, sys.executable, path, postgres.create("in_memory"), **env) as project:
+    with HostProject(lab, sys.executable, path, postgres.create("in_memory"), **env) as project:
         project.append("shop/settings.py", SETTINGS)
         project.append(
             "shop/celery.py", "from operations.celery import make_durable\nmake_durable(app)"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from deploy.local import TREE
-from tests.host.installation import Project, commands
+from tests.host.installation import HostProject, commands
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +41,7 @@ def schema():
 def host(lab, postgres, broker, tmp_path):
     path = shutil.copytree(Path(__file__).parent / "project", tmp_path / "project")
     env = {"REDIS_URL": broker.url, "PYTHONPATH": str(TREE)}
-    with Project(lab, sys.executable, path, postgres.create("host_kinds"), **env) as project:
+    with HostProject(lab, sys.executable, path, postgres.create("host_kinds"), **env) as project:
         project.append("shop/settings.py", 'INSTALLED_APPS += ["operations", "locks", "parcels"]')
         yield project
 

@@ -9,7 +9,7 @@ import pytest
 
 from deploy.local import TREE
 from deploy.local.ports import HOST
-from tests.host.installation import Project, commands, from_wheel, run
+from tests.host.installation import HostProject, commands, from_wheel, run
 from tests.lab.services import Lab
 from tests.lab.waiting import wait_until
 
@@ -102,7 +102,7 @@ def project(lab, tmp_path, tmp_path_factory, postgres, broker, locks, cache_serv
     path = tmp_path / "project"
     path.mkdir()
     python = from_wheel(tmp_path_factory)
-    with Project(lab, python, path, postgres.create("a_shop"), **env) as project:
+    with HostProject(lab, python, path, postgres.create("a_shop"), **env) as project:
         project.run("-m", "django", "startproject", "shop", ".")
         top, end = code.pop("settings, at the top"), code.pop("settings, at the end")
         settings = (path / "shop/settings.py").read_text()
@@ -121,7 +121,7 @@ def project(lab, tmp_path, tmp_path_factory, postgres, broker, locks, cache_serv
 
 @pytest.mark.timeout(240)
 def test_a_new_project_accepts_works_retries_and_shows_the_admin(
-    project: Project, lab: Lab
+    project: HostProject, lab: Lab
 ) -> None:
     """With users who have UUIDs as keys and no user names, its own authentication and addresses."""
     prepare = commands("makemigrations people", "migrate", "check")

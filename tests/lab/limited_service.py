@@ -13,7 +13,7 @@ from operations.models import HeldValue, Operation, RateStart, RateTurn, Throttl
 from operations.states import next_up, rates
 
 
-class Service:
+class LimitedService:
     NAME = "crm"
 
     def __init__(self):
@@ -93,7 +93,7 @@ class Service:
 def service(own_kinds, monkeypatch):
     monkeypatch.setattr(dependency, "_registered", {})
     monkeypatch.setattr(dependency_limits, "declared", {})
-    return Service()
+    return LimitedService()
 
 
 def pass_time(**duration):

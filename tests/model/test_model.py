@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from deploy.local import TREE
-from tests.host.installation import Project
+from tests.host.installation import HostProject
 from tests.model import stories
 from tests.upgrade.releases import COMMITS, check_out
 
@@ -19,7 +19,7 @@ def violations(lab, postgres, broker, migrated_template, tmp_path):
     """Runs the model. Packages in ``tmp_path`` take the place of this tree's."""
     database = postgres.create("model", migrated_template)
     env = {"DJANGO_SETTINGS_MODULE": "tests.model.settings", "REDIS_URL": broker.url}
-    project = Project(lab, sys.executable, tmp_path, database, PYTHONPATH=str(TREE), **env)
+    project = HostProject(lab, sys.executable, tmp_path, database, PYTHONPATH=str(TREE), **env)
     return lambda *names: json.loads(project.run("-m", "tests.model", *names).splitlines()[-1])
 
 

@@ -2,7 +2,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.own_worker.shop import Shop
+from tests.own_worker.shop import OwnWorkerShop
 
 TEMPLATE = "own_worker_template"
 
@@ -12,7 +12,7 @@ def shop_template(lab, tmp_path_factory):
     """A database with the tables of the project and of Sekali, and none of the example's."""
     lab.postgres.start()
     directory = tmp_path_factory.mktemp("own_worker") / "template"
-    with Shop(lab, directory, lab.postgres.create(TEMPLATE), SEKALI="installed") as shop:
+    with OwnWorkerShop(lab, directory, lab.postgres.create(TEMPLATE), SEKALI="installed") as shop:
         shop.python("manage.py", "migrate")
     return TEMPLATE
 
@@ -26,7 +26,9 @@ def new_shop(lab, postgres, broker, locks, shop_template, tmp_path):
             broker.flush()
             locks.flush()
             database = postgres.create(f"shop_{stage}", shop_template)
-            shop = shops.enter_context(Shop(lab, tmp_path / stage, database, SEKALI=stage, **env))
+            shop = shops.enter_context(
+                OwnWorkerShop(lab, tmp_path / stage, database, SEKALI=stage, **env)
+            )
             shops.callback(lambda: print(shop.logs()))  # noqa: T201  (shown if the test fails)
             return shop
 

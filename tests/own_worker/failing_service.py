@@ -10,7 +10,7 @@ import pytest
 ATTEMPTS = 6
 
 
-class Service(BaseHTTPRequestHandler):
+class FailingService(BaseHTTPRequestHandler):
     def do_GET(self):
         _, side, caller, record = self.path.split("/")
         mode = self.server.mode
@@ -28,7 +28,7 @@ class Service(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def service():
-    with ThreadingHTTPServer(("127.0.0.1", 0), Service) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), FailingService) as server:
         server.mode, server.failed = "up", []
         thread = threading.Thread(target=server.serve_forever, args=(0.05,))
         thread.start()

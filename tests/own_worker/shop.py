@@ -15,7 +15,7 @@ from tests.own_worker.project.shop.notes import read_notes
 _CALLS = "SELECT kind, state FROM operations_operation WHERE kind LIKE 'celery:%'"
 
 
-class Shop(ExitStack):
+class OwnWorkerShop(ExitStack):
     """A copy of ``project``. Leaving it kills its processes."""
 
     def __init__(self, lab, directory, database, **env):

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.lab.waiting import wait_until
-from tests.own_worker.failing_service import ATTEMPTS, Service, service
+from tests.own_worker.failing_service import ATTEMPTS, FailingService, service
 
 __all__ = ["service"]
 
@@ -16,7 +16,7 @@ COUNT = 20
 TWINS = "shop.service_twins"
 
 
-class Providers(Service):
+class Providers(FailingService):
     def do_GET(self):  # noqa: N802
         self.server.requests.append(self.path)
         number = self.server.requests.count(self.path)

@@ -45,7 +45,7 @@ EMAIL_HOST, EMAIL_PORT = "{HOST}", int(os.environ["SMTP_PORT"])
 """
 
 
-class Site:
+class RecipeRunner:
     """Calling the site evaluates an expression of ``drills`` in the project's own process."""
 
     def __init__(self, project, shell):
@@ -81,7 +81,7 @@ def open_site(lab, template, directory, edits=()):
             shell(commands(f"makemigrations {' '.join(RECIPES)}", "migrate"))
             shell("import mysite; mysite.app.loader.import_default_modules()")
             shell("from drills import outside; outside.serve()")
-            yield Site(project, shell)
+            yield RecipeRunner(project, shell)
     lab.postgres.drop(directory.name)
 
 

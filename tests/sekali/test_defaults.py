@@ -13,7 +13,7 @@ from deploy.local import TREE
 from sekali import __version__
 from sekali.conf import Conf
 from sekali.defaults import NEWEST, Defaults, defaults_of
-from tests.host.installation import Project
+from tests.host.installation import HostProject
 from tests.sekali.configuring import environ, project
 
 __all__ = ["environ"]
@@ -98,7 +98,7 @@ STAR, NEW = "from sekali.settings import *", "SEKALI_DEFAULTS = '0.14'"
 def start(lab, postgres, tmp_path):
     def start(*lines, apps=("operations", "locks"), **env):
         env |= {"PYTHONPATH": f"{tmp_path}:{TREE}", "DJANGO_SETTINGS_MODULE": "settings"}
-        site = Project(lab, sys.executable, tmp_path, postgres.url_of("unused"), **env)
+        site = HostProject(lab, sys.executable, tmp_path, postgres.url_of("unused"), **env)
         apps = ["django.contrib.auth", "django.contrib.contenttypes", *apps]
         site.append("settings.py", "\n".join([f"INSTALLED_APPS = {apps}", *lines]))
         return site.attempt("-c", START)

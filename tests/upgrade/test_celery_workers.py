@@ -5,7 +5,7 @@ import pytest
 from tests.host.installation import commands
 from tests.lab.waiting import wait_until
 from tests.own_worker.drill import Drill
-from tests.own_worker.shop import Shop
+from tests.own_worker.shop import OwnWorkerShop
 from tests.upgrade.releases import previous_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.defaults("")]
@@ -15,7 +15,9 @@ def test_each_release_runs_the_calls_of_the_other_once(
     lab, postgres, broker, locks, tmp_path, tmp_path_factory
 ):
     old = previous_release(tmp_path, tmp_path_factory)
-    with Shop(lab, tmp_path / "shop", postgres.create("celery_deploy"), SEKALI="durable") as shop:
+    with OwnWorkerShop(
+        lab, tmp_path / "shop", postgres.create("celery_deploy"), SEKALI="durable"
+    ) as shop:
         shop.callback(lambda: print(shop.logs()))  # noqa: T201  (shown if the test fails)
         drill = Drill(shop)
 
@@ -69,7 +71,9 @@ def test_what_the_previous_release_left_behind_can_be_acted_on(
     """A key, a chord with a dead part, and two delayed calls."""
     old = previous_release(tmp_path, tmp_path_factory)
     database = postgres.create("celery_left_behind")
-    with Shop(lab, tmp_path / "shop", database, SEKALI="durable", SEKALI_UNDO_TIME="0.1") as shop:
+    with OwnWorkerShop(
+        lab, tmp_path / "shop", database, SEKALI="durable", SEKALI_UNDO_TIME="0.1"
+    ) as shop:
         shop.callback(lambda: print(shop.logs()))  # noqa: T201  (shown if the test fails)
         shop.project.append("shop/tasks.py", LEFT_BEHIND)
         shop.python("manage.py", "migrate", **old)

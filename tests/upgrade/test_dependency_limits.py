@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from tests.lab.waiting import wait_until
-from tests.own_worker.shop import Shop
+from tests.own_worker.shop import OwnWorkerShop
 from tests.upgrade.releases import COMMITS, previous_release
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(600), pytest.mark.defaults("")]
@@ -68,7 +68,7 @@ def old(tmp_path, tmp_path_factory):
 @pytest.fixture
 def shop(lab, postgres, broker, locks, tmp_path):
     database = postgres.create(f"limits_deploy_{secrets.token_hex(4)}")
-    with Shop(lab, tmp_path / "shop", database, SEKALI="durable") as shop:
+    with OwnWorkerShop(lab, tmp_path / "shop", database, SEKALI="durable") as shop:
         shop.callback(lambda: print(shop.logs()))  # noqa: T201  (shown if the test fails)
         shop.project.append("shop/tasks.py", TASKS)
         shop.python("manage.py", "migrate")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from deploy.local import TREE
-from tests.host.installation import WHEEL, Project
+from tests.host.installation import WHEEL, HostProject
 from tests.upgrade.releases import COMMITS, check_out
 
 pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
@@ -35,7 +35,7 @@ def releases(lab, postgres, tmp_path, tmp_path_factory):
         for package in WHEEL:
             (packages / package).symlink_to(tree / package)
         env = {"PYTHONPATH": f"{packages}:{PROJECT}", "DJANGO_SETTINGS_MODULE": "settings"}
-        return Project(lab, sys.executable, packages, database, **env)
+        return HostProject(lab, sys.executable, packages, database, **env)
 
     def both(version):
         database = postgres.create(f"keyed_requests_{version.replace('.', '_')}")

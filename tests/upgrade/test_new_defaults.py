@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from tests.lab.waiting import wait_until
-from tests.own_worker.shop import Shop
+from tests.own_worker.shop import OwnWorkerShop
 from tests.upgrade.releases import previous_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.defaults("")]
@@ -58,7 +58,7 @@ def test_calls_keep_their_order_through_the_upgrade_and_the_switch(
     old = previous_release(tmp_path, tmp_path_factory) | kept
     database = postgres.create(f"new_defaults_{before[2:]}")
     with (
-        Shop(lab, tmp_path / "shop", database, SEKALI="durable") as shop,
+        OwnWorkerShop(lab, tmp_path / "shop", database, SEKALI="durable") as shop,
         ThreadPoolExecutor() as threads,
     ):
         shop.callback(lambda: print(shop.logs()))  # noqa: T201  (shown if the test fails)

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from deploy.local import TREE
-from tests.host.installation import WHEEL, Project
+from tests.host.installation import WHEEL, HostProject
 from tests.lab.services import ROLE
 from tests.upgrade.comparison import PROJECT, differences
 from tests.upgrade.releases import PREVIOUS, check_out
@@ -59,7 +59,7 @@ def test_only_the_listed_results_differ(lab, postgres, broker, tmp_path, tmp_pat
             (packages / package).symlink_to(tree / package)
         env = {"PYTHONPATH": f"{packages}:{PROJECT}", "DJANGO_SETTINGS_MODULE": "settings"}
         redis = re.sub(r"/\d*$", f"/{number}", broker.url)
-        return Project(lab, sys.executable, packages, database, REDIS_URL=redis, **env)
+        return HostProject(lab, sys.executable, packages, database, REDIS_URL=redis, **env)
 
     def play(project):
         project.run(PROJECT / "play.py", ids, "results")

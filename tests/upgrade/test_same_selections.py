@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from deploy.local import TREE
-from tests.host.installation import WHEEL, Project
+from tests.host.installation import WHEEL, HostProject
 from tests.upgrade.comparison import PROJECT, differences
 from tests.upgrade.releases import check_out
 
@@ -25,7 +25,7 @@ def test_selections_and_runs_are_those_of_0_8(lab, postgres, broker, tmp_path, t
     def run(release, *steps):
         packages = tmp_path / release
         env = {"PYTHONPATH": f"{packages}:{PROJECT}", "DJANGO_SETTINGS_MODULE": "settings"}
-        project = Project(lab, sys.executable, packages, database, REDIS_URL=broker.url, **env)
+        project = HostProject(lab, sys.executable, packages, database, REDIS_URL=broker.url, **env)
         return json.loads(project.run(PROJECT / "selections.py", *steps).splitlines()[-1])
 
     before, after = run("old", "migrate", "fill", "play"), run("new", "migrate", "play")

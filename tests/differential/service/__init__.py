@@ -1,4 +1,4 @@
-"""A project with a few tasks and no Redis. ``conftest.Service`` configures it."""
+"""A project with a few tasks and no Redis. ``conftest.ServiceDeployment`` configures it."""
 
 import ctypes
 import json

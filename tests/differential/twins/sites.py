@@ -21,7 +21,7 @@ from deploy.local.private_files import private_directory
 from deploy.local.servers.server_files import ServerFiles
 from deploy.local.servers.valkey import Valkey
 from tests.differential.twins.world import World
-from tests.host.installation import Project
+from tests.host.installation import HostProject
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import PATIENCE, wait_until
 
@@ -57,14 +57,14 @@ class Redis(ValkeyServer):
         return self.ask("INFO", "commandstats").get(f"cmdstat_{command}", {}).get("calls", 0)
 
 
-class Site(ABC):
+class TwinSite(ABC):
     def __init__(self, lab, path, template, defaults=""):
         self.postgres, self._name, self._port = lab.postgres, path.name, lab.port()
         self._template = template
         self.redis, self.broker = Redis(lab, self._name), Redis(lab, f"{self._name}_broker")
         self.world = World(path / "world")
         self.failed_requests = []
-        self._project = Project(
+        self._project = HostProject(
             lab,
             sys.executable,
             path,
@@ -265,7 +265,7 @@ class Site(ABC):
         """Treat the worker as gone for good."""
 
 
-class PlainSite(Site):
+class PlainSite(TwinSite):
     uses_sekali = False
 
     def open_calls(self):
@@ -298,7 +298,7 @@ class PlainSite(Site):
         return {message["headers"]["id"] for message in queued + taken}
 
 
-class SekaliSite(Site):
+class SekaliSite(TwinSite):
     uses_sekali = True
 
     def open_calls(self):

@@ -3,7 +3,7 @@ from importlib import import_module
 from django.apps import AppConfig
 
 
-class Shop(AppConfig):
+class TruthConfig(AppConfig):
     name = __package__
 
     def ready(self):

@@ -13,7 +13,7 @@ from operations.models import Operation
 from operations.models.unreported import UnreportedSuccess
 from operations.states.chords import OWES_BODY
 from tests.failure_lab.truth.journal import Journal
-from tests.host.installation import Project
+from tests.host.installation import HostProject
 from tests.lab.waiting import poll, wait_until
 
 #: The jobs of a round that start at once.
@@ -23,7 +23,7 @@ GRACE = 15
 KOMBU_CRASH = "Unrecoverable error: AttributeError(\"'NoneType' object has no attribute 'hostname'"
 
 
-class Drill(Project):
+class Drill(HostProject):
     def __init__(self, lab, directory, database, pool):
         env = {"PYTHONPATH": str(TREE), "C_FORCE_ROOT": "1", "REDIS_URL": lab.broker.url}
         env["DJANGO_SETTINGS_MODULE"] = f"{__package__}.settings"

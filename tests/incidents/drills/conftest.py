@@ -1,10 +1,10 @@
 import pytest
 
-from tests.incidents.drills.site import Site
+from tests.incidents.drills.site import DrillProject
 
 
 @pytest.fixture
 def site(lab, database, broker, locks, tmp_path):
     """The project without any process. Django in the test's process uses its database too."""
-    with Site(lab, tmp_path, database) as site:
+    with DrillProject(lab, tmp_path, database) as site:
         yield site

@@ -14,7 +14,7 @@ HERE = Path(__file__).parent
 _WORKER = "-m celery -A mysite worker -l INFO --without-mingle --without-gossip"
 
 
-class Site:
+class DrillProject:
     def __init__(self, lab, directory, database):
         self.project = new_project(lab, directory, database)
         self.path, self.env = self.project.path, self.project.env

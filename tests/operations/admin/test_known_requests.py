@@ -12,7 +12,7 @@ from operations.admin import IdempotencyRecordAdmin, OperationAdmin
 from operations.models import StoredResponse
 from tests.operations.admin.call_pages import LIST
 from tests.operations.dead_letters.pages import read
-from tests.operations.idempotent.site import Site
+from tests.operations.idempotent.site import IdempotentSite
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
@@ -28,7 +28,7 @@ def send(settings):
         StoredResponse.objects.update(created_at=datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC))
 
     settings.TIME_ZONE = "UTC"
-    site = Site()
+    site = IdempotentSite()
     site.serve(lambda _: Response("the-body", 201, headers={"Location": "the-header"}))
     return send
 

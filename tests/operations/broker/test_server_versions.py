@@ -104,7 +104,7 @@ def servers(request: pytest.FixtureRequest) -> Servers:
     return Servers(*map(request.getfixturevalue, fixtures))
 
 
-class Shop:
+class ShopApiClient:
     """The API as two users see it."""
 
     def __init__(self, stack: Stack) -> None:
@@ -149,7 +149,7 @@ def test_purchases_and_synchronisations(lab: Lab, servers: Servers) -> None:
         if not servers.template:
             stack.manage("migrate", "--noinput", timeout=300)
         stack.start()
-        shop, sandbox = Shop(stack), SandboxControls(stack.sandbox_url)
+        shop, sandbox = ShopApiClient(stack), SandboxControls(stack.sandbox_url)
         sandbox.faults(gateway={"mode": "drop_reply", "count": 2})
         crash.arm("purchase.answered")
         requests = [

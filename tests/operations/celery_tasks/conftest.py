@@ -15,7 +15,7 @@ from operations.celery.main import writes
 from operations.celery.tasks import durability
 from operations.states import deployments
 from sekali import discovery
-from tests.host.installation import Project
+from tests.host.installation import HostProject
 from tests.lab.fixtures import DATABASE, make_available, use_database
 from tests.operations.celery_tasks.site.tasks import Notes, make_app
 
@@ -76,7 +76,7 @@ def either_app(request, broker, db):
         yield app
 
 
-class Site(Project):
+class ProjectWithWorkers(HostProject):
     """Starts the project's own workers. Each sees the database and the broker of the test."""
 
     def __init__(self, lab, directory, database):
@@ -98,7 +98,7 @@ class Site(Project):
 
 @pytest.fixture
 def site(lab, database, broker, tmp_path):
-    with Site(lab, tmp_path, database) as site:
+    with ProjectWithWorkers(lab, tmp_path, database) as site:
         yield site
 
 
@@ -108,7 +108,7 @@ def _running_site(lab, migrated_template, tmp_path_factory):
         server.start()
     lab.broker.flush()
     database = lab.postgres.create(f"{DATABASE}_site", migrated_template)
-    with Site(lab, tmp_path_factory.mktemp("site"), database) as site:
+    with ProjectWithWorkers(lab, tmp_path_factory.mktemp("site"), database) as site:
         site.worker()
         yield site
 

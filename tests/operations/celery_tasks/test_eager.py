@@ -18,7 +18,7 @@ from operations.celery import make_durable
 from operations.celery.eager import applying
 from operations.celery.tasks import declaration
 from operations.errors import BadResult, OperationNotFound
-from tests.contract.site import Site
+from tests.contract.site import SubmitViewSite
 from tests.lab.tenants import SEPARATE, tenant
 from tests.locks.cache.cached_function import declare
 from tests.operations.celery_tasks.conftest import closing
@@ -221,7 +221,7 @@ def test_chunks_warn_once(durable_app, db, is_eager):
 @pytest.mark.parametrize("fixture", ["db", "database"])
 def test_one_test_stores_its_calls(app, request, settings, cache_server, fixture):
     request.getfixturevalue(fixture)
-    sent, site = [], Site()
+    sent, site = [], SubmitViewSite()
     settings.ROOT_URLCONF = site
 
     @task(app)

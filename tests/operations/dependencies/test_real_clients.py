@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 AT_ONCE = replace(PATIENT, minimum=1)
 
 
-class Service(BaseHTTPRequestHandler):
+class StatusHandler(BaseHTTPRequestHandler):
     """Answers ``/STATUS/CODE`` with that status and error code, and never answers ``/hang``."""
 
     def do_GET(self):
@@ -51,7 +51,7 @@ class Service(BaseHTTPRequestHandler):
 
 @pytest.fixture(scope="module")
 def service():
-    with ThreadingHTTPServer(("127.0.0.1", 0), Service) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), StatusHandler) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.05,))
         thread.start()
         yield f"http://127.0.0.1:{server.server_port}"

@@ -3,14 +3,14 @@ from django.db import connection
 
 from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
 from tests.operations.idempotent.browser import MIDDLEWARE, Browser
-from tests.operations.idempotent.site import Site
+from tests.operations.idempotent.site import IdempotentSite
 
 
 @pytest.fixture
 def site(database, settings):
     settings.MIDDLEWARE = []
     settings.ALLOWED_HOSTS = ["*"]
-    settings.ROOT_URLCONF = Site()
+    settings.ROOT_URLCONF = IdempotentSite()
     return settings.ROOT_URLCONF
 
 

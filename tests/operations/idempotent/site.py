@@ -77,7 +77,7 @@ def elsewhere(function):
         return pool.submit(closing, function).result()
 
 
-class Site:
+class IdempotentSite:
     """It also serves as ``ROOT_URLCONF``."""
 
     def __init__(self):

@@ -3,10 +3,10 @@ from django.test import override_settings
 
 from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
 from tests.operations.admin.conftest import chief, staff  # noqa: F401
-from tests.operations.idempotent.site import Site
+from tests.operations.idempotent.site import IdempotentSite
 
 
-class SiteBesideAdmin(Site):
+class SiteBesideAdmin(IdempotentSite):
     """Its URLs apply only to the requests that it sends, so the admin keeps its own."""
 
     def send(self, *args, **options):

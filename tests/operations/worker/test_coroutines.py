@@ -28,7 +28,7 @@ class Answer(BaseHTTPRequestHandler):
         self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
 
 
-class Service(ThreadingHTTPServer):
+class GatedServer(ThreadingHTTPServer):
     request_queue_size = 100
 
     def __init__(self):
@@ -39,7 +39,7 @@ class Service(ThreadingHTTPServer):
 
 @pytest.fixture
 def service():
-    with Service() as server:
+    with GatedServer() as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server
         server.may_answer.set()
