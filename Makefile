@@ -107,6 +107,7 @@ lint: $(INSTALLED_DEV) ## style, types, import layers and Django's checks
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python -m tests.lab.imported_tests
 	$(BIN)/python -m deploy.local.django_checks
 
 system-tools: ## install the Debian packages that the slow tests need
