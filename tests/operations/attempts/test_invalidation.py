@@ -257,7 +257,11 @@ def test_recording_costs_an_attempt_no_statement(counter: None) -> None:
     with CaptureQueriesContext(connection) as split:
         attempt("scripted.cached-split")
     assert sum("locks_invalidation" in query["sql"] for query in split) == 2
-    assert not [query for query in split if query["sql"].startswith("INSERT INTO locks_inv")]
+    with CaptureQueriesContext(connection) as alone:
+        invalidation_records.record([COUNTER.key(name="a")])
+    for queries, count in ((split, 0), (alone, 1)):
+        inserts = [query["sql"].lstrip().startswith("INSERT INTO locks_inv") for query in queries]
+        assert sum(inserts) == count
 
 
 def test_a_declaration_with_an_unknown_hole_is_refused() -> None:

@@ -186,7 +186,9 @@ def test_under_asgi_nothing_renders_the_template_of_a_dropped_click(
     type, headers = "application/x-www-form-urlencoded", {"Sec-Fetch-Mode": "navigate"}
     second = browser.client.post("/act", form_of(browser), type, headers=headers)
     assert ("cannot be shown" if is_lost else "Row") in second.text
-    assert "received" not in second.text
+    # The notice must not promise that the form has gone through.
+    notice = "The result of your form cannot be shown", "Check whether it has gone through."
+    assert [text in second.text for text in notice] == [is_lost] * 2
     assert (bool(rendered), saved(), browser.session()) == (not is_lost, 2, {"done": True})
     let_pass(11)
     browser.client.post("/act", form_of(browser), type, headers=headers)

@@ -160,7 +160,12 @@ def test_a_form_that_got_a_page_has_an_entry_and_is_not_called_a_success(chief):
     text = read(chief, page_of(stored("form", status=200, is_form=True, is_page=True)))
     assert "may have shown the form's errors" in text
     assert "has succeeded" not in text
-    assert "got a page" not in "".join(run("find", "form"))
+    out, remarks = run("find", "form")
+    assert "\t200 page\t" in out
+    assert remarks.partition("A request also leaves no entry if ")[2].strip() == (
+        "it had no key, was refused with a 4xx or was rolled back. If the log has "
+        "form_not_protected for a form, its view may have run without an entry."
+    )
 
 
 def test_a_redirect_is_not_called_a_success(chief):
