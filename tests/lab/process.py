@@ -113,12 +113,6 @@ class Process:
         self._started()
         self.discard()
 
-    def kill_main(self) -> None:
-        """``kill -9`` the main process only."""
-        process, _ = self._started()
-        process.kill()
-        process.wait()
-
     def terminate(self, timeout: float | None = None) -> int:
         """Ask it to end; return its exit code. The default time-out is its own grace period.
 

@@ -11,9 +11,6 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "tests" / "requirements.md"
 
-#: What is not built yet, so that no test shows it.
-NOT_YET: set[str] = set()
-
 #: Each requirement in a few words, and the page or file to read about it.
 REQUIREMENTS = {
     "A1": ("a POST is answered at once", "architecture.md"),

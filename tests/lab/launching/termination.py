@@ -86,16 +86,6 @@ def group_and_descendants(record: ProcessRecord) -> list[psutil.Process]:
     return list(members.values())
 
 
-def listens(record: ProcessRecord, port: int) -> bool:
-    """Whether the process, or one that it started, listens on the TCP port."""
-    for process in group_and_descendants(record):
-        with suppress(psutil.Error):
-            for connection in process.net_connections("tcp"):
-                if connection.status == psutil.CONN_LISTEN and connection.laddr.port == port:
-                    return True
-    return False
-
-
 def kill(processes: Iterable[psutil.Process]) -> None:
     """Kill each process that still runs."""
     send_signal(processes, signal.SIGKILL)

@@ -2,7 +2,6 @@
 
 import secrets
 import socket
-import time
 from datetime import timedelta
 from typing import Any, Self
 from urllib.parse import urlsplit
@@ -98,7 +97,3 @@ def read_all(connection: socket.socket) -> bytes:
     except ConnectionResetError:
         pass
     return received
-
-
-def sleep_until(deadline: float) -> None:
-    time.sleep(max(0.0, deadline - time.monotonic()))
