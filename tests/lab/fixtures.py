@@ -97,7 +97,7 @@ def lab() -> Lab:
 
 @pytest.fixture
 def cold_starts(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each program starts a new interpreter, for tests of start-up and of what is imported."""
+    """Each program has its own interpreter, for tests of its start-up, imports and exit."""
     monkeypatch.setattr(lab.launcher, "is_cold", True)
 
 

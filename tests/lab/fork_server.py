@@ -8,8 +8,12 @@ The server itself imports only packages that do not read Django's settings, beca
 the environment. So a project imports Sekali itself, and in its own order. With ``--example``, the
 server forks another one for each environment, which loads the example project and then forks the
 programs that have exactly this environment.
+
+A request says whether the program ends with the interpreter's teardown. The teardown frees every
+object, so a fork would first have to copy all the memory that it shares with the server.
 """
 
+import atexit
 import gc
 import importlib
 import io
@@ -251,8 +255,10 @@ def _serve(requests: socket.socket, environments: _Environments | None) -> NoRet
     if environments:
         environments.close()
     _become(request, descriptors)
-    _run(request["arguments"])
-    sys.exit()
+    if request["has_teardown"]:
+        _run(request["arguments"])
+        sys.exit()
+    _exit_without_teardown(_exit_code_of(request["arguments"]))
 
 
 def _fork_orphan() -> int:
@@ -320,6 +326,26 @@ def _run(arguments: list[str]) -> None:
         sys.argv = arguments
         sys.path[0] = str(Path(arguments[0]).resolve().parent)
         runpy.run_path(arguments[0], run_name="__main__")
+
+
+def _exit_code_of(arguments: list[str]) -> int:
+    """Run the program. Any end but an exit code is left to Python, which reports the error."""
+    try:
+        _run(arguments)
+    except SystemExit as end:
+        if not isinstance(end.code, int | None):
+            raise
+        return end.code or 0
+    return 0
+
+
+def _exit_without_teardown(code: int) -> NoReturn:
+    """Do what Python does before its teardown: wait for threads, and run ``atexit`` functions."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    sys.stdout.flush()  # the program may have replaced these by streams with a buffer
+    sys.stderr.flush()
+    os._exit(code)
 
 
 if __name__ == "__main__":

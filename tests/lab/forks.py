@@ -66,13 +66,14 @@ class ForkServer:
         self._requests: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
 
-    def start(self, command: Command, stdout: int, stderr: int, may_start: int) -> ForkedProcess:
+    def start(
+        self, command: Command, stdout: int, stderr: int, may_start: int, *, has_teardown: bool
+    ) -> ForkedProcess:
         """Start the command. It begins when a byte is in the pipe ``may_start``."""
         # Without the name of the test, so that the processes of all tests share an environment.
         env = {name: text for name, text in command.env.items() if name != "PYTEST_CURRENT_TEST"}
-        request = json.dumps(
-            {"arguments": command.argv[2:], "env": env, "cwd": command.cwd}, default=os.fspath
-        ).encode()
+        program = {"arguments": command.argv[2:], "env": env, "cwd": command.cwd}
+        request = json.dumps(program | {"has_teardown": has_teardown}, default=os.fspath).encode()
         assert len(request) <= REQUEST_BYTES
         with _starting, _adopting():
             if self._requests is None:
@@ -86,7 +87,9 @@ class ForkServer:
         os.write(allow, b"\n")
         with tempfile.TemporaryFile() as stdout, tempfile.TemporaryFile() as stderr:
             try:
-                process = self.start(command, stdout.fileno(), stderr.fileno(), may_start)
+                process = self.start(
+                    command, stdout.fileno(), stderr.fileno(), may_start, has_teardown=False
+                )
             finally:
                 os.close(may_start)
                 os.close(allow)
@@ -117,7 +120,12 @@ class ForkServer:
 
 
 class QuickLauncher(Launcher):
-    """A launcher whose Python programs start as forks."""
+    """A launcher whose Python programs start as forks.
+
+    The programs of ``run()`` skip the interpreter's teardown, which takes a quarter of the CPU time
+    of a short command. Those of ``popen()`` keep it, because a test either kills such a program or
+    checks how the program exits.
+    """
 
     def __init__(self, process_file: Path) -> None:
         super().__init__(process_file)
@@ -132,7 +140,7 @@ class QuickLauncher(Launcher):
         if output is None or not (server := self._server_for(command)):
             return super().spawn(command, output, may_start)
         descriptor = output if isinstance(output, int) else output.fileno()
-        process = server.start(command, descriptor, descriptor, may_start)
+        process = server.start(command, descriptor, descriptor, may_start, has_teardown=True)
         # It has the part of Popen that the base and the tests use.
         return cast("subprocess.Popen[bytes]", process)
 
