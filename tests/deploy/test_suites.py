@@ -7,6 +7,7 @@ import pytest
 
 from deploy.local import TREE
 from tests.host.installation import run
+from tests.lab import requirements
 
 pytestmark = pytest.mark.slow
 
@@ -36,3 +37,12 @@ def test_each_test_is_in_one_suite(suite, tests, tmp_path):
     line = f"-m pytest --disable-plugin-autoload -p tests.lab.suites --co -q --suite {suite}"
     listed = run(sys.executable, *line.split(), cwd=tmp_path, env={"PYTHONPATH": str(TREE)})
     assert re.findall(r"::(.+)", listed) == tests
+
+
+def test_ci_runs_a_test_of_each_requirement():
+    proofs = requirements.proofs()
+    files = sorted({file for tests in proofs.values() for file, _ in tests})
+    line = "-m pytest -p no:cacheprovider --co -q --suite quick --suite slow"
+    listed = run(sys.executable, *line.split(), *files, cwd=TREE)
+    in_ci = set(re.findall(r"(?m)^(\S+\.py)::(\w+)", listed))
+    assert [id for id in requirements.REQUIREMENTS if in_ci.isdisjoint(proofs[id])] == []
