@@ -1,8 +1,9 @@
 """The database that the tests of one file use in turn.
 
 A copy of the template costs more CPU time than most tests, and so does the first use of each table
-on a new connection. So the next test of the file gets the same database without its rows, and often
-the same connection. Each file begins with a new copy, so no file depends on which ran before it.
+on a new connection. So the next test of the file gets the same database with the template's rows,
+and often the same connection. Each file begins with a new copy, so no file depends on which ran
+before it.
 """
 
 from contextlib import suppress
@@ -28,7 +29,9 @@ _CATALOGS = {
 }
 #: Changes with every row that is inserted, updated or deleted.
 _VERSIONS = "SELECT count(*) || ' ' || sum(xmin::text::bigint) FROM {}"
-_OTHER_STATE = [
+#: A change of any of these needs a new copy.
+_STATE = [
+    *(_VERSIONS.format(f"{name} WHERE {column} >= {_OURS}") for name, column in _CATALOGS.items()),
     # VACUUM and ANALYZE change these in place.
     f"SELECT sum(reltuples) || ' ' || sum(relpages) FROM pg_class WHERE oid >= {_OURS}",
     "SELECT d::text FROM pg_database d WHERE datname = current_database()",
@@ -41,9 +44,14 @@ WHERE relkind = 'r' AND oid >= {_OURS} AND pg_relation_size(oid) > 0
 """
 #: PostgreSQL plans for so many pages in a new table. With more, plans would differ from a copy's.
 _MOST_PAGES = 10
-_UNUSED_SEQUENCES = """
-SELECT string_agg(format('setval(%s, %s, false)', seqrelid, seqstart), ', ') FROM pg_sequence
-WHERE pg_sequence_last_value(seqrelid) IS NULL
+_SEQUENCES = """
+SELECT string_agg(
+    format('setval(%s, %s, %L)', seqrelid, coalesce(last, seqstart), last IS NOT NULL), ', '
+) FROM pg_sequence, pg_sequence_last_value(seqrelid) last
+"""
+_ROWS = "SELECT json_agg({0})::text FROM {0}"
+_INSERT = """
+INSERT INTO {0} OVERRIDING SYSTEM VALUE SELECT * FROM json_populate_recordset(NULL::{0}, %s)
 """
 _END_OTHER_SESSIONS = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
@@ -63,13 +71,15 @@ class ReusedDatabase:
         self._file = None
         #: Of the superuser, who can delete rows without firing triggers.
         self._session = None
-        self._seeded, self._state_query, self._state, self._restart = set(), "", [], ""
+        #: The rows that the migrations have stored, such as groups, and their versions, by table.
+        self._seeds, self._versions = {}, {}
+        self._state, self._restart = (), ""
 
     def prepare(self, file=None):
         """Make it equal to the template. Without a ``file`` it is a copy for a single test."""
         if file is not None and file == self._file:
             with suppress(psycopg.Error):  # for example, the last test restarted the server
-                if self._empty():
+                if self._restore():
                     return
         connections["default"].close()
         self.forget()
@@ -86,24 +96,35 @@ class ReusedDatabase:
     def _remember(self, file):
         self._file, self._session = file, self._postgres.connect(self.name)
         self._session.execute("SET session_replication_role = replica; SET lock_timeout = '1s'")
-        self._seeded = {table for table, _ in self._session.execute(_PAGES)}
-        watched = [f"{name} WHERE {column} >= {_OURS}" for name, column in _CATALOGS.items()]
-        queries = [*map(_VERSIONS.format, [*watched, *self._seeded]), *_OTHER_STATE]
-        self._state_query = "SELECT " + ", ".join(f"({query})" for query in queries)
-        self._state = self._session.execute(self._state_query, prepare=True).fetchone()
-        self._restart = self._session.execute(_UNUSED_SEQUENCES).fetchone()[0]
+        seeded = [table for table, _ in self._session.execute(_PAGES)]
+        self._seeds = dict(zip(seeded, self._values(map(_ROWS.format, seeded)), strict=True))
+        self._versions = self._versions_of_seeds()
+        self._state = self._values(_STATE)
+        (self._restart,) = self._values([_SEQUENCES])
 
-    def _empty(self):
-        """Return False if the last test did more than to add a few rows."""
+    def _values(self, queries):
+        columns = ", ".join(f"({query})" for query in queries)
+        return self._session.execute(f"SELECT {columns}", prepare=True).fetchone()
+
+    def _versions_of_seeds(self):
+        versions = self._values(map(_VERSIONS.format, self._seeds))
+        return dict(zip(self._seeds, versions, strict=True))
+
+    def _restore(self):
+        """Return False if the last test did more than to change a few rows."""
         session, kept = self._session, _kept_backend(connections["default"])
         wait_until(lambda: not session.execute(_END_OTHER_SESSIONS, [kept]).rowcount, every=0.002)
-        if session.execute(self._state_query, prepare=True).fetchone() != self._state:
+        if self._values(_STATE) != self._state:
             return False
-        used = {name: pages for name, pages in session.execute(_PAGES) if name not in self._seeded}
+        kept_seeds = dict(self._versions_of_seeds().items() & self._versions.items())
+        used = {name: pages for name, pages in session.execute(_PAGES) if name not in kept_seeds}
         if any(pages > _MOST_PAGES for pages in used.values()):
             return False
         deletes = "".join(f"DELETE FROM {table}; " for table in used)
         session.execute(f"{deletes}SELECT pg_stat_reset(), {self._restart}")
+        for table in self._seeds.keys() - kept_seeds.keys():
+            session.execute(_INSERT.format(table), [self._seeds[table]])
+        self._versions = self._versions_of_seeds()
         return True
 
 
