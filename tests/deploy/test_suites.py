@@ -20,23 +20,37 @@ def test_by_file(): pass
 @pytest.mark.quick
 @pytest.mark.parametrize("_", ["by_function", pytest.param("by_case", marks=pytest.mark.release)])
 def test(_): pass
+
+@pytest.mark.in_ci("a-*", "b-1")
+@pytest.mark.parametrize("number", [1, 2])
+@pytest.mark.parametrize("letter", "ab")
+def test_matrix(letter, number): pass
 """
+
+
+def collect(directory, suite):
+    line = f"-m pytest --disable-plugin-autoload -p tests.lab.suites --co -q --suite {suite}"
+    return run(sys.executable, *line.split(), cwd=directory, env={"PYTHONPATH": str(TREE)})
 
 
 @pytest.mark.parametrize(
     ("suite", "tests"),
     [
         ("quick", ["test_unmarked", "test[by_function]"]),
-        ("slow", ["test_by_file"]),
-        ("release", ["test[by_case]"]),
+        ("slow", ["test_by_file", "test_matrix[a-1]", "test_matrix[a-2]", "test_matrix[b-1]"]),
+        ("release", ["test[by_case]", "test_matrix[b-2]"]),
     ],
 )
 def test_each_test_is_in_one_suite(suite, tests, tmp_path):
     (tmp_path / "test_new.py").write_text("def test_unmarked(): pass")
     (tmp_path / "test_slow.py").write_text(SLOW_FILE)
-    line = f"-m pytest --disable-plugin-autoload -p tests.lab.suites --co -q --suite {suite}"
-    listed = run(sys.executable, *line.split(), cwd=tmp_path, env={"PYTHONPATH": str(TREE)})
-    assert re.findall(r"::(.+)", listed) == tests
+    assert re.findall(r"::(.+)", collect(tmp_path, suite)) == tests
+
+
+def test_a_renamed_case_does_not_leave_ci_silently(tmp_path):
+    (tmp_path / "test_slow.py").write_text(SLOW_FILE.replace('"ab"', '"ac"'))
+    with pytest.raises(AssertionError, match="test_matrix has no case 'b-1' for CI"):
+        collect(tmp_path, "slow")
 
 
 def test_ci_runs_a_test_of_each_requirement():

@@ -2,9 +2,12 @@
 
 The nearest marker names a test's suite: that of its case, of its function, or of its file. A test
 without one is quick. No marker overrides ``release``.
+
+The marker ``in_ci`` names the cases of a function that CI runs, and marks the others ``release``.
 """
 
 import re
+from fnmatch import fnmatchcase
 
 import pytest
 
@@ -40,6 +43,27 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     for name, meaning in SUITES.items():
         config.addinivalue_line("markers", f"{name}: {meaning}")
+    config.addinivalue_line("markers", "in_ci(*ids): only make test-release runs the other cases")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    made = yield
+    if isinstance(made, list) and made and (marker := made[0].get_closest_marker("in_ci")):
+        _leave_in_ci(made, marker.args)
+    return made
+
+
+def _leave_in_ci(cases, ids):
+    """An id may have wildcards. One that names no case is an error, or CI would lose the test."""
+    kept = set()
+    for id in ids:
+        named = {case for case in cases if fnmatchcase(case.callspec.id, id)}
+        if all(suite_of(case) == "release" for case in named):
+            pytest.fail(f"{cases[0].originalname} has no case {id!r} for CI", pytrace=False)
+        kept |= named
+    for case in set(cases) - kept:
+        case.add_marker("release")
 
 
 def pytest_ignore_collect(collection_path, config):
