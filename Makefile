@@ -55,10 +55,13 @@ test-full: $(INSTALLED_DEV) ## the quick and the slow tests
 test-celery: $(INSTALLED_DEV) ## Celery's own tests, plain and durable; CELERY_TESTS="-k chord" selects
 	$(BIN)/python -m tests.celery_suite $(CELERY_TESTS)
 
-test-old-defaults: TESTS = tests/contract tests/failure_lab
+# Of the failure lab's release suite, only these two files are repeated.
+DRILLS := tests/failure_lab/test_failure_lab.py tests/failure_lab/test_task_endpoint.py
 test-old-defaults: $(INSTALLED_DEV) ## the contract suite and the failure lab with older SEKALI_DEFAULTS
-	TEST_DEFAULTS=0.14 $(BIN)/python $(PYTEST) --suite quick --suite slow
-	TEST_DEFAULTS= $(BIN)/python $(PYTEST) --suite quick --suite slow
+	set -e; for defaults in 0.14 ""; do export TEST_DEFAULTS=$$defaults; \
+		$(BIN)/python $(PYTEST) $(DRILLS) tests/contract; \
+		$(BIN)/python $(PYTEST) tests/failure_lab --suite quick --suite slow; \
+	done
 
 # One after another, because each of them needs the whole machine.
 test-release: $(INSTALLED_DEV) ## what is too long for CI: matrices, Celery's own tests, chaos, soak
@@ -78,9 +81,7 @@ coverage: $(INSTALLED_DEV) ## branch coverage of every process; SUITES=quick sel
 SECONDS ?= 600
 chaos: $(INSTALLED_DEV) ## random faults on each broker; SECONDS=600 SEED=7 repeats a run
 	CHAOS_SECONDS=$(SECONDS) CHAOS_SEED=$(SEED) $(BIN)/python -m pytest -s \
-		tests/failure_lab/test_failure_lab.py tests/failure_lab/test_task_endpoint.py \
-		tests/failure_lab/test_shop_tasks.py \
-		tests/failure_lab/test_idempotent_view.py
+		$(DRILLS) tests/failure_lab/test_shop_tasks.py tests/failure_lab/test_idempotent_view.py
 
 OPERATIONS ?= 100000
 soak: $(INSTALLED_DEV) ## a long run that looks for leaks; OPERATIONS=100000 SEED=7 THREADS=8

@@ -14,7 +14,7 @@ from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.dead_letters.runs import start
 from tests.operations.requests.rows import failed
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 #: The image runs as a number that is not in /etc/passwd, without USER and the like.
 _RUN_ALL = """

@@ -36,8 +36,8 @@ def test_with_nothing_set_the_command_fails(lab) -> None:
     assert {"2", "4"} <= errors_of_command({"DATABASE_URL": lab.postgres.url})
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("right", "number"), [("SUPERUSER", "9"), ("CREATEROLE", "10")])
-@pytest.mark.slow
 def test_a_role_that_may_do_more_is_an_error(
     postgres: PostgresServer, right: str, number: str
 ) -> None:

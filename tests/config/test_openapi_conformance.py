@@ -13,7 +13,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.api.client import new_client
 from tests.operations.dead_letters.dead import dead_letter
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 HERE = Path(__file__).parent
 #: The skus that schemathesis makes of the limits in the document.

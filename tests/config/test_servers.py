@@ -22,6 +22,7 @@ SERVERS = {
 }
 
 
+@pytest.mark.in_ci("gunicorn")
 @pytest.mark.parametrize("name", SERVERS)
 def test_an_operation_runs_and_limits_hold(shared_stack, name):
     stack = shared_stack.start(apis=0, sandbox=False)

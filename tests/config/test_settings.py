@@ -98,6 +98,7 @@ def test_the_command_shows_what_is_in_force_and_no_secret() -> None:
         assert secret not in output.getvalue()
 
 
+@pytest.mark.in_ci("*serve", "*worker")
 @pytest.mark.parametrize(
     "command",
     ["manage.py serve", "manage.py dispatch", "manage.py exporter"]

@@ -24,6 +24,7 @@ pytestmark = pytest.mark.slow
 LONG_LOCKS = {"DATABASE_LOCK_TIMEOUT": "28", "DATABASE_IDLE_IN_TRANSACTION_TIMEOUT": "29"}
 
 
+@pytest.mark.in_ci("SECRET_KEY*")
 @pytest.mark.parametrize(
     ("name", "value", "told"),
     [
@@ -74,6 +75,7 @@ execute_from_command_line(sys.argv)
 """
 
 
+@pytest.mark.release
 def test_a_process_that_is_still_starting_does_not_lose_sigterm(stack):
     env = {**stack.env, "DJANGO_SETTINGS_MODULE": "config.settings"}
     command = platform_commands.api(env, stack.lab.port(), processes=1)
@@ -116,6 +118,7 @@ def test_a_running_request_is_finished_before_the_process_stops(stack):
     wait_until(lambda: api.returncode == 0)
 
 
+@pytest.mark.release
 def test_a_stuck_request_does_not_keep_the_process(stack):
     api = stack.add_api(env={"SEKALI_SHUTDOWN_GRACE": "1", **LONG_LOCKS})
     with blocked_request(stack) as (wire, _):
@@ -123,6 +126,7 @@ def test_a_stuck_request_does_not_keep_the_process(stack):
         assert wire.is_at_end()
 
 
+@pytest.mark.release
 def test_waiters_get_their_response_when_the_process_stops(stack):
     api = stack.add_api(env={"SEKALI_SHUTDOWN_GRACE": "50", "SEKALI_MAX_WAIT": "999"})
     with new_client(stack.api_url) as client, ThreadPoolExecutor() as pool:
@@ -132,6 +136,7 @@ def test_waiters_get_their_response_when_the_process_stops(stack):
         assert waiter.result().status_code == 202
 
 
+@pytest.mark.release
 def test_a_restart_loses_no_request(stack: Stack) -> None:
     """Clients that never pause, with kept connections and new ones."""
     stack.env |= {"SEKALI_SHUTDOWN_GRACE": "50", "SEKALI_RATE_LIMIT": "1000000"}

@@ -57,6 +57,7 @@ def test_each_option_that_celery_documents_has_its_row(project):
     assert documented - rows.keys() == {"args", "kwargs"}
 
 
+@pytest.mark.in_ci("@leased", "atomic", "debounce", "resource")
 @pytest.mark.slow
 @every_option
 def test_a_deploy_while_calls_wait_retry_or_are_dead(project, option):
@@ -86,6 +87,7 @@ def test_a_deploy_while_calls_wait_retry_or_are_dead(project, option):
     assert_all_succeeded(project, [f"{name}-{state}" for name in old for state in states])
 
 
+@pytest.mark.in_ci("@leased", "atomic", "debounce", "resource")
 @pytest.mark.slow
 @every_option
 def test_two_requests_in_opposite_orders(project, option, settings):
@@ -116,6 +118,7 @@ def test_two_requests_in_opposite_orders(project, option, settings):
     assert_all_succeeded(project, [f"{way}-{sku}" for way in methods for sku in ("pen", "ink")])
 
 
+@pytest.mark.in_ci("@leased", "atomic", "debounce", "resource")
 @pytest.mark.slow
 @every_option
 def test_each_option_of_apply_async(project, option):

@@ -121,6 +121,7 @@ def test_a_debounced_call_waits_and_keeps_merging(jobs, by):
     assert (finish(jobs, row).state, ran) == ("done", [3])
 
 
+@pytest.mark.in_ci("task-*")
 @feature(HELD)
 @pytest.mark.parametrize(
     ("by", "keeps_order"), [("decorator", True), ("resource", True), ("decorator", False)]

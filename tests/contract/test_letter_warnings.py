@@ -57,6 +57,7 @@ def test_only_a_fatal_loss_is_logged_as_an_error(jobs, settings, caplog, max_los
     assert [each.signature for each in errors] == [each.signature for each in row.letters.all()]
 
 
+@pytest.mark.in_ci("task-*", "operation-options0-*")
 @feature(DEAD)
 @pytest.mark.parametrize(
     ("options", "retried", "returns"),

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15", "0.14")]
 __all__ = ["chief", "staff"]
 
 
+@pytest.mark.in_ci("task-*")
 @feature("Retries and dead letters")
 @pytest.mark.parametrize(
     ("losses", "retries", "state"), [(0, 0, "done"), (1, 0, "dead"), (1, 1, "done"), (2, 1, "dead")]

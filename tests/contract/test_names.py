@@ -122,6 +122,7 @@ def test_open_calls_finds_old_and_long_names(jobs, template):
             assert open_calls(name) == [Handle(old.id)]
 
 
+@pytest.mark.release
 @feature(RESOURCE)
 @pytest.mark.new_database
 def test_the_lookups_read_no_calls_of_other_resources(jobs):

@@ -68,6 +68,7 @@ def finish(tasks):
         tasks.attempt(call)
 
 
+@pytest.mark.in_ci("task-*", "chord-*")
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["done", "dead"])
 @pytest.mark.parametrize("shape", SHAPES)

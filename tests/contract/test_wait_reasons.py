@@ -280,6 +280,7 @@ def cases():
                 yield pytest.param(kind, code, marks=[pytest.mark.quick] * (code == "lease"))
 
 
+@pytest.mark.in_ci("task-*", "operation-lease")
 @feature("`NotReady`")
 @pytest.mark.parametrize(("jobs", "code"), list(cases()), indirect=["jobs"])
 def test_all_reports_agree(jobs, waits, chief, code):
@@ -472,6 +473,7 @@ def test_a_lease_key_is_hidden_text(waits, settings):
     assert "lease stock:[hidden]<" in headline(viewer("view_operation"), waits.lease())
 
 
+@pytest.mark.in_ci("task-*")
 @pytest.mark.parametrize("code", ["lease", "earlier_attempt", "not_ready", "rate_key"])
 def test_no_page_shows_the_hidden_text_of_a_wait(waits, chief, settings, code):
     settings.SEKALI_HIDE_TEXT = True

@@ -69,11 +69,13 @@ def test_a_celery_worker(idle_minute):
     assert idle_minute() == WITH_PLANS
 
 
+@pytest.mark.release
 def test_with_a_declared_pooler(idle_minute, settings):
     settings.DATABASE_POOLED = True
     assert idle_minute() == WITHOUT_PLANS
 
 
+@pytest.mark.release
 def test_behind_pgbouncer(idle_minute, pooler):
     assert idle_minute(pooler(2).url) == WITHOUT_PLANS
 
@@ -92,6 +94,7 @@ def joins():
     finds("SELECT FROM operations_pause", {})
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("duty", "more"), [("stays_out", 2), ("joins", 0)])
 def test_a_new_duty_that_stays_out_of_the_question_changes_the_count(
     idle_minute, settings, monkeypatch, duty, more

@@ -40,6 +40,7 @@ def kept_at_commit(call, number):
         return commit_hooks(connection).copy()
 
 
+@pytest.mark.in_ci("True-delay-200")
 @pytest.mark.parametrize(("way", "most"), [("delay", 200), ("delay_on_commit", 1_400)])
 @pytest.mark.parametrize("is_packed", [True, False])
 def test_the_bytes_that_each_call_keeps(app, echo, broker, monkeypatch, way, most, is_packed):

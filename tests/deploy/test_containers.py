@@ -204,7 +204,7 @@ def containers(
     postgres.drop("in_containers")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_each_role_starts_is_healthy_and_stops(containers: Containers, lab: Lab) -> None:
     """As the files say, in an environment with nothing else, and without writing to the image."""

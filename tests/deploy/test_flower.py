@@ -11,7 +11,7 @@ from tests.lab.accepting import accept
 from tests.lab.processes import FLOWER_LOGIN, Stack
 from tests.lab.waiting import PATIENCE, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 #: By the step of a script: the state of its task in Flower, and of the operation.
 _STATES = {

@@ -158,6 +158,7 @@ def test_the_test_fails_that_leaves_the_connection_changed(tmp_path):
     assert "ERROR at teardown of test_leaking" in done.stdout
 
 
+@pytest.mark.release
 def test_no_test_gets_a_connection_to_a_database_that_was_killed_since(tmp_path):
     (tmp_path / "conftest.py").write_text(
         textwrap.dedent("""
@@ -186,6 +187,7 @@ def test_no_test_gets_a_connection_to_a_database_that_was_killed_since(tmp_path)
     )
 
 
+@pytest.mark.release
 def test_no_time_out_ends_the_run_while_a_failure_is_reported(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(
         textwrap.dedent("""

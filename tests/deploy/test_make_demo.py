@@ -78,6 +78,7 @@ def assert_story_of_tasks(output):
     assert "Flower counts 1 dead letter." in dead
 
 
+@pytest.mark.release
 def test_each_purchase_is_paid_once(stack: Stack, tmp_path: Path) -> None:
     stack.env |= {"SHOP_TASKS": "all", "WORKER_REMOTE_CONTROL": "1"}
     tokens = json.loads(stack.manage("demo"))

@@ -256,6 +256,7 @@ def test_stripes_event_reaches_its_task_on_the_worker_named_celery(tree):
     assert task["worker"].startswith("celery@")
 
 
+@pytest.mark.release
 def test_manage_py_needs_nothing_exported(tree):
     tree.ensure_up()
     for arguments in (["kinds", "list"], ["migrate", "sessions", "zero"], ["migrate"]):
@@ -318,6 +319,7 @@ def test_a_second_make_up_prints_the_addresses_of_the_first(tree: Tree) -> None:
     assert tree.buy("still-running").status_code == 202
 
 
+@pytest.mark.release
 def test_the_next_start_recovers_from_killed_supervisors_without_a_network(tree):
     tree.ensure_up()
     operation = tree.buy("before-the-kill").json()["id"]
@@ -339,18 +341,19 @@ def test_the_next_start_recovers_from_killed_supervisors_without_a_network(tree)
     tree.wait_done(later)
 
 
+@pytest.mark.in_ci("Ctrl-C")
 @pytest.mark.parametrize(
     ("how", "when"),
     [
         pytest.param("Ctrl-C", READY, id="Ctrl-C"),
-        pytest.param("kill -9", SERVERS_RUN, id="kill -9", marks=pytest.mark.release),
+        pytest.param("kill -9", SERVERS_RUN, id="kill -9"),
         pytest.param("make down", SERVERS_RUN, id="make down"),
-        pytest.param("kill -9", READY, id="kill -9, all up", marks=pytest.mark.release),
-        pytest.param("make down", READY, id="make down, all up", marks=pytest.mark.release),
+        pytest.param("kill -9", READY, id="kill -9, all up"),
+        pytest.param("make down", READY, id="make down, all up"),
     ],
 )
 def test_nothing_is_left_running(tree, how, when):
-    """In each case supervisord stops the programs, so CI has only one case with all of them."""
+    """In each case supervisord stops the programs, so CI has only one of them."""
     tree.ensure_up(when)
     processes = tree.processes
     assert processes
@@ -367,6 +370,7 @@ def test_nothing_is_left_running(tree, how, when):
     assert "Traceback" not in tree.log.read_text()
 
 
+@pytest.mark.release
 def test_a_server_that_refuses_the_platform_is_named_at_the_end(tree: Tree) -> None:
     """With its address and the reason, without the password, and within seconds."""
     tree.make("down")

@@ -114,6 +114,7 @@ def test_a_slow_request_reaches_no_server_before_all_of_it_is_there(proxy: Proxy
     assert ("POST", b"1234567890") in [(method, body) for method, _, body in proxy.requests()]
 
 
+@pytest.mark.release
 def test_a_rolling_deploy_needs_at_most_one_repeat(stack: Stack, tmp_path: Path) -> None:
     """Each API is replaced while clients send requests without a pause."""
     stack.env |= {"BEHIND_TLS": "1", "SEKALI_SHUTDOWN_GRACE": "50", "SEKALI_RATE_LIMIT": "1000000"}

@@ -64,7 +64,7 @@ def test_each_service_can_be_started_at_boot() -> None:
     assert option("sekali-worker@.service", "WantedBy") == "sekali.target"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_services_tell_when_they_are_ready(stack: Stack, tmp_path: Path) -> None:
     """Those with ``Type=notify``. Systemd waits for that before it starts what comes after them."""
     notifying = [unit for unit in UNITS if "Type=notify" in (FOLDER / unit).read_text()]
@@ -110,7 +110,7 @@ def socket_unit(port: int, *command: str) -> list[str]:
     return [sys.executable, "-m", "tests.deploy.socket_unit", str(port), *command]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_restart_refuses_no_connection(stack: Stack) -> None:
     """With the socket unit. Without it, clients cannot connect for a moment."""
     port = stack.lab.port()
@@ -204,7 +204,7 @@ def test_each_service_is_hardened(installed: Path) -> None:
             assert float(level) < 2, unit
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_postgresql_is_reached_with_tls(lab, postgres, request):
     """``ProtectHome=yes`` mounts a directory that nobody may enter, and ``tmpfs`` an empty one."""
     account = server_account()

@@ -106,7 +106,8 @@ def test_a_task_that_is_terminated_while_the_database_is_down_stays_so(shop, is_
     assert shop.runs() == [("shop", "endless"), ("shop", "next")]
 
 
-@pytest.mark.parametrize("server", ["broker", pytest.param("rabbit", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("server", ["broker", "rabbit"])
 def test_the_backlog_stays_in_its_queue_and_holds_up_no_plain_call(
     request, new_service, server, is_durable
 ):
@@ -204,8 +205,9 @@ def test_a_short_outage_changes_neither_order_nor_queue_nor_time_limits(shop, br
     assert set(shop.column("SELECT attempts FROM operations_operation")) == {1}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_durable", [True])
-@pytest.mark.parametrize("pool", ["prefork", pytest.param("threads", marks=pytest.mark.release)])
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_a_call_that_is_revoked_while_it_waits_for_the_database_does_not_run(shop, pool):
     shop.env |= {"PATIENCE": "600", "SEKALI_LOST_MESSAGE_AGE": "600"}
     (id,) = shop.call("wait.delay('first')", "print(note.delay('no').id)", "note.delay('last')")
@@ -220,6 +222,7 @@ def test_a_call_that_is_revoked_while_it_waits_for_the_database_does_not_run(sho
     assert shop.order(2) == ["first", "last"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_durable", [True])
 def test_a_task_that_logs_and_makes_calls_leaves_its_child_one_connection(shop):
     def connections():
@@ -235,6 +238,7 @@ def test_a_task_that_logs_and_makes_calls_leaves_its_child_one_connection(shop):
     wait_until(lambda: connections() <= 1)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_durable", [True])
 def test_a_claim_waits_a_moment_for_a_locked_row_and_then_goes_on(new_service, broker):
     shop = new_service("shop", broker.url)
@@ -253,6 +257,7 @@ def test_a_claim_waits_a_moment_for_a_locked_row_and_then_goes_on(new_service, b
 TOPIC = {"task_default_exchange": "tasks", "task_default_exchange_type": "topic"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_durable", [True])
 @pytest.mark.parametrize("is_stored", [True, False], ids=["stored", "unconfirmed"])
 def test_a_message_goes_back_to_its_queue_alone_and_keeps_its_route(new_service, rabbit, is_stored):
@@ -284,6 +289,7 @@ def test_a_message_goes_back_to_its_queue_alone_and_keeps_its_route(new_service,
         assert worker.is_running
 
 
+@pytest.mark.release
 def test_a_child_that_cannot_connect_does_not_stop_the_others(new_service, broker, is_durable):
     shop = new_service("shop", broker.url)
     shop.call("for n in range(200): note.delay(str(n))")
@@ -301,6 +307,7 @@ def test_a_child_that_cannot_connect_does_not_stop_the_others(new_service, broke
     assert len(late) - 20 < worker.output().count("attempt_interrupted") < 200
 
 
+@pytest.mark.release
 def test_a_task_that_returns_just_in_time_is_done_although_the_database_hangs(shop, is_durable):
     shop.env |= SLOW_MOTION
     worker = shop.worker("-c 1")
@@ -354,9 +361,8 @@ FOR EACH ROW EXECUTE FUNCTION slowly()
 """
 
 
-@pytest.mark.parametrize(
-    "what", [pytest.param("connections", marks=pytest.mark.release), "statements"]
-)
+@pytest.mark.release
+@pytest.mark.parametrize("what", ["connections", "statements"])
 def test_a_slow_database_does_not_stop_the_work(new_service, broker, is_durable, what):
     """Although each child runs one task, and the claim takes longer than the time limit spares."""
     shop = new_service("shop", broker.url)
@@ -399,6 +405,7 @@ def test_claims_are_renewed_while_new_connections_are_refused(new_service, broke
     assert len(shop.runs()) == 2
 
 
+@pytest.mark.release
 def test_fourteen_connections_are_enough_for_eight_children(
     new_service, broker, postgres, is_durable, record_property
 ):
@@ -418,6 +425,7 @@ def test_fourteen_connections_are_enough_for_eight_children(
     assert shop.endings() == ["done"] * 24 * is_durable
 
 
+@pytest.mark.release
 def test_the_main_process_leaves_the_last_connection_to_its_children(
     new_service, broker, postgres, is_durable
 ):
@@ -461,7 +469,8 @@ def test_a_redelivered_call_runs_although_each_response_is_slow(shop, broker):
     assert shop.runs(2) == [("shop", "first"), ("shop", "redelivered")]
 
 
-@pytest.mark.parametrize("links", [pytest.param(0, marks=pytest.mark.release), 1])
+@pytest.mark.release
+@pytest.mark.parametrize("links", [0, 1])
 def test_greenlets_do_not_time_out_while_they_wait_for_a_connection(shop, is_durable, links):
     options = f"time_limit=14, link=[note.si('link')] * {links}"
     shop.call(f"for n in range(200): return_after.apply_async([4], {options})")
@@ -476,6 +485,7 @@ def test_greenlets_do_not_time_out_while_they_wait_for_a_connection(shop, is_dur
     assert "Hard time" not in log()
 
 
+@pytest.mark.release
 def test_a_backlog_with_priorities_stays_in_the_lists_of_its_queue(shop, broker, is_durable):
     """Redis has a list for each priority, and a message that is put back may change its list."""
     shop.call("for n in range(50): wait.delay(str(n))", "wait.apply_async(['low'], priority=6)")

@@ -28,7 +28,8 @@ def test_a_restored_copy_runs_the_waiting_calls_only_after_adopting_them(
         assert staging.runs(3) == [("staging", text) for text in ("delayed", "own", "queued")]
 
 
-@pytest.mark.parametrize("task", ["note", pytest.param("another", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("task", ["note", "another"])
 def test_two_brokers_share_a_database(new_service, broker, locks, task):
     blue = new_service("blue", broker.url)
     green = new_service("green", locks.url, database=blue.database, task=task)
@@ -41,6 +42,7 @@ def test_two_brokers_share_a_database(new_service, broker, locks, task):
     assert blue.runs(3) == [("blue", "delayed"), ("blue", "queued"), ("green", "own")]
 
 
+@pytest.mark.release
 def test_two_services_share_a_broker_but_no_database(new_service, broker, is_durable):
     shop, billing = new_service("shop", broker.url), new_service("billing", broker.url)
     shop.env["SEKALI_LOST_MESSAGE_AGE"] = "0.1"
@@ -57,6 +59,7 @@ def test_two_services_share_a_broker_but_no_database(new_service, broker, is_dur
     assert shop.runs(1) == [("billing", "once")]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_durable", [True])
 def test_a_call_of_another_service_does_not_run_again_once_it_is_pruned(new_service, broker):
     shop, billing = new_service("shop", broker.url), new_service("billing", broker.url)
@@ -83,6 +86,7 @@ def test_a_call_of_another_service_does_not_run_again_once_it_is_pruned(new_serv
     assert shop.runs() == [("billing", "once")]
 
 
+@pytest.mark.release
 def test_a_delayed_call_runs_although_its_caller_spells_the_broker_differently(
     new_service, broker, is_durable
 ):

@@ -40,7 +40,8 @@ def test_what_the_row_says_after_unusual_calls(new_service, broker):
         assert "hunter2" not in str(shop.column(f"SELECT whole::text FROM {table} AS whole"))
 
 
-@pytest.mark.parametrize("others", [0, pytest.param(1, marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("others", [0, 1])
 def test_a_blocking_c_call_on_gevent_runs_once(new_service, broker, is_durable, others):
     shop = new_service("shop", broker.url)
     shop.env["SEKALI_CLAIM_TTL"] = "4"
@@ -55,6 +56,7 @@ def test_a_blocking_c_call_on_gevent_runs_once(new_service, broker, is_durable, 
     assert shop.runs() == [("shop", "block")]
 
 
+@pytest.mark.release
 def test_a_message_that_a_dead_letter_exchange_returns_runs(new_service, rabbit, is_durable):
     def leading_to(queue):
         return {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": queue}
@@ -71,6 +73,7 @@ def test_a_message_that_a_dead_letter_exchange_returns_runs(new_service, rabbit,
     assert shop.column("SELECT id FROM operations_deadletter WHERE state = 'open'") == []
 
 
+@pytest.mark.release
 def test_a_call_that_an_old_worker_does_not_know_fails_or_runs(new_service, broker, is_durable):
     """Plain Celery fails it. A stored call waits for a new worker, and reports no failure."""
     new = new_service("new", broker.url, result_backend=broker.url)

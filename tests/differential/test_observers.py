@@ -13,7 +13,7 @@ from tests.lab import promql
 from tests.lab.fixtures import make_available
 from tests.lab.waiting import PATIENCE, poll, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 #: A row is a task of ``service.endings``. ``plain`` is the state of its result on plain Celery, and
 #: the other columns are what its observers say with ``make_durable()``. The metrics count attempts.
@@ -66,7 +66,7 @@ LISTED = {
 }
 
 
-@pytest.fixture(scope="module", params=[True, pytest.param(False, marks=pytest.mark.release)])
+@pytest.fixture(scope="module", params=[True, False])
 def has_backend(request):
     """Without a result backend, the durable side reads its results from the database."""
     return request.param

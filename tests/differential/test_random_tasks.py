@@ -15,7 +15,7 @@ import pytest
 from tests.differential.conftest import SERVICE, read
 from tests.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("is_durable", [True])]
+pytestmark = [pytest.mark.release, pytest.mark.parametrize("is_durable", [True])]
 
 SEED = int(os.environ.get("CHAOS_SEED") or 1)
 SCRIPTS = f"{SERVICE}.scripts"
@@ -121,18 +121,14 @@ def fits(call, script, hooks):
     return has_traceback and (not is_handled or error.endswith(told["on_failure"][-1]))
 
 
-def in_release(*values):
-    return pytest.param(*values, marks=pytest.mark.release)
-
-
 @pytest.mark.parametrize(
     ("pool", "results", "mixed"),
     [
         ("prefork", "json", 30),
-        in_release("prefork", "json", 200),
-        in_release("prefork", "pickle", 100),
-        in_release("prefork", "none", 100),
-        in_release("threads", "json", 100),
+        ("prefork", "json", 200),
+        ("prefork", "pickle", 100),
+        ("prefork", "none", 100),
+        ("threads", "json", 100),
     ],
 )
 def test_a_task_ends_as_on_plain_celery(new_service, broker, locks, tmp_path, pool, results, mixed):

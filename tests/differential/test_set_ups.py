@@ -11,7 +11,7 @@ from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.sentinels import Sentinels
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 CALLS = (
     "note.delay('at once')",
@@ -45,7 +45,7 @@ def new_sqs_queue(sqs):
 
 
 @pytest.mark.parametrize("is_durable", [True])
-@pytest.mark.parametrize("server", ["sqs", pytest.param("rabbit", marks=pytest.mark.release)])
+@pytest.mark.parametrize("server", ["sqs", "rabbit"])
 def test_tasks_doctor_and_metrics_need_no_redis(request, new_service, server):
     found = request.getfixturevalue(server)
     shop = on_sqs(new_service, found) if server == "sqs" else new_service("shop", found.url)
@@ -130,7 +130,6 @@ def test_a_cluster_whose_first_node_is_down(request, new_service, server, join):
     assert shop.runs(3) == RUNS
 
 
-@pytest.mark.release
 def test_sentinel(new_service, lab):
     with Sentinels(lab) as sentinels:
         shop = new_service(
@@ -142,7 +141,6 @@ def test_sentinel(new_service, lab):
         assert shop.runs(3) == RUNS
 
 
-@pytest.mark.release
 def test_quorum_queues(new_service, rabbit):
     shop = new_service(
         "shop",
@@ -157,7 +155,6 @@ def test_quorum_queues(new_service, rabbit):
     assert shop.runs(3) == RUNS
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("backend", ["rpc://", "django-db"])
 def test_result_backends(new_service, rabbit, backend):
     shop = new_service("shop", rabbit.url, result_backend=backend, apps=["django_celery_results"])

@@ -243,6 +243,7 @@ def migrated(lab, tmp_path_factory):
     return project
 
 
+@pytest.mark.in_ci("True")
 @pytest.mark.parametrize("limit_set_calls", [False, True])
 def test_each_tenant_gets_its_own_rows(migrated, postgres, broker, limit_set_calls):
     postgres.create("tenants", "tenants_migrated")
@@ -251,6 +252,7 @@ def test_each_tenant_gets_its_own_rows(migrated, postgres, broker, limit_set_cal
         expect_own_rows(project)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("module", "code", "worker"),
     [
@@ -259,7 +261,6 @@ def test_each_tenant_gets_its_own_rows(migrated, postgres, broker, limit_set_cal
             RENAMING + AS_OPERATION,
             "manage.py sekali_worker -c 1",
             id="operation",
-            marks=pytest.mark.release,
         ),
         pytest.param(
             "renaming",
@@ -335,6 +336,7 @@ with transaction.atomic():
 """
 
 
+@pytest.mark.release
 def test_a_tenant_is_created_in_a_transaction_which_keeps_its_lock_timeout(migrated, postgres):
     postgres.create("tenants", "tenants_migrated")
     with migrated as project:

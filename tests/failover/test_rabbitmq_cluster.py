@@ -12,7 +12,7 @@ from tests.lab.rabbitmq_cluster import Cluster
 from tests.lab.services import Lab, ValkeyServer
 
 # The first test also starts the cluster.
-pytestmark = [pytest.mark.slow, QUICK_RESCUE, pytest.mark.timeout(600), pytest.mark.new_database]
+pytestmark = [pytest.mark.release, QUICK_RESCUE, pytest.mark.timeout(600), pytest.mark.new_database]
 
 QUEUE = "scripted.local"
 
@@ -52,14 +52,12 @@ def test_nodes_are_killed(cluster: Cluster, load: Load) -> None:
     fail(cluster.leader(QUEUE))
 
 
-@pytest.mark.release
 def test_a_node_is_parted_from_the_others(cluster: Cluster, load: Load) -> None:
     with cluster.parted(cluster.leader(QUEUE)):
         load.goes_on()
     load.goes_on()
 
 
-@pytest.mark.release
 def test_a_host_loses_its_power(cluster: Cluster, load: Load) -> None:
     """Nobody is told, since connections stay open."""
     node = cluster.leader(QUEUE)

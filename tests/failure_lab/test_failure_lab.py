@@ -10,10 +10,9 @@ from tests.failure_lab.clients import Habits
 from tests.failure_lab.mixed.kinds import DEBOUNCED, LONG, SCARCE, SCHEDULED
 from tests.failure_lab.run import Plan, run
 from tests.failure_lab.seed import IS_CHAOS, SEED
-from tests.lab.suites import in_ci_on
 from tests.operations.broker.conftest import Platform
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("own_kinds")]
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "20"))
 
@@ -25,7 +24,6 @@ FIRST = (
 )
 
 
-@in_ci_on("redis")
 @pytest.mark.new_database
 @pytest.mark.short_timeouts
 @pytest.mark.timeout(SECONDS + 900)

@@ -22,12 +22,11 @@ from tests.failure_lab.seed import IS_CHAOS, SEED
 from tests.inventory.restocking import Manager, add_restocking_worker
 from tests.lab.crash import Crash
 from tests.lab.shifted_clock import ShiftedClock
-from tests.lab.suites import in_ci_on
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.lab.without_guard.removal import remove_guards
 from tests.sandbox.controls import SandboxControls
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 FAULTS = (
     *("worker_child_killed", "worker_killed", "api_killed", "broker_wiped"),
@@ -114,21 +113,18 @@ def restock_during_faults(stack, broker, rounds=1):
         wait_until(lambda: {sku: manager.for_sale(sku) for sku in stocked} == stocked, every=0.5)
 
 
-@in_ci_on("rabbitmq")
 @pytest.mark.new_database
 @pytest.mark.short_timeouts
 def test_each_request_is_one_call_and_each_delivery_is_stocked_once(platform):
     restock_during_faults(platform.stack, platform.server, rounds=5 if IS_CHAOS else 1)
 
 
-@pytest.mark.release
 @pytest.mark.short_timeouts
 def test_each_delivery_is_stocked_once_on_the_application_of_shop_tasks(stack):
     stack.env["SHOP_TASKS"] = "all"
     restock_during_faults(stack, stack.lab.broker)
 
 
-@pytest.mark.release
 @pytest.mark.short_timeouts
 @pytest.mark.parametrize(
     ("guard", "damage"),

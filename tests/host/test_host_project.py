@@ -37,8 +37,8 @@ SERVERS = {
     "runserver": "manage.py runserver --noreload {port}",
     "uvicorn": "-m uvicorn shop.asgi:application --port {port}",
 }
-#: Each environment with the web server that CI gives it. The first two have the locked versions.
-ENVIRONMENTS = {"locked": None, "replica": "gunicorn", "oldest": None, "newest": "uvicorn"}
+#: The first two have the locked versions.
+ENVIRONMENTS = ("locked", "replica", "oldest", "newest")
 #: With this, the project's TestCase also fails on any query that reaches the replica.
 REPLICA_SETTINGS = """
 DATABASES["default"] |= {"OPTIONS": {"server_side_binding": True}, "TEST": {"MIGRATE": False}}
@@ -197,13 +197,9 @@ def host(original, lab, postgres, tmp_path):
         yield project
 
 
+@pytest.mark.in_ci("newest-uvicorn")
 @pytest.mark.parametrize(
-    ("name", "server"),
-    [
-        pytest.param(name, server, marks=() if server == in_ci else pytest.mark.release)
-        for name, in_ci in ENVIRONMENTS.items()
-        for server in SERVERS
-    ],
+    ("name", "server"), [(name, server) for name in ENVIRONMENTS for server in SERVERS]
 )
 def test_the_install_changes_nothing_and_operations_run(
     name, server, host, original, lab, postgres
@@ -228,6 +224,7 @@ def test_the_install_changes_nothing_and_operations_run(
     assert sekali.terminate() == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["replica"])
 def test_operating_with_a_replica_router_and_server_side_binding(host):
     host.shell(OPERATING)

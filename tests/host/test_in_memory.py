@@ -137,6 +137,7 @@ def test_a_projects_tests_need_no_redis(host, postgres):
     assert "9 passed" in host.run("-m", "pytest", *flags, "test_shop.py")
 
 
+@pytest.mark.release
 def test_workers_and_the_deployment_check_warn(host, broker):
     host.env["REDIS_URL"] = broker.url
     host.shell(commands("makemigrations people -v0", "migrate -v0"))

@@ -51,6 +51,7 @@ def outcome(host, *arguments):
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.release
 def test_a_test_database_without_migrations_equals_a_migrated_one(host, postgres):
     host.append("parcels/models.py", "from django.db import models" + RECEIPT)
     host.append("schema.py", SCHEMA)
@@ -111,6 +112,7 @@ class OnSqlite(TransactionTestCase):
 """
 
 
+@pytest.mark.release
 def test_a_project_on_sqlite_migrates_and_passes_its_tests(host):
     host.append("shop/settings.py", SQLITE)
     host.append("parcels/models.py", "from django.db import models" + RECEIPT)
@@ -121,6 +123,7 @@ def test_a_project_on_sqlite_migrates_and_passes_its_tests(host):
     host.manage("test", "on_sqlite")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("command", ["sekali_worker", "dispatch", "check --deploy"])
 def test_nothing_is_deployed_on_sqlite(host, command):
     host.append("shop/settings.py", SQLITE)
@@ -229,6 +232,7 @@ DATABASES["default"]["ATOMIC_REQUESTS"] = False
 """
 
 
+@pytest.mark.in_ci("no_redis")
 @pytest.mark.parametrize("set_up", [WITHOUT_REDIS, BINDING_AND_POOL], ids=["no_redis", "pool"])
 def test_an_idempotent_view_serves_and_erases_users_whose_primary_key_is_a_uuid(host, set_up):
     if set_up == WITHOUT_REDIS:
@@ -239,6 +243,7 @@ def test_an_idempotent_view_serves_and_erases_users_whose_primary_key_is_a_uuid(
     host.shell(commands("makemigrations people -v0", "migrate -v0") + "import resend")
 
 
+@pytest.mark.release
 def test_a_project_without_djangos_groups_needs_no_migrations(host):
     (host.path / "club").mkdir()
     host.append("club/__init__.py", "")

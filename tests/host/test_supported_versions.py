@@ -25,14 +25,15 @@ VERSIONS = {
     "newest": {"python": "3.14", "postgresql": "18", "django": "6.1", "celery": "5.7"},
 }
 FOLDERS = ("tests/contract", "tests/operations/idempotent")
-#: The tests to repeat from each suite. ``test_project_worker.py`` kills a child of a real worker.
+#: The tests to repeat. ``test_project_worker.py`` kills a child of a real worker.
 TESTS = {
     "quick": (
+        "--suite=quick",
         *FOLDERS,
         "tests/operations/celery_tasks/test_project_worker.py",
         "tests/sekali/test_private_names.py",
     ),
-    "slow": FOLDERS,
+    "slow": ("--suite=slow", "--suite=release", *FOLDERS),
 }
 SHOW_VERSIONS = """
 import importlib.metadata, platform
@@ -57,9 +58,10 @@ def old_servers(postgresql):
     return {"SERVERS": "system", "PATH": f"{prefix / 'bin'}{os.pathsep}{os.environ['PATH']}"}
 
 
+@pytest.mark.in_ci("quick-oldest")
 @pytest.mark.timeout(3600)  # this one test runs hundreds of others
 @pytest.mark.parametrize("name", VERSIONS)
-@pytest.mark.parametrize("suite", ["quick", pytest.param("slow", marks=pytest.mark.release)])
+@pytest.mark.parametrize("suite", ["quick", "slow"])
 def test_the_main_guarantees_hold(name, suite, tmp_path):
     versions = VERSIONS[name]
     python = empty_environment(tmp_path / "environment", versions["python"])
@@ -74,4 +76,4 @@ def test_the_main_guarantees_hold(name, suite, tmp_path):
         assert f"{found[part]}.".startswith(f"{start}."), part
 
     options = ("-m", "pytest", "-q", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'runs'}")
-    run(python, *options, f"--suite={suite}", *TESTS[suite], cwd=TREE, env=env)
+    run(python, *options, *TESTS[suite], cwd=TREE, env=env)

@@ -12,7 +12,7 @@ from deploy.local import TREE
 from deploy.local.servers.conda_forge import ensure_installed
 from tests.host.installation import from_wheel, install
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def pyright(project, python):

@@ -4,7 +4,7 @@ import pytest
 
 from tests.docs.pages import new_project
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SETTINGS = """
 import os

@@ -15,7 +15,7 @@ from tests.incidents.operator_steps import click, comes_to_say, count, go, look,
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.upgrade.releases import check_out
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def show_calls(page, task, tab):
@@ -153,7 +153,6 @@ def test_the_worker_finishes_the_run_of_a_killed_command(shop, tmp_path):
     assert shop.do("print(AuditEntry.objects.filter(reason='Killed').count())") == "21"
 
 
-@pytest.mark.release
 def test_release_0_6_leaves_a_bulk_run_alone(shop, tmp_path, tmp_path_factory, monkeypatch):
     shop.do("ship_order.apply_async([1], countdown=3600)")
     id = shop.do(

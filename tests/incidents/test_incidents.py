@@ -15,7 +15,7 @@ from tests.incidents.operator_steps import (
 )
 from tests.lab.waiting import PATIENCE, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def backdate(shop, id, *columns):

@@ -5,7 +5,7 @@ import pytest
 from tests.incidents.operator_steps import click, comes_to_say, count, go, look, says, search
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 _MAILER = "-n mail@app-2 -Q reports -c 1"
 
 

@@ -5,7 +5,7 @@ from playwright.sync_api import expect
 
 from tests.incidents.operator_steps import click, count, go, look, says
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 #: Two weeks of attempts. For the last four days, one task has taken eight times as long.
 _HISTORY = """

@@ -38,6 +38,7 @@ def test_a_durable_task_of_an_extra_app_keeps_its_queue(stack, tmp_path):
     assert stack.manage("shell", "-v0", "-c", code).strip() == "housekeeping"
 
 
+@pytest.mark.release
 def test_missing_pieces_are_ordered_once_and_only_by_those_who_may(stack):
     stack.env |= {"RESTOCKING": "1", "WORKER_REMOTE_CONTROL": "1"}
     tokens = json.loads(stack.manage("demo"))

@@ -10,7 +10,7 @@ from tests.inventory.shop_tasks import REVIEW, Customer, add_role
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.purchases.market import settle_down
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(autouse=True)

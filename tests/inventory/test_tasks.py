@@ -12,7 +12,6 @@ from tests.inventory.restocking import add_restocking_worker
 from tests.inventory.shop_tasks import EVENT, SYNC, Customer, add_role
 from tests.lab.accepting import operator
 from tests.lab.crash import Crash
-from tests.lab.suites import in_ci_on
 from tests.lab.waiting import wait_until
 from tests.purchases.market import settle_down
 from tests.purchases.stripe_events import SECRET, an_event, signed
@@ -62,7 +61,8 @@ def test_a_sync_outlasts_its_time_limit_and_a_killed_process(stack):
     assert Attempt.objects.filter(operation_id=call["id"], category="timeout").exists()
 
 
-@pytest.mark.parametrize("defaults", ["", pytest.param("0.15", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("defaults", ["", "0.15"])
 def test_calls_wait_for_a_held_lease_without_a_retry(stack, locks, defaults):
     stack.env |= {
         "SHOP_TASKS": "all",
@@ -110,7 +110,7 @@ for name, task in app.tasks.items():
     assert stack.manage("shell", "-v0", "-c", code).split() == ["True"] * 5
 
 
-@in_ci_on("rabbitmq")
+@pytest.mark.release
 @pytest.mark.new_database
 def test_calls_dead_letters_and_keys_from_before_the_switch_still_count(platform):
     stack = platform.stack
@@ -162,6 +162,7 @@ tasks.restock.delay("pen", 5)
     assert Operation.objects.get().queue == "restocking"
 
 
+@pytest.mark.release
 def test_messages_of_plain_tasks_from_before_the_switch_still_run(stack):
     stack.env["EXTRA_APPS"] += ",tests.lab.own_tasks"
     stack.env["WORKER_BUILTIN_TASKS"] = "1"

@@ -483,6 +483,7 @@ alone("1")  # type: ignore[arg-type]
 """
 
 
+@pytest.mark.release
 def test_mypy_checks_the_arguments(tmp_path):
     """An ignore comment without its error fails too."""
     config = tmp_path / "mypy.ini"

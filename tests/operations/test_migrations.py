@@ -151,6 +151,7 @@ def is_valid(index: str) -> bool | None:
         return found[0] if found else None
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 def test_an_index_is_built_beside_a_backup_and_after_an_aborted_try(database: str) -> None:
     call_command("migrate", "operations", "0011_owners", verbosity=0)

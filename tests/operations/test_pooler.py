@@ -62,6 +62,7 @@ def pooled(stack: Stack, pooler: StartPooler) -> Callable[[dict[str, str]], Stac
     return put_between
 
 
+@pytest.mark.release
 def test_operations_are_done_once_behind_a_pooler(
     pooled: Callable[[dict[str, str]], Stack],
 ) -> None:

@@ -45,6 +45,7 @@ def test_each_server_that_refuses_is_named_with_the_reason(
         assert "\n" not in line
 
 
+@pytest.mark.release
 def test_each_process_names_them_when_it_starts(stack: Stack) -> None:
     """It goes on running, and tries again."""
     names = {"DATABASE_URL", "BROKER_URL", "LOCKS_URL", "CACHE_URL"}

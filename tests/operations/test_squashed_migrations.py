@@ -90,6 +90,7 @@ def assert_each_gives_up(waits):
     assert sql("SHOW lock_timeout") == [("0",)]
 
 
+@pytest.mark.release
 def test_both_ways_give_the_same_database_and_each_migration_gives_up_a_lock(waits):
     for app in ("operations", "locks"):
         migrate(app, "zero")
@@ -120,6 +121,7 @@ def test_a_new_database_rolls_back_to_each_release_and_each_migration_gives_up_a
     assert_each_gives_up(waits)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("app", ["messages", "staticfiles"])  # before ours, and after it
 def test_a_migration_of_the_project_may_depend_on_a_replaced_one(
     app, settings, tmp_path, monkeypatch
@@ -170,6 +172,7 @@ def rebuilds(executor, target):
     return built.count("Book")
 
 
+@pytest.mark.release
 def test_a_new_database_seldom_rebuilds_the_models_of_the_project():
     migrate("operations", "zero")
     executor = MigrationExecutor(connection)

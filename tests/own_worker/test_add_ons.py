@@ -27,6 +27,7 @@ def start_workers(shop):
     return [shop.worker("-c 1"), *([sekali_worker(shop)] if shop.env["SEKALI"] == "base" else [])]
 
 
+@pytest.mark.release
 def test_tenant_schemas_celery_runs_each_task_in_the_schema_of_its_caller(new_shop):
     def observe(shop):
         workers = start_workers(shop)
@@ -73,6 +74,7 @@ def test_django_celery_email_celery_batches_and_django_structlog(new_shop):
     assert durable.open_calls() == []
 
 
+@pytest.mark.release
 def test_django_celery_email_and_celery_batches_with_the_base_class(new_shop):
     workers = start_workers(shop := new_shop("base", ADD_ONS="email batches"))
     shop.evaluate(SCENARIOS, "[email(), batches()]")
@@ -88,6 +90,7 @@ def test_django_celery_email_and_celery_batches_with_the_base_class(new_shop):
     assert shop.open_calls() == []
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("cold_starts")  # Sentry patches Celery before the worker is imported
 def test_sentry_gets_each_failure_once_in_the_trace_of_the_caller(new_shop, lab):
     def observe(stage):
@@ -120,11 +123,13 @@ def test_sentry_gets_each_failure_once_in_the_trace_of_the_caller(new_shop, lab)
         assert stored_tasks(durable) == {"shop.tasks.broken", "shop.tasks.echo"}
 
 
+@pytest.mark.release
 def test_a_durable_task_keeps_the_statement_timeout_of_a_receiver(new_shop):
     sekali_worker(shop := new_shop("base"))
     assert shop.evaluate("shop.tasks", "statement_timeout.delay().get()") == "77s"
 
 
+@pytest.mark.release
 def test_flower_shows_the_worker_and_its_tasks(new_shop, lab):
     fields = ("name", "state", "args", "result", "exception", "retries", "worker")
 
@@ -157,7 +162,8 @@ def test_flower_shows_the_worker_and_its_tasks(new_shop, lab):
     assert len(stored_tasks(durable)) == 3
 
 
-@pytest.mark.parametrize("transport", ["memory", pytest.param("redis", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("transport", ["memory", "redis"])
 def test_the_pytest_fixtures_of_celery_work(new_shop, postgres, shop_template, transport):
     # With a real broker, a call waits for a commit, which the fixture ``db`` never makes.
     env, selection, count = {}, ["-k", "not rolled_back"], 2

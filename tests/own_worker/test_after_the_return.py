@@ -72,6 +72,7 @@ def test_everything_runs_once_and_gets_its_result(new_shop, broker, wires, pool,
     assert shop.evaluate("shop.returned", f"results({list(expected)})") == expected
 
 
+@pytest.mark.release
 def test_endless_retries_of_the_backend_leave_no_letter_at_the_time_limit(new_shop, locks):
     settings = {"DJANGO_SETTINGS_MODULE": "mysite.chord_settings", "TASKS": "shop.returned"}
     shop = new_shop("durable", RESULTS=locks.url, LONG_PAUSES="1", **settings)

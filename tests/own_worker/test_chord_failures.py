@@ -65,6 +65,7 @@ def test_each_body_runs_once_after_kills_replays_and_a_wipe(new_drill, backend, 
     assert shop.evaluate("shop.chords", f"results({list(kept)})") == kept
 
 
+@pytest.mark.release
 def test_parts_that_succeed_during_a_pause_of_the_database_are_counted(new_shop, broker):
     """Celery finishes both chords meanwhile, and the dispatcher must not do so again."""
     settings = {"DJANGO_SETTINGS_MODULE": "mysite.chord_settings", "RESULTS": broker.url}

@@ -8,7 +8,7 @@ from tests.docs.pages import read
 from tests.lab.waiting import wait_until
 from tests.own_worker.drill import Drill
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 #: The values of ``$SEKALI``. "claims" is ``make_durable(app, only=[])``.
 RELEASES = ["installed", "claims", "durable", "claims", "installed"]
@@ -39,7 +39,6 @@ def test_no_task_is_lost_or_runs_twice_in_the_order_of_the_manual(new_shop):
     assert drill.repeated() == []
 
 
-@pytest.mark.release
 def test_a_stored_call_runs_twice_if_a_worker_lacks_the_line(new_shop):
     """The negative control, and the reason for the first step."""
     drill = Drill(shop := new_shop("durable", EARLY_RESEND="1"))

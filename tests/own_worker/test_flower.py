@@ -6,7 +6,7 @@ import pytest
 from deploy.local.ports import HOST
 from tests.lab.waiting import PATIENCE, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 OPERATIONS = """
 from operations import operation

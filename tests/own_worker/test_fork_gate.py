@@ -275,6 +275,7 @@ def run(new_shop):
     return lambda program: json.loads(shop.python("-c", PRELUDE + program + end).splitlines()[-1])
 
 
+@pytest.mark.in_ci("celery worker")
 @pytest.mark.parametrize("kind", ["celery worker", "sekali_worker", "sekali_worker --threads 2"])
 def test_the_replacement_of_a_killed_child_gets_every_lock(shop, kind):
     if kind == "celery worker":
@@ -314,6 +315,7 @@ def test_a_planned_fork_lets_other_threads_work_and_gives_up_on_a_stalled_one(ru
     assert run(PLANNED_FORK) == [[], [["wait"]]]
 
 
+@pytest.mark.release
 def test_a_waiting_fork_delays_no_message_or_time_limit(new_shop):
     shop = new_shop("durable")
     (shop.path / "shop/step.py").write_text(LONG_STEP)

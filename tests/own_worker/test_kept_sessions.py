@@ -133,6 +133,7 @@ def wait_until_ended(postgres, found):
         wait_until(lambda: not server.execute(still_open, [ids]).rowcount)
 
 
+@pytest.mark.release
 def test_by_default_a_busy_worker_keeps_a_session_and_an_idle_one_none(shop_with, other, postgres):
     def has_reused():
         count = len(shop.notes("visit")) + 10
@@ -145,6 +146,7 @@ def test_by_default_a_busy_worker_keeps_a_session_and_an_idle_one_none(shop_with
     wait_until_ended(postgres, visits(shop, 10))
 
 
+@pytest.mark.release
 def test_only_five_quick_connections_in_a_row_make_a_child_busy(shop_with, other):
     shop = shop_with("durable", other, LONGEST_IDLE="3600", OLDEST="3600")
     calls = [["default"]] * 7
@@ -152,6 +154,7 @@ def test_only_five_quick_connections_in_a_row_make_a_child_busy(shop_with, other
     assert sessions(visit(shop, *calls, BUSY="0")) == 7
 
 
+@pytest.mark.release
 def test_a_child_keeps_no_more_sessions_than_one_task_has_needed(shop_with, other, postgres):
     """With a database for each tenant, a session for each of them would fill the server."""
     shop = shop_with("durable", other, **PATIENT)
@@ -165,6 +168,7 @@ def test_a_child_keeps_no_more_sessions_than_one_task_has_needed(shop_with, othe
     assert (sessions(found[::2]), sessions(found[1::2]), sessions(found)) == (1, 1, 2)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("stage", STAGES)
 def test_with_django_tenants_each_task_runs_in_its_own_schema(shop_with, other, stage):
     shop = shop_with(stage, other, ADD_ONS="tenants", **PATIENT)
@@ -177,6 +181,7 @@ def test_with_django_tenants_each_task_runs_in_its_own_schema(shop_with, other, 
     assert {each.seen[3] for each in found} == {"public"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("options", [{"assume_role": ROLE}, {"options": f"-c role={ROLE}"}])
 def test_the_role_of_the_settings_or_of_the_login_holds_after_a_reset(shop_with, other, options):
     shop = shop_with("durable", other, settings={"OPTIONS": options}, **PATIENT)
@@ -185,6 +190,7 @@ def test_the_role_of_the_settings_or_of_the_login_holds_after_a_reset(shop_with,
     assert {each.seen[2] for each in found} == {ROLE}
 
 
+@pytest.mark.release
 def test_no_session_is_kept_if_it_is_turned_off_too_old_or_not_in_a_prefork_child(shop_with, other):
     shop = shop_with("durable", other, **PATIENT)
     calls = [["other"]] * 3
@@ -193,6 +199,7 @@ def test_no_session_is_kept_if_it_is_turned_off_too_old_or_not_in_a_prefork_chil
     assert sessions(visit(shop, *calls, options="-P solo")) == 3
 
 
+@pytest.mark.release
 def test_no_session_is_kept_beside_a_pool_or_where_celery_keeps_connections(shop_with, other):
     shop = shop_with("durable", other, settings={"OPTIONS": {"pool": {"min_size": 1}}}, **PATIENT)
     assert sessions(visit(shop, *[["other"]] * 3)) == 3
@@ -200,6 +207,7 @@ def test_no_session_is_kept_beside_a_pool_or_where_celery_keeps_connections(shop
     assert sessions(found) == sum("default" in each.seen for each in found) > 2
 
 
+@pytest.mark.release
 def test_no_session_is_kept_where_connections_are_scarce(shop_with, other, postgres):
     shop = shop_with("durable", other, **PATIENT)
     with postgres.connect() as server:
@@ -210,6 +218,7 @@ def test_no_session_is_kept_where_connections_are_scarce(shop_with, other, postg
         assert sessions(visit(shop, *[["default"]] * 3)) == 3
 
 
+@pytest.mark.release
 def test_behind_pgbouncer_a_task_sends_no_reset_and_has_its_own_client(shop_with, other, lab):
     pooler = pgbouncer(lab, other, server_account(), sessions=1)
     with running(pooler), Proxy(pooler.url) as proxy:
@@ -268,6 +277,7 @@ def test_a_session_that_has_died_or_failed_over_meanwhile_fails_no_task(
         assert {state for _, state in shop.stored_calls()} == {"done"}
 
 
+@pytest.mark.release
 def test_with_tls_a_session_is_kept_until_a_fork_or_the_promotion_of_its_standby(
     shop_with, other, postgres, lab
 ):

@@ -9,7 +9,7 @@ from tests.own_worker.failing_service import ATTEMPTS, FailingService, service
 
 __all__ = ["service"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 #: How many calls, rows or pages each need has.
 COUNT = 20
@@ -69,9 +69,7 @@ def plain(outage, service):
         return damage(shop, service)
 
 
-@pytest.mark.parametrize(
-    "pool", ["-c 2", pytest.param("-P threads -c 4", marks=pytest.mark.release)]
-)
+@pytest.mark.parametrize("pool", ["-c 2", "-P threads -c 4"])
 def test_no_twin_does_worse_and_the_writes_outlast_their_outage(plain, outage, service, pool):
     shop = outage("0.15", pool)
     guarded = damage(shop, service)
@@ -82,7 +80,6 @@ def test_no_twin_does_worse_and_the_writes_outlast_their_outage(plain, outage, s
     wait_until(lambda: len(shop.notes("ordered")) == COUNT)
 
 
-@pytest.mark.release
 def test_a_breaker_that_interrupts_calls_fails_each_comparison(plain, outage, service):
     plain["failed writes"] /= 5
     guarded = damage(outage("0.14"), service, most_writes=plain["failed writes"] + 1)

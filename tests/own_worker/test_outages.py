@@ -10,7 +10,7 @@ from tests.own_worker.failing_service import ATTEMPTS, service
 
 __all__ = ["service"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SETTINGS = """
 SEKALI_RETRY_BACKOFF = [0.1, 0.1]
@@ -73,9 +73,7 @@ def compare_in_outage(shop, service):
     return requests
 
 
-@pytest.mark.parametrize(
-    "pool", ["-c 2", pytest.param("-c 1 --threads 4", marks=pytest.mark.release)]
-)
+@pytest.mark.parametrize("pool", ["-c 2", "-c 1 --threads 4"])
 def test_the_service_is_down_and_recovers(shop, service, pool):
     service.mode = "down"
     start_workers(shop, pool)
@@ -89,14 +87,12 @@ def test_the_service_is_down_and_recovers(shop, service, pool):
     assert count(shop, "guarded.once", "done") == 10
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("pool", ["-c 2", "-c 1 --threads 4"])
 @pytest.mark.defaults("0.14")
 def test_a_breaker_that_interrupts_calls_does_as_well(shop, service, pool):
     test_the_service_is_down_and_recovers(shop, service, pool)
 
 
-@pytest.mark.release
 def test_redis_fails_during_the_outage(shop, service, broker, locks):
     shop.env["REDIS_URL"] = broker.url  # results and messages must outlive the lease server
     shop.project.append("mysite/settings.py", f"SEKALI_LOCKS_URL = {locks.url!r}")
@@ -115,7 +111,6 @@ def test_redis_fails_during_the_outage(shop, service, broker, locks):
     assert requests["guarded", "waits"] <= requests["plain", "waits"] / 3
 
 
-@pytest.mark.release
 def test_the_service_hangs(shop, service):
     service.mode, shop.env["SERVICE_TIMEOUT"] = "hangs", "0.4"
     start_workers(shop)
@@ -123,7 +118,6 @@ def test_the_service_hangs(shop, service):
     assert requests["guarded", "view"] < requests["plain", "view"]
 
 
-@pytest.mark.release
 def test_the_service_fails_for_a_few_records(shop, service):
     start_workers(shop)
     run(shop, "call('broken', retrying=2, operation=2, once=2)")
@@ -138,7 +132,6 @@ def test_the_service_fails_for_a_few_records(shop, service):
     assert dead(shop)["guarded"] <= dead(shop)["plain"] == 6
 
 
-@pytest.mark.release
 @pytest.mark.defaults("")
 def test_without_the_setting_an_open_breaker_bypasses_the_fallback(shop):
     pages = run(shop, "[visit('broken'), visit('broken')][1]")

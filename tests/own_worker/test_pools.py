@@ -9,7 +9,7 @@ import pytest
 
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 #: By pool: what Celery supports on it, beyond calls, results and control.
 POOLS = {
@@ -34,9 +34,7 @@ def observe(shop, pool):
     return seen | {"warm shutdown": [worker.returncode, state]}
 
 
-@pytest.mark.parametrize(
-    "pool", ["prefork", pytest.param("threads", marks=pytest.mark.release), "gevent"]
-)
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_the_project_behaves_as_it_did(new_shop, pool):
     plain = new_shop("absent")
     expected = observe(plain, pool)

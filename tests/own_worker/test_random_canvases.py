@@ -8,7 +8,7 @@ import pytest
 
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 MODULE = "shop.random_canvases"
 #: In one statement, since a call may end a chord, and a chord may make a call.
@@ -31,12 +31,7 @@ def is_idle(shop):
 
 
 @pytest.mark.parametrize(
-    "seeds",
-    [
-        range(24),
-        *(pytest.param(range(n, n + 60), marks=pytest.mark.release) for n in (100, 200, 300)),
-    ],
-    ids=str,
+    "seeds", [range(24), *(range(n, n + 60) for n in (100, 200, 300))], ids=str
 )
 def test_random_canvases_run_as_on_plain_celery(new_shop, locks, seeds):
     env = {"DJANGO_SETTINGS_MODULE": "mysite.chord_settings", "RESULTS": locks.url, "TASKS": MODULE}

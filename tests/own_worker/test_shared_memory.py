@@ -2,7 +2,7 @@
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cold_starts")]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("cold_starts")]
 
 TASK = """
 import gc, os, sys

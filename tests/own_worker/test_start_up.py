@@ -58,6 +58,7 @@ def test_no_process_imports_the_other_wings(new_shop):
     assert shop.evaluate("shop.tasks", "__import__('httpx') and loaded(0)") == ["httpx"]
 
 
+@pytest.mark.release
 def test_a_task_that_is_not_shared_is_known_before_its_first_use(new_shop):
     shop = new_shop("durable")
     shop.project.append("shop/tasks.py", NOT_SHARED)
@@ -66,6 +67,7 @@ def test_a_task_that_is_not_shared_is_known_before_its_first_use(new_shop):
     assert shop.evaluate("checking", "findings(only=['private.*', 'shop.*'])") == []
 
 
+@pytest.mark.release
 def test_checks_name_a_misspelt_pattern_and_a_database_that_stores_nothing(new_shop):
     shop = new_shop("durable")
     shop.project.append("checking.py", CHECKS)
@@ -98,6 +100,7 @@ def on_second():
 """
 
 
+@pytest.mark.release
 def test_tasks_that_are_declared_on_an_application_without_the_line(new_shop):
     shop = new_shop("durable")
     shop.project.append("shop/tasks.py", SECOND_APPLICATION)
@@ -128,6 +131,7 @@ def test_a_worker_of_an_application_without_the_line_ends_stored_calls(new_shop)
     assert shop.stored_calls() == {("shop.tasks.on_second", "done"): 1}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("command", "module", "name"),
     [
@@ -144,6 +148,7 @@ def test_a_worker_refuses_a_celery_that_lacks_a_hook(new_shop, command, module, 
         shop.python(*command.split())
 
 
+@pytest.mark.release
 def test_a_worker_warns_of_an_untested_version(new_shop):
     shop = new_shop("durable")
     untested = "v.LIBRARIES = [v.Library('celery', untested='5')]"
@@ -164,6 +169,7 @@ def with_findings():
 """
 
 
+@pytest.mark.release
 def test_doctor_says_nothing_about_a_redis_that_is_only_the_projects_own(new_shop):
     shop = new_shop("durable")
     shop.project.append("advice.py", OLD_AND_FULL)

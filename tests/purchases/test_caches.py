@@ -88,6 +88,7 @@ def test_a_cached_purchase_has_the_fields_of_its_revision(
     )
 
 
+@pytest.mark.release
 def test_clients_read_the_new_state_after_done(stack: Stack) -> None:
     """Over HTTP, with all values cached before. They are deleted from the cache shortly
     after the operation is `done`, so the test waits for at most a second."""

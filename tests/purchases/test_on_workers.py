@@ -86,6 +86,7 @@ def test_a_whole_worker_dies_in_the_middle_of_a_purchase(
     assert market.agrees()
 
 
+@pytest.mark.release
 def test_a_worker_that_was_paused_longer_than_its_claim_changes_nothing(
     stack: Stack, sandbox: SandboxControls
 ) -> None:
@@ -165,6 +166,7 @@ def test_sixty_buyers_and_five_messages_for_each(stack: Stack, sandbox: SandboxC
     assert market.agrees()
 
 
+@pytest.mark.release
 def test_a_slow_gateway_only_makes_purchases_slow(stack: Stack, sandbox: SandboxControls) -> None:
     """Each needs one attempt, although more children want to call than the bulkhead allows."""
     stack.start(apis=0, workers=0)
@@ -193,6 +195,7 @@ def charged_and_dead(stack: Stack, sandbox: SandboxControls) -> tuple[Crash, Mar
     return crash, market, id
 
 
+@pytest.mark.release
 def test_a_compensation_survives_the_death_of_its_worker(
     stack: Stack, sandbox: SandboxControls
 ) -> None:
@@ -241,6 +244,7 @@ def broker_is_empty(stack: Stack) -> bool:
         return not client.llen(KIND) and not client.hlen("unacked")
 
 
+@pytest.mark.release
 def test_purchases_on_threads_wait_for_the_gateway_without_a_connection(
     stack: Stack, sandbox: SandboxControls
 ) -> None:

@@ -12,7 +12,7 @@ from tests.sandbox.controls import SandboxControls
 
 __all__ = ["browser"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 PURCHASES = "**/api/v1/purchases"
 
 

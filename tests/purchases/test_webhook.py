@@ -94,7 +94,7 @@ def test_the_event_of_a_failed_refund_reaches_an_operator(market: Market, type: 
     assert DeadLetter.objects.get().error_type == "RefundFailed"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_what_stripe_reports_is_compared_at_once(stack: Stack, sandbox: SandboxControls) -> None:
     """In any order, late and repeated. Nothing waits for the next reconciliation."""
     stack.env["STRIPE_WEBHOOK_SECRETS"] = "whsec_next,whsec_sandbox"

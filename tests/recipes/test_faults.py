@@ -29,6 +29,7 @@ def test_duplicate_requests_and_calls_have_one_effect(site, recipe):
     assert site(f"faults.duplicates({recipe!r})") == EXPECTED[recipe]
 
 
+@pytest.mark.in_ci("mail", "orders")
 @each_recipe
 def test_a_timeout_at_any_moment_needs_no_operator(site, recipe):
     runs = site(f"faults.timeouts({recipe!r})")
@@ -36,6 +37,7 @@ def test_a_timeout_at_any_moment_needs_no_operator(site, recipe):
     assert not any(run["replayed"] for run in runs)
 
 
+@pytest.mark.in_ci("invoices", "orders")
 @each_recipe
 def test_a_replay_finishes_what_a_bug_has_interrupted(site, recipe):
     runs = site(f"faults.bugs({recipe!r})")
@@ -43,6 +45,7 @@ def test_a_replay_finishes_what_a_bug_has_interrupted(site, recipe):
     assert any(run["replayed"] for run in runs)
 
 
+@pytest.mark.in_ci("orders")
 @pytest.mark.parametrize("recipe", ["orders", "seats", "parcels"])
 def test_the_views_work_under_atomic_requests(site, recipe):
     assert_unharmed(recipe, site(f"faults.timeouts({recipe!r}, atomic_requests=True)"))
@@ -76,6 +79,7 @@ def test_only_a_bad_address_is_refused_and_other_mail_goes_on(site):
     assert site("situations.mail_after_reply(250, to='')") == [["b"], 1]
 
 
+@pytest.mark.release
 def test_a_newsletter_goes_on_after_fifty_subscribers(site):
     assert site("situations.long_newsletter()") == [51, 51]
 
@@ -100,6 +104,7 @@ def test_a_file_is_imported_in_pages(site):
     assert site("situations.file_import()") == [["Blue\nink", "Pen"], [501], [None]]
 
 
+@pytest.mark.release
 def test_a_corrected_file_needs_a_new_import(site):
     assert site("situations.import_of_a_corrected_file(replayed=False)") == 502
     assert site("situations.import_of_a_corrected_file(replayed=True)") == 501

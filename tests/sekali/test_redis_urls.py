@@ -92,6 +92,7 @@ def use(values, settings):
         setattr(settings, name, value)
 
 
+@pytest.mark.in_ci("socket")
 @pytest.mark.parametrize("form", ["socket", "unverified", "private CA"])
 def test_one_url_serves_everything(stack, settings, form):
     with reached_by(form, stack.lab) as values:

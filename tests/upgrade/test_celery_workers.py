@@ -65,6 +65,7 @@ def leave_calls():
 REPLAY = "dead_letters replay --all --by=operator --reason=fixed"
 
 
+@pytest.mark.release
 def test_what_the_previous_release_left_behind_can_be_acted_on(
     lab, postgres, broker, locks, tmp_path, tmp_path_factory
 ):

@@ -64,6 +64,7 @@ def test_each_release_knows_the_keys_of_the_other(releases):
     assert send(old, requests("sealed")[0]) == ["422"]
 
 
+@pytest.mark.release
 @pytest.mark.defaults("0.15", "")
 def test_0_15_and_this_release_know_each_others_keys_with_and_without_a_user(releases):
     def export(release, token, *names):
@@ -89,6 +90,7 @@ def test_0_15_and_this_release_know_each_others_keys_with_and_without_a_user(rel
     assert send(new, *requests("old")) == AGAIN
 
 
+@pytest.mark.release
 def test_a_form_that_reaches_both_releases_counts_once(releases):
     def submit(release, *names):
         forms = (
@@ -106,6 +108,7 @@ def test_a_form_that_reaches_both_releases_counts_once(releases):
     assert submit(new, "new", "old") == result * 2
 
 
+@pytest.mark.release
 def test_0_12_and_this_release_give_each_others_results_to_a_second_click(releases):
     def submit(release, *names):
         views = "token", "field", "app", "script", "page"

@@ -10,7 +10,7 @@ from tests.lab.waiting import wait_until
 from tests.own_worker.shop import OwnWorkerShop
 from tests.upgrade.releases import previous_release
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.defaults("")]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(600), pytest.mark.defaults("")]
 
 ACCOUNT = UUID(int=7)
 NEW = {"SEKALI_DEFAULTS": "0.15"}
@@ -50,7 +50,7 @@ def keep_booking(first, as_text):
 """
 
 
-@pytest.mark.parametrize("before", ["0.14", pytest.param("", marks=pytest.mark.release)])
+@pytest.mark.parametrize("before", ["0.14", ""])
 def test_calls_keep_their_order_through_the_upgrade_and_the_switch(
     lab, postgres, broker, locks, tmp_path, tmp_path_factory, before
 ):

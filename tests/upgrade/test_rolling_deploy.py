@@ -19,7 +19,7 @@ from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.upgrade.releases import APPS, COMMITS, PREVIOUS, check_out
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.defaults("")]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(600), pytest.mark.defaults("")]
 
 STOPS = 20
 RESTRICT = """
@@ -143,9 +143,7 @@ def effects_in(database, start=""):
     return [name.split()[:2] for (name,) in rows]
 
 
-@pytest.mark.parametrize(
-    "commit", [PREVIOUS, pytest.param(COMMITS["0.3.0"], marks=pytest.mark.release)]
-)
+@pytest.mark.parametrize("commit", [PREVIOUS, COMMITS["0.3.0"]])
 def test_each_release_continues_the_work_of_the_other(
     lab, postgres, broker, locks, cache_server, tmp_path_factory, commit
 ):
@@ -185,7 +183,6 @@ def test_each_release_continues_the_work_of_the_other(
         assert database.execute(ours).fetchall() == [("done",)]
 
 
-@pytest.mark.release
 def test_what_0_4_0_left_waiting_runs_once(
     lab, postgres, broker, locks, cache_server, tmp_path_factory
 ):

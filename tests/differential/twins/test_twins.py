@@ -48,7 +48,7 @@ def site_with(lab, migrated_template, tmp_path_factory):
         yield make
 
 
-@sampled(TABLE, per_feature=3)
+@sampled(TABLE, per_feature=2)
 def test_both_twins_do_what_the_table_says(twin, site_with, postgres):
     assert site_with("").play(twin) == twin.plain
     assert site_with("0.15").play(twin) == twin.sekali

@@ -12,7 +12,7 @@ from tests.purchases.restored_server import _same_server_afterwards, use_server
 
 __all__ = ["_same_server_afterwards"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.new_database]
+pytestmark = [pytest.mark.release, pytest.mark.new_database]
 
 HOLD, LIST, CANCEL, RESUME = code_in(section("restore.md", "Act"), "shell")
 OPEN = """
@@ -121,7 +121,6 @@ def test_nothing_runs_twice_after_the_steps_of_the_page(restored):
     assert sorted(restored.effects()) == ["capture new", "mail failure", "mail wanted", "refund"]
 
 
-@pytest.mark.release
 def test_a_compensation_stays_held_by_a_pause_of_its_own(restored):
     restored.type(HOLD)
     cancel(restored, listed()["pay"][0])
@@ -134,13 +133,11 @@ def test_a_compensation_stays_held_by_a_pause_of_its_own(restored):
     assert Operation.objects.get(kind="shop.pay.compensate").epoch is None
 
 
-@pytest.mark.release
 def test_without_those_steps_all_of_it_runs_again(restored):
     start_workers(restored)
     wait_until(lambda: set(restored.effects()) >= DONE_SINCE)
 
 
-@pytest.mark.release
 def test_a_pause_of_all_would_spare_the_critical_task(restored):
     restored.type(HOLD.replace('"*"', "--all"))
     start_workers(restored)

@@ -107,12 +107,14 @@ class Run:
             self.compare(spellings)
 
 
+@pytest.mark.in_ci("0")
 @pytest.mark.parametrize("seed", range(3))
 def test_they_agree_on_redis(source, cache_server, monkeypatch, seed):
     monkeypatch.setattr(storing, "COMMIT_AWAITED", 0)
     Run(seed, has_neighbour=True).steps(30)
 
 
+@pytest.mark.in_ci("0")
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.quick), 1, 2])
 def test_they_agree_in_a_test_case(db, settings, seed):
     settings.CACHE_URL = "memory://"

@@ -106,6 +106,7 @@ def test_while_a_dead_process_has_the_token_few_readers_load_at_once(
     load_for_themselves(processes)
 
 
+@pytest.mark.release
 def test_after_the_death_of_the_loading_process_the_value_is_cached_again(
     lab: Lab, processes: ReaderProcesses
 ) -> None:
@@ -118,6 +119,7 @@ def test_after_the_death_of_the_loading_process_the_value_is_cached_again(
     wait_until(lambda: not processes.read("strict", "hot", 4)[1])
 
 
+@pytest.mark.release
 def test_a_loading_process_that_was_paused_cannot_store_its_value(
     lab: Lab, processes: ReaderProcesses
 ) -> None:
@@ -150,11 +152,10 @@ def loading(lab: Lab, seconds: float = 30) -> Iterator[Process]:
         yield processes.all[0]
 
 
+@pytest.mark.in_ci("stop")
 @pytest.mark.req("E7")
 @pytest.mark.usefixtures("cache_server")
-@pytest.mark.parametrize(
-    "what", ["stop", pytest.param("kill", marks=pytest.mark.release), "restart", "flush"]
-)
+@pytest.mark.parametrize("what", ["stop", "kill", "restart", "flush"])
 def test_the_cache_fails_in_the_middle_of_a_stampede(lab: Lab, what: str) -> None:
     """Every answer is right and in time, and the load on the database is limited."""
     slots = 4
@@ -172,6 +173,7 @@ def test_the_cache_fails_in_the_middle_of_a_stampede(lab: Lab, what: str) -> Non
     assert at_once(loads) <= 4 * slots
 
 
+@pytest.mark.release
 def test_readers_do_not_wait_for_ever_for_a_slow_load(processes: ReaderProcesses) -> None:
     """Few of them load at the same time."""
     readings, loads = processes.read("strict", "hot", 40, [8, 0.05])

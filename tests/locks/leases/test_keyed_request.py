@@ -34,6 +34,7 @@ def async_block():
 WAYS = [block, async_block, decorator, method, function]
 
 
+@pytest.mark.in_ci("newest-*")
 @pytest.mark.parametrize("take", WAYS)
 def test_a_lease_lasts_until_the_commit_and_can_be_taken_again(store, take, caplog):
     seen = []

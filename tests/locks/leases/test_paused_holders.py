@@ -95,6 +95,7 @@ def load(locks: ValkeyServer, database: str, tmp_path: Path) -> Iterator[Callabl
 BACKENDS = ["valkey", "postgres"]
 
 
+@pytest.mark.in_ci("valkey")
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_lease_alone_loses_updates(load: Callable[..., Load], backend: str) -> None:
     """The negative control. Without a lost update here, the next test proves nothing."""

@@ -33,6 +33,7 @@ def remind():
     return remind
 
 
+@pytest.mark.in_ci("dead")
 @pytest.mark.parametrize("end", [lambda _: None, succeed, die], ids=["pending", "done", "dead"])
 def test_one_box_finds_an_operation_by_any_identifier(chief, end):
     accept(publish=False)

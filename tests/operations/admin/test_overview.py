@@ -32,6 +32,7 @@ def symptoms(name=KIND):
     return next(kind.symptoms for kind in examine_kinds() if kind.status.kind == name)
 
 
+@pytest.mark.in_ci("hour")
 @pytest.mark.parametrize("period", ["hour", "day", "week"])
 def test_counts_agree_with_their_lists_and_the_charts(chief, period):
     backlog(4)

@@ -28,6 +28,7 @@ def called(*names):
     return [operation(name)(lambda: None).enqueue() for name in names]
 
 
+@pytest.mark.in_ci("hour-*")
 @pytest.mark.parametrize(
     ("period", "earlier"),
     [("hour", timedelta(minutes=90)), ("day", timedelta(hours=36)), ("week", timedelta(days=13))],

@@ -47,6 +47,7 @@ def post(http: httpx.Client, key: str, number: int = 1) -> httpx.Response:
     return http.post("/api/v1/scripted", json={"number": number}, headers={"Idempotency-Key": key})
 
 
+@pytest.mark.in_ci("read committed")
 @pytest.mark.req("A3")
 @pytest.mark.parametrize(
     "isolation",
@@ -68,6 +69,7 @@ def test_fifty_identical_posts_are_one_operation(stack: Stack, isolation: str) -
         assert {record.replays for record in IdempotencyRecord.objects.all()} == {AT_ONCE - 1}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("isolation", ["read committed", "serializable"])
 def test_a_thousand_distinct_posts_are_a_thousand_operations(stack: Stack, isolation: str) -> None:
     """Every request is accepted and stored."""

@@ -41,6 +41,7 @@ def many(client: Client, count: int, threads: int = 8) -> set[int]:
         return set(pool.map(one, range(count)))
 
 
+@pytest.mark.release
 def test_no_request_fails_after_a_restart_of_the_database(client: Client, stack: Stack) -> None:
     """Although every kept connection is dead."""
     assert many(client, 40) == {202}
@@ -116,6 +117,7 @@ def test_a_request_during_a_crash_of_the_database_is_stored_once_or_not_at_all(
     assert Operation.objects.count() == IdempotencyRecord.objects.count() == len(sent) + 1
 
 
+@pytest.mark.in_ci("frozen")
 @pytest.mark.req("A1")
 @pytest.mark.parametrize("state", ["down", "frozen"])
 @pytest.mark.production_timeouts
@@ -144,6 +146,7 @@ def test_requests_are_accepted_while_the_broker_is_down(
     assert Effect.objects.count() == total
 
 
+@pytest.mark.release
 @pytest.mark.production_timeouts
 def test_a_broker_that_accepts_connections_and_never_answers_costs_a_bounded_time(
     stack: Stack,
@@ -158,6 +161,7 @@ def test_a_broker_that_accepts_connections_and_never_answers_costs_a_bounded_tim
     assert 0 < len(stack.apis[0].events("publishing_paused")) < 50
 
 
+@pytest.mark.in_ci("accept.stored")
 @pytest.mark.req("A7")
 @pytest.mark.parametrize("point", ["accept.stored", "accept.published"])
 def test_an_api_process_killed_after_the_commit_loses_nothing(stack: Stack, point: str) -> None:

@@ -67,6 +67,7 @@ def test_a_claim_does_not_read_the_backlog(kind: str, resource: str, analyzed: b
     assert pages_of_a_claim(first, kind) < PAGES
 
 
+@pytest.mark.release
 @pytest.mark.django_db
 @pytest.mark.parametrize("resource", ["", "mine"])
 @pytest.mark.parametrize("analyzed", [False, True])
@@ -83,6 +84,7 @@ def test_a_claim_does_not_read_what_runs(resource: str, analyzed: bool) -> None:
     assert pages_of_a_claim(first) < PAGES
 
 
+@pytest.mark.release
 @pytest.mark.django_db
 @pytest.mark.parametrize("analyzed", [False, True])
 @pytest.mark.parametrize(

@@ -64,6 +64,7 @@ def test_a_worker_child_dies_at_every_point(stack: Stack) -> None:
             done_once(id)
 
 
+@pytest.mark.release
 def test_a_worker_child_dies_between_two_commits_and_before_it_wakes_the_next(
     stack: Stack,
 ) -> None:

@@ -291,6 +291,7 @@ def test_the_invalidation_of_a_worker_that_dies_after_its_commit_is_repaired(sta
     assert Operation.objects.get(pk=id).state == "done"
 
 
+@pytest.mark.release
 def test_an_invalidation_lost_in_a_black_hole_is_repaired_after_it(lab: Lab, stack: Stack) -> None:
     """The cache cannot be reached at the commit. Operations go on, and readers get
     the new value within seconds after the cache is back."""

@@ -237,6 +237,7 @@ def test_a_run_with_two_rows_shows_the_later_row(failed):
     assert [each.text for each in stored_logs(failed)] == ["whole"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("options", [[], ["--threads", "2"]], ids=["processes", "threads"])
 def test_a_killed_attempt_keeps_its_log_and_names_its_signal(stack, options):
     start(stack, *options)

@@ -89,6 +89,7 @@ def writes_to_the_log(observer: psycopg.Connection[tuple[object, ...]]) -> int:
     return int(str(row[0]))
 
 
+@pytest.mark.in_ci("scripted.local-1")
 @pytest.mark.parametrize(("kind", "commits"), [("scripted.local", 1), ("scripted.split", 3)])
 def test_only_the_claim_of_an_atomic_kind_does_not_wait_for_the_disk(
     stack: Stack,
@@ -113,6 +114,7 @@ def test_only_the_claim_of_an_atomic_kind_does_not_wait_for_the_disk(
     assert writes_to_the_log(observer) - before < expected + 0.5 * OPERATIONS
 
 
+@pytest.mark.release
 def test_workers_keep_their_database_sessions(
     stack: Stack, observer: psycopg.Connection[tuple[object, ...]]
 ) -> None:

@@ -33,6 +33,7 @@ def stored():
     return sorted(group.name.split()[1] for group in Group.objects.filter(name__startswith="item"))
 
 
+@pytest.mark.in_ci("processes")
 @on_both_pools
 def test_no_item_dies_because_of_another(stack, kinds, pool):
     start(stack, *pool, **PROJECT)
@@ -54,6 +55,7 @@ def test_no_item_dies_because_of_another(stack, kinds, pool):
     assert dict(letters) == {raises.id: "bug", kills.id: "worker_lost"}
 
 
+@pytest.mark.release
 @on_both_pools
 def test_a_batch_starts_when_it_is_full_or_has_waited_without_a_dispatcher(stack, kinds, pool):
     start(stack, "--no-dispatcher", *pool, **PROJECT)
@@ -64,12 +66,14 @@ def test_a_batch_starts_when_it_is_full_or_has_waited_without_a_dispatcher(stack
     assert Operation.objects.get(pk=rest.id).state == "pending"
 
 
+@pytest.mark.release
 def test_a_worker_that_needs_a_message_for_each_attempt_runs_and_renews_whole_batches(stack, kinds):
     handles = kinds.prompt.enqueue_many(["lasts", *"abcdefg"])
     start(stack, REMOTE_CONTROL="1", **PROJECT)
     assert [row.result for row in ended(handles)] == [4] * 8
 
 
+@pytest.mark.release
 def test_processes_compete_for_batches_behind_a_pooler(stack, kinds, pooler):
     names = [f"{number:03}" for number in range(100)]
     handles = kinds.prompt.enqueue_many(["raises", *names])

@@ -131,6 +131,7 @@ def test_of_postgresql(stack: Stack) -> None:
     goes_on(stack, stack.lab.postgres.url, changed_in_postgresql(stack.lab.postgres))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["broker", "locks", "cache"])
 def test_of_valkey(stack: Stack, name: str) -> None:
     server = getattr(stack.lab, name)

@@ -146,6 +146,7 @@ def _client(platform: Platform, token: str, key: str) -> Callable[[], httpx.Resp
     return send
 
 
+@pytest.mark.in_ci("redis-database")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("platform", "victim", "times"),

@@ -13,6 +13,7 @@ from tests.operations.broker.conftest import Platform
 from tests.operations.worker.guest_project import django, run, start
 
 
+@pytest.mark.in_ci("redis")
 def test_flower_shows_the_length_of_each_queue(platform: Platform) -> None:
     """Also that of dead letters; without a plugin of the broker, and while no worker runs."""
     url = platform.stack.add_flower()
@@ -27,8 +28,8 @@ def test_flower_shows_the_length_of_each_queue(platform: Platform) -> None:
     assert lengths.keys() >= {"purchases.purchase", "housekeeping"}
 
 
+@pytest.mark.release
 @pytest.mark.new_database
-@pytest.mark.slow
 def test_flower_shows_workers_and_tasks_under_the_operations_id(platform):
     stack, port = platform.stack, platform.stack.lab.port()
     env = {"GUEST_REDIS_URL": stack.locks_url, "SEKALI_BROKER_URL": stack.broker_url}

@@ -57,8 +57,9 @@ def survive(platform: Platform, disturb: Callable[[Platform], None], *, times: i
     wait_until(lambda: platform.count_ready(KIND) == 0)
 
 
-@in_ci_on("redis")
-@pytest.mark.parametrize("times", [4, pytest.param(15, marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("platform", ["redis", "rabbitmq"], indirect=True)
+@pytest.mark.parametrize("times", [4, 15])
 def test_workers_are_killed_again_and_again(platform: Platform, times: int) -> None:
     """They take turns, and each is started again."""
     workers = cycle(range(2))

@@ -28,6 +28,7 @@ def freeze_for_a_while(platform: Platform) -> None:
     platform.server.cont()
 
 
+@pytest.mark.in_ci("redis-*")
 @pytest.mark.req("B12")
 @pytest.mark.parametrize(
     ("platform", "outage", "busy"),

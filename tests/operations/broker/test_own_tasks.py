@@ -6,7 +6,7 @@ from tests.lab.accepting import accept
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import Platform
 
-pytestmark = [pytest.mark.slow, pytest.mark.new_database]
+pytestmark = [pytest.mark.release, pytest.mark.new_database]
 
 
 def test_tasks_of_the_project_run_beside_the_platform(platform: Platform) -> None:

@@ -52,6 +52,7 @@ def test_more_threads_than_connections_publish(broker: Broker) -> None:
     wait_until(lambda: broker.count_ready(KIND) >= 80)
 
 
+@pytest.mark.release
 @pytest.mark.django_db(transaction=True)
 def test_a_message_survives_a_restart(rabbit: RabbitServer, broker: Broker) -> None:
     accept(KIND)
@@ -184,6 +185,7 @@ def _looked(recorder: Recorder) -> bool:
     return True
 
 
+@pytest.mark.release
 def test_a_worker_finds_the_node_that_accepts_it(
     lab: Lab, database: str, locks: ValkeyServer, cache_server: ValkeyServer, rabbit: RabbitServer
 ) -> None:
@@ -196,6 +198,7 @@ def test_a_worker_finds_the_node_that_accepts_it(
         wait_until(lambda: Operation.objects.get(pk=id).state == "done", timeout=30)
 
 
+@pytest.mark.release
 def test_a_second_worker_with_the_same_name_works(
     lab: Lab, database: str, locks: ValkeyServer, cache_server: ValkeyServer, rabbit: RabbitServer
 ) -> None:

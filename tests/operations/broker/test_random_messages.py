@@ -24,6 +24,7 @@ def garbled(chance: random.Random, good: Bad) -> Bad:
     return Bad("garbled", "", bytes(content), good.headers)
 
 
+@pytest.mark.in_ci("redis")
 @pytest.mark.new_database
 def test_random_bytes_in_any_queue_end_no_worker(platform: Platform) -> None:
     """Each message becomes a dead letter, and the work goes on."""

@@ -14,11 +14,10 @@ from tests.lab.process import Process
 from tests.lab.processes import Stack
 from tests.lab.proxy import Proxy
 from tests.lab.scripted.models import Effect
-from tests.lab.suites import in_ci_on
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import Platform
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 #: The newer version has one more kind, and another payload for the kind that clients use.
 NEW = {**NEWER, "SCRIPTED_REVISION": "2"}
@@ -44,7 +43,6 @@ def distant_buyers(stack: Stack) -> Iterator[Buyers]:
             yield buyers
 
 
-@in_ci_on("redis")
 @pytest.mark.new_database
 @pytest.mark.timeout(900)
 def test_versions_replace_each_other_under_load(platform: Platform) -> None:

@@ -29,7 +29,7 @@ from tests.lab.waiting import wait_until
 from tests.lab.without_tls import WITHOUT_TLS
 from tests.sandbox.controls import SandboxControls
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @dataclass
@@ -94,9 +94,7 @@ def rabbit_4(lab):
         yield server
 
 
-@pytest.fixture(
-    params=[pytest.param("system", marks=pytest.mark.release), "conda-forge with RabbitMQ 4.2"]
-)
+@pytest.fixture(params=["system", "conda-forge with RabbitMQ 4.2"])
 def servers(request: pytest.FixtureRequest) -> Servers:
     if request.param == "system":
         return request.getfixturevalue("system_servers")

@@ -10,7 +10,7 @@ from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, Bad, everywhere, in_lists
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def start_stock(stack: Stack) -> Process:
@@ -22,7 +22,6 @@ def named(name: str) -> Bad:
     return next(bad for bad in everywhere() + in_lists() if bad.name == name)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("name", ["no JSON", "body is an object"])
 def test_control_an_unreadable_message_ends_a_stock_worker(stack: Stack, name: str) -> None:
     worker = start_stock(stack)
@@ -32,7 +31,6 @@ def test_control_an_unreadable_message_ends_a_stock_worker(stack: Stack, name: s
     assert worker.returncode == 1
 
 
-@pytest.mark.release
 def test_control_a_stock_worker_loses_unreadable_messages(stack: Stack) -> None:
     """No dead letter is left."""
     start_stock(stack)
@@ -59,7 +57,6 @@ def test_a_message_is_not_lost_with_a_worker_of_the_platform(stack: Stack) -> No
     wait_until(lambda: Operation.objects.get(pk=id).state == "done")
 
 
-@pytest.mark.release
 def test_control_a_busy_stock_worker_ends_with_its_broker(stack: Stack) -> None:
     """A worker of the platform does not."""
     worker = start_stock(stack)

@@ -60,6 +60,7 @@ def test_the_certificate_of_the_broker_is_verified(
             wait_until(lambda: "certificate verify failed" in stranger.output(), timeout=15)
 
 
+@pytest.mark.release
 def test_each_node_has_a_certificate_for_its_own_name(
     lab: Lab, database: str, locks: ValkeyServer, cache_server: ValkeyServer
 ) -> None:
@@ -100,6 +101,7 @@ def answers(client: redis.Redis) -> bool:
         return False
 
 
+@pytest.mark.release
 def test_sentinels_and_their_master_may_speak_tls(
     lab: Lab, database: str, locks: ValkeyServer, cache_server: ValkeyServer
 ) -> None:

@@ -138,7 +138,7 @@ def test_a_server_in_cluster_mode_is_refused(stack, program):
     assert "cluster mode disabled" in worker.output()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("scheme", ["sentinel", "unix"])
 def test_sentinels_with_a_password_and_sockets(stack, program, scheme):
     lab, port, master = stack.lab, stack.lab.port(), stack.lab.port()

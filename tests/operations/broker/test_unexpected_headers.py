@@ -51,6 +51,7 @@ def strange() -> list[tuple[object, dict[str, Any]]]:
     return [*(({}, headers) for headers in HEADERS), *((embed, {}) for embed in EMBEDDED)]
 
 
+@pytest.mark.in_ci("redis")
 def test_unexpected_headers_have_no_effect(platform: Platform) -> None:
     """Each message leads to one attempt, at once, with the time limits of its kind."""
     platform.stack.start(apis=0, sandbox=False, dispatchers=0)
@@ -63,6 +64,7 @@ def test_unexpected_headers_have_no_effect(platform: Platform) -> None:
     assert members(platform.stack.workers[0]) == before
 
 
+@pytest.mark.release
 def test_messages_without_an_operation_do_not_fill_the_worker(platform: Platform) -> None:
     """Each is acknowledged or rejected, also if there are more than the worker can hold."""
     platform.stack.start(apis=0, sandbox=False, dispatchers=0)

@@ -216,6 +216,7 @@ def test_unless_a_duty_tells_of_its_work_the_next_one_misses_it(site, monkeypatc
     assert not is_done_in_time(site, make_work)
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 @pytest.mark.parametrize("make_work", [countdown, delayed_operation, lost_message])
 def test_the_same_behind_pgbouncer(site, pooler, make_work):

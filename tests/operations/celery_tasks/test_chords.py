@@ -49,6 +49,7 @@ def review():
     overdue.review()
 
 
+@pytest.mark.in_ci("flat-*", "chains-*")
 @pytest.mark.parametrize("day", ["good", "replayed", "wiped"])
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_body_runs_once_with_the_results_in_order(tasks, broker, shape, day):

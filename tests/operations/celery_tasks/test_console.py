@@ -53,6 +53,7 @@ CALLS = {
 }
 
 
+@pytest.mark.in_ci("masked")
 @pytest.mark.parametrize("case", CALLS)
 def test_a_hidden_value_is_hidden_everywhere(mail, staff, case):
     mail.apply_async(**CALLS[case])

@@ -96,6 +96,7 @@ def assert_that_each_line_is_found(client, address, **query):
         assert printed[text] <= listed or f"Show dead letter {text} " in page.text, text
 
 
+@pytest.mark.release
 def test_each_line_about_a_call_is_found(chief, send):
     chance = random.Random(1)
     send(4711)
@@ -125,6 +126,7 @@ def test_each_line_of_the_other_lists_is_found(chief):
         assert rows_of(chief, f"/admin/operations/{name}/", q="nothing like it") == []
 
 
+@pytest.mark.release
 def test_each_condition_of_a_run_is_found_in_the_audit_log(chief, send, monkeypatch):
     for user in (101, 1010):
         send(user)
@@ -171,6 +173,7 @@ def test_a_short_name_selects_no_letters_of_several_tasks(chief, send):
     assert len(rows_of(chief, GROUPS, q="send")) == 2
 
 
+@pytest.mark.in_ci("task")
 def test_letters_and_causes_are_found_by_what_other_pages_print(chief, send):
     call = send(1, why="page 17")
     send(2, why="page 18")
@@ -198,6 +201,7 @@ def test_a_number_links_to_its_letter(chief, state):
     assert f"Show dead letter {number} " in read(chief, f"{LETTERS}?q={number}&state={state}")
 
 
+@pytest.mark.release
 def test_one_word_of_an_error_finds_its_call_unless_it_is_a_number(chief, send):
     send(1, why="mailbox <bad.bob@shop.example> (550)")
     testing.drain(raise_errors=False)
@@ -221,6 +225,7 @@ def test_the_remarks_beside_a_state_are_found(chief, durable_app):
     assert found(chief, q="cancelling") == {cancelling}
 
 
+@pytest.mark.release
 def test_any_arguments_are_found_whole_and_cut(durable_app):
     chance = random.Random(2)
     task = declare(durable_app, lambda a, b: (a, b), name="shop.any")

@@ -71,6 +71,7 @@ def in_one_transaction(mail):
         flag_then_mail(mail)
 
 
+@pytest.mark.in_ci("db-task-*", "*-mail_then_flag-*")
 @pytest.mark.parametrize(
     ("job", "expected"),
     [

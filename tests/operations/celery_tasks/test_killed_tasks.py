@@ -52,6 +52,7 @@ def test_a_killed_or_terminated_child_leaves_its_log(site):
         assert "out of memory" not in report(call)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["threads", "gevent"])
 def test_a_pool_without_children_stores_the_log_so_far(site, pool):
     site.env["SEKALI_CLAIM_TTL"] = "9"  # the heartbeat stores the log

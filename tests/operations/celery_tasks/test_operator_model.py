@@ -33,7 +33,7 @@ from tests.operations.controls.pausing import kinds, time_passes
 from tests.operations.dead_letters.dead import advance
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.release,
     pytest.mark.usefixtures("database", "locks"),
     pytest.mark.new_database,
 ]
@@ -328,9 +328,7 @@ def app(broker, own_kinds, monkeypatch):
         yield app
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 14))]
-)
+@pytest.mark.parametrize("seed", range(14))
 def test_the_table_does_what_the_list_does(app, seed):
     game = Game(app, seed)
     game.play(150)

@@ -255,6 +255,7 @@ def test_items_keep_their_own_punctuation():
 AROUND_A_UUID = ["{}", "[UUID('{}')]", "shop.push[{}]", "`{}`", "See {}.", "Call {} failed 3 times"]
 
 
+@pytest.mark.in_ci("lower-lower")
 @stored
 @pytest.mark.parametrize("case", [str.lower, str.upper])
 @pytest.mark.parametrize("own", [lambda _: None, str.lower, str.upper])

@@ -20,6 +20,7 @@ def row(result):
     return Operation.objects.values_list("state", "attempts", "losses").get(pk=result.id)
 
 
+@pytest.mark.in_ci("threads", "gevent")
 @pytest.mark.parametrize("pool", ["threads", "gevent", "solo", "spawn"])
 def test_each_pool_claims_and_needs_no_result_backend(site, pool):
     site.env["NO_BACKEND"] = "1"
@@ -45,6 +46,7 @@ def test_each_pool_claims_and_needs_no_result_backend(site, pool):
             assert row(late) == ("dead", 1, 0)
 
 
+@pytest.mark.release
 def test_the_heartbeat_takes_no_connection_from_the_projects_pool(site):
     site.env |= {"POOL": "1", "NO_BACKEND": "1"}
     site.worker("-c 1")
@@ -55,6 +57,7 @@ def test_the_heartbeat_takes_no_connection_from_the_projects_pool(site):
         assert result.get(timeout=PATIENCE) == 1
 
 
+@pytest.mark.release
 def test_the_caller_learns_of_an_unreadable_call_when_the_result_backend_is_back(
     site, cache_server
 ):
@@ -110,6 +113,7 @@ def test_a_cold_shutdown_runs_finally_although_the_task_will_run_again(site):
         wait_until(lambda: row(result) == ("pending", 0, 0))
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 def test_a_call_that_cannot_be_claimed_does_not_wait_for_its_time_limit(site, postgres):
     worker = site.worker("-c 1")
@@ -125,6 +129,7 @@ def test_a_call_that_cannot_be_claimed_does_not_wait_for_its_time_limit(site, po
         assert "task_failure" not in site.notes.of(result.id)
 
 
+@pytest.mark.in_ci("prefork")
 @pytest.mark.new_database
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_a_database_error_in_the_claim_is_no_failure_and_does_not_end_the_worker(
@@ -184,6 +189,7 @@ def test_a_call_whose_commit_is_in_doubt_runs_once(site, postgres):
         assert [site.notes.of(name) for name in ("stored", "not stored")] == [["told"]] * 2
 
 
+@pytest.mark.release
 def test_celerys_worker_for_tests_runs_durable_tasks(site):
     site.append("worker_test.py", IN_PROCESS)
     assert site.run("worker_test.py").split() == ["1", "done"]

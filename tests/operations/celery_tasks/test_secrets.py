@@ -191,6 +191,7 @@ def telling(texts):
     return {name for name, text in texts.items() if WORD in text}
 
 
+@pytest.mark.in_ci("operation: named", "task: named", "task: personal")
 @pytest.mark.parametrize("way", WAYS)
 def test_every_display_hides_what_is_hidden_in_any_way(
     way, task, settings, listen, displays, caplog
@@ -414,6 +415,7 @@ def test_a_printed_call_has_its_task_id(chosen, task, api):
     assert [one["task_id"] for one in printed] == [id] * 8
 
 
+@pytest.mark.in_ci("retry-options1")
 @pytest.mark.parametrize(
     ("quoted_by", "options"),
     [("next attempt", PERSONAL), ("retry", PERSONAL), ("last retry", PERSONAL), ("retry", {})],

@@ -47,6 +47,7 @@ def counts(run):
     return run.waiting, run.in_progress, run.succeeded
 
 
+@pytest.mark.in_ci("*-task-undo")
 @pytest.mark.parametrize("is_undo", [True, False], ids=["undo", "by filter"])
 @pytest.mark.parametrize("is_task", [True, False], ids=["task", "operation"])
 @pytest.mark.parametrize("wait", WAITS)

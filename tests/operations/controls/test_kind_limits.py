@@ -95,6 +95,7 @@ NO_RATES += [
 ]
 
 
+@pytest.mark.in_ci("nan", "inf", "1e5", "1_0")
 @pytest.mark.django_db
 @pytest.mark.parametrize("text", NO_RATES)
 def test_only_a_plain_number_is_a_rate_in_a_text(text: str) -> None:

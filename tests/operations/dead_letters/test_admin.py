@@ -61,6 +61,7 @@ def test_an_operator_finds_the_worst_cause_and_replays_it(
     assert rare.state == "open"
 
 
+@pytest.mark.release
 def test_a_thousand_separator_changes_no_id_and_no_progress_bar(admin, settings):
     settings.USE_THOUSAND_SEPARATOR = True
     letter = dead_letter(how=failure("a" * 64, "no answer"))

@@ -89,6 +89,7 @@ def test_an_operator_replays_the_worst_cause(stack: Stack, page: Page) -> None:
     assert forbidden == []
 
 
+@pytest.mark.release
 def test_a_log_in_elsewhere_does_not_lose_what_was_typed(stack: Stack, page: Page) -> None:
     """Django refuses the form, whose token is of the old session. What another operator has changed
     since the page was loaded stays."""
@@ -113,6 +114,7 @@ def test_a_log_in_elsewhere_does_not_lose_what_was_typed(stack: Stack, page: Pag
     assert (control.paused, control.accepting) == (True, False)
 
 
+@pytest.mark.release
 def test_an_operator_follows_the_overview_searches_and_cancels(stack, page):
     succeed(accept(KIND, publish=False, user=owner("customer")))
     stack.start(sandbox=False, workers=0, dispatchers=0)
@@ -148,6 +150,7 @@ def test_an_operator_follows_the_overview_searches_and_cancels(stack, page):
     assert forbidden == []
 
 
+@pytest.mark.release
 def test_every_page_fits_a_telephone_and_a_desktop(stack: Stack, page: Page) -> None:
     """390 and 1,280 pixels wide, nothing has to be moved sideways. Also in the dark."""
     stack.start(sandbox=False, workers=0, dispatchers=0)

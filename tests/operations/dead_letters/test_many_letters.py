@@ -17,6 +17,7 @@ from tests.operations.dead_letters.runs import start
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 def test_no_page_runs_a_query_per_row(client, monkeypatch):
     """The smallest list, that of the dead letters, has a hundred rows."""

@@ -29,6 +29,7 @@ def letters() -> int:
     return DeadLetter.objects.filter(category="unroutable").count()
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 def test_messages_wait_while_no_dispatcher_runs(platform: Platform) -> None:
     platform.stack.start(apis=0, sandbox=False, dispatchers=0)
@@ -63,6 +64,7 @@ def test_a_dispatcher_is_killed_while_it_records(platform: Platform, point: str)
     wait_until(lambda: letters() == LETTERS, timeout=10)
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 def test_several_dispatchers_record_each_message_once(platform: Platform) -> None:
     """Also messages with the same bytes."""
@@ -76,6 +78,7 @@ def test_several_dispatchers_record_each_message_once(platform: Platform) -> Non
     wait_until(lambda: letters() == LETTERS, timeout=10)
 
 
+@pytest.mark.in_ci("redis")
 def test_a_dead_message_of_a_pending_operation_is_sent_again(platform: Platform) -> None:
     """It becomes no dead letter, since only the message has failed."""
     platform.stack.start(apis=0, sandbox=False, workers=0, dispatchers=1)
@@ -88,6 +91,7 @@ def test_a_dead_message_of_a_pending_operation_is_sent_again(platform: Platform)
     assert letters() == 0
 
 
+@pytest.mark.in_ci("redis")
 @pytest.mark.new_database
 def test_one_whose_messages_fail_for_too_long_dies_and_the_next_one_gets_its_message(
     platform: Platform,
@@ -104,6 +108,7 @@ def test_one_whose_messages_fail_for_too_long_dies_and_the_next_one_gets_its_mes
     assert not Operation.objects.get(pk=second).parked
 
 
+@pytest.mark.in_ci("redis")
 def test_text_that_postgresql_cannot_store_is_escaped(platform: Platform) -> None:
     """NUL in headers and names."""
     platform.stack.start(apis=0, sandbox=False, workers=0)

@@ -265,6 +265,7 @@ def test_what_is_skipped_does_not_wait_for_the_rate() -> None:
     assert counts(run) == (0, 0, 0, 0, 50)
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 def test_ten_thousand_letters_of_one_resource_are_replayed_in_order() -> None:
     """With few statements for each step, and never more than the window at once."""

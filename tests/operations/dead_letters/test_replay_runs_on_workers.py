@@ -60,6 +60,7 @@ def test_a_run_is_carried_out_once_though_its_dispatchers_die(quick: Stack) -> N
     assert Attempt.objects.filter(outcome="done").count() == LETTERS
 
 
+@pytest.mark.release
 @pytest.mark.production_timeouts
 def test_a_run_goes_on_after_an_outage_of_the_broker(quick: Stack, broker: ValkeyServer) -> None:
     """What it replayed meanwhile is sent later."""
@@ -73,6 +74,7 @@ def test_a_run_goes_on_after_an_outage_of_the_broker(quick: Stack, broker: Valke
     assert run.succeeded == LETTERS
 
 
+@pytest.mark.release
 def test_new_operations_are_not_held_up_by_a_run(quick: Stack) -> None:
     """Also when each replay takes long: the queue has only as many as workers take soon."""
     many_dead_letters(400, owner())

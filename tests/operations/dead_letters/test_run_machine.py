@@ -31,7 +31,7 @@ from tests.lab.accepting import operator
 from tests.operations.dead_letters.dead import dead_letter, die, succeed
 from tests.operations.dead_letters.runs import start
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("database")]
 
 ENDED = {RunState.DONE, RunState.CANCELLED}
 CARRIED_OUT = ~Q(state__in=[ItemState.WAITING, ItemState.SKIPPED])

@@ -54,6 +54,7 @@ def test_the_preview_says_that_more_match_than_it_counts(admin: Client) -> None:
         assert (answer["count"], answer["more"]) == (COUNTED, True)
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 def test_the_preview_of_as_many_as_it_counts_is_exact(admin: Client) -> None:
     """There are no more."""

@@ -21,6 +21,7 @@ def dependency() -> Dependency:
     return Dependency(f"test-{secrets.token_hex(4)}", connect_timeout=0.2, total_timeout=0.5)
 
 
+@pytest.mark.in_ci("*-1-1", "*-4-3")
 @pytest.mark.parametrize(("size", "places"), [(1, 1), (2, 2), (3, 3), (4, 3), (7, 6)])
 def test_the_number_of_places_is_rounded_up(dependency: Dependency, size: int, places: int) -> None:
     """Otherwise one of two processes could never call."""
@@ -28,6 +29,7 @@ def test_the_number_of_places_is_rounded_up(dependency: Dependency, size: int, p
         assert held == places
 
 
+@pytest.mark.in_ci("*-60")
 @pytest.mark.parametrize("waited", [0, 60, 3000])
 def test_the_delay_after_a_full_bulkhead_does_not_grow(
     locks: ValkeyServer, dependency: Dependency, waited: float

@@ -205,6 +205,7 @@ def _one_of_many(
         pass
 
 
+@pytest.mark.in_ci("at the request")
 def test_exactly_one_of_32_processes_makes_the_probe(locks: ValkeyServer, make: Make) -> None:
     """Since the decision is one script on the server."""
     dependency = make(BreakerPolicy(window=2, minimum=5, cooldown=0.2))

@@ -68,6 +68,7 @@ def test_a_dependency_gets_few_calls_while_it_is_down_and_while_it_recovers(stac
     assert sum(per_second[first : first + 3]) <= 12, per_second
 
 
+@pytest.mark.release
 def test_a_dependency_that_hangs_does_not_occupy_the_whole_worker(
     stack: Stack, outside: FakeSupplier
 ) -> None:

@@ -149,6 +149,7 @@ def test_the_admin_shows_the_breakers_of_each_kind(locks: ValkeyServer) -> None:
     assert "supplier: unknown" in page
 
 
+@pytest.mark.release
 def test_the_command_counts_calls_of_all_workers(stack: Stack) -> None:
     with FakeSupplier() as outside:
         outside.mode = "hang"

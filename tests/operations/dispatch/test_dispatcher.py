@@ -282,6 +282,7 @@ def test_one_missing_message_is_sent_again(stack: Stack) -> None:
     all_done(ids, timeout=20)
 
 
+@pytest.mark.release
 def test_many_operations_on_one_resource_cost_about_two_deliveries_each(stack: Stack) -> None:
     """A message for a busy resource is dropped, and each end sends one for the next."""
     stack.start(apis=0, sandbox=False, workers=1)

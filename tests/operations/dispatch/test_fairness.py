@@ -117,6 +117,7 @@ def test_a_backlog_costs_a_look_for_many_claims(database, monkeypatch):
     assert len(statements) < 220
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 @pytest.mark.parametrize("is_guarded", [True, False])
 def test_entries_that_await_a_vacuum_are_not_read_for_each_job(database, monkeypatch, is_guarded):
@@ -138,6 +139,7 @@ def test_entries_that_await_a_vacuum_are_not_read_for_each_job(database, monkeyp
     assert (pages_of_a_job() < 100) == is_guarded
 
 
+@pytest.mark.release
 def test_with_10_000_waiting_others_start_within_200(stack):
     backlog(10_000, user=owner())
     stack.start(apis=0, workers=0, sandbox=False)

@@ -44,6 +44,7 @@ def read_metrics() -> None:
         list(source())
 
 
+@pytest.mark.in_ci("*-5000")
 @pytest.mark.new_database
 @pytest.mark.usefixtures("database")
 @pytest.mark.parametrize("earlier", [0, 5_000])

@@ -77,6 +77,7 @@ def test_every_metric_tells_what_happened(stack: Stack) -> None:
     assert attempts(Scrape(url)) == 5
 
 
+@pytest.mark.release
 def test_a_source_that_is_down_hides_no_other(stack: Stack) -> None:
     stack.env |= dict.fromkeys(("LOCKS_TIMEOUT", "CACHE_TIMEOUT", "SEKALI_PUBLISH_TIMEOUT"), "5")
     url = stack.add_exporter()
@@ -113,6 +114,7 @@ def test_a_dispatcher_that_never_ran_counts_as_silent() -> None:
     assert silent > 0
 
 
+@pytest.mark.release
 def test_clients_cannot_read_metrics(stack: Stack) -> None:
     """The API has none, and an exporter that others can reach wants a token."""
     stack.start(workers=0, dispatchers=0, sandbox=False)

@@ -15,7 +15,7 @@ from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.operations.exporter.scrape import Scrape, count_apart
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 LOCAL, SPLIT = "scripted.local", "scripted.split"
 _RULES = (TREE / "deploy" / "prometheus" / "rules.yml").read_text()

@@ -433,6 +433,7 @@ def after_restarts(site, code):
     return json.loads(site.run("-m", "django", "shell", "-v0", "-c", script).splitlines()[-1])
 
 
+@pytest.mark.release
 def test_a_last_run_that_is_set_back_makes_one_more_call_also_after_a_restart(site):
     code = """
         for _ in range(3):
@@ -443,6 +444,7 @@ def test_a_last_run_that_is_set_back_makes_one_more_call_also_after_a_restart(si
     assert after_restarts(site, code) == [0, 1, 2]
 
 
+@pytest.mark.release
 def test_restarts_of_django_celery_beat_do_not_put_off_a_first_call(site):
     code = """
         for _ in range(2):
@@ -458,6 +460,7 @@ def test_restarts_of_django_celery_beat_do_not_put_off_a_first_call(site):
     assert switched_off is None
 
 
+@pytest.mark.release
 def test_an_entry_that_django_celery_beat_uses_twice_makes_one_call(site):
     code = """
         process.Diary(scheduler := DatabaseScheduler(current_app))
@@ -472,6 +475,7 @@ def test_an_entry_that_django_celery_beat_uses_twice_makes_one_call(site):
     assert after_restarts(site, code) == [1, 1, 2, 2]
 
 
+@pytest.mark.release
 def test_a_slower_beat_keeps_a_one_off_entry_from_running_again(site):
     """The manual describes this race of django-celery-beat. These schedulers are not wrapped."""
     code = """
@@ -542,6 +546,7 @@ print(*(entry.name for entry in entries.entries() if entry.is_overdue))
 """
 
 
+@pytest.mark.release
 def test_a_call_by_hand_settles_an_entry_of_django_celery_beat(site):
     site.env["DJANGO_SETTINGS_MODULE"] = f"{__package__}.settings"
     assert site.run("-m", "django", "shell", "-v0", "-c", BY_HAND).splitlines()[-1] == "[2] broken"

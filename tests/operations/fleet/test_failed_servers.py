@@ -67,6 +67,7 @@ def test_doctor_names_a_stopped_broker_instead_of_the_workers(letter, broker):
     assert list(problems()) == ["broker", "causes"]
 
 
+@pytest.mark.in_ci("True")
 @pytest.mark.parametrize("is_atomic", [False, True])
 def test_pages_open_while_the_database_is_read_only(letter, chief, monkeypatch, is_atomic):
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", is_atomic)

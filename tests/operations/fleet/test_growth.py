@@ -66,6 +66,7 @@ def be_idle():
     assert not [one for _, found in examine(rounds.PATIENCE) for one in found if one.hides_others]
 
 
+@pytest.mark.in_ci("published-*")
 @pytest.mark.parametrize("analyzed", [False, True])
 @pytest.mark.parametrize("way", ["published", "delayed", "retrying"])
 def test_an_idle_dispatcher_reads_no_more_beside_a_larger_backlog(fill, way, analyzed):
@@ -78,6 +79,7 @@ def test_an_idle_dispatcher_reads_no_more_beside_a_larger_backlog(fill, way, ana
     assert sorted(each.name for each in queues.delays()) == (QUEUES if way == "published" else [])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("analyzed", [False, True])
 def test_countdowns_that_end_together_are_read_about_once(fill, analyzed):
     fill(MANY, "due together", analyzed=analyzed)
@@ -115,6 +117,7 @@ def scrape():
     assert all(sample.value for sample in up.samples)
 
 
+@pytest.mark.in_ci("published-open_overview")
 @pytest.mark.usefixtures("broker", "locks", "cache_server")
 @pytest.mark.parametrize("work", [open_overview, run_doctor, scrape])
 @pytest.mark.parametrize("way", ["published", "delayed"])

@@ -205,6 +205,7 @@ def waited(minutes):
     assert notify() == []
 
 
+@pytest.mark.release
 def test_a_queue_that_falls_behind_is_one_problem_until_it_has_caught_up(mailoutbox):
     waited(10)
     assert not mailoutbox
@@ -279,6 +280,7 @@ def posted(monkeypatch):
     return sent
 
 
+@pytest.mark.in_ci("pagerduty*")
 @pytest.mark.new_database
 @pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")
 @pytest.mark.parametrize(
@@ -346,6 +348,7 @@ def test_a_check_that_fails_ends_no_problem(mail_task, mailoutbox, monkeypatch):
     assert len(mailoutbox) == 1
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("locks")
 def test_a_missing_sekali_worker_keeps_only_the_problems_of_its_queues_open():
     @operation("count", queue="counting")
@@ -457,6 +460,7 @@ def test_cron_reports_that_all_workers_are_gone(mailoutbox, settings):
         call_command("doctor", "--notify")
 
 
+@pytest.mark.in_ci("dispatchers_round")
 @pytest.mark.parametrize("tell", [dispatchers_round, notify])
 def test_a_broker_that_is_down_is_told_instead_of_its_workers(broker, mailoutbox, tell):
     def told():

@@ -49,6 +49,7 @@ def test_behind_pgbouncer_another_worker_takes_over_from_a_killed_one(site, app,
     wait_until(alive.exists)
 
 
+@pytest.mark.release
 def test_doctor_reports_a_worker_whose_event_loop_hangs(site, app, tmp_path):
     site.env["UNBLOCK"] = str(unblock := tmp_path / "unblock")
     site.worker(f"-c 1 -P prefork -n stuck@h --include {__package__}.blocked_loop")
@@ -63,6 +64,7 @@ def test_doctor_reports_a_worker_whose_event_loop_hangs(site, app, tmp_path):
     wait_until(lambda: state_of(result) == "done" and not is_reported())
 
 
+@pytest.mark.release
 def test_an_idle_worker_that_does_not_dispatch_sends_at_most_a_statement_a_second(site, database):
     use_defaults(site)
     site.worker("-c 1 -n first@h")
@@ -158,12 +160,14 @@ print(json.dumps([entry.name for entry in entries.entries() if entry.is_overdue]
 """
 
 
+@pytest.mark.release
 def test_an_entry_that_is_moved_to_an_hour_already_past_is_not_overdue(site, app):
     site.env["DJANGO_SETTINGS_MODULE"] = f"{__package__}.settings"
     output = site.run("-m", "django", "shell", "-v0", "-c", MOVED_ENTRIES)
     assert json.loads(output.splitlines()[-1]) == ["missed"]
 
 
+@pytest.mark.release
 def test_without_workers_beat_dispatches_notifies_and_records_its_calls(site, app, broker):
     def shell(code):
         return json.loads(site.run("-m", "django", "shell", "-v0", "-c", code).splitlines()[-1])
@@ -188,6 +192,7 @@ def test_without_workers_beat_dispatches_notifies_and_records_its_calls(site, ap
     assert beat.terminate() == 0
 
 
+@pytest.mark.release
 def test_a_dispatcher_whose_connection_stalls_says_so_and_goes_on(stack):
     KindControl.objects.create(kind="scripted.strict", paused=True)
     with Proxy(stack.database_url) as wire:

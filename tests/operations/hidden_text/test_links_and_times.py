@@ -9,7 +9,7 @@ import pytest
 from django.contrib.auth.models import Permission
 from django.urls import resolve
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks", "_planted")]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("database", "locks", "_planted")]
 
 #: Of the links that differ only in ids and filters, so many are followed.
 ALIKE = 3

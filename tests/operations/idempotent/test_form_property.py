@@ -198,13 +198,14 @@ def check(site, settings, caplog, seed):
     assert found == live_through(site, story, plainly(story, clicks)), (seed, story)
 
 
+@pytest.mark.in_ci("*-range(0, 6)")
 @pytest.mark.parametrize(
     "seeds",
     [
         range(6),
-        pytest.param(range(6, 40), marks=pytest.mark.slow),
+        range(6, 40),
         # Each change of a setting nests Django's overrides deeper, so one test takes few seeds.
-        *(pytest.param(range(n, n + 30), marks=pytest.mark.release) for n in range(40, 400, 30)),
+        *(range(n, n + 30) for n in range(40, 400, 30)),
     ],
     ids=str,
 )

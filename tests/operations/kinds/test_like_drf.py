@@ -110,6 +110,7 @@ def schemas(draw, depth=2):
     return schema(**attributes), data
 
 
+@pytest.mark.in_ci("20")
 @pytest.mark.urls(__name__)
 @pytest.mark.parametrize("examples", [20, 120])
 def test_the_handler_receives_the_validated_data_of_plain_drf(database, broker, examples):

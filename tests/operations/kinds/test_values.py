@@ -77,9 +77,8 @@ def check_every_direction(hint, value, name):
     assert SECRET not in json.dumps([row(handle).payload, row(handle).result])
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(5, 20))]
-)
+@pytest.mark.in_ci("0")
+@pytest.mark.parametrize("seed", range(20))
 def test_random_records_arrive_as_they_were_sent(db, seed):
     random = Random(seed)
     for n in range(12):

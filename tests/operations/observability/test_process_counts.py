@@ -35,6 +35,7 @@ def count_in_a_child(*, sends: bool) -> None:
     os.waitpid(pid, 0)
 
 
+@pytest.mark.release
 def test_many_processes_leave_one_series(stack, settings):
     """Each sends its own counts, and not those of its parent. A scrape is as short as before."""
     settings.LOCKS_URL = count_apart(stack)

@@ -157,6 +157,7 @@ def test_a_log_line_is_redacted_with_its_traceback() -> None:
     assert "hunter22" not in line["traceback"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "evil",
     [
@@ -292,6 +293,7 @@ def is_part_of(less, more):
     return all(each in characters for each in less.replace(HIDDEN, ""))
 
 
+@pytest.mark.in_ci("None")
 @pytest.mark.parametrize("limit", [None, 300])
 def test_no_hidden_value_disables_another_rule(limit):
     draw = random.Random(1)

@@ -60,6 +60,7 @@ def pages_of(work):
     return int(so_far() - before)
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 @pytest.mark.usefixtures("statement_counts")
 def test_an_operation_costs_at_most_five_times_as_much_and_does_not_grow(database):

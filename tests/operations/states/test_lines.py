@@ -23,6 +23,7 @@ KIND = "scripted.local"
 LONG_AGO = Now() - timedelta(hours=1)
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 @pytest.mark.parametrize("is_guarded", [True, False])
 def test_32_processes_need_little_more_than_one_statement_for_a_claim(monkeypatch, is_guarded):

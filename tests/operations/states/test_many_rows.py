@@ -8,7 +8,7 @@ import pytest
 from tests.lab.services import DATABASE, Lab
 from tests.operations.states.large_table import costs, store
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 #: ``MANY_ROWS=5000000`` takes some minutes and 6 GB.
 FEW, MANY = 10_000, int(os.environ.get("MANY_ROWS", "300000"))

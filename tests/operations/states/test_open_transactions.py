@@ -57,6 +57,7 @@ def test_a_joined_operation_starts_only_after_the_commit_and_holds_no_worker(ind
     assert index.enqueue(1).id != handle.id
 
 
+@pytest.mark.in_ci("*-sent")
 @pytest.mark.parametrize("way", ["pulled", "woken", "sent"])
 @pytest.mark.parametrize(
     "options",

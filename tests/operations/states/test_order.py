@@ -79,6 +79,7 @@ def test_fifo_keeps_the_order_over_retries_and_lost_workers(stack: Stack) -> Non
     assert labels()[3:] == ["first", "second", "third"]
 
 
+@pytest.mark.release
 def test_without_fifo_a_later_one_may_go_first(stack: Stack) -> None:
     """The default; an operation that waits for its retry does not delay the others."""
     stack.env["SEKALI_RETRY_BACKOFF"] = "600"
@@ -91,6 +92,7 @@ def test_without_fifo_a_later_one_may_go_first(stack: Stack) -> None:
     assert labels()[-1] == "first"
 
 
+@pytest.mark.release
 def test_with_on_dead_continue_the_next_one_runs(stack: Stack) -> None:
     """The dead operation waits for an operator, and nothing waits for it."""
     stack.start(apis=0, sandbox=False)
@@ -100,6 +102,7 @@ def test_with_on_dead_continue_the_next_one_runs(stack: Stack) -> None:
     assert Operation.objects.get(pk=ids[0]).state == "dead"
 
 
+@pytest.mark.release
 def test_a_busy_resource_does_not_delay_others(stack: Stack) -> None:
     """Its operations leave the queue and do not occupy a worker."""
     stack.env |= {
@@ -133,6 +136,7 @@ def test_with_on_dead_block_the_order_is_kept_over_a_replay(stack: Stack) -> Non
     assert set(Operation.objects.values_list("state", flat=True)) == {"done"}
 
 
+@pytest.mark.release
 def test_a_discard_lets_the_next_one_run(stack: Stack) -> None:
     """Although it is parked."""
     stack.start(apis=0, sandbox=False)
@@ -145,6 +149,7 @@ def test_a_discard_lets_the_next_one_run(stack: Stack) -> None:
     assert labels() == ["second", "third"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("killed", [False, pytest.param(True, marks=pytest.mark.short_timeouts)])
 def test_a_discard_with_compensation_lets_the_next_one_run_afterwards(
     stack: Stack, killed: bool

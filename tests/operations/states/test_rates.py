@@ -431,6 +431,7 @@ SELECT gen_random_uuid(), key, {0} FROM operations_operation, keys WHERE throttl
 """
 
 
+@pytest.mark.in_ci("3000")
 @pytest.mark.parametrize("keys", [3_000, 100_000])
 def test_throttled_keys_cost_other_work_nearly_nothing(keys):
     job, dispatcher = declare(rate="1/h", rate_key="{account}"), Dispatcher(get_broker())
@@ -461,6 +462,7 @@ def test_throttled_keys_cost_other_work_nearly_nothing(keys):
     assert sum(count for count, _ in found) < 2 * sum(count for count, _ in few), found[0]
 
 
+@pytest.mark.in_ci("10-*")
 @pytest.mark.parametrize("rate_key", ["", "{account}"])
 @pytest.mark.parametrize("rate", [10, 100])
 def test_the_dispatcher_comes_back_when_room_opens(rate, rate_key, settings, monkeypatch, broker):

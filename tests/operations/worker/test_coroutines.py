@@ -62,6 +62,7 @@ def test_a_prefork_child_keeps_its_client_across_a_time_limit(stack, service):
     assert run("coroutines.steps", url=service.url).result["loop"] == first.result["loop"]
 
 
+@pytest.mark.release
 def test_fifty_jobs_share_a_loop_and_a_client_and_nothing_else(stack, service):
     worker = start(stack, "--threads", "51", "--connections", "10", **PROJECT)
     with transaction.atomic():  # or a dispatcher could send a row before store() sets its kind

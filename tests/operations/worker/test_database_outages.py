@@ -39,6 +39,7 @@ def test_sessions_cut_between_attempts_cost_no_attempt(stack: Stack) -> None:
     assert set(Attempt.objects.values_list("outcome", flat=True)) == {"done"}
 
 
+@pytest.mark.release
 @pytest.mark.short_timeouts(SEKALI_MAX_LOSSES=100)
 def test_a_database_that_restarts_under_load_loses_and_doubles_nothing(stack: Stack) -> None:
     """Processes wait for it, and attempts that had not committed are repeated."""

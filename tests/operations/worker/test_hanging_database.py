@@ -12,6 +12,7 @@ from tests.operations.worker.threaded.helpers import OVERDUE, at_gate, ended, jo
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.in_ci("processes")
 @pytest.mark.parametrize(
     ("processes", "arguments", "at_limit"),
     [(2, (), "Hard time limit"), (1, ("--threads", "4"), "thread_given_up")],

@@ -14,7 +14,7 @@ from tests.lab.waiting import wait_until
 from tests.lab.wires import wires_of
 from tests.operations.api.client import Client, new_client
 
-pytestmark = [pytest.mark.slow, pytest.mark.short_timeouts(SEKALI_MAX_LOSSES=100)]
+pytestmark = [pytest.mark.release, pytest.mark.short_timeouts(SEKALI_MAX_LOSSES=100)]
 
 #: How often the connections to each server break.
 BREAKS = 10

@@ -17,6 +17,7 @@ def test_a_file_that_cannot_be_written_stops_nobody(settings: Any, tmp_path: Pat
     show_life()
 
 
+@pytest.mark.in_ci("dispatcher-kill")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("role", "outage"),

@@ -63,6 +63,7 @@ def test_a_killed_child_is_rescued_by_its_worker(stack: Stack) -> None:
         assert Effect.objects.filter(operation_id=id).count() == 1
 
 
+@pytest.mark.release
 def test_a_worker_can_reconnect_after_its_children_died_together(stack: Stack) -> None:
     done = subprocess.run(
         [sys.executable, "-c", DIE_TOGETHER],

@@ -87,6 +87,7 @@ def test_a_late_signal_of_the_soft_time_limit_is_ignored(stack: Stack) -> None:
     assert sorted(child.pid for child in worker.children()) == before
 
 
+@pytest.mark.release
 def test_broken_results_of_a_dead_child_do_not_end_the_worker(stack: Stack) -> None:
     """The main process connects again, with the same process id."""
     stack.start(apis=0, sandbox=False)

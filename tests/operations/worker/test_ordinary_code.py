@@ -50,6 +50,7 @@ def assert_done_at_once(rows):
     assert states == {("done", 1)}, list(errors.values_list("error_type", "message"))
 
 
+@pytest.mark.in_ci("processes-*", "threads-*")
 @pytest.mark.parametrize("kind", ["logging", "locking"])
 def test_a_lock_around_a_query_is_no_deadlock(kind):
     assert_done_at_once(ordinary(kind, 12))
@@ -61,6 +62,7 @@ def test_hooks_keep_the_connection_of_their_transaction():
     assert labels(rows) == ["True"] * 6
 
 
+@pytest.mark.in_ci("processes-*")
 @pytest.mark.parametrize(
     "sql",
     [
@@ -78,6 +80,7 @@ def test_a_setting_lasts_for_its_attempt_however_it_was_made(sql):
     assert [row.result for row in ended(ordinary("setting", 3, sql=sql))] == [["", "a"]] * 3
 
 
+@pytest.mark.in_ci("processes-*")
 @pytest.mark.parametrize("kind", ["iterating", "iterating_atomic"])
 def test_so_does_one_that_an_iterator_has_made(kind):
     assert [row.result for row in ended(ordinary(kind, 8))] == [["", "a"]] * 8
@@ -98,6 +101,7 @@ def test_an_attempt_that_has_lost_its_settings_is_retried():
     assert row.history.earliest("epoch").error_type == "SessionLost"
 
 
+@pytest.mark.in_ci("processes-*")
 @pytest.mark.parametrize(
     ("task", "calls", "written"),
     [
@@ -131,6 +135,7 @@ BUSY = (
 )
 
 
+@pytest.mark.in_ci("processes-late", "threads-late")
 @pytest.mark.parametrize("kind", ["late", "late_awaited"])
 def test_the_soft_limit_arrives_as_itself_and_the_handler_can_write_afterwards(kind):
     rows = {how: ordinary(kind, how=how) for how in BUSY}
@@ -139,6 +144,7 @@ def test_the_soft_limit_arrives_as_itself_and_the_handler_can_write_afterwards(k
     assert {how: labels(each) for how, each in rows.items()} == {how: ["caught"] for how in BUSY}
 
 
+@pytest.mark.in_ci("processes-late_atomic-*")
 @pytest.mark.parametrize(
     ("kind", "how"),
     [
@@ -158,12 +164,14 @@ def test_it_does_not_matter_under_which_name_a_handler_catches_the_limit():
     assert labels(rows) == [""]
 
 
+@pytest.mark.in_ci("processes")
 def test_a_transaction_that_the_soft_limit_has_aborted_commits_nothing_and_is_no_bug():
     rows = ordinary("late_atomic", how="long write")
     found = {(row.history.get().category, row.history.get().error_type) for row in ended(rows)}
     assert (found, labels(rows)) == ({("timeout", "SoftTimeLimitExceeded")}, [])
 
 
+@pytest.mark.in_ci("processes")
 def test_a_program_ends_with_its_timed_out_attempt(tmp_path):
     rows = ordinary("shell", file=(file := tmp_path / "pid"))
     for kind in ("parent", "parent_awaited", "spawning", "forking"):
@@ -174,6 +182,7 @@ def test_a_program_ends_with_its_timed_out_attempt(tmp_path):
     wait_until(lambda: all(is_gone(int(pid)) for pid in pids))
 
 
+@pytest.mark.in_ci("processes")
 def test_a_program_that_starts_after_the_soft_limit_may_finish():
     assert [row.result for row in ended(ordinary("falling_back", 3))] == [0] * 3
 

@@ -22,7 +22,8 @@ def worker(shared_stack, workers):
     return workers[0]
 
 
-@pytest.mark.parametrize("count", [60, pytest.param(600, marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("count", [60, 600])
 def test_each_handler_gets_its_soft_limit(worker, count):
     ids = [jobs("restless", app="overdue", number=number).get().id for number in range(count)]
     ended(Operation.objects.filter(pk__in=ids))

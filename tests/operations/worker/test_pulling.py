@@ -71,6 +71,7 @@ def test_one_message_wakes_all_idle_threads(stack, job):
     wait_until(lambda: jobs().filter(state="running").count() == 4)
 
 
+@pytest.mark.release
 def test_nothing_waits_behind_a_slow_attempt(stack, job):
     first, slow, last = (job.enqueue(action).id for action in ("", "hang", ""))
     start(stack, "--no-dispatcher", **PROJECT)
@@ -96,6 +97,7 @@ def test_a_message_without_an_operation_becomes_a_dead_letter(stack, job):
     assert str(unknown).encode() in bytes(wait_until(DeadLetter.objects.first).body)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "obstacle",
     ["signal task_received", "setting SEKALI_WORKER_REMOTE_CONTROL", "rate_limit"],
@@ -116,6 +118,7 @@ def test_with_a_message_for_each_attempt_a_new_call_does_not_pass_a_limited_back
     assert wait_until(effects)[0] == waiting[0]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("options", "tasks"), [([], 1), (["--max-tasks-per-child=9"], 3)])
 def test_a_limit_of_tasks_per_child_counts_attempts(stack, job, options, tasks):
     for _ in range(3):
@@ -127,6 +130,7 @@ def test_a_limit_of_tasks_per_child_counts_attempts(stack, job, options, tasks):
     assert count_tasks() == tasks
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("options", [[], ["--threads=1"]], ids=["processes", "threads"])
 def test_flower_sees_each_attempt_under_its_id(stack, job, options):
     port = stack.lab.port()
@@ -149,6 +153,7 @@ def test_flower_sees_each_attempt_under_its_id(stack, job, options):
     assert {q["name"]: q["messages"] for q in queues.json()["active_queues"]}["pulling.job"] == 50
 
 
+@pytest.mark.release
 def test_a_thread_claims_nothing_once_its_process_is_stopping(stack, job):
     for action in ("", "stop", ""):
         job.enqueue(action)

@@ -69,6 +69,7 @@ def test_revoking_a_waiting_operation_cancels_it(stack: Stack, control: Remote) 
     assert not Effect.objects.filter(operation_id=first).exists()
 
 
+@pytest.mark.release
 def test_revoking_what_was_begun_before_is_not_possible(stack: Stack, control: Remote) -> None:
     """It may have had effects, so it goes on, and the log says so."""
     id = accept(script=["later:1", "later:1", "ok"])
@@ -93,6 +94,7 @@ def test_a_terminated_attempt_is_made_again_and_not_counted(stack: Stack, contro
     assert Effect.objects.filter(operation_id=id).count() == 1
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("processes", "options"), [(3, ()), (1, ("--threads", "3"))])
 def test_one_attempt_is_found_and_terminated_after_a_duplicate(stack, tmp_path, processes, options):
     worker = start(stack, *options, processes=processes, WORKER_REMOTE_CONTROL="1")
@@ -114,6 +116,7 @@ def test_one_attempt_is_found_and_terminated_after_a_duplicate(stack, tmp_path, 
     assert Attempt.objects.filter(operation=second).count() == 1
 
 
+@pytest.mark.release
 def test_a_rate_limit_orphans_nothing(stack: Stack, control: Remote) -> None:
     """Operations that wait in the worker are done when the limit is removed."""
     assert "limit set" in str(control("rate_limit", task_name=KIND, rate_limit="60/m"))
@@ -126,6 +129,7 @@ def test_a_rate_limit_orphans_nothing(stack: Stack, control: Remote) -> None:
         assert Effect.objects.filter(operation_id=id).count() == 1
 
 
+@pytest.mark.release
 def test_a_worker_of_the_same_name_works_too(stack: Stack) -> None:
     """Claims of two workers with one name differ by the process."""
     stack.start(apis=0, sandbox=False, workers=2)

@@ -50,6 +50,7 @@ def test_it_runs_beside_the_projects_celery(stack):
     assert [is_gone(child.pid) for child in children] == [True, True]
 
 
+@pytest.mark.release
 def test_handlers_may_start_processes_which_end_at_a_time_limit(stack, tmp_path):
     start(stack)
     for method in ("fork", "spawn", "forkserver"):
@@ -82,6 +83,7 @@ def test_sigterm_to_every_process_leaves_running_attempts_their_grace(stack, tmp
     assert worker.returncode == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("options", "levels"),
     [
@@ -100,6 +102,7 @@ def test_a_handler_has_the_standard_streams_and_its_loggers(stack, options, leve
     assert (output.count("task logger"), output.count("plain logger")) == (len(levels), 1)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "queue",
     [
@@ -119,6 +122,7 @@ def test_a_queue_listener_of_the_settings_writes_each_record_once(stack, queue):
     assert lines.count("listener: plain logger") == 1
 
 
+@pytest.mark.release
 def test_worker_and_doctor_explain_a_kind_in_a_module_that_workers_do_not_import(stack):
     def report():
         doctor = django(stack, "doctor")
@@ -155,6 +159,7 @@ def test_a_wrong_option_is_refused(option):
         call_command("sekali_worker", option)
 
 
+@pytest.mark.release
 def test_a_selected_queue_brings_those_of_its_aliases(stack):
     start(stack, "--queues", "guest.long", "--no-dispatcher")
     row = store("guest.former")
@@ -165,6 +170,7 @@ def test_a_selected_queue_brings_those_of_its_aliases(stack):
         assert client.llen("sekali.guest.pool") == 1
 
 
+@pytest.mark.in_ci("worker-SIGKILL*")
 @pytest.mark.parametrize(
     ("victim", "sent", "code"),
     [("worker", "SIGINT", 0), ("worker", "SIGKILL", -9), ("dispatcher", "SIGKILL", 1)],
@@ -177,6 +183,7 @@ def test_worker_and_dispatcher_end_together(stack, victim, sent, code):
     assert worker.returncode == code
 
 
+@pytest.mark.release
 def test_reload_survives_a_syntax_error(stack, tmp_path):
     code = "from tests.operations.worker.guest.settings import *\n"
     file = tmp_path / "edited.py"

@@ -29,6 +29,7 @@ def test_a_worker_finishes_short_attempts_and_releases_long_ones(stack: Stack) -
     wait_until(lambda: Operation.objects.get(pk=long).state == "running", timeout=10)
 
 
+@pytest.mark.release
 def test_an_idle_worker_ends_at_once(stack: Stack) -> None:
     """The grace is only an upper limit."""
     stack.env["SEKALI_SHUTDOWN_GRACE"] = "600"

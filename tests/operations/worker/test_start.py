@@ -30,12 +30,14 @@ def test_a_demanding_project(stack):
     assert [name for name in traces if "operations_" in name and " " in name] == []
 
 
+@pytest.mark.release
 def test_a_limit_that_was_set_holds_and_each_replacement_is_logged(stack):
     worker = start(stack, SEKALI_CHILD_MEMORY="50")
     assert run("guest.talk").state == "done"
     wait_until(lambda: re.search("child_replaced.*SEKALI_CHILD_MEMORY", worker.output()))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("command", ["sekali_worker", "dispatch"])
 def test_before_migrate_it_says_so_once_and_waits(stack, command):
     tables = ("django_migrations", "operations_operation")
@@ -53,6 +55,7 @@ def test_before_migrate_it_says_so_once_and_waits(stack, command):
     assert "Traceback" not in process.output()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", [[], ["--threads=2"]])
 def test_it_obeys_a_pause_that_is_older_than_its_kinds(stack, pool):
     pauses.pause(operator(), "A deploy", kinds=["inventory.*"])

@@ -15,6 +15,7 @@ from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, label
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_a_full_process_leaves_work_to_the_other_and_both_get_their_grace(stack, tmp_path):
     worker = start(stack, "--threads", "2", processes=2, SEKALI_SHUTDOWN_GRACE="600")
     rows = jobs("calling", 4, gate=(gate := tmp_path / "gate"))
@@ -53,6 +54,7 @@ def test_after_the_grace_attempts_are_handed_back_uncounted(stack, tmp_path):
     assert labels(rows) == []
 
 
+@pytest.mark.release
 def test_a_deploy_under_a_full_pool_runs_the_hooks_and_begins_nothing_more(stack, tmp_path):
     worker = start(stack, "--threads", "8", "--connections", "3", SEKALI_SHUTDOWN_GRACE="600")
     rows = jobs("hooked", 8, gate=(gate := tmp_path / "gate"))
@@ -66,6 +68,7 @@ def test_a_deploy_under_a_full_pool_runs_the_hooks_and_begins_nothing_more(stack
     assert labels(rows) == ["hook"] * 2
 
 
+@pytest.mark.release
 def test_one_process_takes_work_however_many_have_stuck_threads(stack, tmp_path):
     start(stack, "--threads", "8")
     for number in range(4):
@@ -93,6 +96,7 @@ def test_no_process_outlives_its_supervisor(stack):
     wait_until(lambda: all(map(is_gone, children)))
 
 
+@pytest.mark.release
 @pytest.mark.short_timeouts(
     DATABASE_IDLE_IN_TRANSACTION_TIMEOUT=5, SEKALI_CLAIM_TTL=6, SEKALI_LEASE_TTL=8
 )
@@ -109,6 +113,7 @@ def test_claims_are_renewed_together_while_the_pool_is_exhausted(stack, tmp_path
     assert {(row.state, row.attempts) for row in ended(rows)} == {("done", 1)}
 
 
+@pytest.mark.release
 @pytest.mark.short_timeouts(SEKALI_CLAIM_TTL=8, SEKALI_LEASE_TTL=8)
 def test_a_job_that_freezes_its_process_ends_alone_at_its_time_limit(stack):
     """Nothing renews its claim, which must outlast the time limit."""
@@ -128,6 +133,7 @@ def test_waiting_jobs_survive_a_restart_of_the_database(stack, postgres, tmp_pat
     assert {(row.state, row.attempts) for row in ended(rows)} == {("done", 1)}
 
 
+@pytest.mark.release
 def test_behind_pgbouncer(stack, pooler, tmp_path):
     start(stack, "--threads", "12", DATABASE_URL=pooler(2).url)
     rows = jobs("calling", 10, gate=(gate := tmp_path / "gate"))

@@ -40,6 +40,7 @@ def sessions(condition="true"):
         return cursor.fetchone()[0]
 
 
+@pytest.mark.release
 def test_waiting_jobs_hold_no_connection(worker, gate):
     calling, plain = jobs("calling", 7, gate=gate), jobs("plain", 7, gate=gate)
     assert len(set(at_gate(gate, 14))) == 1
@@ -170,6 +171,7 @@ def test_only_the_job_that_crashes_its_process_becomes_a_dead_letter(worker, gat
     assert labels(neighbours) == ["after"] * 3 + ["before"] * 3
 
 
+@pytest.mark.release
 def test_a_process_that_has_grown_is_replaced_after_its_attempts(worker, gate):
     neighbour = jobs("calling", gate=gate)
     (pid,) = at_gate(gate, 1)

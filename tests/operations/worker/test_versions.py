@@ -23,6 +23,7 @@ def row(id: uuid.UUID) -> Operation:
     return Operation.objects.get(pk=id)
 
 
+@pytest.mark.release
 def test_a_kind_only_the_newer_version_knows_waits_for_it(stack: Stack) -> None:
     """An older worker on its queue parks it without a claim. It is neither dead nor lost."""
     stack.start(apis=0, sandbox=False)
@@ -55,6 +56,7 @@ def test_an_operation_of_a_kind_that_no_worker_knows_becomes_a_dead_letter(stack
     )
 
 
+@pytest.mark.release
 def test_a_decision_waits_for_the_newer_version(stack: Stack) -> None:
     """During a deploy, dispatchers of both versions carry a replay run out. The older one skips
     nothing, and the older worker parks what it gets."""

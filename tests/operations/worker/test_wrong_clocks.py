@@ -12,7 +12,7 @@ from tests.lab.shifted_clock import ShiftedClock
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import new_client
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def test_operations_end_in_time_on_hosts_with_wrong_clocks(stack: Stack) -> None:

@@ -214,6 +214,7 @@ def test_a_client_can_neither_see_nor_cancel_a_repair(market: Market) -> None:
     assert not repair.owner.has_usable_password()
 
 
+@pytest.mark.in_ci("a charge-*")
 @pytest.mark.parametrize("ending", ["cancelled", "done"])
 @pytest.mark.parametrize("what", ["a charge", "pieces held"])
 def test_a_repair_without_effect_is_repeated_and_then_reported(
