@@ -17,8 +17,9 @@ COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version $(or $(1),3
 export PYTHONDONTWRITEBYTECODE =
 
 # Each test process has its own servers, and spends much of its time waiting for them.
+# CI takes fewer, because a drill's processes poll for as long as other tests hold up the drill.
 PROCESSES = 5
-test coverage: PROCESSES = 3
+test test-slow test-full coverage: PROCESSES = 3
 PARALLEL ?= --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 PYTEST = -m pytest $(PARALLEL) $(TESTS)
 
