@@ -34,6 +34,7 @@ def test_the_variable_is_a_flag_or_all(monkeypatch):
         shop_tasks.read()
 
 
+@pytest.mark.in_ci("all-*")
 @pytest.mark.parametrize(
     ("value", "started"),
     [("", ["inventory.sync", "purchases.event"]), ("1", TASKS), ("all", TASKS)],

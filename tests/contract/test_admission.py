@@ -108,6 +108,7 @@ def test_the_classic_breaker_interrupts_a_call(crm, settings, defaults, fail_fas
     assert len(crm.requests) == 3
 
 
+@pytest.mark.in_ci("*-shared-*")
 @BREAKERS
 @pytest.mark.parametrize(
     ("statuses", "state"),

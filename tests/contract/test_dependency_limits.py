@@ -57,6 +57,7 @@ def test_only_outages_in_a_row_open_the_breaker(service, jobs, statuses):
     assert len(service.requests) == 4
 
 
+@pytest.mark.in_ci("*-limits0-*")
 @rate
 @pytest.mark.parametrize("has_redis", [True, False])
 @pytest.mark.parametrize(

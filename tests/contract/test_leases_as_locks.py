@@ -145,6 +145,7 @@ def test_edits_during_the_tries_run_last(jobs, monkeypatch, by, keeps_order):
     assert ran == ([1, 2, 3] if keeps_order else [3, 2, 1])
 
 
+@pytest.mark.in_ci("*-rescue_claims_of-*")
 @feature(HELD)
 @pytest.mark.parametrize("by", ["decorator", "resource"])
 @pytest.mark.parametrize("end", [rescue.rescue_claims_of, rescue.end_stopped_claims_of])
@@ -172,6 +173,7 @@ def test_a_debounced_retry_neither_takes_nor_delays_a_new_call(jobs):
     assert (attempt_now(jobs, jobs.call(render, 1)).result, fresh(first).state) == (1, "pending")
 
 
+@pytest.mark.in_ci("*-own")
 @feature(COVERS)
 @pytest.mark.parametrize("options", [{}, {"resource": "a"}], ids=["own", "shared"])
 @pytest.mark.parametrize("loss", ["vanished", "new holder"])

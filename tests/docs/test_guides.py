@@ -116,6 +116,7 @@ def add_app(reader, page):
     return app
 
 
+@pytest.mark.in_ci("guides/*")
 @pytest.mark.parametrize("page", PAGES)
 def test_the_examples_do_what_the_page_says(reader, page):
     reader.responses.clear()

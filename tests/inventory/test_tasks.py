@@ -19,6 +19,7 @@ from tests.purchases.stripe_events import SECRET, an_event, signed
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_a_sync_keeps_versions_order_and_ownership(stack):
     stack.env["SHOP_TASKS"] = "1"
     stack.start(workers=0, dispatchers=0)

@@ -11,32 +11,32 @@ from hypothesis.internal.conjecture import providers
 
 from tests.lab.suites import suite_of
 
-#: The files whose slow tests take longest, as the end of ``make test-slow`` lists them.
+#: The files that take longest, as the end of a full run lists them.
 LONGEST = (
     "tests/host/test_supported_versions.py",
     "tests/deploy/test_make_up.py",
-    "tests/differential/test_database.py",
-    "tests/upgrade/test_stored_data.py",
-    "tests/own_worker/test_kept_sessions.py",
-    "tests/failure_lab/test_failure_lab.py",
-    "tests/own_worker/test_failures.py",
-    "tests/own_worker/test_add_ons.py",
     "tests/host/test_host_project.py",
+    "tests/docs/test_tutorial.py",
+    "tests/own_worker/test_failures.py",
+    "tests/operations/worker/test_ordinary_code.py",
+    "tests/differential/test_database.py",
+    "tests/recipes/test_faults.py",
+    "tests/upgrade/test_stored_data.py",
+    "tests/deploy/test_prometheus.py",
+    "tests/operations/broker/test_crash_points.py",
+    "tests/operations/broker/test_load.py",
+    "tests/upgrade/test_celery_workers.py",
+    # In the release suite.
+    "tests/failure_lab/test_failure_lab.py",
     "tests/failover/test_rabbitmq_cluster.py",
+    "tests/incidents/test_incidents.py",
+    "tests/incidents/test_bulk_actions.py",
+    "tests/own_worker/test_add_ons.py",
+    "tests/own_worker/test_kept_sessions.py",
     "tests/own_worker/test_pools.py",
     "tests/differential/test_set_ups.py",
-    "tests/operations/worker/test_ordinary_code.py",
     "tests/operations/worker/test_sekali_worker.py",
-    "tests/incidents/test_incidents.py",
-    "tests/docs/test_tutorial.py",
-    "tests/own_worker/test_chord_failures.py",
-    "tests/upgrade/test_celery_workers.py",
-    "tests/operations/broker/test_load.py",
-    "tests/operations/dead_letters/test_in_a_browser.py",
-    "tests/operations/broker/test_crash_points.py",
     "tests/operations/broker/test_rolling_deploy.py",
-    "tests/incidents/test_bulk_actions.py",
-    "tests/operations/worker/test_thread_processes.py",
 )
 #: Roughly the seconds that a test with such a fixture takes.
 _COSTS = {"stack": 3, "platform": 3, "site": 3, "new_shop": 5, "new_service": 5, "database": 0.15}

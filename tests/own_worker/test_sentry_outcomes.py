@@ -48,7 +48,6 @@ ALWAYS = ["bug", "captured", "gave_up", "too_long"]
 EXPECTED = ["refused", "refused", "too_long", "waits"]
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(("defaults", "reported"), [("0.15", ALWAYS), ("", ALWAYS + EXPECTED)])
 def test_sentry_gets_no_event_for_a_wait_or_a_refusal(new_shop, lab, defaults, reported):
     with receiver(lab.port()) as sentry:

@@ -39,6 +39,7 @@ def send(market, id, number=1, mode="ok"):
     market.sandbox.faults()
 
 
+@pytest.mark.in_ci("*-True")
 @pytest.mark.parametrize("forgotten", [False, True])
 @pytest.mark.parametrize("ending", ["replay", "discard"])
 def test_whatever_was_sent_there_is_one_charge_or_none(market, forgotten, ending):

@@ -21,12 +21,12 @@ FEATURES = sorted({twin.feature for twin in TABLE})
 CONTROLS = [twin for twin in TABLE if twin.is_control]
 
 
-def sampled(twins, per_feature):
-    """Parametrize a test with all these twins, of which CI runs a few for each feature."""
+def sampled(twins):
+    """Parametrize a test with all these twins, of which CI runs one for each feature."""
     in_ci, generator = [], random.Random(SEED)
     for feature in FEATURES:
         short = [twin for twin in twins if twin.feature == feature and not twin.is_long]
-        in_ci += generator.sample(short, min(per_feature, len(short)))
+        in_ci += generator.sample(short, min(1, len(short)))
     cases = [
         pytest.param(twin, id=twin.name, marks=() if twin in in_ci else pytest.mark.release)
         for twin in twins
@@ -48,13 +48,13 @@ def site_with(lab, migrated_template, tmp_path_factory):
         yield make
 
 
-@sampled(TABLE, per_feature=2)
+@sampled(TABLE)
 def test_both_twins_do_what_the_table_says(twin, site_with, postgres):
     assert site_with("").play(twin) == twin.plain
     assert site_with("0.15").play(twin) == twin.sekali
 
 
-@sampled(CONTROLS, per_feature=1)
+@sampled(CONTROLS)
 def test_the_earlier_defaults_do_worse_than_plain(twin, site_with, postgres):
     assert site_with("0.14").play(twin).exceeds(twin.plain)
 

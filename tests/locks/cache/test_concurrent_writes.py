@@ -91,6 +91,7 @@ def _counter(source: None, cache_server) -> None:
     Counter.objects.create(name="a", value=0)
 
 
+@pytest.mark.in_ci("plain")
 @pytest.mark.parametrize("name", ENTRIES)
 def test_no_read_returns_a_value_that_was_invalidated_before_it(name: str) -> None:
     running = ReadersAndWriter(ENTRIES[name])

@@ -31,6 +31,7 @@ def pages_read(**filters: Any) -> tuple[int, int]:
     )
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 @pytest.mark.usefixtures("database")
 def test_a_filtered_list_does_not_read_the_other_operations_of_the_owner() -> None:

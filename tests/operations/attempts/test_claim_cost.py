@@ -49,6 +49,7 @@ def pages_of_a_claim(id: uuid.UUID, kind: str = "scripted.local", *, claimed: bo
     return min(pages)
 
 
+@pytest.mark.in_ci("scripted.local--False", "scripted.fifo-known-True")
 @pytest.mark.django_db
 @pytest.mark.parametrize(
     ("kind", "resource", "analyzed"),

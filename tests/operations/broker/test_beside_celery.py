@@ -6,7 +6,7 @@ from operations.models import Operation
 from tests.lab.waiting import wait_until
 from tests.operations.celery_tasks import DURABLE, shop_project
 
-pytestmark = [pytest.mark.slow, pytest.mark.new_database]
+pytestmark = [pytest.mark.release, pytest.mark.new_database]
 
 BEFORE = """
 from shop.tasks import count_down, double

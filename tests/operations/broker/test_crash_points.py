@@ -37,9 +37,8 @@ DISPATCHER = ("dispatch.taken", "dispatch.published")
 API = ("accept.stored", "accept.published")
 RECORDER = ("letters.read", "letters.stored")
 #: The broker knows no more of an attempt than that its message is not acknowledged. So in CI
-#: RabbitMQ, whose tests cost most, gets only the first and the last point.
+#: RabbitMQ gets only the first and the last point. ``attempts/test_crash_points.py`` has all.
 ENDS = (CHILD[0], CHILD[-1])
-RELEASE = pytest.mark.release
 
 
 def revive(process: Process) -> None:
@@ -53,12 +52,13 @@ def drained(platform: Platform) -> None:
     wait_until(lambda: platform.count_ready(KIND) == 0 and platform.count_ready("dead_letter") == 0)
 
 
+@pytest.mark.in_ci("rabbitmq")
 @pytest.mark.parametrize(
     ("platform", "points"),
     [
         pytest.param("redis", CHILD, id="redis"),
         pytest.param("rabbitmq", ENDS, id="rabbitmq"),
-        pytest.param("rabbitmq", CHILD, id="rabbitmq-everywhere", marks=RELEASE),
+        pytest.param("rabbitmq", CHILD, id="rabbitmq-everywhere"),
     ],
     indirect=["platform"],
 )
@@ -153,11 +153,9 @@ def _client(platform: Platform, token: str, key: str) -> Callable[[], httpx.Resp
     [
         pytest.param("redis", "broker", None, id="redis-broker"),
         pytest.param("redis", "database", None, id="redis-database"),
-        pytest.param(
-            "rabbitmq", "broker", 1, id="rabbitmq-broker", marks=RELEASE
-        ),  # it starts slowly
-        pytest.param("rabbitmq", "broker", None, id="rabbitmq-broker-everywhere", marks=RELEASE),
-        pytest.param("rabbitmq", "database", None, id="rabbitmq-database", marks=RELEASE),
+        pytest.param("rabbitmq", "broker", 1, id="rabbitmq-broker"),  # it starts slowly
+        pytest.param("rabbitmq", "broker", None, id="rabbitmq-broker-everywhere"),
+        pytest.param("rabbitmq", "database", None, id="rabbitmq-database"),
     ],
     indirect=["platform"],
 )

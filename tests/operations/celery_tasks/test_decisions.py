@@ -147,6 +147,7 @@ def test_a_dead_letter_names_its_decider_after_the_account_is_deleted(export, ad
     assert "<dd>olga: Obsolete" in read(admin_client, f"{ADMIN}/deadletter/{letter.pk}/change/")
 
 
+@pytest.mark.in_ci("text")
 @pytest.mark.parametrize(
     "value", ["ab cd " * 50_000, [{"sku": "ab"}] * 8_000], ids=["text", "list"]
 )

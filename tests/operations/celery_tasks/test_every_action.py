@@ -213,6 +213,7 @@ def test_a_unique_call_that_is_made_after_a_cancel_runs(task, ran, chief, monkey
     assert sorted(ran) == ([2] if how == "without the guard" else [1, 2])
 
 
+@pytest.mark.in_ci("page", "command")
 @pytest.mark.parametrize("how", ["page", "page that stops early", "ticked box", "command"])
 def test_a_preview_names_surprises_and_a_page_leaves_them_out(export, ran, chief, monkeypatch, how):
     export.delay("repeated"), command("cancel", "*", "--reason=r")

@@ -93,6 +93,7 @@ every_reaction = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.in_ci("0.15-*", "0.14-swallows")
 @every_reaction
 @pytest.mark.parametrize("defaults", ["0.14", "0.15"])
 def test_the_call_is_never_done_without_its_rows(child, settings, react, defaults):

@@ -109,6 +109,7 @@ def test_the_batches_are_the_same(call, monkeypatch, pages):
     assert bool(packed) == hasattr(Producer, "batch")
 
 
+@pytest.mark.in_ci("0", "1")
 @pytest.mark.parametrize("seed", range(6))
 def test_any_mix_of_calls_hooks_and_savepoints(app, echo, caplog, pages, seed):
     """The model is a list, from which each rollback removes what Django and Sekali promise."""

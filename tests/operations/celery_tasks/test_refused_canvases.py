@@ -49,6 +49,7 @@ def down_without_retries(app):
         yield
 
 
+@pytest.mark.in_ci("chord-*", "chains-*")
 @pytest.mark.parametrize("outage", [full, down_without_retries])
 @pytest.mark.parametrize("canvas", CANVASES)
 def test_sending_it_again_runs_each_part_once(tasks, canvas, outage):

@@ -48,6 +48,7 @@ print([(each.state, each.result) for each in results], double(3))
     assert events(durable) == events(plain)
 
 
+@pytest.mark.release
 def test_effects_hooks_signals_retries_and_results_are_the_same(make_project):
     with (
         make_project("celery", C_FORCE_ROOT="1") as plain,

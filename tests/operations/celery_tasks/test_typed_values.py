@@ -110,6 +110,7 @@ def test_whatever_is_printed_can_be_typed_back(case):
     assert repr(ValueField(editing).clean(shown.initial.replace("\n", "\r\n"))) == repr(value)
 
 
+@pytest.mark.release
 @stored
 def test_what_a_list_prints_finds_its_call_and_makes_the_same_one(task):
     got = []

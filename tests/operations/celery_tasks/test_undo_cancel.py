@@ -159,6 +159,7 @@ def test_an_undo_keeps_the_newest_debounced_arguments(prices):
     assert prices.sent == [30]
 
 
+@pytest.mark.in_ci("task-*")
 @pytest.mark.parametrize("order", [(0, 1, 2), (0, 2, 1), (2, 1, 0)])
 def test_the_newest_arguments_also_win_across_batches(prices, order):
     for place in order:
@@ -167,6 +168,7 @@ def test_the_newest_arguments_also_win_across_batches(prices, order):
     assert prices.sent == [30]
 
 
+@pytest.mark.in_ci("task-*")
 @pytest.mark.parametrize(
     ("when", "sent"), [("before", [40]), ("after", [40]), ("beside", [10, 40])]
 )

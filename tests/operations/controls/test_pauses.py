@@ -169,6 +169,7 @@ def pause_as_release_0_7(patterns, minutes, rate=None):
     )
 
 
+@pytest.mark.in_ci("shop.mail.invoice-*")
 @pytest.mark.parametrize("has_dispatched", [True, False])
 @pytest.mark.parametrize("made_as", ["shop.mail.*", "shop.mail.invoice", "--all"])
 def test_a_pause_of_an_earlier_release_becomes_a_row(shop, made_as, has_dispatched):

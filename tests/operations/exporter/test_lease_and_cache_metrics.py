@@ -64,7 +64,7 @@ def test_the_metrics_of_leases(locks: ValkeyServer) -> None:
     assert value(metrics.STALE_WRITES) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_leases_in_rows_are_counted_too(stack: Stack, settings: LazySettings) -> None:
     """The rows have no counters, so the workers send theirs."""
     lease_counters.take()  # this process would send those of earlier tests

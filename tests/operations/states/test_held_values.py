@@ -218,6 +218,7 @@ def free_the_rate():
     ThrottledKey.objects.update(due_at=Now())
 
 
+@pytest.mark.in_ci("True-{account}")
 @pytest.mark.parametrize("per", ["", "{account}"])
 @pytest.mark.parametrize("has_turns", [True, False])
 def test_the_quicker_of_an_operation_and_a_task_leaves_starts_to_the_other(

@@ -55,6 +55,7 @@ def make_attempts() -> None:
             states.settle(held.row, ending, retention=RETENTION)
 
 
+@pytest.mark.in_ci("VACUUM*")
 @pytest.mark.new_database
 @pytest.mark.usefixtures("statement_counts")
 @pytest.mark.parametrize(("statistics", "pages"), [("VACUUM ANALYZE", 400), ("ANALYZE", 2_000)])

@@ -16,6 +16,7 @@ WAITING = 1_500
 KINDS = [kind.name for kind in registry.kinds()]
 
 
+@pytest.mark.in_ci("True")
 @pytest.mark.usefixtures("database")
 @pytest.mark.parametrize("dead", [False, True])
 def test_kinds_on_one_resource_do_not_slow_each_other(dead: bool) -> None:

@@ -122,6 +122,7 @@ def test_a_call_that_a_strict_transaction_cannot_see_does_not_abort_it(level):
     assert Operation.objects.count() == 2
 
 
+@pytest.mark.in_ci("options0")
 @each_way_to_merge
 def test_transactions_in_random_orders_all_commit_and_get_their_results(options):
     job = declare(**options)

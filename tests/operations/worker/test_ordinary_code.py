@@ -24,7 +24,7 @@ _running = {}
     params=[
         "processes",
         "threads",
-        "two connections",
+        pytest.param("two connections", marks=pytest.mark.release),
     ],
 )
 def name(request):

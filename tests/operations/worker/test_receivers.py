@@ -12,6 +12,7 @@ __all__ = ["job"]
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
+@pytest.mark.in_ci("task_postrun")
 @pytest.mark.parametrize("signal", ["task_postrun", "task_success"])
 def test_the_next_operation_is_claimed_after_them_and_gets_a_clean_session(stack, job, signal):
     for _ in range(5):

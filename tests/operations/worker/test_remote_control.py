@@ -80,6 +80,7 @@ def test_revoking_what_was_begun_before_is_not_possible(stack: Stack, control: R
     wait_until(lambda: state(id) == "done")
 
 
+@pytest.mark.release
 def test_a_terminated_attempt_is_made_again_and_not_counted(stack: Stack, control: Remote) -> None:
     """The history shows it. Attempts and losses do not count it."""
     id = accept(script=["sleep:30"])

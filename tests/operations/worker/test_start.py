@@ -14,6 +14,7 @@ from tests.operations.worker.guest_project import django, run, start
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_a_demanding_project(stack):
     """It logs everything, keeps its process, and sends no trace for the dispatcher's queries."""
     worker = start(stack, DJANGO_SETTINGS_MODULE="tests.operations.worker.guest.demanding")

@@ -73,6 +73,7 @@ def test_a_decision_waits_for_the_newer_version(stack: Stack) -> None:
     assert Effect.objects.count() == 30
 
 
+@pytest.mark.release
 def test_a_payload_of_a_newer_revision_waits_for_a_newer_worker(stack: Stack) -> None:
     """Deferred before the handler starts, so not counted, and it can still be cancelled."""
     stack.start(apis=0, sandbox=False)
