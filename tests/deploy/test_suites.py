@@ -47,9 +47,19 @@ def test_each_test_is_in_one_suite(suite, tests, tmp_path):
     assert re.findall(r"::(.+)", collect(tmp_path, suite)) == tests
 
 
-def test_a_renamed_case_does_not_leave_ci_silently(tmp_path):
-    (tmp_path / "test_slow.py").write_text(SLOW_FILE.replace('"ab"', '"ac"'))
-    with pytest.raises(AssertionError, match="test_matrix has no case 'b-1' for CI"):
+@pytest.mark.parametrize(
+    ("right", "wrong", "error"),
+    [
+        ('"ab"', '"ac"', "test_matrix: in_ci names 'b-1', but the cases .* are .*'c-1'"),
+        ('("a-*", "b-1")', "", "test_matrix: put one in_ci"),
+        ("def test_by_file", "@pytest.mark.in_ci(0)\ndef test_by_file", "test_by_file: put one"),
+        ("marks=pytest.mark.release", 'marks=pytest.mark.in_ci("by_case")', "test: put one"),
+    ],
+    ids=["renamed case", "no id", "no parameters", "on a case"],
+)
+def test_a_mistake_takes_no_test_out_of_ci(tmp_path, right, wrong, error):
+    (tmp_path / "test_slow.py").write_text(SLOW_FILE.replace(right, wrong))
+    with pytest.raises(AssertionError, match=error):
         collect(tmp_path, "slow")
 
 

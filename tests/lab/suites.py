@@ -7,7 +7,6 @@ The marker ``in_ci`` names the cases of a function that CI runs, and marks the o
 """
 
 import re
-from fnmatch import fnmatchcase
 
 import pytest
 
@@ -49,21 +48,28 @@ def pytest_configure(config):
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem():
     made = yield
-    if isinstance(made, list) and made and (marker := made[0].get_closest_marker("in_ci")):
-        _leave_in_ci(made, marker.args)
+    if isinstance(made, list) and any(case.get_closest_marker("in_ci") for case in made):
+        for case in set(made) - _named_for_ci(made):
+            case.add_marker("release")
     return made
 
 
-def _leave_in_ci(cases, ids):
-    """An id may have wildcards. One that names no case is an error, or CI would lose the test."""
-    kept = set()
-    for id in ids:
-        named = {case for case in cases if fnmatchcase(case.callspec.id, id)}
-        if all(suite_of(case) == "release" for case in named):
-            pytest.fail(f"{cases[0].originalname} has no case {id!r} for CI", pytrace=False)
-        kept |= named
-    for case in set(cases) - kept:
-        case.add_marker("release")
+def _named_for_ci(cases):
+    """Return the cases that ``in_ci`` names. Any mistake is an error, or CI would lose a test."""
+    name = cases[0].originalname
+    markers = [each for each in getattr(cases[0].obj, "pytestmark", ()) if each.name == "in_ci"]
+    if len(markers) != 1 or not markers[0].args or not hasattr(cases[0], "callspec"):
+        pytest.fail(f"{name}: put one in_ci(*ids) on a function with parameters", pytrace=False)
+    choices = {case.callspec.id: case for case in cases if suite_of(case) != "release"}
+    named = set()
+    for id in markers[0].args:
+        pattern = ".*".join(map(re.escape, str(id).split("*")))
+        found = {case for each, case in choices.items() if re.fullmatch(pattern, each)}
+        if not found:
+            told = f"{name}: in_ci names {id!r}, but the cases without `release` are {[*choices]}"
+            pytest.fail(told, pytrace=False)
+        named |= found
+    return named
 
 
 def pytest_ignore_collect(collection_path, config):
