@@ -48,6 +48,10 @@ def test_a_command_reports_its_error(lab, tmp_path, last_line, error):
     assert error in done.stderr
 
 
+def test_a_command_may_close_its_output(lab, tmp_path):
+    assert lab.launcher.run(command(tmp_path, "sys.stderr.close()"), timeout=60).returncode == 0
+
+
 def test_a_cold_start_keeps_the_teardown(lab, cold_starts, tmp_path):
     done = lab.launcher.run(command(tmp_path), timeout=60)
     assert done.stdout.split() == ["thread", "atexit", "teardown"]

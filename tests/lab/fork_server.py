@@ -343,8 +343,9 @@ def _exit_without_teardown(code: int) -> NoReturn:
     """Do what Python does before its teardown: wait for threads, and run ``atexit`` functions."""
     threading._shutdown()
     atexit._run_exitfuncs()
-    sys.stdout.flush()  # the program may have replaced these by streams with a buffer
-    sys.stderr.flush()
+    for stream in sys.stdout, sys.stderr:  # the program may have given these a buffer
+        if stream and not stream.closed:
+            stream.flush()
     os._exit(code)
 
 
