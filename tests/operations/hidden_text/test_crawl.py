@@ -54,7 +54,6 @@ def test_no_marker_is_shown_without_the_permission(staff):
     assert all("view_sensitive" in page for page in of_calls)
 
 
-@pytest.mark.release
 def test_each_marker_is_shown_with_the_permission(chief):
     missing = set(markers.PLANTED)
     for _, text in crawl(chief):
