@@ -26,7 +26,7 @@ LONGEST = (
     "tests/operations/broker/test_crash_points.py",
     "tests/operations/broker/test_load.py",
     "tests/upgrade/test_celery_workers.py",
-    # In the release suite.
+    # These are long only in the release suite.
     "tests/failure_lab/test_failure_lab.py",
     "tests/failover/test_rabbitmq_cluster.py",
     "tests/incidents/test_incidents.py",
