@@ -59,7 +59,7 @@ test-celery: $(INSTALLED_DEV) ## Celery's own tests, plain and durable; CELERY_T
 # Of the failure lab's release suite, only these two files are repeated.
 DRILLS := tests/failure_lab/test_failure_lab.py tests/failure_lab/test_task_endpoint.py
 test-old-defaults: $(INSTALLED_DEV) ## the contract suite and the failure lab with older SEKALI_DEFAULTS
-	set -e; for defaults in 0.14 ""; do export TEST_DEFAULTS=$$defaults; \
+	set -e; for defaults in 0.15 0.14 ""; do export TEST_DEFAULTS=$$defaults; \
 		$(BIN)/python $(PYTEST) $(if $(TESTS),,$(DRILLS) tests/contract); \
 		$(if $(TESTS),,$(BIN)/python $(PYTEST) tests/failure_lab --suite quick --suite slow;) \
 	done

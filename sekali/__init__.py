@@ -2,4 +2,4 @@
 
 from sekali import deprecated  # noqa: F401  (makes moved modules importable)
 
-__version__ = "0.16.0"
+__version__ = "0.17.0"

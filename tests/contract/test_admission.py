@@ -17,7 +17,7 @@ from tests.contract.job_declarations import retrying
 from tests.lab.closed_port import CLOSED_PORT
 from tests.operations.dependencies.conftest import pass_time  # noqa: F401
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
 
 BREAKERS = feature("Circuit breakers and `dependencies`")
 COOLDOWN = 200

@@ -29,7 +29,7 @@ from tests.operations.idempotent.site import closing
 
 __all__ = ["before_commit"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15", "0.14")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15", "0.14")]
 
 
 def declare(jobs, if_held=None, retrying=(), **options):

@@ -27,7 +27,7 @@ from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.idempotent.site import elsewhere
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
 
 __all__ = ["chief", "pass_time", "staff"]
 

@@ -10,7 +10,7 @@ from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.dead_letters.pages import read
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15", "0.14")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15", "0.14")]
 
 __all__ = ["chief", "staff"]
 

@@ -15,7 +15,7 @@ from operations.attempts.release import lease_owner, release_resource
 from tests.contract import feature
 from tests.lab.query_plans import explained
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15", "0.14")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15", "0.14")]
 
 RESOURCE = "`resource` and `concurrency`"
 PK = UUID(int=7)

@@ -18,7 +18,7 @@ from tests.locks.leases.conftest import pass_time, proxy
 from tests.locks.leases.holding import take_away
 from tests.operations.idempotent.site import elsewhere
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
 
 __all__ = ["pass_time", "proxy"]
 

@@ -10,7 +10,7 @@ from locks.cache.definition import definitions
 from tests.contract import feature
 from tests.locks.cache.cached_function import declare, elsewhere
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
 
 INVALIDATES = "`invalidates`"
 

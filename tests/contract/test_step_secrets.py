@@ -78,7 +78,7 @@ def bill(jobs):
         ({"$object": 1, step_secrets.ENCRYPTED: "text"}, False),
     ],
 )
-@pytest.mark.defaults("0.15", "0.14")
+@pytest.mark.defaults("0.17", "0.15", "0.14")
 def test_which_results_are_encrypted(result, is_encrypted):
     text = encoding.to_text(result, 10_000)
     stored = step_secrets.protect(text, "bill")
@@ -124,7 +124,7 @@ def test_a_lost_secret_key_makes_a_dead_letter(jobs, bill, settings):
     assert text_search.search(PersonalText([ADDRESS])) == []
 
 
-@pytest.mark.defaults("0.15", "0.14")
+@pytest.mark.defaults("0.17", "0.15", "0.14")
 def test_a_reader_that_cannot_decrypt_sees_an_unknown_field():
     stored = step_secrets.protect(encoding.to_text(CLIENT, 1000), "bill")
     with pytest.raises(UnknownField):
@@ -160,13 +160,13 @@ def test_only_the_newest_defaults_encrypt_a_password_in_a_url(settings, defaults
     assert step_secrets.decrypted(json.loads(stored)) == json.loads(text)
 
 
-@pytest.mark.defaults("0.15")
+@pytest.mark.defaults("0.17", "0.15")
 def test_a_url_without_a_password_stays_readable():
     text = json.dumps(["https://example.com:8443/@zoe", "ssh://git@example.com", ADDRESS])
     assert step_secrets.protect(text, "bill") == text
 
 
-@pytest.mark.defaults("0.15")
+@pytest.mark.defaults("0.17", "0.15")
 @feature("`steps`")
 def test_an_encrypted_url_is_restored_after_a_crash(jobs):
     @with_steps(jobs)

@@ -45,7 +45,7 @@ from tests.operations.erasure.erasing import ERIN, erase, tables_with
 
 __all__ = ["service"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
 CALLS, LEASES = "/admin/operations/operation/", "/admin/locks/leaserow/"
 PENDING = ("queued", "retrying", "deferred", "scheduled", "waiting")
 HELD = "A call waits while its `@leased` is held"

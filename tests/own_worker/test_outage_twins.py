@@ -71,7 +71,7 @@ def plain(outage, service):
 
 @pytest.mark.parametrize("pool", ["-c 2", "-P threads -c 4"])
 def test_no_twin_does_worse_and_the_writes_outlast_their_outage(plain, outage, service, pool):
-    shop = outage("0.15", pool)
+    shop = outage("0.17", pool)
     guarded = damage(shop, service)
     assert guarded.pop("failed writes") <= plain.pop("failed writes") / 5
     assert guarded == plain

@@ -45,6 +45,8 @@ ADDED = (
     "SEKALI_BREAKER_BEFORE_START",
     "SEKALI_STRICT_INVALIDATION",
 )
+#: What "0.17" turns on besides.
+LATEST = ("SEKALI_FAIL_LOST_WRITES", "SEKALI_TOLERATE_LEASE_EXPIRY", "SEKALI_STRICT_CHECKS")
 
 
 def test_the_meaning_of_a_release_is_fixed():
@@ -53,6 +55,7 @@ def test_the_meaning_of_a_release_is_fixed():
     assert defaults_of("0.13") == defaults_of("")
     assert defaults_of("0.15")._asdict() == new | dict.fromkeys(ADDED, True)
     assert defaults_of("0.16") == defaults_of("0.15")
+    assert defaults_of("0.17")._asdict() == new | dict.fromkeys(ADDED + LATEST, True)
 
 
 def test_the_installed_version_is_a_name_of_the_newest_defaults():
@@ -68,7 +71,8 @@ def test_a_release_may_have_blanks_or_its_full_number(environ, given):
 
 @pytest.mark.parametrize("name", sorted(vars(Conf).keys() & Defaults._fields))
 def test_a_setting_follows_the_release_unless_it_is_given(environ, name):
-    release, old, new = ("0.15", False, True) if name in ADDED else ("0.14", *RELEASED[name])
+    release = "0.17" if name in LATEST else "0.15" if name in ADDED else "0.14"
+    old, new = RELEASED.get(name, (False, True))
     assert getattr(project(), name) is old
     assert getattr(project(SEKALI_DEFAULTS=release), name) is new
     assert getattr(project(SEKALI_DEFAULTS=release, **{name: False}), name) is False

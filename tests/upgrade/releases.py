@@ -21,6 +21,7 @@ COMMITS = {
     "0.13.0": "870d69b8",
     "0.14.0": "230ea81d",
     "0.15.0": "1560829b",
+    "0.16.0": "b84e9cdf",
 }
 OLDEST, *BETWEEN, PREVIOUS = COMMITS.values()
 #: Apps that were written for them.

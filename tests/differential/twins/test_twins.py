@@ -51,7 +51,7 @@ def site_with(lab, migrated_template, tmp_path_factory):
 @sampled(TABLE)
 def test_both_twins_do_what_the_table_says(twin, site_with, postgres):
     assert site_with("").play(twin) == twin.plain
-    assert site_with("0.15").play(twin) == twin.sekali
+    assert site_with("0.17").play(twin) == twin.sekali
 
 
 @sampled(CONTROLS)

@@ -10,7 +10,7 @@ from tests.lab.sentinels import Sentinels
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.leases.holding import acquire, together
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.15")]
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
 
 
 @pytest.fixture
