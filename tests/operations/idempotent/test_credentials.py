@@ -3,7 +3,9 @@
 from types import SimpleNamespace
 
 import pytest
+from django.contrib.auth.models import AnonymousUser, User
 from django.http import JsonResponse
+from django.utils.functional import SimpleLazyObject
 from rest_framework.authentication import BaseAuthentication
 
 from operations.api import idempotent
@@ -133,3 +135,76 @@ def test_a_new_secret_key_shares_no_response_and_repeats_nothing(site, settings)
     assert is_replay(send(site, **bearer("north")))
     settings.SECRET_KEY_FALLBACKS = []
     assert [code_of(send(site, **bearer(name))) for name in ("north", "south")] == [UNKNOWN] * 2
+
+
+def stand_in(**constants):
+    return type("Service", (AnonymousUser,), {"is_authenticated": True, **constants})()
+
+
+def named(**attributes):
+    user = stand_in()
+    vars(user).update(attributes)
+    return user
+
+
+def api_key(name):
+    return {"HTTP_X_API_KEY": name}
+
+
+@pytest.mark.parametrize("gateway", [{}, bearer("the gateway's")], ids=["direct", "gateway"])
+@pytest.mark.parametrize(
+    "user",
+    [
+        pytest.param(stand_in(), marks=pytest.mark.quick),
+        SimpleLazyObject(stand_in),
+        stand_in(username="api"),
+        stand_in(id=-1),
+        stand_in(pk=0),
+        SimpleNamespace(is_authenticated=True),
+        User(),
+        "partner",
+        True,
+    ],
+)
+def test_clients_behind_a_stand_in_user_share_no_response(site, user, gateway):
+    site.serve()
+    north, south = ({"user": user, **gateway, **api_key(name)} for name in ("north", "south"))
+    assert send(site, **north).status_code == 201
+    assert code_of(send(site, **south)) == code_of(send(site, user=user, **gateway)) == UNKNOWN
+    assert (is_replay(send(site, **north)), saved()) == (True, 1)
+    assert "north" not in str(StoredResponse.objects.values().get())
+
+
+def test_a_stand_ins_row_of_the_previous_release_is_replayed(site, settings):
+    settings.SECRET_KEY = "secret"
+    site.serve()
+    send(site, user=stand_in(), **api_key("north"))
+    assert StoredResponse.objects.get().caller == "credentials 5d7cc0842b8d311d"  # as in 0.16.0
+    StoredResponse.objects.update(credentials=None)
+    assert is_replay(send(site, user=stand_in(), **api_key("north")))
+    assert is_replay(send(site, user=stand_in(), **api_key("south")))
+
+
+def test_a_stand_ins_token_is_stored_only_where_the_previous_release_compares_it(site):
+    site.serve()
+    send(site, user=stand_in(), **bearer("north"))
+    assert StoredResponse.objects.get().credentials is None
+    assert code_of(send(site, user=stand_in(), **bearer("south"))) == UNKNOWN
+
+
+@pytest.mark.parametrize(
+    ("user", "options", "renewed"),
+    [
+        (..., {}, api_key),
+        (User(username="ann"), {}, api_key),
+        (named(username="credentials officer"), {}, api_key),
+        (named(id=7), {}, api_key),
+        (named(pk=7), {}, api_key),
+        (stand_in(username="billing"), {}, lambda token: bearer(token) | api_key("north")),
+        (stand_in(), {"scope": lambda _: "north"}, api_key),
+        (stand_in(), {"key": lambda _: "event-1"}, api_key),
+    ],
+)
+def test_a_known_user_may_renew_its_credentials(site, user, options, renewed):
+    site.serve(**options)
+    assert [is_replay(send(site, user=user, **renewed(each))) for each in "ab"] == [False, True]
