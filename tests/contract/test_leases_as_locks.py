@@ -194,7 +194,9 @@ def test_a_finished_function_survives_if_its_lease_only_vanished(jobs, chief, op
 
 @feature(COVERS)
 @pytest.mark.parametrize("why", ["expired", "fenced", "retried"])
-def test_other_losses_stay_errors(jobs, pass_time, why):
+def test_other_losses_stay_errors(jobs, settings, pass_time, why):
+    settings.SEKALI_TOLERATE_LEASE_EXPIRY = why != "expired"
+
     def plain():
         return pass_time(700) if why == "expired" else take_away()
 

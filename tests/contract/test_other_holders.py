@@ -2,20 +2,22 @@
 
 import pytest
 
-from locks import Lease, leased
+from locks import Lease, LeaseLost, leased
 from locks.leases import blocks, borrowing
 from locks.leases import jobs as running
 from locks.leases.backends.selection import backend_for
 from locks.leases.backends.valkey import keys
+from locks.leases.backends.valkey.backend import ValkeyBackend
 from locks.leases.lease_state import LeaseState
 from locks.models import LeaseRow
+from operations.attempts.heartbeat import Heartbeat
 from operations.controls.interrupted_calls import DESPITE_LOST_LEASE, marks_of
 from tests.contract import feature
 from tests.contract.job_declarations import both
 from tests.contract.lease_features import COVERS, held
 from tests.lab.waiting import wait_until
 from tests.locks.leases.conftest import pass_time, proxy
-from tests.locks.leases.holding import take_away
+from tests.locks.leases.holding import take_away, unavailable
 from tests.operations.idempotent.site import elsewhere
 
 pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
@@ -30,8 +32,8 @@ def ending_after(jobs, settings):
     """Runs a ``@leased`` call during which these events happen."""
     settings.SEKALI_LEASE_TTL = 600
 
-    def run(*events, **options):
-        @jobs.declare(atomic=False, **options, **both(max_retries=0))
+    def run(*events, listed=(), **options):
+        @jobs.declare(atomic=False, **options, **both(max_retries=0, autoretry_for=listed))
         @leased("a", ttl=600)
         def credit():
             for event in events:
@@ -127,3 +129,139 @@ def test_a_loss_is_an_error_while_the_store_is_down(ending_after, locks):
 def test_replacing_a_deleted_row_counts_as_no_holder(ending_after, settings, events, ending):
     settings.LOCKS_BACKEND = "postgres"
     assert ending_after(LeaseRow.objects.all().delete, *events) == ending
+
+
+@pytest.fixture
+def events(locks, pass_time, monkeypatch):
+    """Turns words into the events around an expiry."""
+    snapshot = []
+
+    def save():
+        with locks.client() as client:
+            snapshot.append(client.dump(keys.GRANTS))
+
+    def restore():
+        with locks.client() as client:
+            client.restore(keys.GRANTS, 0, snapshot[0], replace=True)
+
+    known = {
+        "expire": lambda: pass_time(700),
+        "expire-here": lambda: pass_time(594),  # the store keeps the lease for six more seconds
+        "visit": visit,
+        "hold": lambda: elsewhere(Lease("a", ttl=600).acquire),
+        "flush": locks.flush,
+        "prune": lambda: LeaseRow.objects.all().delete(),
+        "save": save,
+        "restore": restore,
+        "replace": replace,
+        "outage": lambda: monkeypatch.setattr(ValkeyBackend, "release", unavailable),
+    }
+    return lambda words: [known[word] for word in words.split()]
+
+
+@feature(COVERS)
+@pytest.mark.defaults("0.17")
+@pytest.mark.parametrize(
+    ("backend", "words", "ending"),
+    [
+        pytest.param("valkey", "expire", DONE, marks=pytest.mark.quick),
+        ("valkey", "expire visit", DEAD),
+        ("valkey", "expire hold", DEAD),
+        ("valkey", "expire flush", DEAD),
+        ("valkey", "expire outage", DEAD),
+        ("postgres", "expire", DONE),
+        ("postgres", "expire-here", DONE),
+        ("postgres", "expire visit", DEAD),
+        ("postgres", "expire prune", DEAD),
+    ],
+)
+def test_an_expired_lease_needs_the_stores_proof(
+    ending_after, events, settings, backend, words, ending
+):
+    settings.LOCKS_BACKEND = backend
+    assert ending_after(*events(words)) == ending
+    assert held() == (["a"] if "hold" in words else [])
+
+
+@feature(COVERS)
+@pytest.mark.defaults("0.17")
+@pytest.mark.parametrize(("words", "ending"), [("expire-here", DONE), ("expire", DEAD)])
+def test_a_store_without_records_must_still_have_the_lease(
+    ending_after, events, settings, words, ending
+):
+    settings.LOCKS_URL = "memory://"
+    assert ending_after(*events(words)) == ending
+
+
+@feature(COVERS)
+@pytest.mark.defaults("0.17")
+def test_a_record_from_before_the_calls_grant_proves_nothing(ending_after, events):
+    for event in events("visit save"):
+        event()
+    assert ending_after(*events("expire visit restore")) == DEAD
+
+
+@feature(COVERS)
+@pytest.mark.defaults("0.17")
+@pytest.mark.parametrize(
+    ("words", "ending"),
+    [
+        ("expire", DONE),
+        ("expire-here", DONE),
+        ("expire replace", DONE),
+        ("expire-here replace", DONE),
+        ("expire-here replace expire", DONE),
+        ("expire visit replace", DEAD),
+        ("expire flush replace", DEAD),
+        ("expire replace expire flush", DEAD),
+    ],
+)
+def test_an_expired_resource_needs_the_same_proof(ending_after, events, monkeypatch, words, ending):
+    # Let the heartbeat replace the lease only when the events say so.
+    may_replace, tend = [], Heartbeat.tend
+    monkeypatch.setattr(Heartbeat, "tend", lambda it: may_replace and may_replace.pop()(it))
+
+    def replace_now():
+        may_replace.append(tend)
+        replace()
+
+    happening = [replace_now if each is replace else each for each in events(words)]
+    assert (ending_after(*happening, resource="a"), held()) == (ending, [])
+
+
+@feature(COVERS)
+@pytest.mark.defaults("0.17")
+@pytest.mark.parametrize(("words", "ending"), [("expire", DONE), ("expire visit", DEAD)])
+def test_a_listed_error_is_not_raised_for_a_harmless_expiry(ending_after, events, words, ending):
+    assert ending_after(*events(words), listed=(LeaseLost,)) == ending
+
+
+@feature(COVERS)
+@pytest.mark.parametrize("words", ["expire", "expire-here"])
+def test_an_expiry_is_an_error_with_older_defaults(ending_after, events, settings, words):
+    settings.SEKALI_DEFAULTS = "0.16"
+    assert ending_after(*events(words)) == DEAD
+
+
+@feature(COVERS)
+@pytest.mark.defaults("0.17")
+def test_a_function_that_can_use_its_fence_never_outlasts_an_expiry(jobs, pass_time):
+    @jobs.declare(atomic=False, **both(max_retries=0))
+    @leased("a", ttl=600)
+    def write(*, lease):
+        pass_time(700)
+
+    assert jobs.attempt(jobs.call(write)).history.get().error_type == "LeaseLost"
+
+
+@feature(COVERS)
+@pytest.mark.parametrize("words", ["expire visit", "expire outage"])
+def test_a_listed_error_repeats_the_call(jobs, events, words):
+    @jobs.declare(atomic=False, **both(max_retries=1, autoretry_for=(LeaseLost,)))
+    @leased("a", ttl=600)
+    def credit():
+        for event in events(words):
+            event()
+
+    row = jobs.attempt(jobs.call(credit))
+    assert (row.state, row.history.get().error_type) == ("pending", "LeaseLost")

@@ -10,6 +10,7 @@ from tests.host.installation import WHEEL
 
 PAGES = ["../README", "tutorial", "install", "recipes", *pages_in("guides", "recipes")]
 IMPORTS = {
+    "locks.LeaseLost",
     "locks.cache.cached",
     "locks.leased",
     "operations.Refused",

@@ -53,7 +53,7 @@ class MemoryBackend:
                 holder.fence = next(self._fences)
             holder.until = boot_clock.now() + claim.ttl
             self._holders[claim.key] = holder
-            return Granted(holder.fence)
+            return Granted(holder.fence, since=holder.since)
 
     def renew(self, claims: Sequence[Claim]) -> list[bool]:
         return [self._renew(claim) for claim in claims]
