@@ -9,6 +9,7 @@ caller's span, because the attempt may come hours later and so long a trace woul
 """
 
 import logging
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -136,9 +137,25 @@ def _in_each_sdk(
 
 def report(record: logging.LogRecord) -> None:
     """Send a logged exception to Sentry."""
+    _in_sentry(lambda sentry: sentry.report(record))
+
+
+def report_if_missed(error: BaseException) -> None:
+    """Send the exception of a task's dead letter to Sentry, unless its integration has sent one.
+
+    Sentry's Celery integration sees only what the task's function raises, and so misses the error
+    of a commit or a hook.
+    """
+    _in_sentry(lambda sentry: sentry.report_if_missed(error))
+
+
+def _in_sentry(action: Callable[[ModuleType], None]) -> None:
     if _is_active(_SENTRY):
         with Guard(_SENTRY):
-            _recorder(_SENTRY).report(record)
+            action(_recorder(_SENTRY))
+
+
+os.register_at_fork(after_in_child=lambda: _in_sentry(lambda sentry: sentry.renew_transport()))
 
 
 def trace_id(traceparent: str) -> str:
