@@ -56,7 +56,7 @@ if "sentry" in ADD_ONS:
 
     sentry_sdk.init(
         os.environ["SENTRY_DSN"],
-        traces_sample_rate=1,
+        traces_sample_rate=None if "NO_TRACES" in os.environ else 1,
         integrations=[CeleryIntegration(monitor_beat_tasks=True)],
     )
 
