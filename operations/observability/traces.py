@@ -143,8 +143,8 @@ def report(record: logging.LogRecord) -> None:
 def report_if_missed(error: BaseException) -> None:
     """Send the exception of a task's dead letter to Sentry, unless its integration has sent one.
 
-    Sentry's Celery integration sees only what the task's function raises, and so misses the error
-    of a commit or a hook.
+    Sentry's Celery integration misses the error of a hook such as ``before_start()``, and a wait
+    through ``retry()`` that has lasted too long.
     """
     _in_sentry(lambda sentry: sentry.report_if_missed(error))
 
