@@ -14,6 +14,7 @@ from operations.attempts.endings import Decided
 from operations.celery.caller.on_commit import store_calls_on_commit
 from operations.celery.calls.running import Run, delivered, has_backend, ignores_result, run_of
 from operations.celery.child import tracing
+from operations.celery.child.lost_work import LossWatch
 from operations.celery.child.run_endings import ending_of_run
 from operations.celery.tasks import unawaited
 from operations.states.ending_types import Done
@@ -53,7 +54,12 @@ def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
     with claim.fenced():
         with ExitStack() as this.savepoint:
             this.savepoint.enter_context(transaction.atomic())
-            value = tracing.trace_task(this, args, kwargs, None)
+            with LossWatch(this).watching() as losses:
+                this.call_in_savepoint = losses.call
+                value = tracing.trace_task(this, args, kwargs, None)
+            # A handler such as ``on_success()`` may have caught an error too.
+            if this.savepoint and (error := losses.judge()):
+                raise Decided(error) from error
         # Store the task's ``delay_on_commit()`` calls now, so that its outcome lists them as
         # children.
         store_calls_on_commit(claim.session.db)

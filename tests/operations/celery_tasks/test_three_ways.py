@@ -29,11 +29,11 @@ def test_all_ways_agree_unless_the_eager_call_warns(site):
     )
     real = run(site, "worker")
 
-    # A caught database error loses the writes everywhere. A test fails, and a worker logs it.
+    # A caught database error loses the writes everywhere, and the call fails.
     swallowed = [way["atomic.swallows"]["rows"] for way in (eager, drained, real)]
-    assert swallowed == [["0 TransactionManagementError"]] * 2 + [[]]
-    assert worker.output().count("task_rolled_back") == 1
-    assert differing(drained, real) == {"atomic.swallows"}
+    assert swallowed == [["0 TransactionManagementError"]] * 3
+    assert "put the query into its own atomic()" in worker.output()
+    assert differing(drained, real) == set()
     warned = {name for name in eager if eager[name]["warned"]}
     assert warned == {"unique", "atomic.waits", "plain.waits", "retries_refusal", "atomic.swallows"}
     assert {name: (eager[name], real[name]) for name in differing(eager, real) - warned} == {}

@@ -1,0 +1,359 @@
+"""An atomic call catches an error that has broken its transaction."""
+
+import logging
+from contextlib import suppress
+
+import pytest
+from celery import current_task
+from celery.contrib.django.task import DjangoTask
+from celery.exceptions import Ignore
+from django.contrib.auth.models import Group
+from django.db import Error, IntegrityError, connection, transaction
+from django.db.transaction import TransactionManagementError
+from psycopg import sql
+
+from locks import leased
+from operations import current_claim, operation, testing
+from operations.celery import DurableTask, make_durable
+from operations.celery.child.lost_work import MESSAGE
+from operations.models import Attempt, DeadLetter, Operation
+from tests.contract.jobs import HOUR, Operations, fresh
+from tests.operations.celery_tasks.worker_child import child
+
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17")]
+
+__all__ = ["child"]
+
+
+class Worker:
+    """Runs atomic tasks as ``celery worker`` or as ``sekali_worker`` does."""
+
+    def __init__(self, child, *, is_sekalis):
+        if is_sekalis:
+            make_durable(child.app, only=[])
+        self.app, self.base = child.app, DurableTask if is_sekalis else DjangoTask
+        self.jobs = Operations() if is_sekalis else child
+        self.other = self.declare("other", lambda: None)
+        self.operation = operation("t.other")(lambda: None)
+        Group.objects.create(name="taken")
+
+    def declare(self, name, function, **options):
+        options = {"base": self.base, "sekali": {"atomic": True}, **options}
+
+        @self.app.task(name=name, shared=False, lazy=False, **options)
+        def task(*_):
+            return function()
+
+        return task
+
+    def run(self, *actions, link=None, **options):
+        """Make one attempt at a task that takes these actions, and return its row."""
+        task = self.declare("work", lambda: [act(self) for act in actions] and None, **options)
+        return self.jobs.attempt(Operation.objects.get(pk=task.apply_async(link=link).id))
+
+
+@pytest.fixture(params=["celery", "sekali"])
+def worker(request, child):
+    return Worker(child, is_sekalis=request.param == "sekali")
+
+
+def names():
+    return {*Group.objects.filter(name__startswith="new").values_list("name", flat=True)}
+
+
+def logged(caplog):
+    return [each.levelno for each in caplog.records if getattr(each, "reason", "") == MESSAGE]
+
+
+def raw(text):
+    return lambda _: connection.cursor().execute(text)
+
+
+def write(_=None):
+    Group.objects.create(name="new")
+
+
+def duplicate(_=None):
+    with suppress(IntegrityError):
+        Group.objects.create(name="taken")
+
+
+def bad_value(_):
+    with suppress(ValueError):
+        Group(pk="no number").save()
+
+
+def raw_error(_):
+    with suppress(Error):
+        connection.cursor().execute("SELECT 1 / 0")
+
+
+def refused_query(_):
+    with suppress(Error):
+        Group.objects.get_or_create(name="new")
+
+
+def ignore(_):
+    raise Ignore
+
+
+def replace(worker):
+    raise current_task.replace(worker.other.si())
+
+
+def in_savepoint(action):
+    def act(worker):
+        with transaction.atomic():
+            action(worker)
+
+    return act
+
+
+def undone(action):
+    return in_savepoint(lambda worker: (action(worker), transaction.set_rollback(True)))
+
+
+def undone_by_hand(_):
+    savepoint = transaction.savepoint()
+    write()
+    transaction.savepoint_rollback(savepoint)
+
+
+def call(worker):
+    worker.other.delay()
+
+
+def callback(_):
+    transaction.on_commit(print)
+
+
+def roll_back(_):
+    transaction.set_rollback(True)
+
+
+INSERT = "INSERT INTO auth_group (name) VALUES ('new')"
+LOSSES = {
+    "write": (write, duplicate),
+    "bad value": (write, bad_value),
+    "raw error": (write, raw_error),
+    "released savepoint": (in_savepoint(write), duplicate),
+    "before an undone write": (write, undone(raw("DELETE FROM auth_group")), duplicate),
+    "after an undone write": (undone(write), write, duplicate),
+    "rollback of a savepoint only": (write, undone(print), duplicate),
+    "write in WITH": (raw(f"WITH new AS ({INSERT} RETURNING id) SELECT * FROM new"), duplicate),
+    "second statement": (raw(f"SET LOCAL work_mem = '8MB'; {INSERT}"), duplicate),
+    "DDL": (raw("CREATE TABLE new ()"), duplicate),
+    "refused query": (duplicate, refused_query),
+    "call": (call, duplicate),
+    "later call": (duplicate, call),
+    "call on commit": (lambda worker: worker.other.delay_on_commit(), duplicate),
+    "later call on commit": (duplicate, lambda worker: worker.other.delay_on_commit()),
+    "call with a key": (lambda worker: worker.other.apply_async(key="k", countdown=9), duplicate),
+    "operation": (lambda worker: worker.operation.using(run_after=HOUR).enqueue(), duplicate),
+    "callback": (callback, duplicate),
+    "later callback": (duplicate, callback),
+    "ignore": (write, duplicate, ignore),
+    "replace": (write, duplicate, replace),
+}
+NO_LOSSES = {
+    "nothing": (),
+    "locked row": (lambda _: Group.objects.select_for_update().get(name="taken"),),
+    "no row": (lambda _: Group.objects.filter(pk=-1).update(name="new"),),
+    "iterator": (lambda _: list(Group.objects.iterator()),),
+    "comment": (raw("/* UPDATE */ -- and\n (SELECT 1)"),),
+    "WITH": (raw("WITH one AS (SELECT id FROM auth_group FOR UPDATE) SELECT * FROM one"),),
+    "composed": (raw(sql.SQL("SELECT {}").format(1)),),
+    "undone write": (undone(write),),
+    "undone by hand": (undone_by_hand,),
+    "undone call": (undone(call),),
+    "undone callback": (undone(callback),),
+    "progress": (lambda _: current_task.update_state(state="PROGRESS", meta={"done": 1}),),
+}
+
+
+@pytest.mark.parametrize(
+    "case", [pytest.param(n, marks=[pytest.mark.quick] * (n == "write")) for n in LOSSES]
+)
+def test_a_call_that_has_lost_work_fails(worker, case):
+    row = worker.run(*LOSSES[case])
+    letter = DeadLetter.objects.get()
+    assert (row.state, letter.error_type) == ("dead", "TransactionManagementError")
+    assert "put the query into its own atomic()" in letter.message
+    assert (names(), Operation.objects.count()) == (set(), 1)
+
+
+@pytest.mark.parametrize("case", ["write", "later call", "ignore"])
+def test_older_defaults_only_log_an_error(worker, settings, caplog, case):
+    settings.SEKALI_DEFAULTS = "0.15"
+    assert (worker.run(*LOSSES[case]).state, names()) == ("done", set())
+    assert logged(caplog) == [logging.ERROR]
+
+
+@pytest.mark.parametrize("case", NO_LOSSES)
+def test_a_call_that_has_lost_nothing_is_done(worker, caplog, case):
+    assert worker.run(*NO_LOSSES[case], duplicate).state == "done"
+    assert logged(caplog) == [logging.WARNING]
+
+
+def test_a_lease_is_no_work(worker, locks):
+    assert worker.run(leased("report", ttl=600)(duplicate)).state == "done"
+
+
+@pytest.mark.parametrize("actions", [(write, roll_back), (write, duplicate, roll_back)])
+def test_a_call_may_ask_for_its_rollback(worker, caplog, actions):
+    assert (worker.run(*actions).state, names(), logged(caplog)) == ("done", set(), [])
+
+
+def test_a_savepoint_around_the_query_keeps_the_other_work(worker, caplog):
+    def carefully(_):
+        with suppress(IntegrityError), transaction.atomic():
+            Group.objects.create(name="taken")
+
+    assert (worker.run(write, carefully).state, names(), logged(caplog)) == ("done", {"new"}, [])
+
+
+def copy(_):
+    with connection.cursor() as cursor, cursor.copy("COPY auth_group (name) FROM STDIN") as rows:
+        rows.write_row(["new"])
+
+
+def through_function(_):
+    connection.cursor().execute("SELECT lo_create(0)")
+
+
+@pytest.mark.parametrize(
+    ("actions", "levels"),
+    [
+        ((copy, duplicate), [logging.WARNING]),
+        ((through_function, duplicate), [logging.WARNING]),
+        ((in_savepoint(lambda _: (write(), duplicate())),), []),
+    ],
+)
+def test_the_losses_that_the_reference_calls_unnoticed(worker, caplog, actions, levels):
+    assert (worker.run(*actions).state, names(), logged(caplog)) == ("done", set(), levels)
+
+
+def test_half_a_bulk_create_is_a_loss(worker):
+    def in_two_parts(_):
+        with suppress(IntegrityError):
+            Group.objects.bulk_create([Group(name="new"), Group(name="taken")], batch_size=1)
+
+    assert worker.run(in_two_parts).state == "dead"
+    assert "IntegrityError" in DeadLetter.objects.get().traceback
+
+
+def test_the_letter_shows_the_first_error_of_a_loop(worker):
+    def create_many(_):
+        for number in range(30):
+            with suppress(Error):
+                Group.objects.create(name=f"new {number}")
+
+    worker.run(duplicate, create_many)
+    traceback = DeadLetter.objects.get().traceback
+    assert "IntegrityError" in traceback
+    assert "You can't execute queries" not in traceback
+
+
+def test_the_letter_shows_no_error_of_an_earlier_call(worker):
+    with transaction.atomic():
+        duplicate()
+
+    def without_a_query(_):
+        with suppress(KeyError), transaction.atomic(savepoint=False):
+            raise KeyError
+
+    assert worker.run(write, without_a_query).state == "dead"
+    assert "IntegrityError" not in DeadLetter.objects.get().traceback
+
+
+def test_autoretry_for_applies_and_drops_the_replacement(worker):
+    def first_time(worker):
+        if not current_task.request.retries:
+            duplicate()
+            replace(worker)
+
+    retrying = {"autoretry_for": (TransactionManagementError,), "default_retry_delay": 0}
+    row = worker.run(write, first_time, **retrying)
+    assert (row.state, Operation.objects.count()) == ("pending", 1)
+    assert (worker.jobs.attempt(row).state, names()) == ("done", {"new"})
+
+
+@pytest.mark.parametrize("throw", [True, False])
+def test_a_call_that_has_asked_for_a_retry_gets_it(worker, throw):
+    worker.run(write, duplicate, lambda _: current_task.retry(countdown=60, throw=throw))
+    assert Operation.objects.filter(state="pending").count() == 1
+    assert not DeadLetter.objects.exists()
+
+
+def test_without_a_loss_the_replacement_is_sent(worker):
+    assert worker.run(duplicate, replace).state == "done"
+    assert Operation.objects.get(state="pending").kind == "celery:other"
+
+
+@pytest.mark.parametrize(("actions", "is_sent"), [((), True), ((write,), False)])
+def test_the_link_follows_only_a_call_without_a_loss(worker, actions, is_sent):
+    worker.run(*actions, duplicate, link=worker.other.si())
+    assert Operation.objects.filter(kind="celery:other").exists() == is_sent
+
+
+def test_the_writes_of_on_failure_stay(worker):
+    worker.run(write, duplicate, on_failure=lambda *_: Group.objects.create(name="new failure"))
+    assert names() == {"new failure"}
+
+
+def test_a_direct_call_of_the_task_itself_is_not_judged(worker):
+    def once_more(_):
+        if names():
+            duplicate()
+        else:
+            write()
+            current_task()
+            transaction.set_rollback(True)
+
+    assert worker.run(once_more).state == "done"
+
+
+@pytest.mark.parametrize(("defaults", "state"), [("0.17", "dead"), ("0.15", "done")])
+@pytest.mark.parametrize(
+    ("action", "handlers"),
+    [
+        (write, {"on_success": lambda *_: duplicate()}),
+        (duplicate, {"before_start": lambda *_: write()}),
+    ],
+)
+def test_on_sekali_worker_the_handlers_count(child, settings, action, handlers, defaults, state):
+    settings.SEKALI_DEFAULTS = defaults
+    assert (Worker(child, is_sekalis=True).run(action, **handlers).state, names()) == (state, set())
+
+
+def test_under_drain_the_error_has_the_same_message(worker):
+    worker.declare("work", lambda: write() or duplicate()).delay()
+    with pytest.raises(TransactionManagementError, match="into its own atomic"):
+        testing.drain()
+
+
+def test_under_drain_a_task_fails_even_without_a_loss(child):
+    Worker(child, is_sekalis=False).declare("work", duplicate).delay()
+    with pytest.raises(TransactionManagementError):
+        testing.drain()
+
+
+@pytest.mark.parametrize("defaults", ["0.15", "0.17"])
+@pytest.mark.parametrize("fault", [duplicate, bad_value])
+@pytest.mark.parametrize("job", ["operation", "step"])
+def test_an_operation_or_a_step_always_fails(child, settings, job, fault, defaults):
+    settings.SEKALI_DEFAULTS = defaults
+    Group.objects.create(name="taken")
+
+    def work():
+        write()
+        fault(None)
+
+    def with_step():
+        current_claim().step("work", work)
+
+    jobs = Operations() if job == "operation" else child
+    declared = jobs.declare()(work) if job == "operation" else jobs.declare(steps=True)(with_step)
+    jobs.attempt(row := jobs.call(declared))
+    assert (fresh(row).state != "done", names()) == (True, set())
+    assert Attempt.objects.get().error_type == "TransactionManagementError"
