@@ -1,0 +1,50 @@
+"""Each side of a rolling deploy rescues the calls that the other side's worker has lost."""
+
+import pytest
+
+from tests.lab.waiting import wait_until
+from tests.own_worker.shop import OwnWorkerShop
+from tests.upgrade.releases import previous_release
+
+pytestmark = [pytest.mark.release, pytest.mark.timeout(600), pytest.mark.defaults("")]
+
+TASKS = """
+import time
+from pathlib import Path
+
+def hang_once(name):
+    if not Path(name).exists():
+        Path(name).touch()
+        time.sleep(600)
+
+@shared_task(sekali={"rerun_lost": True, "resource": "safe"})
+def safe():
+    hang_once("safe.began")
+
+@shared_task(sekali={"rerun_lost": False})
+def unsafe():
+    hang_once("unsafe.began")
+"""
+
+
+@pytest.mark.parametrize("loser", ["old", "new"])
+def test_the_other_release_rescues(lab, postgres, broker, locks, tmp_path, tmp_path_factory, loser):
+    old = previous_release(tmp_path, tmp_path_factory)
+    first, second = (old, {}) if loser == "old" else ({}, old)
+    # The resource's lease outlasts the test, unless the rescuer releases it by the claim's name.
+    env = {"SEKALI": "durable", "SEKALI_CLAIM_TTL": "16", "SEKALI_LEASE_TTL": "3600"}
+    with OwnWorkerShop(lab, tmp_path / "shop", postgres.create(f"lost_{loser}"), **env) as shop:
+        shop.callback(lambda: print(shop.logs()))  # noqa: T201  (shown if the test fails)
+        shop.project.append("shop/tasks.py", TASKS)
+        shop.python("manage.py", "migrate")
+        worker = shop.worker("-c 2", name="first", **first)
+        ids = shop.evaluate("shop.tasks", "[safe.delay().id, unsafe.delay().id]")
+        wait_until(lambda: len(list(shop.path.glob("*.began"))) == 2)
+        shown = shop.python("manage.py", "operation", ids[0], **second)
+        assert f"first@test (main process {worker.pid})" in shown
+        worker.kill()
+
+        shop.worker("-c 1", name="second", **second)
+        shop.wait_until_settled()
+        ends = {("shop.tasks.safe", "done"): 1, ("shop.tasks.unsafe", "dead"): 1}
+        assert shop.stored_calls() == ends
