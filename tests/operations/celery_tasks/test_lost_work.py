@@ -18,6 +18,8 @@ from operations.celery import DurableTask, make_durable
 from operations.celery.child.lost_work import MESSAGE
 from operations.models import Attempt, DeadLetter, Operation
 from tests.contract.jobs import HOUR, Operations, fresh
+from tests.lab.waiting import wait_until
+from tests.operations.celery_tasks import DURABLE, shop_project
 from tests.operations.celery_tasks.worker_child import child
 
 pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17")]
@@ -357,3 +359,32 @@ def test_an_operation_or_a_step_always_fails(child, settings, job, fault, defaul
     jobs.attempt(row := jobs.call(declared))
     assert (fresh(row).state != "done", names()) == (True, set())
     assert Attempt.objects.get().error_type == "TransactionManagementError"
+
+
+SWEEP = """
+from contextlib import suppress
+from django.db.models.expressions import RawSQL
+
+@shared_task(soft_time_limit=5, time_limit=200, sekali={"atomic": True})
+def sweep():
+    with suppress(SoftTimeLimitExceeded):
+        Group.objects.create(name="new")
+        Group.objects.create(name=RawSQL("pg_sleep(15)::text", []))
+"""
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    "command", ["-m celery -A shop:app worker -l INFO", "manage.py sekali_worker"]
+)
+def test_a_time_limit_that_is_caught_inside_a_query(lab, database, broker, tmp_path, command):
+    env = {"REDIS_URL": broker.url, "TASK_CLS": DURABLE, "C_FORCE_ROOT": "1"}
+    with shop_project(lab, tmp_path, database, SEKALI_DEFAULTS="0.17", **env) as shop:
+        shop.append("shop/tasks.py", SWEEP)
+        if "celery" in command:
+            shop.append("shop/__init__.py", "from operations.celery import make_durable")
+            shop.append("shop/__init__.py", "make_durable(app)")
+        shop.start(f"{command} -c 1", ready="ready")
+        shop.shell("from shop.tasks import sweep; sweep.delay()")
+        attempt = wait_until(Attempt.objects.first)
+    assert (attempt.outcome, attempt.error_type) == ("dead", "TransactionManagementError")
