@@ -24,6 +24,7 @@ from operations.attempts import Claim, DeliveryOutcome, defer_unknown_kind, revo
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.broker.messages import SENT_AT, sent_at_of
+from operations.database import left_loop
 from operations.kinds import registry
 from operations.observability import logs, traces
 from operations.observability.stored_text import text_of
@@ -160,7 +161,7 @@ class KindTask(Task):
         except (ValueError, TypeError, AttributeError):
             return self._reject(task_id, request, "its arguments are not the id of an operation")
         try:
-            with traces.unrecorded():
+            with traces.unrecorded(), left_loop.hidden():
                 outcome = self._deliver(id, request)
         except Exception as error:
             fields = {"operation_id": str(id), "kind": self.name, "reason": text_of(error)}

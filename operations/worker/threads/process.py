@@ -24,6 +24,7 @@ from celery.worker import state
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from operations.attempts import soft_time_limit
+from operations.database import left_loop
 from operations.kinds import registry
 from operations.observability import logs
 from operations.states.claimed_row import ClaimedRow
@@ -62,13 +63,15 @@ class TaskPool(thread.TaskPool):
         return super().on_apply(partial(self._run, target), *args, **options)
 
     def _run(self, target: Callable[..., Any], name: str, *args: Any, **kwargs: Any) -> Any:
-        db: Any = connections[DEFAULT_DB_ALIAS]
+        with left_loop.hidden():
+            db: Any = connections[DEFAULT_DB_ALIAS]
         self._busy.add(threading.get_ident())
         try:
             with nullcontext() if isinstance(app.tasks[name], KindTask) else _plain_task(name, db):
                 return target(name, *args, **kwargs)
         finally:
-            db.give_back()
+            with left_loop.hidden():
+                db.give_back()
             self._busy.discard(threading.get_ident())
 
     def terminate_task(self, id: str) -> None:
@@ -135,7 +138,7 @@ def run_alone(name: str, row: ClaimedRow, node: str) -> None:
     with _own_process():
         startup.prepare_attempts(node)
         signals.worker_process_init.send(sender=None)
-        with prefork.attempt():
+        with prefork.attempt(), left_loop.hidden():
             Alone(name, row).execute(row.id, registry.get(row.kind), None)
 
 
