@@ -6,7 +6,7 @@ import pytest
 
 from tests.operations.celery_tasks.conftest import SITE
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17")]
 
 MODULE = f"{SITE}.three_ways"
 
