@@ -58,7 +58,7 @@ def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
                 this.call_in_savepoint = losses.call
                 value = tracing.trace_task(this, args, kwargs, None)
             # A handler such as ``on_success()`` may have caught an error too.
-            if this.savepoint and (error := losses.judge()):
+            if error := losses.judge():
                 raise Decided(error) from error
         # Store the task's ``delay_on_commit()`` calls now, so that its outcome lists them as
         # children.
