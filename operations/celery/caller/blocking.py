@@ -9,11 +9,11 @@ from collections.abc import Callable
 from concurrent.futures import wait
 from typing import TypeVar
 
-from django.db import connection
+from django.db import DEFAULT_DB_ALIAS, connection, connections
 
 from locks.leases import side_thread
 from operations.attempts import awaiting, event_loop
-from operations.database import forks
+from operations.database import forks, left_loop
 from operations.middleware import chain
 
 T = TypeVar("T")
@@ -34,6 +34,9 @@ def query(function: Callable[[], T]) -> T:
     """
     if not side_thread.has_event_loop() or _has_transaction_in_loop():
         with forks.avoiding_inherited():
+            return function()
+    if connection.in_atomic_block:  # an attempt's transaction, beside a loop that a job has left
+        with left_loop.hidden(connections[DEFAULT_DB_ALIAS]):
             return function()
     if event_loop.is_current():
         return _on_own_thread(function)

@@ -35,6 +35,8 @@ SEKALI_MIDDLEWARE = ["operations.middleware.Locale"]
         ("celery", "plain", False),
         ("celery", "atomic", False),
         ("celery", "step", True),
+        ("celery", "early", True),
+        ("sekali", "early", True),
         ("sekali", "atomic", False),
         ("sekali", "operation", True),
         ("threads", "step", True),
@@ -43,6 +45,7 @@ SEKALI_MIDDLEWARE = ["operations.middleware.Locale"]
 def test_later_calls_run(lab, database, broker, tmp_path, worker, first, may_query):
     env = {"REDIS_URL": broker.url, "TASK_CLS": DURABLE, "C_FORCE_ROOT": "1"}
     env |= {"DJANGO_ALLOW_ASYNC_UNSAFE": "1"} if may_query else {}
+    env |= {"START_EARLY": "1"} if first == "early" else {}
     with (
         shop_project(lab, tmp_path, database, **env) as shop,
         psycopg.connect(database, autocommit=True) as db,
@@ -68,7 +71,7 @@ def test_later_calls_run(lab, database, broker, tmp_path, worker, first, may_que
         select(f"pg_terminate_backend(pid) FROM {others} AND application_name ~ 'sekali'")
 
         calls = "(plain.s() | atomic.s()).delay(); retries.delay(); queries.delay()"
-        expected = ["first", "plain", "atomic", "retries", "retries"]
+        expected = ["first", "plain", "atomic", "retries", "retries", "called"]
         if worker == "celery":
             calls = f"not_durable.delay(); {calls}"
             expected.append("not_durable")
@@ -79,7 +82,7 @@ def test_later_calls_run(lab, database, broker, tmp_path, worker, first, may_que
 
         seen = sorted((shop.path / "seen").read_text().splitlines())
         assert seen == sorted(f"{name} True" for name in expected), process.output()
-        written = {*expected} - {"not_durable"} if may_query else {"first"}
+        written = {*expected} - {"not_durable", "called"} if may_query else {"first"}
         rows = select("name FROM auth_group WHERE name LIKE 'new %'")
         assert rows == sorted(f"new {name}" for name in written)
         # Django refuses a job's own query, as on plain Celery.

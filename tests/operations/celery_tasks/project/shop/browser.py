@@ -4,7 +4,7 @@ import asyncio
 import os
 from pathlib import Path
 
-from celery import shared_task
+from celery import shared_task, signals
 from django.contrib.auth.models import Group
 
 from operations import current_claim, operation
@@ -36,6 +36,17 @@ def later(name):
     note(name)
     if os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
         write(name)
+
+
+@signals.worker_process_init.connect
+def start_early(**_):
+    if "START_EARLY" in os.environ:
+        start()
+
+
+@shared_task
+def first_early():
+    write_and_start()
 
 
 @shared_task
@@ -73,8 +84,14 @@ def atomic(*_):
 @shared_task(bind=True, sekali={"atomic": True})
 def retries(self):
     later("retries")  # its row is unique, so the first attempt must roll back
+    called.delay()
     if not self.request.retries:
         raise self.retry(countdown=0)
+
+
+@shared_task
+def called():
+    note("called")
 
 
 @shared_task
