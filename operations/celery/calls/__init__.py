@@ -9,6 +9,7 @@ it. This package imports no other part of ``operations.celery``.
 - The way through the broker: ``routes``, ``addresses``, ``connections``, ``publishing``,
   ``refusals`` and ``receipts``.
 - The running attempt: ``running``, and ``own_connection`` for Sekali's statements during it.
+- The signals that must not interrupt a statement in a worker's main process: ``held_signals``.
 - A success that an outage has kept from reaching the result backend or the links: ``report``.
 - The broker and the result backend, as the dispatcher uses them: ``servers``.
 """
