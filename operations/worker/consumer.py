@@ -13,11 +13,13 @@ from typing import Any
 
 from celery.events import dispatcher
 from celery.exceptions import CPendingDeprecationWarning, InvalidTaskError
-from celery.worker import loops
+from celery.utils.dispatch import Signal
+from celery.worker import loops, state
 from celery.worker.consumer import consumer as stock
-from celery.worker.state import maybe_shutdown
 
-from operations.broker import get_broker
+from locks import LeaseUnavailable
+from operations.broker import BrokerUnavailable, get_broker
+from operations.database import is_outage
 from operations.observability import liveness, logs, running_workers
 from operations.worker import task_events
 from operations.worker.kind_tasks import DEFER_UNKNOWN_KIND, UNKNOWN_TASK
@@ -30,6 +32,10 @@ log = logs.get_logger(__name__)
 LONGEST_PAUSE = 5
 #: Seconds for which task events are collected. Celery would publish nearly each one by itself.
 EVENT_INTERVAL = 0.1
+#: The worker exits if its event loop fails ``MOST_FAILURES`` times in ``FAILURE_PERIOD`` seconds.
+MOST_FAILURES, FAILURE_PERIOD = 5, 300
+#: Sent when the worker begins to shut down for that reason.
+giving_up = Signal(name="giving_up")
 
 
 class Consumer(stock.Consumer):
@@ -49,6 +55,7 @@ class Consumer(stock.Consumer):
         super().__init__(*args, **{**kwargs, "without_mingle": True, "without_gossip": True})
         task_events.events.open()
         self._unusable: set[str] = set()
+        self._failed_at: list[float] = []
         self._collects_events = self._has_events = False
         # Silence Celery's warning after a lost connection, which is about the default of a setting
         # that Sekali has set.
@@ -76,16 +83,37 @@ class Consumer(stock.Consumer):
                 self.task_consumer.cancel_by_queue(broker.prefix + queue)
             with running_workers.announced(self.hostname, self._queues, self._capacity()):
                 loops.asynloop(*args)
-        except (*self.connection_errors, *self.channel_errors, MemoryError):
+        except (*self._lost_connection, *self.channel_errors, MemoryError):
             raise
         except Exception as error:
             log.exception("event_loop_failed")
+            self._count_failure(error)
             raise ConnectionError(str(error)) from error
         finally:
             for timer in timers:
                 timer.cancel()
             self._collects_events = False
             self._publish_events()
+
+    @property
+    def _lost_connection(self) -> tuple[type[Exception], ...]:
+        """kombu's connection errors without KeyError, which a bug or a bad message raises too."""
+        return tuple(each for each in self.connection_errors if each is not KeyError)
+
+    def _count_failure(self, error: Exception) -> None:
+        """Shut down if the loop keeps failing without an outage, since a new process may work."""
+        if isinstance(error, BrokerUnavailable | LeaseUnavailable) or is_outage(error):
+            return
+        try:
+            get_broker().ping()  # its clients raise all kinds of errors when they lose a connection
+        except BrokerUnavailable:
+            return
+        now = time.monotonic()
+        self._failed_at = [at for at in self._failed_at if now - at < FAILURE_PERIOD] + [now]
+        if len(self._failed_at) >= MOST_FAILURES:
+            log.error("worker_giving_up", extra={"reason": "Its event loop keeps failing."})
+            state.should_stop = 1  # the exit code
+            giving_up.send(self)
 
     def on_send_event_buffered(self) -> None:
         self._has_events = True
@@ -139,7 +167,7 @@ class Consumer(stock.Consumer):
 
         def while_waiting() -> None:
             liveness.show_life()
-            maybe_shutdown()
+            state.maybe_shutdown()
 
         while True:
             try:
@@ -167,16 +195,13 @@ class Consumer(stock.Consumer):
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Any:
         handle = super().create_task_handler(*args, **kwargs)
-        # kombu lists KeyError as a connection error. Leave it out, because here it means that the
-        # message lacks a field.
-        connection_errors = tuple(e for e in self.connection_errors if e is not KeyError)
 
         def on_message(message: Any) -> None:
             crash_point("message.taken")
             try:
                 _check(message)
                 handle(message)
-            except (*connection_errors, MemoryError):
+            except (*self._lost_connection, MemoryError):
                 raise
             except Exception as error:  # noqa: BLE001  (whatever the message contains)
                 self.reject_message(message, error)

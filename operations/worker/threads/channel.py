@@ -17,6 +17,8 @@ class News(enum.Enum):
     WORN = enum.auto()
     #: The process takes no more messages, and exits when its attempts have ended.
     RETIRING = enum.auto()
+    #: The process's event loop keeps failing, so the whole worker must exit.
+    FAILING = enum.auto()
 
 
 class Channel:

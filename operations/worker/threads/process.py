@@ -28,7 +28,7 @@ from operations.database import left_loop
 from operations.kinds import registry
 from operations.observability import logs
 from operations.states.claimed_row import ClaimedRow
-from operations.worker import kind_tasks, prefork, startup
+from operations.worker import consumer, kind_tasks, prefork, startup
 from operations.worker.kind_tasks import KindTask
 from operations.worker.threads import programs
 from operations.worker.threads.attempts import Alone, AmongOthers
@@ -125,6 +125,7 @@ def run_threads(
             lambda _: AmongOthers(name, watchdog, channel), threads / connections
         )
         signals.worker_ready.connect(lambda **_: channel.tell(News.READY), weak=False)
+        consumer.giving_up.connect(lambda **_: channel.tell(News.FAILING), weak=False)
         worker.start()
         if watchdog.given_up:  # kill any subprocess that a stuck thread may be waiting for
             prefork.kill(prefork.descendants(os.getpid()))
