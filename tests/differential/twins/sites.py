@@ -216,7 +216,7 @@ class TwinSite(ABC):
 
     def lose_worker(self, signal_number):
         """End the worker, and skip the time in which its locks and messages would expire."""
-        wait_until(self._has_accepted_calls)
+        wait_until(self.has_accepted_calls)
         if signal_number != signal.SIGKILL:
             os.kill(self._worker.pid, signal_number)
             wait_until(lambda: not self._worker.is_running)
@@ -234,7 +234,7 @@ class TwinSite(ABC):
         self.broker.restart()
         self._give_up_on_worker()
 
-    def _has_accepted_calls(self):
+    def has_accepted_calls(self):
         """A child can begin a call before the worker's main process learns of that."""
         return self._http.get("/active").json() == len(self.open_calls())
 
@@ -288,9 +288,9 @@ class PlainSite(TwinSite):
     def _give_up_on_worker(self):
         self._vanished |= self.open_calls() - self._calls_in_broker()
 
-    def _has_accepted_calls(self):
+    def has_accepted_calls(self):
         unacknowledged = self._calls_in_broker() & set(self.world.noted("acknowledged early"))
-        return super()._has_accepted_calls() and not unacknowledged
+        return super().has_accepted_calls() and not unacknowledged
 
     def _calls_in_broker(self):
         queued = [json.loads(text) for text in self.broker.ask("LRANGE", "celery", 0, -1)]

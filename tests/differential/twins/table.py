@@ -60,6 +60,14 @@ SILENT_WORKER_RUNS_BOTH = """Nobody can tell a silent worker from a dead one, af
 need their errbacks. Without a stored result, or after a freeze, both the link and the errback can
 run. Plain Celery runs no errback, even if the whole worker has died."""
 
+UNSTORED_FAILURE_IS_REPORTED_AGAIN = """A worker sends its errback without waiting for the
+database, as on plain Celery. If the worker is killed before it can store the failure, the call
+counts as lost, and a lost call gets its errback too. Nothing durable says that one was sent."""
+
+UNREAD_SUCCESS_TIMES_OUT = """Celery reads no result while it reconnects to its broker, and then
+enforces time limits first. Only a success in the database could correct that. So both twins run
+the errback, and Sekali's also records the failure, as a dead letter."""
+
 LOST_LEASE_ROLLS_BACK = """A transaction holds its lease until the commit, and rolls back if the
 lease is lost, since another holder may have read the old rows. redis-py's lock has ended by then,
 which loses updates without any fault; see `lock_ends_before_commit`."""
@@ -103,6 +111,12 @@ TABLE = [
            plain=NONE, sekali=Harm(failed=1), exception=UNSTORED_SUCCESS_IS_DEAD),
     *twins(lost_workers.charge_without_database_or_result, is_long=True,
            plain=NONE, sekali=Harm(repeated=1, failed=1), exception=SILENT_WORKER_RUNS_BOTH),
+    *twins(lost_workers.declined_charge_without_database, is_long=True,
+           plain=Harm(failed=1), sekali=Harm(repeated=1, failed=1),
+           exception=UNSTORED_FAILURE_IS_REPORTED_AGAIN),
+    *twins(lost_workers.charge_without_broker_or_database, is_long=True,
+           plain=Harm(repeated=1), sekali=Harm(repeated=1, failed=1),
+           exception=UNREAD_SUCCESS_TIMES_OUT),
     *twins(lost_workers.frozen_charge, is_long=True,
            plain=NONE, sekali=Harm(repeated=1, failed=1), exception=SILENT_WORKER_RUNS_BOTH),
 

@@ -67,8 +67,10 @@ def import_entries(pk, entries, announcement):
 
 
 @shared_task(queue="payments")
-def charge():
+def charge(is_declined=False):
     world.gate("charging")
+    if is_declined:
+        raise PermissionError("The card was declined.")
 
 
 @shared_task
@@ -76,8 +78,13 @@ def close_order(how):
     world.note(how, "order")
 
 
-def place_order():
-    charge.apply_async(link=close_order.si("shipped"), link_error=close_order.si("refunded"))
+def place_order(is_declined=False):
+    links = {"link": close_order.si("shipped"), "link_error": close_order.si("refunded")}
+    charge.apply_async([is_declined], **links)
+
+
+def place_urgent_order(time_limit):
+    charge.apply_async(time_limit=time_limit, link_error=close_order.si("refunded"))
 
 
 # Requests. These views get the request itself.

@@ -1,10 +1,14 @@
 """A task is interrupted halfway."""
 
+import signal
+import time
+
 from tests.differential.twins.harm import harm_of
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 
 PAYMENTS = "-c 1 -n payments -Q payments"
+TIME_LIMIT = 10
 
 
 def mail(site, fault, addresses=("c",)):
@@ -68,6 +72,44 @@ def charge_without_database(site, *, stores_results=True):
 
 def charge_without_database_or_result(site):
     return charge_without_database(site, stores_results=False)
+
+
+def declined_charge_without_database(site):
+    """The same deploy kills the worker after its charge has failed, and has sent the errback."""
+    backend = {"CELERY_RESULT_BACKEND": site.broker.url}
+    site.restart_with(**backend)
+    with Proxy(site.postgres.url_of("postgres")) as proxy:
+        worker = site.add_worker(PAYMENTS, PGPORT=str(proxy.port), **backend)
+        with site.paused_at("charging", site.request, "place_order", True):
+            proxy.close()
+    wait_until(lambda: "raised unexpected" in worker.output() and site.world.noted("refunded"))
+    wait_until(lambda: len(site.open_calls()) == site.uses_sekali)  # whose charge seems to run
+    worker.kill()
+    site.outlast_silence()
+    return _harm_to_order(site)
+
+
+def charge_without_broker_or_database(site):
+    """The charge returns in time, but its worker reads no result until the broker is back."""
+    site.use_only_once()
+    site.lose_worker(signal.SIGKILL)  # so that only the next one reports its calls
+    with Proxy(site.postgres.url_of("postgres")) as proxy:
+        worker = site.add_worker(PAYMENTS, PGPORT=str(proxy.port))
+        with site.paused_at("charging", site.request, "place_urgent_order", TIME_LIMIT):
+            wait_until(site.has_accepted_calls)
+            proxy.black_hole()
+            site.broker.shut_down()
+            wait_until(lambda: "Connection to broker lost" in worker.output())
+        wait_until(lambda: "succeeded" in worker.output())
+        time.sleep(TIME_LIMIT)
+        proxy.heal()
+        site.broker.start()
+        site.start_worker()
+        wait_until(lambda: "Hard time limit" in worker.output() and site.world.noted("refunded"))
+        site.finish()
+    # The paid order counts as closed, so a refund is one too many. Only the first refund counts,
+    # because plain Celery reports every hard time limit twice.
+    return harm_of(site, wanted=["order"], happened=["order", *site.world.noted("refunded")[:1]])
 
 
 def frozen_charge(site):
