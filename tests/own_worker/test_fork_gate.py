@@ -1,6 +1,8 @@
 """A child works although one of Sekali's threads held a lock when the fork began."""
 
 import json
+import os
+import signal
 
 import pytest
 
@@ -248,6 +250,13 @@ def die():
 def hang():
     wait_at("never")
 """
+OPERATION = """
+from operations import operation
+
+@operation("shop.greet")
+def greet() -> None:
+    note("greeted")
+"""
 SHORT_LIVED_CHILDREN = """
 import os, signal, threading
 from celery import signals
@@ -328,6 +337,24 @@ def test_a_waiting_fork_delays_no_message_or_time_limit(new_shop):
     shop.open("step")
     wait_until(lambda: len(shop.notes("child")) == 3)
     assert "fork_not_safe" not in worker.output()
+
+
+@pytest.mark.release
+def test_a_waiting_fork_delays_no_operation_after_a_reconnection(new_shop, broker):
+    with Proxy(broker.url) as proxy:
+        shop = new_shop("durable", BROKER_URL=proxy.url, REDIS_URL=proxy.url)
+        (shop.path / "shop/operations.py").write_text(LONG_STEP + OPERATION)
+        worker = shop.project.start("manage.py sekali_worker -c 2", ready=" ready.")
+        wait_until(lambda: len(shop.notes("child")) == 2)
+        proxy.reset_all()
+        wait_until(lambda: worker.output().count("Connected to ") == 2)
+        os.kill(shop.notes("child")[0][0], signal.SIGKILL)
+        wait_until(lambda: "exited with" in worker.output())
+        shop.evaluate("shop.operations", "bool(greet.enqueue())")
+        wait_until(lambda: shop.notes("greeted"))
+        assert len(shop.notes("child")) == 2
+        shop.open("step")
+        wait_until(lambda: len(shop.notes("child")) == 3)
 
 
 def test_a_fork_does_not_wait_for_a_silent_database(run):
