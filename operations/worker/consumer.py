@@ -96,7 +96,7 @@ class Consumer(stock.Consumer):
             self._publish_events()
 
     @property
-    def _lost_connection(self) -> tuple[type[Exception], ...]:
+    def _lost_connection(self) -> Any:
         """kombu's connection errors without KeyError, which a bug or a bad message raises too."""
         return tuple(each for each in self.connection_errors if each is not KeyError)
 
