@@ -39,7 +39,7 @@ _DISCOVERY = (
 #: The private names that ``make_durable()`` needs in the project's own ``celery worker``.
 CELERY_WORKER = (
     *_DISCOVERY,
-    "celery.concurrency.asynpool:AsynPool._repopulate_pool",
+    *_names("celery.concurrency.asynpool:AsynPool.", "_repopulate_pool register_with_event_loop"),
     *_names("celery._state:", "push_current_task pop_current_task"),
     *_names("celery.app.base:Celery.", "send_task control_cls _get_backend _backend"),
     *_names("celery.app.task:Task.", "retry _get_exec_options __trace__ request_stack"),
@@ -85,7 +85,7 @@ KEPT_SESSIONS = (
 #: The private names of Celery and kombu that ``manage.py sekali_worker`` needs.
 SEKALI_WORKER = (
     *_DISCOVERY,
-    "celery.concurrency.asynpool:AsynPool._repopulate_pool",
+    *_names("celery.concurrency.asynpool:AsynPool.", "_repopulate_pool register_with_event_loop"),
     *_names("celery.app.amqp:AMQP.", "Queues"),
     *_names("celery.app.base:Celery.", "set_current set_default connection"),
     *_names("celery.app.base:Celery.", "connection_for_read connection_for_write"),

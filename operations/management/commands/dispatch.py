@@ -36,7 +36,8 @@ def dispatch(presence: Presence) -> None:
     discovery.finish()
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stop.set())
+        # Set the event in a thread, since the interrupted ``wait()`` may hold the event's lock.
+        signal.signal(number, lambda *_: threading.Thread(target=stop.set).start())  # noqa: TID251
     session.configure("dispatcher")
     if needs_redis():
         log_refusals()
