@@ -9,9 +9,14 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
+from locks.management.abbreviations import refuse_abbreviations
+
 
 class FlagCheckingCommand(BaseCommand):
-    """A command that warns of such flags. A shell script may override a value on purpose."""
+    """A command that refuses the abbreviations that Django ignores, and warns of repeated flags.
+
+    Those get only a warning, because a shell script may override a value on purpose.
+    """
 
     _overridden: Sequence[str] = ()
 
@@ -24,6 +29,7 @@ class FlagCheckingCommand(BaseCommand):
         parse = parser.parse_args
 
         def parse_and_check(args: Any = None, namespace: Any = None) -> Any:
+            refuse_abbreviations(parser, args or ())
             parsed = parse(args, namespace)
             self._overridden = _overridden_flags(args or (), parsed)
             return parsed

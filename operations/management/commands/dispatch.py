@@ -7,8 +7,7 @@ import signal
 import threading
 from typing import Any
 
-from django.core.management.base import BaseCommand
-
+from locks.management.repeated_flags import FlagCheckingCommand
 from operations.attempts import session
 from operations.broker import get_broker
 from operations.controls.needed_servers import needs_own_broker, needs_redis
@@ -22,7 +21,7 @@ from operations.observability.readiness import tell_ready
 from sekali import discovery
 
 
-class Command(BaseCommand):
+class Command(FlagCheckingCommand):
     help = "Send due calls to the broker and rescue lost ones. Several dispatchers may run."
     requires_system_checks = TAGS
 

@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from locks.management.repeated_flags import FlagCheckingCommand
 from operations.management.spellings import NOUNS, load, own_commands
 from sekali import lazy
 
@@ -47,7 +48,7 @@ PURPOSES = {
 }
 
 
-class Command(BaseCommand):
+class Command(FlagCheckingCommand):
     help = "List Sekali's commands, or run one, even if another app has a command of that name."
     requires_system_checks = ()  # the named command runs its own checks
 
@@ -63,6 +64,10 @@ class Command(BaseCommand):
             command.run_from_argv([argv[0], argv[2], *arguments])
         else:
             super().run_from_argv(argv)
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        self._overridden = ()  # the named command warns of its own repeated flags
+        return super().execute(*args, **options)
 
     def handle(self, *_: Any, **options: Any) -> None:
         name, words = options["name"], options["arguments"]

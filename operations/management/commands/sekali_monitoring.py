@@ -5,10 +5,12 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
+
+from locks.management.repeated_flags import FlagCheckingCommand
 
 
-class Command(BaseCommand):
+class Command(FlagCheckingCommand):
     help = "Write the alert rules for Prometheus and the dashboards for Grafana to a directory."
     requires_system_checks = ()
 
