@@ -212,11 +212,14 @@ WHERE open > 0 AND (cardinality(kinds) = 1 OR (
 """
 
 
+def open_kinds() -> set[tuple[str, str]]:
+    """Return each pair of a kind and a signature that has an open dead letter."""
+    return {(row["name"], row["signature"]) for row in fetch_all(_KINDS_WITH_LETTERS, {})}
+
+
 def kinds_with_letters() -> tuple[set[str], set[str]]:
     """Return the kinds that have open dead letters, and those with a cause that is not muted."""
-    with sql_cursor() as cursor:
-        cursor.execute(_KINDS_WITH_LETTERS)
-        pairs = cursor.fetchall()
+    pairs = open_kinds()
     muted_kinds = muted() if pairs else {}
     not_muted = {kind for kind, signature in pairs if kind not in muted_kinds.get(signature, ())}
     return {kind for kind, _ in pairs}, not_muted

@@ -73,7 +73,7 @@ def of_call(call: Operation, request_key: str) -> Iterator[str]:
     state = "refused" if call.state == State.FAILED else call.state
     yield one_line(f"{kind_names.label(call.kind)}: {state}{attempts}")
     letter = call.letters.order_by("pk").last() if call.state == State.DEAD else None
-    error = _error_in(LetterSummary(letter).data) if letter else _last_error(call)
+    error = _error_in(LetterSummary(letter).data) if letter else last_error(call)
     yield from map(one_line, filter(None, [error, *(each.text for each in history.waits(call))]))
     yield from _table(_facts_of(call, request_key) | _next_command(call, letter))
 
@@ -82,7 +82,7 @@ def _error_in(letter: Mapping[str, Any]) -> str:
     return f"{letter['error_type'] or letter['category']}: {letter['message']}"
 
 
-def _last_error(call: Operation) -> str:
+def last_error(call: Operation) -> str:
     """Return why a call has ended without success, or why an open call's last attempt has."""
     hidden = Filter.of(call)
     if call.is_open and (attempt := call.history.order_by("epoch").last()):

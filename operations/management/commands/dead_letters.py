@@ -166,8 +166,10 @@ class Command(ReportCommand):
             return
         heads = ("CAUSE", "OPEN", "TASKS") if is_verb(options) else ("SIGNATURE", "OPEN", "KINDS")
         self._line(*heads, "ERROR", "MESSAGE")
+        still_open = groups.open_kinds()
         for row in rows:
-            kinds, cause = ", ".join(row["kinds"]), row["error_type"] or row["category"]
+            kinds = ", ".join(one for one in row["kinds"] if (one, row["signature"]) in still_open)
+            cause = row["error_type"] or row["category"]
             short = row["signature"][: groups.SHORT_SIGNATURE]
             self._line(short, row["open"], kinds, cause, row["message"])
 
@@ -179,6 +181,8 @@ class Command(ReportCommand):
         if options["json"]:
             self.stdout.write(json.dumps(rows))
             return
+        if not (rows or letters.exists()):
+            selecting.write_remarks(self, ["No dead letter matches."])
         for row in rows:
             cause = row["error_type"] or row["category"]
             self._line(row["id"], row["state"], row["kind"], cause, row["message"])

@@ -4,7 +4,7 @@ import os
 from types import SimpleNamespace
 
 import pytest
-from django.core.management import CommandError, execute_from_command_line
+from django.core.management import CommandError, call_command, execute_from_command_line
 
 from operations.bulk_actions import run_progress
 from operations.management import run_output
@@ -53,6 +53,24 @@ def test_the_causes_are_listed_the_largest_first() -> None:
     (largest,) = read("dead_letters", "causes", "--limit", 1)
     for group in (largest["signature"], first.split()[0]):
         assert f"2 match: 2 {KIND}" in run("dead_letters", "replay", "--group", group, "--dry-run")
+
+
+def test_the_table_of_causes_leaves_out_tasks_without_an_open_letter() -> None:
+    dead_letter(how=failure("a" * 64))
+    settled = dead_letter("scripted.fifo", how=failure("a" * 64))
+    assert "scripted.fifo" in run("dead_letters", "causes")
+    run("dead_letters", "discard", settled.pk, "--reason=Obsolete")
+    advance(ReplayRun.objects.get(), 2)
+    assert run("dead_letters", "causes").splitlines()[1].split("\t")[1:3] == ["1", KIND]
+    assert set(read("dead_letters", "causes")[0]["kinds"]) == {KIND, "scripted.fifo"}
+
+
+def test_an_empty_list_says_so_on_standard_error(capsys) -> None:
+    call_command("sekali", "dead-letters", "list")
+    assert capsys.readouterr() == ("", "No dead letter matches.\n")
+    assert read("dead_letters", "list") == []
+    dead_letter()
+    assert run("dead_letters", "list", "--limit=0") == ""
 
 
 def test_a_short_signature_never_selects_two_causes() -> None:
