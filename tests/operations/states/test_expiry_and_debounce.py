@@ -172,7 +172,7 @@ def test_max_delay_bounds_the_wait():
 def test_a_call_puts_off_an_operation_whose_message_is_sent():
     job = declare(unique="u", debounce=MINUTE)
     handle = job.enqueue(1)
-    states.run_now([handle.id])
+    Operation.objects.update(run_after=Now(), not_before=Now(), due_at=Now(), asleep=False)
     assert due() == [handle.id]
     job.enqueue(2)
     assert claim(handle.id, KIND) is None
