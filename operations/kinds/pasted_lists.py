@@ -15,10 +15,10 @@ QUOTED = r""""[^"]*"|["“”][^"“”]*["“”]|['`\u2018\u2019][^'`\u2018\u2
 #: A number whose digits are grouped by narrow or no-break spaces, which nobody types between ids.
 SPACED_NUMBER = r"[0-9]{1,3}(?:[\u00a0\u2007-\u200a\u202f][0-9]{3})+"
 _GROUPED = re.compile(rf"(?<![\w-])(?:{SPACED_NUMBER}|[0-9]+[,\u00a0\u202f]0[0-9]+)(?![\w-])")
+ANY_UUID = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 #: A UUID that is not a part of a longer id, such as "refund/<uuid>" or "<uuid>-2".
 _UUID = (
-    rf"(?i)(?<![^{WORDS}{PADDING}{_QUOTES}(<{{\[])(?<!\w[(<{{])"
-    r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+    rf"(?i)(?<![^{WORDS}{PADDING}{_QUOTES}(<{{\[])(?<!\w[(<{{]){ANY_UUID.pattern}"
     rf"(?=[.:!?]*(?:[{WORDS}{PADDING}{_QUOTES})>}}\]]|$))"
 )
 
@@ -81,7 +81,18 @@ def refuse_columns(text: str, separators: str) -> None:
         return
     between = "\t" + "".join(each for each in separators if all(each in row for row in rows))
     if any(len(split(row, between)) > 1 for row in rows):
-        raise Unclear("This has several columns. Enter only one row or one column.")
+        raise Unclear("This has several columns. Enter one column, or a list such as FIRST,SECOND.")
+
+
+def refuse_csv(text: str) -> None:
+    """Raise :class:`Unclear` for rows of a CSV file, which are all equally wide or in quotes.
+
+    A spreadsheet writes no blank after a comma, whereas a list that spans several lines may.
+    """
+    bare = re.sub('"[^"]*"', "x", text)
+    widths = {row.count(",") for row in bare.splitlines() if row.strip(PADDING)}
+    if (len(widths) == 1 and ", " not in bare) or re.search(r'","[^"]*"[\r\n]', text):
+        refuse_columns(text, ",")
 
 
 def numbers(text: str) -> list[str]:
@@ -100,6 +111,7 @@ def numbers(text: str) -> list[str]:
             )
     refuse_grouped_digits(text)
     refuse_columns(body, "" if "," in body else " ")
+    refuse_csv(body)
     # A search box turns a table's line ends into blanks.
     if sum(len(split(row, r"\t;")) > 1 for row in body.split(" ")) > 1:
         refuse_columns(body.replace(" ", "\n"), ";")

@@ -112,7 +112,7 @@ def _usage(arguments: list[argparse.Action]) -> str:
     forms: dict[object, str] = {"?": "[{}]", "*": "[{} ...]"}
     words = ["%(prog)s"]
     for each in arguments:
-        if each.required or not each.option_strings:
+        if (each.required or not each.option_strings) and each.help != argparse.SUPPRESS:
             value = forms.get(each.nargs, "{}").format(each.metavar or each.dest.upper())
             words += [*each.option_strings[:1], value]
     return " ".join([*words, "[options]"])
