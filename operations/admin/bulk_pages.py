@@ -20,6 +20,7 @@ from django.http import Http404, HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import redirect
 from django.urls import reverse
 from django.utils import timezone
+from django.utils.html import format_html
 
 from operations.admin.confirmation import as_listed
 from operations.admin.dead_letters.decide import DecisionForm, decide, redirect_to_run
@@ -93,6 +94,19 @@ def _filter_of(query: QueryDict) -> CallFilter:
     if kinds and not (kinds[0] and kinds[0].isprintable()):
         raise InvalidFilter({"kind": ["Enter the name of a task, or leave it out."]})
     return call_filter.parse([kind_names.resolved(kind) for kind in kinds], values, where)
+
+
+def running_note(query: QueryDict) -> str:
+    """Return a note on the running calls that a cancel with this filter leaves out, or ""."""
+    with bounded_queries():
+        count = len(run_preview.running_left_out(_filter_of(query), LIMITS))
+    wider = {name: text for name, text in query.items() if name != "state"} | {"action": "cancel"}
+    note = (
+        "<strong>Matching calls that are running, and are left out: {}.</strong> Such a call may "
+        'retry. <a href="{}">Cancel every match, whether it waits or runs&hellip;</a>'
+    )
+    address = reverse("admin:operations_operation_bulk", query=wider)
+    return format_html(note, f"{count:,}", address) if count else ""
 
 
 def _refusing(page: Callable[[HttpRequest], HttpResponse]) -> Callable[..., HttpResponse]:
@@ -192,6 +206,7 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
         action=action,
         form=form,
         preview=found,
+        running=running_note(request.GET) if action == BulkAction.CANCEL else "",
         shown=_what_is_shown(request, found, began),
         kinds=found.kinds.items(),
         scopes=found.scopes.items(),
