@@ -27,6 +27,9 @@ _NAMES = ", ".join(f"o.payload #>> '{{{','.join(path)}}}'" for path in LOOP_PATH
 #: SQL for the ``kind`` of the task that the call ``o`` runs in a loop. For any other call the value
 #: is NULL, and the payload is not read.
 INNER_KIND = f"CASE WHEN o.kind IN {KINDS} THEN '{CELERY_PREFIX}' || COALESCE({_NAMES}) END"
+_PLACES = [KT("__".join(("payload", *path))) for path in LOOP_PATHS]
+#: A query expression for the name of the task that a call of one of ``KINDS`` runs.
+INNER_NAME = Coalesce(*_PLACES, output_field=TextField())
 
 
 def inner_kind(kind: str, payload: Any) -> str:
@@ -40,5 +43,4 @@ def inner_kind(kind: str, payload: Any) -> str:
 def over(kinds: Iterable[str]) -> Q:
     """Return the condition for the calls that run one of these tasks in a loop."""
     names = [celery_kinds.task_name(kind) for kind in kinds if celery_kinds.is_task(kind)]
-    places = (KT("__".join(("payload", *path))) for path in LOOP_PATHS)
-    return Q(In(Coalesce(*places, output_field=TextField()), names), kind__in=KINDS)
+    return Q(In(INNER_NAME, names), kind__in=KINDS)
