@@ -308,7 +308,11 @@ def _form(action: str, data: Any) -> DecisionForm:
         help_text="Their work has been repeated once, or the application no longer wanted it.",
     )
     form.order_fields(["reason", _INCLUDE])
-    unused = form.fields.keys() - {"reason"} if action == BulkAction.CANCEL else {"force", "newest"}
+    unused = (
+        form.fields.keys() - {"reason"}
+        if action == BulkAction.CANCEL
+        else {"force", "newest", "only"}
+    )
     for name in unused:
         del form.fields[name]
     return form

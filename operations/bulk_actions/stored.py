@@ -163,15 +163,20 @@ def state_column(action: str, state: str) -> dict[str, str]:
     return {"state": stored_state(action, state)}
 
 
+def only_letter(run: ReplayRun) -> int | None:
+    """Return the id of the dead letter, if the bulk action's filter names a single one."""
+    id = str(run.filter.get("id", ""))
+    return int(id) if id.isdecimal() else None
+
+
 def only_call(run: ReplayRun) -> UUID | None:
     """Return the id of the call, if the bulk action replays a single dead letter."""
     if run.action != RunAction.REPLAY:
         return None
-    letter = run.filter.get("id", "")  # known before a dispatcher has collected the items
+    letter = only_letter(run)  # known before a dispatcher has collected the items
     if run.collected and run.total == 1:
         letter = run.items.values_list("letter", flat=True).first()
-    letters = DeadLetter.objects.filter(pk=letter if str(letter).isdecimal() else 0)
-    return letters.values_list("operation", flat=True).first()
+    return DeadLetter.objects.filter(pk=letter or 0).values_list("operation", flat=True).first()
 
 
 def undoes_cancel(run: ReplayRun) -> bool:

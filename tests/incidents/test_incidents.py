@@ -67,7 +67,7 @@ def test_a_broken_chain(shop, page):
     look(page, "chain")
     (shop.path / "bad-deploy").unlink()
     page.locator(".situation").get_by_role("link", name="Replay").click()
-    click(page, "Replay dead letters")
+    click(page, "Replay dead letter")
     assert succeeds(shop, last) == "shipped for 770"
 
 

@@ -51,7 +51,7 @@ def test_every_preview_of_a_replay_names_the_newer_call(push, letter, admin_clie
 
 def test_the_admin_uses_the_words_of_the_manual_and_json_keeps_its_own(push, letter, admin_client):
     page = read(admin_client, "/admin/operations/deadletter/decide/?action=replay")
-    assert "<dt>Dead letter</dt>" in page
+    assert f"<h1>Replay dead letter {letter}</h1>" in page
     manage("kinds", "pause", "shop.push", "--reason=Deploy")
     id = Handle(push.delay(2, 1).id).id
     assert "its task is paused" in read(admin_client, f"/admin/operations/operation/{id}/change/")

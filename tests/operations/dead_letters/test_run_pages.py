@@ -206,7 +206,7 @@ def test_a_letter_that_was_pruned_while_its_page_was_open(admin: Client) -> None
     assert "Nothing matches any more" in read(admin, decide)
     run = admin.post(decide, CARE).headers["Location"]
     assert advance(ReplayRun.objects.get(), 2).state == "done"
-    assert "0 of 0" in read(admin, run)
+    assert "This replay has changed nothing." in read(admin, run)
     assert admin.get(f"{LETTERS}{letter.pk}/change/").status_code == 404
 
 
