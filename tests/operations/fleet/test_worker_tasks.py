@@ -10,11 +10,13 @@ from operations.controls import pauses, worker_tasks
 from operations.controls.audit import Author
 from operations.dead_letters.skip_reasons import find_obstacles
 from operations.diagnostics.doctor.fleet import check_schedules
+from operations.diagnostics.doctor.kinds import check_unknown_kinds
 from operations.diagnostics.exporter import operation_metrics
 from operations.dispatch.presence import Presence
 from operations.kinds import registry
 from operations.models import DeadLetter, KindControl, Node, Operation
-from operations.states import deployments
+from operations.states import deployments, unknown_kinds
+from tests.lab.nodes import add_node
 from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import die
 
@@ -99,3 +101,15 @@ def test_a_real_worker_records_its_tasks(site):
     site.worker("-c 1")
     tasks = wait_until(lambda: Node.objects.values_list("tasks", flat=True).first())
     assert tasks["echo"] == {"kind": "celery:echo", "queue": "celery"}
+
+
+@pytest.mark.parametrize(("role", "is_reported"), [("celery_worker", False), ("beat", True)])
+def test_a_task_that_an_old_beat_lacks_is_unknown_only_if_no_worker_has_it(
+    calls, role, is_reported
+):
+    Node.objects.update(role=role)
+    add_node("old", role="beat", tasks={"shop.mail": {}})
+    Operation.objects.filter(state="pending").update(sent_at=None)
+    unknown_kinds.expire()  # as that beat does
+    assert unknown_kinds.waiting() == {TIDY: 1}
+    assert [each.subject for each in check_unknown_kinds()] == [TIDY] * is_reported
