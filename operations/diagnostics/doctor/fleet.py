@@ -51,15 +51,17 @@ def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
     waiting = {each.name for each in queues.delays(running) if each.role == Role.CELERY_WORKER}
     usual = {kind.queue for kind in registry.kinds() if kind.runs_on_celery_worker}
     needed = sorted(waiting | usual) if waiting else []
+    problem = "No Celery worker is running, or none can reach the database."
     action = f"Start one: {workers.command_for(Role.CELERY_WORKER, *needed)}"
-    listed = [each.name for each in running if each.role == Role.CELERY_WORKER and each.seen_at]
-    if listed:
+    reporting = (each for each in running if each.seen_at and not each.is_lost)
+    if listed := [each.name for each in reporting if each.role == Role.CELERY_WORKER]:
+        problem = "No Celery worker is running, or none has reached the broker."
         action = (
             f"{listed[0]} consumes no queue. Check the broker first. If the broker works, and the "
             "worker is not starting or stopping, restart it."
         )
     yield Finding(
-        "No Celery worker is running, or none has reached the broker.",
+        problem,
         action,
         "no-worker",
         advice=is_scaled_down and not waiting,
@@ -181,8 +183,9 @@ def check_schedules() -> Iterator[Finding]:
     if beat.is_stopped(entries):
         names = ", ".join(entry.name for entry in late[:5]) + " and others" * (len(late) > 5)
         yield Finding(
-            "Celery's beat is not running." + (f" Overdue entries: {names}." if late else ""),
-            f"Start it: {workers.celery_command('beat')}",
+            "Celery's beat is down, or cannot reach the database."
+            + (f" Overdue entries: {names}." if late else ""),
+            f"Read its log, or start it: {workers.celery_command('beat')}",
             "beat",
             subject="beat",
             tasks=tuple(entry.task for entry in late),

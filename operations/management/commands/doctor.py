@@ -98,7 +98,7 @@ class Command(ReportCommand):
 
 def _describe(worker: workers.Worker) -> str:
     if worker.is_lost:
-        return f"{worker.name} has stopped responding"
+        return f"{worker.name} has stopped responding: it is down, or cannot reach the database"
     text = f"{worker.name} runs {worker.role.label}"
     if worker.is_worker:
         text = f"{worker.name} consumes {', '.join(worker.queues) or 'nothing'}"

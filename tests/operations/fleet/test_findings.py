@@ -186,7 +186,9 @@ def test_beats_entries_are_listed_and_reported_when_they_miss_a_call(mail_task):
         "wrong": {"task": "shop.mail", "schedule": crontab(0, 4), "kwargs": {"secret": 1}},
     }
     assert [each.schedule for each in entries.entries()] == ["every hour", "0 4 * * *"]
-    assert [each.problem for each in found("schedules")] == ["Celery's beat is not running."]
+    assert [each.problem for each in found("schedules")] == [
+        "Celery's beat is down, or cannot reach the database."
+    ]
     assert metric("sekali_beat_stopped") == {(): True}
 
     add_node("beat", role="beat")

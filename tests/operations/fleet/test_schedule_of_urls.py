@@ -33,7 +33,9 @@ def doctor(site, directory, urls):
 
 
 def test_it_sees_that_beat_is_not_running(site, tmp_path):
-    assert doctor(site, tmp_path, URLS)[0] == ["Celery's beat is not running."]
+    assert doctor(site, tmp_path, URLS)[0] == [
+        "Celery's beat is down, or cannot reach the database."
+    ]
 
 
 @pytest.mark.release
