@@ -23,7 +23,9 @@ def without_make_durable() -> list[Any]:
 
 def _is_of_project(app: Any) -> bool:
     """Return whether the application is the project's, and not Sekali's or Celery's fallback."""
-    is_fallback = app is _state.default_app and app.main == "default"
+    # A starting worker replaces ``default_app``, so also recognize the fallback by its arguments.
+    is_bare = not (app.fixups or app.set_as_current)
+    is_fallback = app.main == "default" and (app is _state.default_app or is_bare)
     return not is_fallback and getattr(app, "has_project_tasks", True)
 
 

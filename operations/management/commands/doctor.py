@@ -66,7 +66,9 @@ class Command(ReportCommand):
         findings = merged({name: report[name] for name in report if name not in skipped})
         for name, found in report.items():
             if not found:
-                self.stdout.write(f"{self.style.SUCCESS('ok')}       {name}")
+                self.stdout.write(
+                    f"{self.style.SUCCESS('ok')}       {CHECKS[name].ok_text or name}"
+                )
         if conf.defaults != RELEASES[NEWEST]:
             self.stdout.write(
                 f'note     SEKALI_DEFAULTS = "{NEWEST}" turns on safer defaults. '

@@ -193,7 +193,8 @@ class Command(ReportCommand):
             raise CommandError(str(error)) from error
 
     def _show(self, found: list[kind_status.KindStatus], names: list[str]) -> None:
-        for kind in found if names else (kind for kind in found if kind.is_listed):
+        later = kind_status.describe_later_calls(found)
+        for kind in (each for each in found if names or each.is_listed or each.kind in later):
             words = ["accepting" if kind.accepting else "refused"]
             words += [pauses.describe(kind)] if kind.paused or kind.resume_rate else []
             others = [name for name in kind.paused_by if name != kind_names.label(kind.kind)]
@@ -211,8 +212,8 @@ class Command(ReportCommand):
             has_age = kind.oldest or not (kind.pending or kind.throttled)
             oldest = f", oldest {duration(kind.oldest)}" if has_age else ""
             self.stdout.write(
-                f"{kind.kind}\t{kind.pending} pending{held}, {kind.running} running"
-                f"{oldest}\t{', '.join(words)}"
+                f"{kind.kind}\t{kind.pending} pending{held}{later.get(kind.kind, '')}, "
+                f"{kind.running} running{oldest}\t{', '.join(words)}"
             )
         for row in KindControl.objects.filter(kind__startswith=QUEUE_CONTROL).order_by("kind"):
             if row.kind in names or (row.paused and not names):
