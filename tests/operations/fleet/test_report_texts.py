@@ -71,7 +71,7 @@ def test_doctor_does_not_approve_of_time_limits_that_nobody_has_set(mail_task):
     assert json.loads(command("doctor", "--json"))["time limits"] == []
 
 
-def test_a_task_whose_retries_have_succeeded_has_recovered(mail_task):
+def test_a_task_whose_retries_have_succeeded_has_recovered(mail_task, admin_client):
     def health():
         (found,) = (each for each in examine_kinds() if "shop.mail" in each.status.kind)
         return found.error_rate, found.has_recovered
@@ -83,6 +83,7 @@ def test_a_task_whose_retries_have_succeeded_has_recovered(mail_task):
     assert health() == ("50.0%", False)
     attempt(second, Done(None))
     assert health() == ("33.3%", True)
+    assert ">recovered<" in admin_client.get("/admin/operations/overview/").text
 
 
 def test_an_idle_gevent_worker_offers_its_concurrency(monkeypatch):
