@@ -5,8 +5,10 @@ Nothing imported those modules before Sekali was installed, so their errors must
 project.
 """
 
+import inspect
 import logging
 import re
+import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -14,6 +16,7 @@ from contextvars import ContextVar
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 from django.apps import apps
 from django.conf import settings
@@ -69,7 +72,7 @@ def finish_for_operators(*, is_command: bool = False) -> None:
     """
     if is_command:
         # Import the URLconf first. It is appended because finish() works from the end of the list.
-        postponed.append(_import_urls)
+        postponed.append(import_urls)
     while postponed:
         token = is_for_request.set(not is_command)
         try:
@@ -80,7 +83,7 @@ def finish_for_operators(*, is_command: bool = False) -> None:
             is_for_request.reset(token)
 
 
-def _import_urls() -> None:
+def import_urls() -> None:
     """Import the project's URLconf, as Django's checks do in beat and in a worker.
 
     The URLconf may import a module that adds a schedule in ``on_after_finalize``. Celery sends that
@@ -93,6 +96,15 @@ def _import_urls() -> None:
 def is_installed(path: str) -> bool:
     """Whether the file or directory belongs to a library, and not to the project."""
     return not {"site-packages", "dist-packages"}.isdisjoint(Path(path).parts)
+
+
+def place_of(code: Any) -> str:
+    """Return the file and line of a function or class, as far as they are known, for a message."""
+    module = getattr(code, "__module__", "")
+    place = getattr(sys.modules.get(module), "__file__", None) or module
+    with suppress(OSError, TypeError):  # Python has no source for what a program has generated
+        place = f"{inspect.getfile(inspect.unwrap(code))}:{inspect.getsourcelines(code)[1]}"
+    return place.removeprefix(f"{Path.cwd()}/")
 
 
 def _uses_sekali(module: str, error: Exception) -> bool:

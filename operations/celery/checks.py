@@ -4,20 +4,22 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
-from django.conf import settings
 from django.core import checks
-from django.urls import get_resolver
 
 from operations.celery.caller import left_out
 from operations.celery.tasks import declaration, discovery, durability, other_applications
 from operations.kinds import registry
+from sekali.discovery import import_urls
 
 
 def check_selection(**_: Any) -> list[checks.CheckMessage]:
     """Report what ``only=`` and ``exclude=`` do that the project probably did not mean."""
     messages: list[checks.CheckMessage] = []
     for app in list(durability.applications):
-        tasks = discovery.tasks_to_choose_from(app)
+        try:
+            tasks = discovery.tasks_to_choose_from(app)
+        except Exception:  # noqa: BLE001, S112  (a worker's module may not load on this host)
+            continue
         messages += [*_unmatched_patterns(app, tasks), *_ignored_options(tasks)]
     return messages
 
@@ -75,8 +77,7 @@ def check_keywords(**_: Any) -> list[checks.CheckMessage]:
     A task may read such a keyword itself, so the messages don't fail ``--fail-level WARNING``.
     """
     # Django's check of URLs imports the views, and so their tasks, but may run after this one.
-    if getattr(settings, "ROOT_URLCONF", None):
-        get_resolver().url_patterns  # noqa: B018
+    import_urls()
     applications = list(durability.applications)
     tasks = {t.name: t for app in applications for t in discovery.create_tasks(app).values()}
     return [each for task in tasks.values() for each in options_outside_sekali(task, checks.INFO)]

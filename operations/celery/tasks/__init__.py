@@ -8,4 +8,5 @@ A module belongs here if it reads or applies that definition.
   ``autoretry`` retries a failed commit. ``renewal`` gives an old call the task's present limits and
   route. ``differences`` says what durability changes for the task.
 - ``wrapping`` puts code around the task's function.
+- ``mistakes`` finds what is wrong with the set-up, for the system checks.
 """

@@ -136,14 +136,14 @@ def _listed_tasks(app: Any) -> dict[str, Any]:
     Unlike :func:`all_tasks`, this runs no signal receiver that is meant for a worker.
     """
     _searched.add(app)
-    _autodiscover(app)
+    autodiscover(app)
     for module in app.loader.default_modules:
         app.loader.import_task_module(module)
     app.finalize()
     return dict(app.tasks)
 
 
-def _autodiscover(app: Any) -> None:
+def autodiscover(app: Any) -> None:
     """Do what ``autodiscover_tasks()`` has put off until a worker sends ``import_modules``.
 
     The signal itself is not sent, because its other receivers prepare a worker, which this process
@@ -162,7 +162,7 @@ def tasks_to_choose_from(app: Any) -> dict[str, Any]:
     """
     chosen = durability.applications[app]
     if chosen.only or chosen.exclude:
-        _autodiscover(app)
+        autodiscover(app)
     elif chosen.only is None:
         return {}
     return create_tasks(app)

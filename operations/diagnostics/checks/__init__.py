@@ -1,10 +1,15 @@
 """Django system checks that keep a process from starting with unsafe settings.
 
-``operations.apps`` registers them. The codes are those of ``manage.py check``.
+``operations.apps`` registers most of them. The codes are those of ``manage.py check``.
 """
 
+import inspect
 import os
+import re
+import sys
+from collections.abc import Iterator
 from difflib import get_close_matches
+from string import Formatter
 from typing import Any
 
 from django.conf import settings
@@ -14,6 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, SystemCheckError
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from locks.leases import marks
 from operations.kinds import registry
 from operations.kinds.cron import ambiguity
 from operations.kinds.kind import NO_LIMIT
@@ -30,6 +36,9 @@ TAG = "operations"
 #: The checks that workers and dispatchers run. Django's own checks look at URLs and at the admin,
 #: which these processes do not load.
 TAGS = (TAG, "locks")
+#: The tag of the checks for mistakes of set-up. They load the URLs, so it is not in ``TAGS``.
+_MISTAKES = "sekali"
+_OF_TASKS = "operations.celery.tasks.mistakes"
 
 
 def exit_on_error() -> None:
@@ -279,6 +288,65 @@ def check_templates(**_: Any) -> list[CheckMessage]:
         for option in ("resource", "unique", "rate_key")
         if not kind.alias_of and (template := getattr(kind, option)) in {*kind.field_names, "owner"}
     ]
+
+
+@checks.register(_MISTAKES)
+def check_mistakes(**_: Any) -> list[CheckMessage]:
+    return mistakes(_tasks_to_check()) if conf.SEKALI_STRICT_CHECKS else []
+
+
+@checks.register(_MISTAKES, deploy=True)
+def check_deployed_mistakes(**_: Any) -> list[CheckMessage]:
+    return deployed_mistakes(_tasks_to_check()) if conf.SEKALI_STRICT_CHECKS else []
+
+
+def _tasks_to_check() -> list[Any]:
+    """Return the project's tasks. Only ``manage.py check`` imports more than the URLs do."""
+    discovery.import_urls()
+    if "celery.app" not in sys.modules:
+        return []
+    return list(lazy.function(f"{_OF_TASKS}:own_tasks")(may_import=sys.argv[1:2] == ["check"]))
+
+
+def mistakes(tasks: list[Any]) -> list[CheckMessage]:
+    """Return the warnings of ``SEKALI_STRICT_CHECKS`` about these tasks and all operations."""
+    functions = {
+        one.name: one.handler for one in registry.kinds() if not one.task and not one.alias_of
+    }
+    functions |= {task.name: type(task).run for task in tasks}
+    found = [one for each in functions.items() for one in _lease_keys_without_braces(*each)]
+    return [*(lazy.function(f"{_OF_TASKS}:find")(tasks) if tasks else ()), *found]
+
+
+def deployed_mistakes(tasks: list[Any]) -> list[CheckMessage]:
+    return list(lazy.function(f"{_OF_TASKS}:without_time_limit")(tasks)) if tasks else []
+
+
+def _lease_keys_without_braces(name: str, function: Any) -> Iterator[CheckMessage]:
+    for wrapper in marks.of(function):
+        key = vars(wrapper)[marks.KEY]
+        parameters = inspect.signature(wrapper).parameters  # type: ignore[arg-type]
+        for word in _constant_words(key):
+            # A flag's name is a natural label, as in "sync:full".
+            if word in parameters and not isinstance(parameters[word].default, bool):
+                yield checks.Warning(
+                    f"The lease {key!r} of {name} ({discovery.place_of(function)}) has {word} "
+                    f"without braces, so calls for different values of {word} share one lease.",
+                    hint=f"Write {{{word}}} to use the argument's value.",
+                    id="operations.W064",
+                )
+
+
+def _constant_words(key: str) -> list[str]:
+    """Return the words that a lease's key never has in braces, and that are not just labels.
+
+    A label is the first of several words, or precedes a value, as in ``"mail:user:{pk}"``.
+    """
+    parts = list(Formatter().parse(key))
+    fields = {re.split(r"[.[]", field)[0] for _, field, _, _ in parts if field}
+    text = "".join(literal + "\0" * (field is not None) for literal, field, _, _ in parts)
+    without_labels = re.sub(r"(^\w+\b(?=\W)|\w+(?=\W?\0))(?<!_id)(?<!_pk)", "", text)
+    return sorted(set(re.findall(r"\w+", without_labels)) - fields)
 
 
 ALL = (

@@ -11,7 +11,7 @@ from functools import cache, partial
 from django.template.defaultfilters import pluralize
 
 from operations.celery.beat import entries as beat
-from operations.celery.tasks import discovery, durability
+from operations.celery.tasks import discovery, durability, mistakes
 from operations.controls import worker_tasks, workers
 from operations.controls.workers import Role
 from operations.diagnostics.doctor.finding import Calls, Finding
@@ -86,9 +86,12 @@ def _without_workers(
 def _check_sekali_workers(running: list[workers.Worker]) -> Iterator[Finding]:
     consumed = {name for each in running if each.role == Role.SEKALI_WORKER for name in each.queues}
     if not consumed:
+        # A process that knows no durable task or operation only guesses that it needs this worker.
+        cause = None if any(registry.kinds()) else mistakes.missing_application()
+        missing = "No sekali_worker is running. Other Celery workers don't run operations."
         yield Finding(
-            "No sekali_worker is running. Other Celery workers don't run operations.",
-            f"Start one: {workers.command_for(Role.SEKALI_WORKER)}",
+            cause.msg if cause else missing,
+            str(cause.hint) if cause else f"Start one: {workers.command_for(Role.SEKALI_WORKER)}",
             "no-worker",
             subject=Role.SEKALI_WORKER,
             page=("worker",),

@@ -12,9 +12,12 @@ from typing import Any
 
 from django.core.management.base import CommandError
 from django.db import DatabaseError
+from django.utils.text import Truncator
 
 from locks.management.base import ReportCommand
+from operations.celery.tasks.mistakes import own_tasks
 from operations.controls import workers
+from operations.diagnostics import checks
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.doctor.examination import CHECKS, UNMIGRATED
 from operations.diagnostics.doctor.finding import RUNBOOK, Finding, merged
@@ -74,6 +77,7 @@ class Command(ReportCommand):
                 f'note     SEKALI_DEFAULTS = "{NEWEST}" turns on safer defaults. '
                 "Read docs/reference/defaults.md before you set it."
             )
+        self._write_mistakes({finding.problem for _, finding in findings})
         for name, finding in findings:
             self._write(name, finding)
         if unmigrated:
@@ -82,6 +86,15 @@ class Command(ReportCommand):
             self._list_workers()
         elif unchecked:
             self.stdout.write(f"Not checked without PostgreSQL: {', '.join(unchecked)}.")
+
+    def _write_mistakes(self, reported: set[str]) -> None:
+        """Write the warnings of ``SEKALI_STRICT_CHECKS`` as notes, with or without that setting."""
+        tasks = own_tasks()
+        for each in (*checks.mistakes(tasks), *checks.deployed_mistakes(tasks)):
+            if not (each.is_silenced() or any(each.msg in problem for problem in reported)):
+                text = Truncator(one_line(each.msg)).chars(400)  # it may name every task
+                self.stdout.write(f"note     {text} ({each.id})")
+                self.stdout.write(f"         → {each.hint}")
 
     def _write(self, name: str, finding: Finding) -> None:
         mark = self.style.WARNING("advice ") if finding.advice else self.style.ERROR("PROBLEM")

@@ -1,0 +1,228 @@
+"""The mistakes of set-up that ``manage.py check`` names, in a project as a new user writes it."""
+
+import re
+
+import pytest
+
+from tests.docs.pages import blocks, new_project, on_test_servers, read
+
+pytestmark = pytest.mark.slow
+
+IMPORT = "from mysite.celery import app"
+DECLARED = 'make_durable(app, rerun_lost="declared")'
+HEAD = """from celery import Task, shared_task
+from locks import leased
+from operations import operation
+from operations.celery import DurableTask
+"""
+ATOMIC = '@shared_task(sekali={"atomic": True})\ndef credit(pk): ...\n'
+DRAIN = "from operations.testing import drain; drain()"
+
+
+class Project:
+    """``django-admin startproject``, with the files of some pages of the manual."""
+
+    def __init__(self, host):
+        self.host = host
+        host.run("-m", "django", "startproject", "mysite", ".")
+        host.append("shop/__init__.py", "")
+        host.env.pop("SEKALI_DEFAULTS", None)
+
+    def follow(self, *pages):
+        for page in pages:
+            for _, file, code in blocks(on_test_servers(read(page), self.host)):
+                if file:
+                    self.host.append(file, code)
+
+    def set_up_celery(self):
+        name = self.host.env["PGDATABASE"]
+        database = {"ENGINE": "django.db.backends.postgresql", "NAME": name}
+        self.set(f"DATABASES = {{'default': {database}}}", "INSTALLED_APPS += ['shop']")
+        self.set("CELERY_BROKER_URL = SEKALI_REDIS_URL")
+
+    def set(self, *lines):
+        self.host.append("mysite/settings.py", "\n".join(lines))
+
+    def write(self, file, text):
+        (self.host.path / file).write_text(text)
+
+    def replace(self, file, old, new):
+        text = (self.host.path / file).read_text()
+        assert old in text
+        self.write(file, text.replace(old, new))
+
+    def manage(self, *arguments):
+        done = self.host.attempt("manage.py", *arguments)
+        assert "Traceback" not in done.stderr, done.stderr
+        self.status = done.returncode
+        return done.stdout + done.stderr
+
+    def warnings(self, *options):
+        """Return the code and the text of each of Sekali's warnings."""
+        said = self.manage("check", *options)
+        assert self.status == 0, said
+        return re.findall(r"\((?:operations|locks)\.(\w+)\) (.*\n.*)", said)
+
+
+@pytest.fixture
+def empty(lab, database, broker, tmp_path):
+    return Project(new_project(lab, tmp_path, database))
+
+
+@pytest.fixture
+def project(empty):
+    empty.follow("install", "guides/tasks")
+    empty.set_up_celery()
+    empty.write("shop/tasks.py", HEAD + ATOMIC)
+    return empty
+
+
+@pytest.mark.in_ci("guide")
+@pytest.mark.parametrize("page", ["guide", "tutorial", "readme"])
+def test_the_set_ups_of_the_manual_are_silent(empty, page):
+    if page == "tutorial":
+        empty.follow("tutorial")
+    else:
+        empty.follow(*(["../README"] if page == "readme" else ["install", "guides/tasks"]))
+        empty.set_up_celery()
+    if page == "readme":  # what its text takes for granted
+        empty.write("mysite/__init__.py", IMPORT)
+        empty.write("shop/models.py", "Order = None")
+        empty.write("shop/provider.py", "")
+    assert empty.warnings("--deploy") == []
+    assert re.search(r"shop\.tasks\.\w+: durable", empty.manage("sekali", "tasks", "describe"))
+
+
+def test_all_reports_name_the_missing_import(project):
+    project.write("mysite/__init__.py", "")
+    ((code, text),) = project.warnings()
+    assert code == "W063"
+    assert "shop.tasks.credit (shop/tasks.py:5)" in text
+    cause, hint = text.split("\n\tHINT: ")
+    assert hint == f"Add '{IMPORT}' to mysite/__init__.py."
+
+    described, doctor = project.manage("sekali", "tasks", "describe"), project.manage("doctor")
+    assert project.status == 1
+    drained = project.manage("shell", "-c", DRAIN)
+    assert (cause in described, doctor.count(cause), cause in drained) == (True, 1, True)
+    assert "runs again" not in described
+    assert "sekali_worker" not in described + doctor
+
+
+@pytest.mark.parametrize("release", ["0.15", "0.17"])
+def test_drain_warns_a_test_only_with_the_new_default(project, release):
+    project.write("mysite/__init__.py", "")
+    project.set(f"SEKALI_DEFAULTS = {release!r}")
+    as_test = f"import unittest; unittest.FunctionTestCase(lambda: exec({DRAIN!r})).run()"
+    said = project.manage("shell", "-c", as_test)
+    assert "drain() has run nothing" in said
+    assert ("RuntimeWarning: drain()" in said) == (release == "0.17")
+
+
+@pytest.mark.parametrize(
+    ("call", "tasks", "codes"),
+    [
+        pytest.param("", "@shared_task\ndef credit(pk): ...", [], id="step 1"),
+        pytest.param("make_durable(app, only=[])", "@shared_task\ndef credit(pk): ...", [], id="2"),
+        pytest.param("make_durable(app, only=['shop.*'])", ATOMIC, [], id="step 3"),
+        pytest.param("", "@shared_task(sekali=False)\ndef credit(pk): ...", [], id="left out"),
+        pytest.param("", ATOMIC.replace("(sek", "(base=DurableTask, sek"), [], id="DurableTask"),
+        pytest.param("", ATOMIC, ["W063"], id="options too early"),
+    ],
+)
+@pytest.mark.in_ci("step 1", "DurableTask", "options too early")
+def test_only_options_need_the_durable_application(project, call, tasks, codes):
+    project.replace("mysite/celery.py", DECLARED, call)
+    project.write("shop/tasks.py", HEAD + tasks)
+    found = project.warnings("--deploy")
+    assert [code for code, _ in found] == codes
+    assert all("Call make_durable(app)" in text for _, text in found)
+
+
+MISTAKES = """
+@leased("order:{pk}", ttl=30)
+@shared_task(sekali={"rerun_lost": True}, soft_time_limit=5)
+def above(pk): ...
+
+@shared_task(sekali={"rerun_lost": True}, time_limit=5)
+@leased("order:order_id", ttl=30)
+def constant(order_id): ...
+
+@shared_task(soft_time_limit=5)
+def undeclared(): ...
+
+@shared_task(sekali={"atomic": True})
+def unlimited(): ...
+
+@operation("shop.refund")
+@leased("order_id", ttl=30)
+def refund(order_id: int) -> None: ...
+"""
+RIGHT_TWINS = """
+@shared_task(sekali={"rerun_lost": False}, soft_time_limit=5)
+@leased("order:{order_id}", ttl=30)
+def below(order_id): ...
+
+@shared_task(acks_late=True, soft_time_limit=5)
+def own_acks_late(): ...
+
+class Repeatable(Task):
+    acks_late, time_limit = True, 5
+
+@shared_task(base=Repeatable)
+def inherited(): ...
+
+@shared_task(acks_late=False, soft_time_limit=5)
+def early(): ...
+
+@shared_task(sekali=False)
+def left_to_celery(): ...
+"""
+
+
+@pytest.fixture
+def mistaken(project):
+    project.set("CELERY_TASK_ACKS_LATE = True", "del CELERY_TASK_SOFT_TIME_LIMIT")
+    project.write("shop/tasks.py", HEAD + MISTAKES + RIGHT_TWINS)
+    return project
+
+
+def test_each_mistake_is_named_with_its_line_and_no_twin_is(mistaken):
+    found = mistaken.warnings("--deploy")
+    places = [(code, re.findall(r"(\w+) \(shop/tasks\.py:(\d+)\)", text)) for code, text in found]
+    assert sorted(places) == [
+        ("W061", [("above", "6")]),
+        ("W064", [("constant", "10")]),
+        ("W064", [("refund", "20")]),
+        ("W065", [("undeclared", "14")]),
+        ("W066", [("unlimited", "17")]),
+    ]
+    assert {code for code, _ in mistaken.warnings()} == {"W061", "W064", "W065"}
+
+
+def test_an_older_project_gets_only_notes_of_doctor(mistaken):
+    mistaken.set("SEKALI_DEFAULTS = '0.15'", "SILENCED_SYSTEM_CHECKS = ['operations.W064']")
+    assert mistaken.warnings("--deploy") == []
+    notes = re.findall(r"(?m)^note .*\(operations\.(\w+)\)$", mistaken.manage("doctor"))
+    assert sorted(notes) == ["W061", "W065", "W066"]
+    assert "W06" not in mistaken.manage("doctor", "--json")
+
+
+@pytest.mark.parametrize("call", [DECLARED, "make_durable(app, exclude=['shop.tasks.*'])"])
+def test_a_module_that_cannot_be_imported_fails_no_check(project, call):
+    project.replace("mysite/celery.py", DECLARED, call)
+    project.write("shop/tasks.py", "import only_on_workers")
+    assert project.warnings("--deploy") == []
+
+
+def test_only_check_imports_further_task_modules(project):
+    project.host.append("mysite/celery.py", "app.autodiscover_tasks(related_name='jobs')")
+    project.write("shop/jobs.py", f"{HEAD}print('imported')\n{MISTAKES}")
+    assert re.search("(?s)imported.*W061", project.manage("check"))
+    assert "imported" not in project.manage("makemigrations", "--dry-run")
+
+
+@pytest.mark.release
+def test_the_checks_leave_the_application_open_for_schedules(project):
+    code = "from django.core import checks; from mysite import app; checks.run_checks()"
+    assert project.host.shell(f"{code}; print(app.finalized)") == "False\n"
