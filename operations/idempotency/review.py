@@ -6,6 +6,7 @@ it changes nothing in the view even if the project turns warnings into errors.
 """
 
 import inspect
+import re
 import warnings
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -19,9 +20,14 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.module_loading import import_string
 
 from operations.celery.caller import observing
+from operations.idempotency import request as keyed_request
+from operations.idempotency.identity import Identity
+from operations.idempotency.options import Options
 from operations.idempotency.transaction import ViewTransaction
 from operations.python_api.enqueueing import Enqueuer
 from operations.submission import Submission
+from sekali.conf import conf
+from sekali.discovery import place_of
 
 _CACHE = (
     "It calls {}({!r}) of a cache. Such a lock ends before the commit, so the next request can "
@@ -37,8 +43,17 @@ _NOT_TRANSACTIONAL = (
 )
 _FROM_HOOK = (
     "It calls {} from its own on_commit hook. A kill after the commit loses that call, and the "
-    "repeat gets the stored success. Call it in the view, with delay_on_commit() for a durable "
-    "task or enqueue() for an operation."
+    "repeat gets the stored success. Call it in the view, with {} for a durable task or "
+    "enqueue() for an operation."
+)
+_NO_SCOPE = (
+    "Its client has no user, and credentials that Sekali cannot compare. Another client that sends "
+    "the same key gets this one's response. Pass scope=, which returns the client's account."
+)
+#: Matches the name in ``request.META`` of a header that usually carries credentials.
+_CREDENTIALS = (
+    r"HTTP_(?!.*(CSRF|XSRF|CAPTCHA|TURNSTILE|IDEMPOTENCY))"
+    r"(.*_)?(AUTHORIZATION|(API)?KEY|TOKEN|SECRET|SIGNATURE)"
 )
 #: Django's sessions in a cache use ``add()`` to create one, and not as a lock.
 _SESSION_PREFIX = "django.contrib.sessions."
@@ -63,6 +78,7 @@ def reviewing() -> Iterator[None]:
         patches.wrap(ViewTransaction, "begin", _begin)
         patches.wrap(BaseDatabaseWrapper, "on_commit", _on_commit)
         patches.wrap(Submission, "__post_init__", _submit)
+        patches.wrap(keyed_request, "identify", _identify)
         for cls, method in observing.METHODS:
             patches.wrap(cls, method, partial(_call_task, method))
         _blocks.append(patches)
@@ -111,11 +127,20 @@ class _Watch:
     def note(self, template: str, *values: object) -> None:
         self._findings.setdefault(template, template.format(*values))
 
+    def note_hook(self, name: str, *, may_delay: bool) -> None:
+        """Note a call from a callback. Only a transactional task may use ``delay()`` instead."""
+        method = "delay()" if may_delay and conf.SEKALI_STRICT_CHECKS else "delay_on_commit()"
+        self.note(_FROM_HOOK, name, method)
+
     def warn(self) -> None:
         if self._findings and self._view not in _warned:
             _warned.add(self._view)
-            heading = f"A key runs {self._name} in a transaction."
-            warnings.warn(" ".join([heading, *self._findings.values()]), RuntimeWarning, 2)
+            texts = [f"A key runs {self._name} in a transaction.", *self._findings.values()]
+            if self._findings.keys() == {_NO_SCOPE}:
+                texts[0] = f"{self._name} has no scope."
+            if conf.SEKALI_STRICT_CHECKS:
+                texts.append(f"See {place_of(self._view[0])}.")
+            warnings.warn(" ".join(texts), RuntimeWarning, 2)
 
 
 @contextmanager
@@ -128,13 +153,13 @@ def _noting_in(watch: _Watch | None) -> Iterator[None]:
 
 
 class _Patches(ExitStack):
-    """Wraps methods of classes, and restores the originals on exit."""
+    """Wraps methods of classes or functions of modules, and restores the originals on exit."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._wrapped: set[tuple[type, str]] = set()
+        self._wrapped: set[tuple[object, str]] = set()
 
-    def wrap(self, cls: type, name: str, wrapper: Callable[..., Any]) -> None:
+    def wrap(self, cls: object, name: str, wrapper: Callable[..., Any]) -> None:
         """Route a method's calls through ``wrapper`` while a request is watched.
 
         The wrapper gets the :class:`_Watch`, the original method and the arguments.
@@ -167,6 +192,39 @@ class _Patches(ExitStack):
 def _begin(watch: _Watch, begin: Callable[..., Any], transaction: Any, /, *args: Any) -> Any:
     watch.transactions.append(transaction)
     return begin(transaction, *args)
+
+
+def _identify(
+    watch: _Watch,
+    identify: Callable[..., Identity],
+    request: Any,
+    user: Any,
+    options: Options,
+    *more: Any,
+) -> Identity:
+    identity = identify(request, user, options, *more)
+    is_checked = conf.SEKALI_STRICT_CHECKS and not (options.scope or options.key)
+    if (
+        is_checked
+        and not _is_told_apart(identity, user)
+        and _has_credentials(request, user, identity.key)
+    ):
+        watch.note(_NO_SCOPE)
+    return identity
+
+
+def _is_told_apart(identity: Identity, user: Any) -> bool:
+    if identity.owner or identity.credentials:
+        return True
+    # A subclass of ``AnonymousUser`` gets its name from a text that all clients share.
+    return bool(identity.caller.name and (str(user) != "AnonymousUser" or user.username or user.id))
+
+
+def _has_credentials(request: Any, user: Any, key: str) -> bool:
+    if getattr(user, "is_authenticated", False) or getattr(request, "auth", None) is not None:
+        return True
+    sent = (value for name, value in request.META.items() if re.fullmatch(_CREDENTIALS, name))
+    return any(value and key not in str(value) for value in sent)
 
 
 def _wrap_caches(patches: _Patches) -> None:
@@ -206,7 +264,7 @@ def _call_task(
     if call is None:
         return method(*args, **kwargs)
     if watch.is_in_hook:
-        watch.note(_FROM_HOOK, call.name)
+        watch.note_hook(call.name, may_delay=call.waits_for_commit or not call.is_durable)
     elif watch.is_in_transaction and not call.waits_for_commit:
         watch.note(_NOT_TRANSACTIONAL if call.is_durable else _NOT_DURABLE, call.name)
     return _unwatched(watch, method, *args, **kwargs)
@@ -214,7 +272,7 @@ def _call_task(
 
 def _submit(watch: _Watch, initialize: Callable[..., None], submission: Submission) -> None:
     if watch.is_in_hook:
-        watch.note(_FROM_HOOK, submission.kind.name)
+        watch.note_hook(submission.kind.name, may_delay=True)
     initialize(submission)
 
 
