@@ -21,7 +21,6 @@ _v1 = [
     *(f"{app}.urls" for app in settings.EXTRA_APPS if find_spec(f"{app}.urls")),
 ]
 
-admin.site.index_title = "Now"
 admin.site.site_url = None
 admin.site.enable_nav_sidebar = False  # the header leads to the pages of operators
 
