@@ -124,3 +124,18 @@ def test_a_projects_test_may_replace_the_taking_of_the_lease() -> None:
     nothing = Mock(return_value=None)
     with patch.multiple(Lease, __enter__=nothing, __exit__=nothing):
         assert leased("report", ttl=5)(lambda: "built")() == "built"
+
+
+@pytest.mark.parametrize(("options", "expected"), [({}, 45), ({"ttl": 600}, 600)])
+def test_the_ttl_defaults_to_the_setting_at_the_call(locks, settings, options, expected):
+    @leased("report", fenced=False, **options)
+    def ttl_of(*, lease):
+        return lease.ttl
+
+    settings.SEKALI_LEASE_TTL = 45
+    assert ttl_of() == expected
+
+
+def test_a_ttl_of_zero_is_not_taken_for_the_default():
+    with pytest.raises(ValueError, match="TTL"):
+        leased("report", ttl=0)
