@@ -84,6 +84,11 @@ def load_page(position: str, backward: int, page_size: int) -> Page:
     }
 
 
+def read_products(skus: list[str]) -> list[Product]:
+    """Read the products with these skus, such as those of a page."""
+    return persistently(lambda: list(Product.objects.filter(sku__in=skus)))
+
+
 def _is_valid(cursor: Cursor) -> bool:
     """Our cursors are a sku. It is unique, so they need no offset."""
     return bool(cursor.position) and str(cursor.position).isprintable() and not cursor.offset

@@ -12,6 +12,7 @@ from django.db import connection
 
 from inventory.models import Inventory, OwnedItem, Source
 from inventory.supplier import Snapshot
+from operations.database import persistently
 
 
 @dataclass(frozen=True)
@@ -39,9 +40,13 @@ def read_inventory(owner: int) -> UserInventory:
 
     One statement reads all, so that the version belongs to the items.
     """
-    with connection.cursor() as cursor:
-        cursor.execute(_READ, {"owner": owner})
-        rows = cursor.fetchall()
+
+    def read() -> list[Any]:
+        with connection.cursor() as cursor:
+            cursor.execute(_READ, {"owner": owner})
+            return list(cursor.fetchall())
+
+    rows = persistently(read)
     revision, version = rows[0][:2]
     items = {sku: quantity for _, _, sku, quantity in rows if sku is not None}
     return UserInventory(revision, version, items)
