@@ -265,3 +265,10 @@ def test_a_listed_error_repeats_the_call(jobs, events, words):
 
     row = jobs.attempt(jobs.call(credit))
     assert (row.state, row.history.get().error_type) == ("pending", "LeaseLost")
+
+
+@feature(COVERS)
+@pytest.mark.defaults("0.17")
+def test_a_holder_without_a_record_goes_unnoticed_after_an_expiry(ending_after, events):
+    # The documented limit: a holder on 0.15.0, or a snapshot from before that holder's grant.
+    assert ending_after(*events("save expire visit restore")) == DONE
