@@ -20,13 +20,21 @@ IMPORTS = {
     "operations.testing.resend_requests",
     "operations.testing.stored_calls",
 }
-OPTIONS = {"atomic", "rerun_lost", "resource", "order"}
+OPTIONS = {
+    "atomic",
+    "dead_letter_retention",
+    "keep_arguments",
+    "on_dead",
+    "order",
+    "rerun_lost",
+    "resource",
+}
 KEYWORDS = {
     "apply_async": {"countdown", "eta", "queue", "task_id"},
     "cached": {"ttl"},
     "idempotent": {"field", "required", "scope"},
     "leased": {"ttl", "if_held"},
-    "make_durable": {"rerun_lost"},
+    "make_durable": {"dead_letter_retention", "keep_arguments", "rerun_lost"},
 }
 #: ``sekali``, and Django's own.
 COMMANDS = {
@@ -51,7 +59,7 @@ def beyond_the_core(language, code):
             case ast.ImportFrom(str(module), names) if module.partition(".")[0] in WHEEL:
                 found |= {f"{module}.{each.name}" for each in names} - IMPORTS
             case ast.keyword("sekali", options):
-                found |= set(ast.literal_eval(options)) - OPTIONS
+                found |= {ast.literal_eval(key) for key in options.keys} - OPTIONS
             case ast.Call(ast.Name(name) | ast.Attribute(attr=name)) if name in KEYWORDS:
                 found |= {each.arg for each in node.keywords} - KEYWORDS[name]
     return found
