@@ -30,6 +30,7 @@ EXPECTED = {
     "exports": outcome(
         [["2030-01-02,100", "2030-01-02,200"]], "a@exports.test: Your file is ready."
     ),
+    "tenants": outcome([["staying"], ["staying"]]),
     "rates": outcome([1.25]),
     "parcels": outcome(["delivered"], "a@parcels.test: Your parcel has arrived."),
     "hooks": outcome([[{"type": "paid"}], [True]]),

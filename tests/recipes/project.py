@@ -52,7 +52,7 @@ class RecipeRunner:
         self.project, self._shell = project, shell
 
     def __call__(self, expression):
-        imports = "import json; from drills import faults, situations"
+        imports = "import json; from drills import deletions, faults, situations, uploads"
         return json.loads(self._shell(f"{imports}; print(json.dumps({expression}))"))
 
 

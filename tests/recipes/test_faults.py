@@ -4,9 +4,18 @@ import pytest
 
 from tests.recipes.outcomes import EXPECTED, outcome, without_copies
 from tests.recipes.project import RECIPES
+from tests.recipes.spreadsheets import ARTICLES, BAD_BEGINNINGS, BAD_ROWS, CLEAN, READABLE
 
 pytestmark = pytest.mark.slow
 each_recipe = pytest.mark.parametrize("recipe", RECIPES)
+
+
+#: The tasks that become dead letters without their row. All others end quietly.
+NEED_THEIR_ROW = {
+    "refunds": {"pay_refund"},
+    "trips": {"charge", "reserve", "undo_charge"},
+    "parcels": {"refresh_parcel"},
+}
 
 
 def assert_unharmed(recipe, runs):
@@ -51,6 +60,70 @@ def test_the_views_work_under_atomic_requests(site, recipe):
     assert_unharmed(recipe, site(f"faults.timeouts({recipe!r}, atomic_requests=True)"))
 
 
+def assert_only_the_right_calls_are_dead(recipe, runs, *, except_for=frozenset()):
+    assert runs
+    dead = {task for run in runs for task in run["dead"]}
+    assert dead == NEED_THEIR_ROW.get(recipe, set()) - except_for
+    assert not any(run["pending"] for run in runs)
+
+
+@each_recipe
+def test_rows_are_deleted_while_calls_wait(site, recipe):
+    runs = site(f"deletions.before_each_call({recipe!r}, retrying=False)")
+    assert_only_the_right_calls_are_dead(recipe, runs)
+
+
+@pytest.mark.in_ci("mail", "refunds")
+@each_recipe
+def test_rows_are_deleted_while_calls_retry(site, recipe):
+    runs = site(f"deletions.before_each_call({recipe!r}, retrying=True)")
+    assert_only_the_right_calls_are_dead(recipe, runs)
+
+
+@pytest.mark.in_ci("crm", "invoices")
+@pytest.mark.parametrize("recipe", [name for name in RECIPES if name != "seats"])  # it has no task
+def test_rows_are_deleted_while_calls_run(site, recipe):
+    """A running ``undo_charge`` returns the money, which leaves nothing to repair."""
+    runs = site(f"deletions.at_each_moment({recipe!r})")
+    assert_only_the_right_calls_are_dead(recipe, runs, except_for={"undo_charge"})
+
+
+@pytest.mark.release
+def test_each_charge_for_a_deleted_trip_is_settled_or_has_a_dead_letter(site):
+    for run in site("deletions.at_each_moment('trips')"):
+        charges, rooms, reversals, _ = run["result"]
+        assert len(charges) <= len(rooms) + len(reversals) + len(run["dead"])
+
+
+def test_a_refund_that_is_deleted_while_it_is_paid_has_a_dead_letter(site):
+    runs = site("deletions.at_each_moment('refunds')")
+    assert all(run["dead"] or run["result"][1] == ["paid"] for run in runs)
+
+
+def test_a_deleted_batch_is_reported_whole_or_not_at_all(site):
+    assert {tuple(run["result"]) for run in site("deletions.at_each_moment('usage')")} == {(), (7,)}
+
+
+@pytest.mark.release
+def test_a_task_that_fails_before_it_looks_for_its_row_becomes_a_dead_letter(site):
+    assert site("deletions.product_during_an_outage()") == ["refresh_stock"]
+
+
+def test_the_calls_of_a_deleted_tenant_end_quietly(site):
+    assert site("deletions.tenant_with_a_retrying_and_a_waiting_call()") == [0, 0, []]
+
+
+@pytest.mark.parametrize("moment", ["read", "write"])
+def test_deleting_a_tenant_waits_for_a_running_call(site, moment):
+    assert site(f"deletions.tenant_with_a_running_call({moment!r})") == [None, 0, 0, []]
+
+
+def test_only_a_pending_payout_keeps_a_tenant(site):
+    kept = ["ProtectedError", 1, ["paid", "pending"]]
+    assert site("deletions.tenant_with_payouts('paid', 'pending')") == kept
+    assert site("deletions.tenant_with_payouts('paid')") == [None, 0, []]
+
+
 def test_a_rejected_refund_sends_no_receipt(site):
     assert site("situations.rejection('refunds', '/refunds')") == outcome([[], ["rejected"]])
 
@@ -79,6 +152,10 @@ def test_only_a_bad_address_is_refused_and_other_mail_goes_on(site):
     assert site("situations.mail_after_reply(250, to='')") == [["b"], 1]
 
 
+def test_a_mail_records_when_it_was_sent(site):
+    assert site("situations.time_of_a_mail()") == [None, True]
+
+
 @pytest.mark.release
 def test_a_newsletter_goes_on_after_fifty_subscribers(site):
     assert site("situations.long_newsletter()") == [51, 51]
@@ -100,14 +177,53 @@ def test_saving_and_deleting_invalidate_the_price(site):
     assert site("situations.price_saved_and_deleted()") == [150, None]
 
 
+def test_a_proxy_model_needs_its_own_receiver(site):
+    assert site("situations.price_changed_through_a_proxy(has_receiver=False)") == [100, 100]
+    assert site("situations.price_changed_through_a_proxy(has_receiver=True)") == [150, None]
+
+
 def test_a_file_is_imported_in_pages(site):
     assert site("situations.file_import()") == [["Blue\nink", "Pen"], [501], [None]]
 
 
+@pytest.mark.parametrize("name", READABLE)
+def test_a_file_as_excel_saves_it_gives_the_clean_result(site, name):
+    seen = site(f"uploads.upload({READABLE[name]!r})")
+    assert seen == {"articles": ARTICLES, "error": "", "unfinished": []}
+
+
+def assert_refused(seen, row, cause):
+    assert (seen["articles"], seen["unfinished"]) == ({}, [])
+    assert seen["error"].startswith(f"Row {row}: ")
+    assert cause in seen["error"]
+
+
+@pytest.mark.parametrize("name", BAD_ROWS)
+def test_a_bad_row_on_the_second_page_ends_the_import_before_it_writes(site, name):
+    """Rows are counted as in a spreadsheet: a cleared row counts, and a line break doesn't."""
+    rows, cause = BAD_ROWS[name]
+    data = (CLEAN + ',\nT-9,"Pot\nwith lid"\n' + "T-8,Lid\n" * 500).encode() + rows
+    assert_refused(site(f"uploads.upload({data!r})"), 507, cause)
+
+
+@pytest.mark.parametrize("name", BAD_BEGINNINGS)
+def test_a_file_must_begin_with_its_header(site, name):
+    assert_refused(site(f"uploads.upload({BAD_BEGINNINGS[name]!r})"), 1, "sku and name")
+
+
+def test_an_unquoted_comma_is_noticed_beside_a_cleared_column(site):
+    assert_refused(site(r"uploads.upload(b'sku,name,\nT-3,Cup, red\n')"), 2, "columns")
+
+
+def test_an_upload_survives_crashes(site):
+    good, bad = CLEAN.encode(), CLEAN.encode() + b",Cup\n"
+    assert site(f"uploads.upload({good!r}, crash='writes')")["articles"] == ARTICLES
+    assert_refused(site(f"uploads.upload({bad!r}, crash='writes')"), 5, "short SKU")
+
+
 @pytest.mark.release
-def test_a_corrected_file_needs_a_new_import(site):
-    assert site("situations.import_of_a_corrected_file(replayed=False)") == 502
-    assert site("situations.import_of_a_corrected_file(replayed=True)") == 501
+def test_changing_a_file_during_its_import_skips_a_row(site):
+    assert site("situations.import_of_a_file_that_loses_a_row()") == ["Pad", "Pen"]
 
 
 def test_an_older_import_keeps_a_newer_ones_rows(site):
@@ -115,11 +231,17 @@ def test_an_older_import_keeps_a_newer_ones_rows(site):
 
 
 def test_a_worker_that_has_lost_its_lease_saves_no_old_stock(site):
-    assert site("situations.stock_fetched_under_a_lost_lease()") == [7]
+    assert site("situations.stock_fetched_under_a_lost_lease()") == [7, 7]
 
 
 def test_an_overlapping_poll_is_skipped(site):
     assert site("situations.overlapping_polls()") == [[], [1.25]]
+
+
+def test_only_the_dead_letters_of_polls_are_discarded_after_a_day(site):
+    everything = ["pay_refund", "poll_rates", "poll_rates"]
+    assert site("situations.dead_letters_after_an_outage(hours=23)") == everything
+    assert site("situations.dead_letters_after_an_outage(hours=25)") == ["pay_refund"]
 
 
 @pytest.mark.parametrize("signature", ["", "wrong", "é"])

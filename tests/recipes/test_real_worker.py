@@ -14,7 +14,7 @@ from tests.recipes.project import RECIPES, open_site
 pytestmark = pytest.mark.release
 
 #: A recipe pauses when the provider has acted, or else after its first write or its mail.
-WRITERS = ("invoices", "newsletter", "prices", "exports")
+WRITERS = ("invoices", "newsletter", "prices", "exports", "tenants")
 MAILERS = ("mail", "seats")
 
 

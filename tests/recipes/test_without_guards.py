@@ -17,7 +17,8 @@ EDITS = [
     ("trips/tasks.py", 'raise Refused("no_room"', '    raise Refused("no_room"'),
     ("usage/tasks.py", "tenant=tenant, batch=None", "tenant=tenant"),
     ("invoices/tasks.py", ATOMIC + "})\ndef create", NOT_ATOMIC + "})\ndef create"),
-    ("mail/tasks.py", "if mail.is_sent:", "if False:"),
+    ("invoices/tasks.py", ".select_for_update()", ""),
+    ("mail/tasks.py", ", sent_at=None", ""),
     ("newsletter/tasks.py", 'f"issue-{pk}-{subscriber.pk}"', RANDOM),
     ("posts/tasks.py", ".select_for_update(skip_locked=True)", ""),
     ("seats/views.py", ".select_for_update()", ""),
@@ -27,6 +28,8 @@ EDITS = [
     ("catalog/tasks.py", "pk=pk, cursor=cursor", "pk=pk"),
     ("stock/tasks.py", ATOMIC, NOT_ATOMIC),
     ("exports/tasks.py", "with transaction.atomic():", "if True:"),
+    ("tenants/tasks.py", ".select_for_update()", ""),
+    ("tenants/models.py", "models.PROTECT", "models.CASCADE"),
     ("rates/tasks.py", '@leased("rates", ttl=30, if_held="skip")\n', ""),
     ("parcels/views.py", "[HasCourierSignature]", "[]"),
     ("parcels/views.py", "@transaction.atomic", ""),
@@ -105,7 +108,16 @@ def test_without_comparing_imports_a_correction_is_lost(site):
 
 
 def test_without_atomic_a_former_holder_saves_old_stock(site):
-    assert site("situations.stock_fetched_under_a_lost_lease()") == [100]
+    assert site("situations.stock_fetched_under_a_lost_lease()") == [100, 7]
+
+
+def test_without_the_lock_a_running_call_of_a_deleted_tenant_becomes_a_dead_letter(site):
+    dead = ["celery:tenants.tasks.create_report"]
+    assert site("deletions.tenant_with_a_running_call('read')") == [None, 0, 0, dead]
+
+
+def test_without_protection_a_pending_payout_is_deleted(site):
+    assert site("deletions.tenant_with_payouts('pending')") == [None, 0, []]
 
 
 def test_without_the_lease_a_slow_poll_overwrites_a_newer_rate(site):

@@ -18,6 +18,9 @@ from crm.models import Contact, Token
 from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage
 from django.db import connection, connections, transaction
+from django.db.models.signals import post_delete, post_save
+from django.dispatch import receiver
+from django.test.utils import isolate_apps
 from django.utils import timezone
 from drills import moments
 from drills.faults import begin, calls, drain, empty_redis, outcome, replay
@@ -27,22 +30,25 @@ from drills.waiting import PATIENCE, wait_until
 from hooks.models import Endpoint
 from hooks.tasks import send_event
 from invoices.models import Invoice
+from mail.models import Mail
 from mail.tasks import queue_mail
 from newsletter.models import Subscriber
 from parcels.models import Event, Parcel
 from posts.models import Post
 from posts.tasks import change_post, publish_now
-from prices.models import Plan, plan_price
+from prices.models import Plan, invalidate_price, plan_price
 from rates.tasks import poll_rates
 from seats.models import Concert, Ticket
+from stock.models import Product
 from stock.tasks import refresh_stock
 from usage.models import Usage
 
 from operations import testing
-from operations.models import Attempt, Operation
+from operations.celery.dispatcher import retention
+from operations.models import Attempt, DeadLetter, Operation
 
 
-def _in_thread(action):
+def in_thread(action):
     """Return the action's result, or the name of its error."""
     try:
         return action()
@@ -68,7 +74,7 @@ def meanwhile(moment, action):
 
     def interrupt(app, kind):
         if kind == moment and first.acquire(blocking=False):
-            futures.append(pool.submit(_in_thread, action))
+            futures.append(pool.submit(in_thread, action))
             wait_until(lambda: futures[0].done() or _somebody_waits_for_us())
 
     with moments.listening(interrupt), ThreadPoolExecutor() as pool:
@@ -133,6 +139,16 @@ def mail_after_reply(code, to="a@mail.test"):
     return [sorted(mail[0] for mail in world.inbox), len(calls("failed"))]
 
 
+def time_of_a_mail():
+    """Return the time after a failed attempt, and whether the later one is that of the success."""
+    begin("mail")()
+    world.smtp_replies.append(451)
+    drain(once=True)
+    unsent, before = Mail.objects.get().sent_at, timezone.now()
+    drain()
+    return [unsent, before <= Mail.objects.get().sent_at <= timezone.now()]
+
+
 def long_newsletter():
     start = begin("newsletter")
     Subscriber.objects.bulk_create(Subscriber(email=f"{n}@newsletter.test") for n in range(49))
@@ -165,15 +181,27 @@ def two_buyers_of_the_last_seat():
     return [first.status_code, second().status_code, column(Ticket, "number")]
 
 
-def price_saved_and_deleted():
+def price_saved_and_deleted(model=Plan):
     begin("prices")
-    plan = Plan.objects.get()
+    plan = model.objects.get()
     pk, plan.price = plan.pk, 150
     with transaction.atomic():
         plan.save()
     saved = plan_price(pk)
     plan.delete()
     return [saved, plan_price(pk)]
+
+
+@isolate_apps("prices")
+def price_changed_through_a_proxy(*, has_receiver):
+    class Offer(Plan):
+        class Meta:
+            app_label = "prices"
+            proxy = True
+
+    if has_receiver:
+        receiver([post_save, post_delete], sender=Offer)(invalidate_price)
+    return price_saved_and_deleted(Offer)
 
 
 def file_import():
@@ -185,24 +213,17 @@ def file_import():
     return outcome("catalog")["result"]
 
 
-def import_of_a_corrected_file(*, replayed):
-    """The first page has a row too many, and the second page has a row without a name."""
+def import_of_a_file_that_loses_a_row():
     begin("catalog")
-    rows = [f"sku-{number},Name\n" for number in range(502)]
-    text = "".join(["sku,name\n", "subtotal,500\n", *rows, "total\n"])
-    name = default_storage.save("upload.csv", ContentFile(text.encode()))
+    rows = ["pen,Pen\n"] * 500 + ["ink,Ink\n", "pad,Pad\n"]
+    name = default_storage.save("upload.csv", ContentFile("".join(["sku,name\n", *rows]).encode()))
     with mock.patch("catalog.tasks.read_page", files.read_page):
         start_import(name)
-        drain()
-        assert calls("dead")
+        drain(once=True)
         with default_storage.open(name, "w") as file:
-            file.write("".join(["sku,name\n", *rows]))
-        if replayed:
-            replay()
-        else:
-            start_import(name)
-            drain()
-    return Article.objects.filter(sku__startswith="sku-").count()
+            file.write("".join(["sku,name\n", *rows[1:]]))
+        drain()
+    return column(Article, "name")
 
 
 def correction_overtakes_an_import():
@@ -215,6 +236,8 @@ def correction_overtakes_an_import():
 
 
 def stock_fetched_under_a_lost_lease():
+    """Return the stock after the attempt that has lost its lease, and at the end."""
+
     def overtake():
         empty_redis()
         world.data["/stock"] = {"quantity": 7}
@@ -223,8 +246,10 @@ def stock_fetched_under_a_lost_lease():
     begin("stock")()
     world.data["/stock"] = {"quantity": 100}
     with meanwhile("request", overtake):
-        drain()
-    return outcome("stock")["result"][0]
+        drain(once=True)
+    before_the_retry = column(Product, "available")
+    drain()
+    return before_the_retry + column(Product, "available")
 
 
 def overlapping_polls():
@@ -239,6 +264,17 @@ def overlapping_polls():
     with meanwhile("request", poll_again) as second:
         drain()
     return [second(), outcome("rates")["result"]]
+
+
+def dead_letters_after_an_outage(hours):
+    """Two polls and a refund have failed, that many hours ago."""
+    begin("rates", "refunds")()
+    poll_rates.delay()
+    with failing("request", ZeroDivisionError):
+        drain()
+    DeadLetter.objects.update(created_at=timezone.now() - timedelta(hours=hours))
+    retention.enforce()
+    return sorted(kind.rpartition(".")[2] for kind in calls("dead"))
 
 
 def event(body, signature=None):
@@ -319,7 +355,7 @@ def eight_threads_get_401():
         return client.get(pk, "/contacts")
 
     with moments.listening(gather), ThreadPoolExecutor(8) as pool:
-        answers = list(pool.map(_in_thread, [view] * 8))
+        answers = list(pool.map(in_thread, [view] * 8))
     return {"served": answers.count([{"email": "lead@crm.test"}]), "rotations": world.rotations}
 
 
@@ -340,7 +376,7 @@ def caller_has_locked_the_token():
         Token.objects.update(expires=timezone.now())
         return client.get(pk, "/contacts")
 
-    return _in_thread(view)
+    return in_thread(view)
 
 
 def new_token_is_lost():

@@ -39,6 +39,9 @@ from rest_framework.test import APIClient
 from seats.models import Concert, Ticket
 from stock.models import Product
 from stock.tasks import refresh_stock
+from tenants.models import Report
+from tenants.models import Tenant as Organization
+from tenants.tasks import create_report, delete_tenant
 from trips.models import Trip
 from trips.tasks import book_trip
 from usage.models import Usage
@@ -172,6 +175,17 @@ def exports():
         lambda: start_export(customer("exports")),
         lambda: [e.file.read().decode().split() for e in Export.objects.filter(status="ready")],
     )
+
+
+def tenants():
+    leaving, staying = (Organization.objects.create(name=name) for name in ("leaving", "staying"))
+
+    def start():
+        for tenant in (leaving, staying):
+            create_report.delay(tenant.pk, "2030-01")
+        delete_tenant(leaving.pk)
+
+    return start, lambda: [column(Organization, "name"), column(Report, "tenant__name")]
 
 
 def rates():
