@@ -94,7 +94,6 @@ def reader(lab, migrated_template, tmp_path_factory):
         project.append("mysite/settings.py", "INSTALLED_APPS = tuple(INSTALLED_APPS)")
         reader.write(read("install") + read("monitoring"))
         project.append("mysite/settings.py", on_test_servers(SETTINGS, project))
-        project.append("mysite/__init__.py", "from mysite.celery import app")
         project.append("logo.svg", "<svg/>")
         project.env |= {"DJANGO_SETTINGS_MODULE": "mysite.settings", "C_FORCE_ROOT": "1"}
         apps = " ".join(add_app(reader, page) for page in [*PAGES, "readme"])

@@ -23,11 +23,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 def test_the_application_in_the_readme_is_the_one_that_the_guides_run_on():
+    files = "mysite/celery.py", "mysite/__init__.py"
     in_readme, in_guide = (
-        [re.sub("  # .*", "", code) for _, file, code in blocks(read(page)) if "celery" in file]
+        [re.sub("  # .*", "", code) for _, file, code in blocks(read(page)) if file in files]
         for page in ("../README", "guides/tasks")
     )
-    assert in_readme == in_guide != []
+    assert in_readme == in_guide
+    assert len(in_guide) == len(files)
 
 
 def test_the_settings_in_the_readme_are_those_that_the_guides_run_on():
