@@ -21,13 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of
 #: ``docs/upgrading.md``. What differs is written as "step: path", and matched as a pattern.
-DIFFERENCES = [
-    (
-        "kinds list --json",
-        r"^doctor --json: json\.(causes|dead letters)\.action$",
-        "The advice in `doctor --json` names the new spelling of each command.",
-    ),
-]
+DIFFERENCES = []
 
 
 def test_a_changed_or_missing_member_is_a_difference_and_a_new_one_is_not():
