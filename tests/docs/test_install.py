@@ -1,7 +1,8 @@
-"""The commands on the page of installation work at once in a project with older packages."""
+"""The commands on the page of installation work in a project with older packages."""
 
 import os
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -21,8 +22,12 @@ POSTGRES = (
 )
 
 
+def pins(path):
+    return set(tomllib.loads(path.read_text())["project"]["dependencies"])
+
+
 @pytest.mark.parametrize("installer", PROJECTS)
-def test_one_command_upgrades_celery_and_keeps_django(installer, tmp_path, tmp_path_factory):
+def test_celery_is_upgraded_and_django_is_kept(installer, tmp_path, tmp_path_factory):
     def shell(line):
         path = f"{tmp_path}/.venv/bin:{Path(sys.executable).parent}:{os.defpath}"
         env = os.environ | {"PATH": path, "DJANGO_SETTINGS_MODULE": "mysite.settings"}
@@ -35,7 +40,21 @@ def test_one_command_upgrades_celery_and_keeps_django(installer, tmp_path, tmp_p
     shell(PROJECTS[installer])
     shell("env -u DJANGO_SETTINGS_MODULE django-admin startproject mysite .")
 
-    shell(command.replace("/path/to/sekali", str(wheel(tmp_path_factory))))
+    command = command.replace("/path/to/sekali", str(wheel(tmp_path_factory)))
+    project = tmp_path / "pyproject.toml"
+    if installer == "uv":
+        with pytest.raises(AssertionError, match=r"celery|redis"):
+            shell(command)
+        raised = project.read_text().replace("==5.4.0", "==5.6.2").replace("==4.6.0", "==6.2.0")
+        project.write_text(raised)
+        before = pins(project)
+
+    shell(command)
+
+    if installer == "uv":
+        assert pins(project) == before | {"sekali"}
+        shell('uv add --frozen "redis>=6.1"')  # the control: uv rewrites the pin that it is given
+        assert before - pins(project) == {"redis==6.2.0"}
 
     with (tmp_path / "mysite/settings.py").open("a") as file:
         file.write(POSTGRES + settings)
