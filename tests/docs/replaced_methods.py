@@ -24,7 +24,6 @@ def replaced(project):
     gc.unfreeze()  # or a worker's child would not list what it has inherited
     gc.collect()
     own, found = (*SEKALI, *project), set()
-    no_library = (*own, "builtins")
     for each in gc.get_objects():
         if issubclass(type(each), ModuleType):
             if _package(each) not in own:
@@ -35,7 +34,7 @@ def replaced(project):
         else:
             for name in _ours_in(each):
                 # Unless a library's class declares the name, the object only holds a callback.
-                bases = (base for base in type(each).__mro__ if _package(base) not in no_library)
+                bases = (base for base in type(each).__mro__[:-1] if _package(base) not in own)
                 found |= set([_name(base, name) for base in bases if name in vars(base)][:1])
     return sorted(found - CALLBACKS)
 
