@@ -57,8 +57,8 @@ def settle():
     wait_until(lambda: not calls.filter(state__in=["pending", "running"]))
 ```
 """
-#: These need another project. ``test_tutorial.py`` and ``test_tenants.py`` run them.
-ELSEWHERE = "(?s)## (Repair a chord|Carry the tenant to the worker).*?(?=\n## |$)"
+#: This needs another project. ``test_tenants.py`` runs it.
+ELSEWHERE = "(?s)## Carry the tenant to the worker.*?(?=\n## |$)"
 #: The README sets a project up as the guide does, and ``tests/deploy`` runs its commands.
 BLOCKS_ELSEWHERE = "(?s)```(sh|python\n# mysite/).*?```"
 

@@ -24,12 +24,12 @@ print("shop.tasks.total" in page.text)  # True
 
 
 def test_a_resent_post_a_killed_worker_and_two_replays(lab, postgres, broker, tmp_path):
-    """The guide's chord runs here too, because this project has a result backend."""
+    """A chord is repaired here too, because this project has a result backend."""
     page = read("tutorial").replace("time.sleep(20)", HANG_ONCE)
     create, build, kill, restart, replay = re.split(
         "Append each block|When it prints|With Celery's default|We have no courier", page
     )
-    chord = read("advanced/steps").partition("## Repair a chord")[2]
+    chord = read("../tests/docs/sequels/chord")
     break_chord, repair_chord = chord.split("Add the price")
 
     with Reader(new_project(lab, tmp_path, postgres.create("tutorial"))) as reader:
