@@ -100,6 +100,46 @@ def test_a_project_without_the_app_is_warned(new_shop):
     assert "operations.W033" in shop.project.attempt("manage.py", "check").stderr
 
 
+EARLY_CONTROL = """
+import django
+from mysite.celery import app
+control = app.control
+django.setup()
+from shop.tasks import add
+control.revoke(add.apply_async((1, 2), countdown=600).id)
+"""
+
+
+def test_a_control_that_was_taken_before_django_cancels_stored_calls(new_shop):
+    shop = new_shop("durable")
+    shop.python("-c", EARLY_CONTROL)
+    assert shop.stored_calls() == {("shop.tasks.add", "cancelled"): 1}
+
+
+EAGER = """
+import django
+from celery import shared_task
+from mysite.celery import app
+django.setup()
+from django.db import connection
+
+@{decorator}(sekali={{"atomic": True}})
+def is_atomic():
+    return connection.in_atomic_block
+
+print(is_atomic.apply().get())
+"""
+
+
+@pytest.mark.in_ci("shared_task")
+@pytest.mark.parametrize("decorator", ["shared_task", "app.task"])
+def test_eager_calls_keep_their_options_without_the_app(new_shop, decorator):
+    """A project's test settings may leave the app out, and pytest doesn't use ``manage.py``."""
+    shop = new_shop("durable")
+    shop.project.append("mysite/settings.py", "INSTALLED_APPS.remove('operations')")
+    assert shop.python("-c", EAGER.format(decorator=decorator)).split() == ["True"]
+
+
 #: What each module had in release 0.16.0, apart from Python's and Celery's own names.
 NAMES = {
     "operations.celery": """
