@@ -8,7 +8,7 @@ from django.utils import timezone
 
 from locks import Lease, leased
 from operations.attempts import lease_waits
-from operations.states import simulation
+from operations.states import claims, rescue, simulation
 from tests.contract import feature
 from tests.contract.job_declarations import both
 from tests.contract.jobs import HOUR, change, fresh, is_waiting
@@ -70,6 +70,18 @@ def test_run_now_outlasts_a_wait_for_a_lease(jobs, settings, monkeypatch, by, pa
     change(row, **{name: F(name) - 3 * HOUR for name in ("not_before", "run_after", "due_at")})
     assert jobs.call(job, 4).not_before < timezone.now()
     assert jobs.attempt(row).result == 4
+
+
+@feature(DEBOUNCE)
+@pytest.mark.parametrize("end", [rescue.return_claims_of, rescue.rescue_claims_of])
+def test_run_now_outlasts_a_claim_that_ends_before_the_function_begins(jobs, end):
+    job = debounced(jobs, "decorator")  # with a lease, a claimed call keeps its unique key
+    row = run_now(jobs.call(job, 1))
+    assert claims.claim(row.id, row.kind, claimed_by="gone/1#a", fifo=False)
+    assert end("gone/1#a")[0]
+    merged = jobs.call(job, 2)
+    assert (merged.id, merged.asleep) == (row.id, False)
+    assert jobs.attempt(row).result == 2
 
 
 @feature(DEBOUNCE)
