@@ -1,8 +1,12 @@
 """A signal to stop arrives while the main process of ``celery worker`` waits for the database."""
 
+import os
+import signal
+
 import psycopg
 import pytest
 
+from operations.celery.calls import held_signals
 from tests.lab.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -114,3 +118,21 @@ def test_a_signal_that_is_not_held_finds_the_connection_locked(new_shop, sender)
     """The negative control. The receiver then waits for that lock for ever."""
     shop, _ = interrupt(new_shop, sender, "SIGTERM", UNGUARDED="1")
     assert shop.notes("connection is busy") == [[True]]
+
+
+@pytest.mark.parametrize("handler", [None, signal.SIG_IGN, signal.SIG_DFL, print])
+def test_only_a_handler_in_python_is_replaced(monkeypatch, handler):
+    """None is the handler of a program that embeds Python. Python could not restore it."""
+    handlers = dict.fromkeys((signal.SIGTERM, signal.SIGINT, signal.SIGQUIT), handler)
+
+    def install(number, new):
+        old, handlers[number] = handlers[number], new
+        return old
+
+    with monkeypatch.context() as patch:
+        patch.setattr(held_signals, "worker_pid", os.getpid())
+        patch.setattr(signal, "getsignal", handlers.get)
+        patch.setattr(signal, "signal", install)
+        with held_signals.held():
+            assert (handler in handlers.values()) == (handler is not print)
+    assert set(handlers.values()) == {handler}

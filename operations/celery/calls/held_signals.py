@@ -37,7 +37,9 @@ def held() -> Iterator[None]:
     # A signal mask would not do, since Python also runs the handler if another thread gets the
     # signal. Each signal is raised anew, because Celery's handlers replace themselves.
     received: list[int] = []
-    usual = {each: signal.signal(each, lambda got, _: received.append(got)) for each in _SIGNALS}
+    # Only a handler in Python can use the connection, and Python can't restore one in C.
+    handled = [each for each in _SIGNALS if callable(signal.getsignal(each))]
+    usual = {each: signal.signal(each, lambda got, _: received.append(got)) for each in handled}
     try:
         yield
     finally:
