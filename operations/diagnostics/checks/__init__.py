@@ -327,14 +327,20 @@ def _lease_keys_without_braces(name: str, function: Any) -> Iterator[CheckMessag
         key = vars(wrapper)[marks.KEY]
         parameters = inspect.signature(wrapper).parameters  # type: ignore[arg-type]
         for word in _constant_words(key):
-            # A flag's name is a natural label, as in "sync:full".
-            if word in parameters and not isinstance(parameters[word].default, bool):
+            if word in parameters and _may_identify(parameters[word]):
                 yield checks.Warning(
                     f"The lease {key!r} of {name} ({discovery.place_of(function)}) has {word} "
                     f"without braces, so calls for different values of {word} share one lease.",
                     hint=f"Write {{{word}}} to use the argument's value.",
                     id="operations.W064",
                 )
+
+
+def _may_identify(parameter: inspect.Parameter) -> bool:
+    """Return whether a key may need the parameter's value. Otherwise its name is only a label."""
+    is_flag = isinstance(parameter.default, bool)  # as in "sync:full"
+    is_many = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+    return not (is_flag or is_many or parameter.name in ("task", "claim"))  # no caller passes those
 
 
 def _constant_words(key: str) -> list[str]:

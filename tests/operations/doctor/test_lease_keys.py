@@ -4,7 +4,7 @@ import pytest
 
 from locks import leased
 from operations import operation
-from operations.diagnostics.checks import mistakes
+from operations.diagnostics.checks import _lease_keys_without_braces, mistakes
 
 
 @pytest.mark.usefixtures("own_kinds")
@@ -34,3 +34,13 @@ def test_a_parameter_without_braces(key, word):
 
     hints = [each.hint for each in mistakes([]) if "test.keyed" in each.msg]
     assert hints == ([f"Write {{{word}}} to use the argument's value."] if word else [])
+
+
+@pytest.mark.parametrize(
+    ("word", "is_named"), [("task", False), ("claim", False), ("options", False), ("shop", True)]
+)
+def test_a_parameter_that_is_no_single_value_of_the_caller_is_a_label(word, is_named):
+    @leased(f"sync:{{pk}}:{word}")
+    def keyed(task, claim, pk, shop, **options): ...
+
+    assert bool(list(_lease_keys_without_braces("keyed", keyed))) == is_named
