@@ -23,7 +23,9 @@ from sekali.task_ids import operation_id_of, request_id_of
 #: A line break inside a value that was printed with indentation, such as JSON.
 _CONTINUED = r"(?<=[,\[({])\r?\n[ \t]+|\n[ \t]*(?=[])}])"
 #: What surrounds a list in Python or SQL, and the comma of a tuple with one item.
-_AROUND_LIST = r"^(?:\w+ *= *|<\w+ (?=\[)|(?i:in) |ARRAY)|(?<=[])])[>;]$|,(?=\))"
+_AROUND_LIST = r"^(?:\w+(?:: [\w[\]]+)? *= *|<\w+ (?=\[)|(?i:in) |ARRAY)|(?<=[])])[>;]$|,(?=\))"
+#: A list of quoted words, each of which may be an id.
+_QUOTED_IDS = r"""\[(?:\s*["'][\w-]+["']\s*,?)+\s*]"""
 #: A word from code or from a sentence, unlike an id that is merely unknown.
 _NO_ID = re.compile(r"[][(){}=]|:$|^[A-Z][a-z]+$")
 
@@ -157,8 +159,10 @@ def _refuse_mentions(
 
 
 def _is_list_in_code(text: str) -> bool:
-    """Return whether each item is one UUID, and all are written alike, as in ``UUID('...')``."""
+    """Return whether the items are quoted ids, or UUIDs that are all written alike."""
     body = re.sub(_AROUND_LIST, "", text.strip(pasted_lists.PADDING))
+    if re.fullmatch(_QUOTED_IDS, body):
+        return True
     for separators in (pasted_lists.CELLS, pasted_lists.WORDS):
         forms = {ANY_UUID.subn("", item) for item in pasted_lists.split(body, separators)}
         if [count for _, count in forms] == [1]:

@@ -28,6 +28,8 @@ CLEAR = [
     "id,\n<a>,\n<b>,",
     "  id\n------\n <a>\n <b>\n(2 rows)",
     '["<a>", "<b>"]',
+    '["<a>", "order-9", "<b>"]',
+    "ids: list[str] = ['<a>', '<b>']",
     "{<a>,<b>}",
     "[UUID('<a>'), UUID('<b>')]",
     "[UUID('<a>'),\n UUID('<b>')]",
