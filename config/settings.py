@@ -310,9 +310,12 @@ RESTOCKING = env.flag(
     "Without SHOP_TASKS: serve POST /api/v1/inventory/restock. Set it for all roles, and run the "
     "role restocking.",
 )
-if RESTOCKING and not SHOP_TASKS:
-    # The Celery tasks of EXTRA_APPS stay on Sekali's application, without make_durable().
-    SILENCED_SYSTEM_CHECKS = ["operations.W035"]
+if not SHOP_TASKS:
+    # The shop's tasks are imported, but operations do their work.
+    SILENCED_SYSTEM_CHECKS = ["operations.W063"]
+    if RESTOCKING:
+        # The Celery tasks of EXTRA_APPS stay on Sekali's application, without make_durable().
+        SILENCED_SYSTEM_CHECKS += ["operations.W035"]
 
 # --- Flower --------------------------------------------------------------------------
 

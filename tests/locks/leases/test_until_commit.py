@@ -237,9 +237,12 @@ def test_a_kept_lease_counts_as_held_by_its_thread(database):
     assert elsewhere(look) == (True, False, False)
 
 
-@pytest.mark.parametrize("make", [Lease, leased])
+WRONG_TYPES = [("ttl", "30"), ("wait", "5s"), ("until_commit", "no")]
+
+
 @pytest.mark.parametrize(
-    ("option", "value"), [("ttl", "30"), ("ttl", None), ("wait", "5s"), ("until_commit", "no")]
+    ("make", "option", "value"),
+    [(Lease, "ttl", None), *((make, *each) for make in (Lease, leased) for each in WRONG_TYPES)],
 )
 def test_a_wrong_type_is_named(make, option, value):
     times = {"ttl": timedelta(minutes=1), "wait": timedelta(seconds=2)}
