@@ -3,6 +3,8 @@
 :func:`operation` declares an operation, its ``enqueue()`` makes a call, and a :class:`Handle`
 follows that call. A handler may take a :class:`Claim`, and :class:`Dependency` guards the handler's
 requests to other services.
+
+PYTEST_DONT_REWRITE: pytest would otherwise warn if a project imports this package before it starts.
 """
 
 from typing import TYPE_CHECKING

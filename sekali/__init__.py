@@ -1,4 +1,7 @@
-"""The parts of Sekali that can be imported before Django has loaded its apps, such as settings."""
+"""The parts of Sekali that can be imported before Django has loaded its apps, such as settings.
+
+PYTEST_DONT_REWRITE: pytest would otherwise warn if a project imports this package before it starts.
+"""
 
 from sekali import deprecated  # noqa: F401  (makes moved modules importable)
 

@@ -29,6 +29,20 @@ def send_again(id: uuid.UUID) -> None:
     execute(_SEND_AGAIN, {"id": id})
 
 
+_END_WAIT = """
+UPDATE operations_operation AS o
+SET not_before = statement_timestamp(), due_at = statement_timestamp(),
+    sent_at = statement_timestamp(), asleep = false
+FROM operations_operation AS old WHERE o.id = %(id)s AND old.id = o.id
+RETURNING extract(epoch FROM old.not_before - statement_timestamp())::float AS rest
+"""
+
+
+def end_wait(id: uuid.UUID) -> float:
+    """Mark one pending call as due and sent. Return how many seconds it still had to wait."""
+    return max(0.0, float(fetch_all(_END_WAIT, {"id": id})[0]["rest"]))
+
+
 # Simulates the passing of time for the calls that wait for a delay or a sleep. The skipped time
 # counts as deferred time, so that a test reaches ``SEKALI_DEFER_LIMIT`` as production would.
 _SKIP_AHEAD = """

@@ -19,6 +19,8 @@ ALLOWED = {
     # These configure the application of ``sekali_worker``, which Celery loads before Django.
     "sekali.celery": "operations.worker.",
     "sekali.celery_settings": "operations.worker.",
+    # Pytest loads this module in every run, and it loads the audit only for the flag.
+    "sekali.pytest_plugin": "operations.faults.",
     # This is a value in ``CACHES``, which django-redis imports.
     "sekali.server_settings": "locks.sentinel",
 }

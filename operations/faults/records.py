@@ -1,0 +1,160 @@
+"""What an extra run records, and what a fault must provide."""
+
+import uuid
+from collections import Counter
+from dataclasses import dataclass, field
+from types import FrameType
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
+
+from operations.faults.effects import Request
+from operations.faults.hooks import Site
+
+if TYPE_CHECKING:
+    from operations.faults.comparison import Comparison
+    from operations.faults.run import Run
+
+#: A "call" is one of a task, and "cache" is a write to Django's cache.
+EventType = Literal["read", "write", "commit", "call", "cache", "request"]
+#: How often each value occurs, by model, column, and "added", "changed" or "deleted". The empty
+#: column counts whole rows.
+Changes = dict[tuple[str, str, str], Counter[Any]]
+
+
+@dataclass(eq=False)
+class Event:
+    type: EventType
+    #: The model, task or outside function.
+    subject: str
+    #: The project's lines that led here, innermost first.
+    stack: tuple[Site, ...]
+    #: Counts the attempt's events with the same type, subject and stack, from 1.
+    visit: int
+    #: Whether the attempt held no lock, lease or uncommitted write.
+    is_free: bool
+    #: Whether the event belongs to the task or view, and not to middleware.
+    is_inner: bool
+    request: Request | None = None
+    #: For a request: the other side has received it, and the caller has got an error.
+    has_arrived: bool = True
+    has_failed: bool = False
+    #: For a call: a mock has taken it.
+    is_mocked: bool = False
+    #: For a commit: the lines that have registered ``on_commit`` callbacks, and their events.
+    callbacks: tuple[Site, ...] = ()
+    in_callbacks: "list[Event]" = field(default_factory=list)
+    #: For a write: the columns that an ``UPDATE`` sets, and its last parameter, usually the id.
+    columns: tuple[str, ...] = ()
+    row: Any = None
+
+    @property
+    def place(self) -> tuple[Any, ...]:
+        """Identify this event in another run of the same test."""
+        return self.type, self.subject, self.stack, self.visit
+
+    @property
+    def is_effect(self) -> bool:
+        return self.request is not None and self.request.is_effect
+
+    @property
+    def is_change(self) -> bool:
+        return self.type in ("write", "call") or (self.is_effect and self.has_arrived)
+
+
+@dataclass(eq=False)
+class Attempt:
+    #: The name of the task, or the dotted name of the view.
+    name: str
+    id: uuid.UUID | None = None
+    #: Sekali's ``Kind`` of the task or operation, and Celery's task. A view has neither.
+    kind: Any = None
+    task: Any = None
+    home: Site = Site("", 0, "")  # noqa: RUF009  (immutable)
+    events: list[Event] = field(default_factory=list)
+    #: The call's state afterwards. For a view it is "done" or "failed", by the status.
+    state: str = ""
+    has_arguments: bool = True
+    #: Makes a second, equal call or POST. None if Sekali would keep the two apart.
+    repeat: Any = None
+    result: Any = None
+    error: BaseException | None = None
+    is_killed: bool = False
+    is_replay: bool = False
+    has_slept: bool = False
+    #: Whether the attempt has taken a lock whose release can't be seen.
+    is_locked: bool = False
+    leases: list[Any] = field(default_factory=list)
+    visits: Counter[Any] = field(default_factory=Counter)
+    #: The attempt's ``database.Transactions``.
+    transactions: Any = None
+
+    def site_of(self, event: Event) -> Site:
+        return event.stack[0] if event.stack else self.home
+
+
+@dataclass
+class Outcome:
+    """The facts at the end of an episode."""
+
+    attempts: list[Attempt]
+    rows: Changes
+    #: The text of the rows that were added or changed.
+    text: str
+    #: The number of new or changed calls, by name and state.
+    calls: Counter[tuple[str, str]]
+
+
+@dataclass(frozen=True)
+class Harm:
+    #: One word for the sort of harm. With ``subject``, it identifies a finding.
+    sort: Literal["lost", "rows", "race", "repeated", "crash", "overwrite"]
+    subject: str
+    text: str
+    fix: str
+
+
+@dataclass(eq=False)
+class Fault:
+    """One fault at one event of a run without faults. This base class causes none."""
+
+    episode: int
+    #: The attempt's position in its episode.
+    index: int
+    attempt: Attempt
+    event: Event
+    #: Whether the result includes the next episode, in which a view's calls may run.
+    includes_next: ClassVar[bool] = False
+
+    @property
+    def text(self) -> str:
+        """What happens, as the words after "If"."""
+        raise NotImplementedError
+
+    @property
+    def site(self) -> Site:
+        return self.attempt.site_of(self.event)
+
+    @property
+    def owner(self) -> str:
+        """The name under which equal harm is one finding."""
+        return self.attempt.name
+
+    @property
+    def is_note(self) -> bool:
+        return False
+
+    def reference(self) -> "Fault | None":
+        """Return what happens in the run that shows the right result, by default nothing."""
+        return None
+
+    def strike(self, run: "Run") -> None:
+        """Act just after the event."""
+
+    def intercept(self, run: "Run", event: Event, send: Any, frames: list[FrameType]) -> Any:  # noqa: ARG002
+        """Answer an outside call of the struck call, at the event or later."""
+        return send()
+
+    def after_attempt(self, run: "Run") -> None:
+        """Act when the struck attempt has ended."""
+
+    def judge(self, run: "Run", compared: "Comparison") -> Harm | None:
+        raise NotImplementedError

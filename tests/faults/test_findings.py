@@ -1,0 +1,125 @@
+"""Each wrong program in ``project/shop`` is named, and no right one, however a test runs it."""
+
+import re
+from functools import cache
+
+import pytest
+
+from tests.docs.pages import read
+from tests.faults.audit import run_pytest
+
+pytestmark = pytest.mark.slow
+
+#: In the order of the report.
+EXPECTED = [
+    "shop.tasks.confirm:lost:mail",
+    "shop.tasks.dun:lost:shop.tasks.provider.notify",
+    "shop.tasks.flag:lost:shop.Order",
+    "shop.tasks.hide:lost:mail",
+    "shop.tasks.ignore_status:lost:POST:provider.invalid/charges",
+    "shop.tasks.pay:lost:shop.tasks.award_ok",
+    "shop.tasks.report_spam:lost:shop.Item",
+    "shop.views.submit:lost:shop.tasks.send_ok",
+    "shop.tasks.credit:rows:shop.Order",
+    "shop.tasks.credit_operation:rows:shop.Order",
+    "shop.tasks.add_book:race:shop.Item",
+    "shop.tasks.add_book_operation:race:shop.Item",
+    "shop.tasks.award:race:shop.Order",
+    "shop.tasks.remind:race:mail",
+    "shop.views.revoke:race:shop.Item",
+    "shop.views.send_draft:race:mail",
+    "shop.tasks.handler:crash:GET:provider.invalid/charges",
+    "shop.tasks.atomic_mail:repeated:mail",
+    "shop.tasks.charge:repeated:shop.provider.charge",
+    "shop.tasks.invite:repeated:mail",
+    "shop.tasks.newsletter:repeated:mail",
+    "shop.tasks.post:repeated:POST:provider.invalid/charges",
+    "shop.tasks.nightly:race:shop.Item",
+]
+NIGHTLY = EXPECTED[-1]
+
+
+@cache
+def audit_of(project, way):
+    return run_pytest(project, "--sekali-faults", "-W", "error", "check_programs.py", WAY=way)
+
+
+@pytest.fixture
+def audit(project):
+    return audit_of(project, "drain")
+
+
+@pytest.mark.in_ci("drain", "eager", "direct")
+@pytest.mark.parametrize("way", ["drain", "eager", "direct", "commit"])
+def test_each_mistake_is_named_and_no_right_program(project, way):
+    audit = audit_of(project, way)
+
+    assert audit.ids == EXPECTED, audit.output
+    assert re.search(r"= \d+ passed, \d+ warnings in", audit.output)
+    tried, tasks = re.search(r"Tried (\d+) of (\d+) durable tasks and 8 views", audit.text).groups()
+    assert int(tried) == int(tasks) - 1
+    assert re.findall(r"(?m)^    \d+: (.*), as in", audit.output) == [
+        "the task may ask the service before it repeats a request, but a mock answers"
+    ]
+    assert audit.exit_code == 1
+
+
+def test_a_finding_names_the_line_that_has_the_mistake(project, audit):
+    def line(name):
+        file, number = re.search(rf"(?m)^shop\.\w+\.{name} \((.*):(\d+)\)$", audit.output).groups()
+        return (project.path / file).read_text().splitlines()[int(number) - 1].strip()
+
+    assert line("pay") == 'if new(pk).update(status="paid"):'
+    assert line("submit").startswith("transaction.on_commit(")
+    assert line("add_book") == "exists = Item.objects.filter(order=pk).exists()"
+    assert line("handler").startswith("requests.get(")
+
+
+def test_each_finding_is_a_warning_of_the_test_that_showed_it(audit):
+    assert len(audit.warnings) == len(EXPECTED)
+    for test, text in audit.warnings:
+        assert f".{test.partition('[')[2][:-1]} (shop/" in text
+
+
+def test_the_summary_says_what_was_not_tried(audit):
+    assert "Sekali faults: test 1 of " in audit.output
+    assert "Tasks that no passing test ran (1): shop.tasks.never_tested\n" in audit.text
+    assert "declare (2): shop.provider.track, shop.provider.was_charged\n" in audit.text
+    assert "This is no proof" in audit.text
+
+
+def test_notes_and_accepted_findings_leave_the_exit_code_alone(project):
+    accepted = f"sekali_accepted={EXPECTED[8]} Points are free.\nold:lost:mail It was repaired."
+    tests = [f"check_programs.py::test_program[{name}]" for name in ("credit", "nightly")]
+    audit = run_pytest(project, "--sekali-faults", "-o", accepted, *tests)
+
+    assert (audit.exit_code, audit.ids, len(audit.warnings)) == (0, [NIGHTLY], 1)
+    assert "0 open findings, 1 note, 1 accepted." in audit.text
+    assert "In sekali_accepted, but not found (1): old:lost:mail\n" in audit.text
+    assert "In sekali_effects, but never called (2)" in audit.text
+
+
+def test_an_acceptance_needs_a_reason(project):
+    audit = run_pytest(project, "--sekali-faults", "-o", f"sekali_accepted={NIGHTLY}")
+
+    assert audit.exit_code == pytest.ExitCode.USAGE_ERROR
+    assert f"write a reason after {NIGHTLY}" in audit.output
+
+
+def test_a_project_without_a_durable_task_is_told_so(project, audit):
+    (project.path / "plain.py").write_text("def test_nothing(): pass")
+    (project.path / "plain_settings.py").write_text("INSTALLED_APPS = []")
+    plain = run_pytest(
+        project, "--sekali-faults", "--noconftest", "--ds=plain_settings", "plain.py"
+    )
+
+    assert plain.exit_code == 0
+    assert "This project has no durable task" in plain.output
+    assert "This project has no durable task" not in audit.output
+
+
+def test_the_manual_shows_a_finding_as_it_is_printed(audit):
+    for page in "../README", "guides/testing":
+        shown = re.search(r"(?s)```text\n(shop\.tasks\.pay .*?)```", read(page))[1]
+        printed = audit.output.replace("check_programs.py::test_program[pay]", "{test}")
+        assert re.sub("(?<=Test: ).*", "{test}", shown) in printed
