@@ -114,6 +114,7 @@ nav:
           - reference/middleware.md
           - reference/locks.md
           - reference/testing.md
+          - reference/faults.md
           - reference/limits.md
       - Running Sekali:
           - reference/installation.md

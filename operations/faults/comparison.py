@@ -67,8 +67,7 @@ class Comparison:
         for key, events in _effects(self.usual).items():
             have = arrived.get(key, [])
             if len(have) < len(events) or len(_distinct(have)) < len(_distinct(events)):
-                name = "a mail" if key[0] == "mail" else key[0]
-                yield Difference(key[0], f"{name} never goes out")
+                yield Difference(key[0], f"{events[0].label} never goes out")
 
     def lost_calls(self) -> Iterator[Difference]:
         for name in _calls(self.usual) - _calls(self.got):
@@ -148,17 +147,17 @@ class Comparison:
 
     def takes_new_path(self, attempt: Attempt) -> bool:
         """Return whether the attempt makes a change at a line where the usual run makes none."""
-        known = {e.stack[:1] for each in self.usual.attempts for e in each.events if e.is_change}
-        return any(event.is_change and event.stack[:1] not in known for event in attempt.events)
+        known = {e.stack for each in self.usual.attempts for e in each.events if e.is_change}
+        return any(event.is_change and event.stack not in known for event in attempt.events)
 
 
 def _effects(outcome: Outcome) -> dict[tuple[Any, ...], list[Event]]:
-    """Return the effects that have arrived, by their name and line."""
+    """Return the effects that have arrived, by their subject and call stack."""
     found = defaultdict(list)
     for attempt in outcome.attempts:
         for event in attempt.events:
             if event.is_effect and event.has_arrived:
-                found[event.subject, event.stack[:1]].append(event)
+                found[event.subject, event.stack].append(event)
     return dict(found)
 
 

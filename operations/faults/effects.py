@@ -43,6 +43,15 @@ class Request:
         return next((found[name] for name in map(_plain, KEYS) if found.get(name)), None)
 
     @property
+    def subject(self) -> str:
+        """The name without a URL, which may come from a test's data."""
+        return self.name.partition(" ")[0]
+
+    @property
+    def label(self) -> str:
+        return "a mail" if self.via == "mail" else self.name
+
+    @property
     def is_http(self) -> bool:
         return self.via in ("requests", "httpx")
 

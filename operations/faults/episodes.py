@@ -28,7 +28,7 @@ from operations.celery.calls import publishing
 from operations.celery.tasks import declaration, durability
 from operations.faults.cache import Caches
 from operations.faults.database import Transactions
-from operations.faults.hooks import Hook, hooked, site_of
+from operations.faults.hooks import Hook, hooked, replaced, site_of
 from operations.faults.outside import Outside
 from operations.faults.records import Attempt, Outcome
 from operations.faults.rows import Rows
@@ -57,7 +57,7 @@ class Episodes:
         self._calls_before: Counter[tuple[str, str]] | None = None
         #: While a direct call runs, its id. The calls that it makes didn't run in the test either.
         self._only: uuid.UUID | None = None
-        self._thread = threading.current_thread()
+        self._thread, self._has_hooks = threading.current_thread(), False
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -110,7 +110,8 @@ class Episodes:
         attempt.transactions = Transactions(run, attempt)
         with ExitStack() as stack:
             stack.enter_context(attempt.transactions.installed())
-            if threading.current_thread() is not run.thread:  # there, the first call's hooks apply
+            if not self._has_hooks:  # a race's second call uses those of the first
+                stack.enter_context(replaced(self, "_has_hooks", True))
                 stack.enter_context(self.caches.watched())
                 stack.enter_context(self.outside.watched())
                 stack.callback(lambda: run.thread and run.thread.join(5))

@@ -13,8 +13,9 @@ from django.db.transaction import TransactionManagementError
 from operations.faults import recovery
 from operations.faults.comparison import Comparison
 from operations.faults.effects import Request
+from operations.faults.fault import Fault, Harm
 from operations.faults.hooks import is_project
-from operations.faults.records import Attempt, Event, Fault, Harm
+from operations.faults.records import Attempt, Event
 from operations.faults.run import Run
 
 #: An outage ends after this many failures, or when a person replays the call.
@@ -48,8 +49,7 @@ class Outage(Fault):
 
     @property
     def text(self) -> str:
-        what = "this mail" if self.event.subject == "mail" else self.event.subject
-        return f"{what} {self.happening}"
+        return f"{self.event.label} {self.happening}"
 
     def intercept(self, run: Run, event: Event, send: Any, frames: list[FrameType]) -> Any:
         assert run.now is not None

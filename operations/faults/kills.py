@@ -7,8 +7,9 @@ from collections.abc import Iterator
 
 from operations.faults import recovery
 from operations.faults.comparison import Comparison
+from operations.faults.fault import Fault, Harm
 from operations.faults.hooks import Site
-from operations.faults.records import Attempt, Fault, Harm
+from operations.faults.records import Attempt
 from operations.faults.run import Killed, Run
 
 
@@ -34,10 +35,8 @@ class Kill(Fault):
     def text(self) -> str:
         if self.event.callbacks:
             return "the process is killed between the commit and this on_commit callback"
-        names = {"": "this commit", "the cache": "this write to the cache", "mail": "this mail"}
-        return (
-            f"the worker is killed just after {names.get(self.event.subject, self.event.subject)}"
-        )
+        names = {"commit": "this commit", "cache": "this write to the cache"}
+        return f"the worker is killed just after {names.get(self.event.type, self.event.label)}"
 
     def strike(self, run: Run) -> None:
         assert run.victim is not None
@@ -51,9 +50,8 @@ class Kill(Fault):
 class KilledView(Kill):
     """Nobody runs a view again, so whatever its callbacks would have done is lost."""
 
-    @property
-    def owner(self) -> str:
-        return self.site.function or self.attempt.name
+    def id_of(self, harm: Harm) -> str:
+        return f"{self.site.function or self.attempt.name}:lost:{harm.subject}"
 
     def judge(self, run: Run, compared: Comparison) -> Harm | None:  # noqa: ARG002
         in_callbacks = {event.subject for event in self.event.in_callbacks if event.is_change}

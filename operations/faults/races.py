@@ -17,7 +17,8 @@ from django.db import connections
 
 from operations.faults import recovery
 from operations.faults.comparison import Comparison
-from operations.faults.records import Attempt, Event, Fault, Harm
+from operations.faults.fault import Fault, Harm
+from operations.faults.records import Attempt, Event
 from operations.faults.run import Killed, Run, Stop
 
 #: A second call that stays at one instruction for this many looks, 0.1 s apart, waits for a lock.
@@ -73,12 +74,11 @@ class Race(Fault):
     @property
     def text(self) -> str:
         what = "call" if self.attempt.kind else "POST"
-        read = "read of " * (self.event.type == "read") + self.event.subject
-        return f"a second, equal {what} runs just after this {read}"
+        read = "this read of " * (self.event.type == "read") + self.event.label
+        return f"a second, equal {what} runs just after {read}"
 
-    @property
-    def owner(self) -> str:
-        return self.site.function
+    def id_of(self, harm: Harm) -> str:  # noqa: ARG002
+        return f"{self.site.function}:race:{self.event.subject.removeprefix('the ')}"
 
     @property
     def is_note(self) -> bool:
@@ -98,12 +98,14 @@ class Race(Fault):
             return None  # the second call has stood back
         if {first.state, second.state} != {self.attempt.state}:
             return None  # the conflict has raised an error
+        for (event, *_), _, _ in compared.repeats():
+            text = f"{event.label} goes out twice"
+            return Harm("race", event.subject, text, _LEASE if is_task else _CONDITIONAL)
         for subject, text in compared.extra_rows():
-            return Harm("race", subject, text, _UNIQUE)
-        for repeat in compared.repeats():
-            name = repeat.events[0].subject
-            text = f"{'a mail' if name == 'mail' else name} goes out twice"
-            return Harm("race", name, text, _LEASE if is_task else _CONDITIONAL)
+            # A row that doesn't exist yet can't be locked.
+            return Harm(
+                "race", subject, text, _UNIQUE if subject == self.event.subject else _LOCK_ROW
+            )
         if (harm := _wrong_value(first, compared)) is None and compared.has_open_calls:
             run.doubt = "a race stores a call twice, but the test doesn't run that call"
         return harm

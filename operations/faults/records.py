@@ -1,17 +1,12 @@
-"""What an extra run records, and what a fault must provide."""
+"""What an extra run records."""
 
 import uuid
 from collections import Counter
 from dataclasses import dataclass, field
-from types import FrameType
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import Any, Literal
 
 from operations.faults.effects import Request
 from operations.faults.hooks import Site
-
-if TYPE_CHECKING:
-    from operations.faults.comparison import Comparison
-    from operations.faults.run import Run
 
 #: A "call" is one of a task, and "cache" is a write to Django's cache.
 EventType = Literal["read", "write", "commit", "call", "cache", "request"]
@@ -50,6 +45,11 @@ class Event:
     def place(self) -> tuple[Any, ...]:
         """Identify this event in another run of the same test."""
         return self.type, self.subject, self.stack, self.visit
+
+    @property
+    def label(self) -> str:
+        """The words for the event's subject in a finding."""
+        return self.request.label if self.request else self.subject
 
     @property
     def is_effect(self) -> bool:
@@ -101,60 +101,3 @@ class Outcome:
     text: str
     #: The number of new or changed calls, by name and state.
     calls: Counter[tuple[str, str]]
-
-
-@dataclass(frozen=True)
-class Harm:
-    #: One word for the sort of harm. With ``subject``, it identifies a finding.
-    sort: Literal["lost", "rows", "race", "repeated", "crash", "overwrite"]
-    subject: str
-    text: str
-    fix: str
-
-
-@dataclass(eq=False)
-class Fault:
-    """One fault at one event of a run without faults. This base class causes none."""
-
-    episode: int
-    #: The attempt's position in its episode.
-    index: int
-    attempt: Attempt
-    event: Event
-    #: Whether the result includes the next episode, in which a view's calls may run.
-    includes_next: ClassVar[bool] = False
-
-    @property
-    def text(self) -> str:
-        """What happens, as the words after "If"."""
-        raise NotImplementedError
-
-    @property
-    def site(self) -> Site:
-        return self.attempt.site_of(self.event)
-
-    @property
-    def owner(self) -> str:
-        """The name under which equal harm is one finding."""
-        return self.attempt.name
-
-    @property
-    def is_note(self) -> bool:
-        return False
-
-    def reference(self) -> "Fault | None":
-        """Return what happens in the run that shows the right result, by default nothing."""
-        return None
-
-    def strike(self, run: "Run") -> None:
-        """Act just after the event."""
-
-    def intercept(self, run: "Run", event: Event, send: Any, frames: list[FrameType]) -> Any:  # noqa: ARG002
-        """Answer an outside call of the struck call, at the event or later."""
-        return send()
-
-    def after_attempt(self, run: "Run") -> None:
-        """Act when the struck attempt has ended."""
-
-    def judge(self, run: "Run", compared: "Comparison") -> Harm | None:
-        raise NotImplementedError

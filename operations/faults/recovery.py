@@ -3,7 +3,8 @@
 from django.db import IntegrityError
 
 from operations.faults.comparison import Comparison, Difference, Repeat
-from operations.faults.records import Attempt, Fault, Harm
+from operations.faults.fault import Fault, Harm
+from operations.faults.records import Attempt
 from operations.faults.run import Run
 
 TOGETHER = "Call delay() inside the transaction, and leave the rest to that task (guides/tasks.md)."
@@ -99,13 +100,13 @@ def _repeated(run: Run, repeat: Repeat, compared: Comparison) -> Harm | None:
     first, attempts = repeat.events[0], attempts_of_victim(run)
     request, is_atomic = first.request, run.victim.kind.atomic
     assert request is not None
-    name = "a mail" if request.via == "mail" else request.name
+    name = first.label
     if repeat.has_keys:
         text = f"{name} goes out again with another idempotency key"
-        return Harm("repeated", request.name, text, _SAVE_FIRST)
+        return Harm("repeated", first.subject, text, _SAVE_FIRST)
     if compared.has_void_token(repeat.events) and not first.has_failed:
         text = f"{name} goes out twice, first with a value that is no longer in the database"
-        return Harm("repeated", request.name, text, _NOT_ATOMIC if is_atomic else _SAVE_FIRST)
+        return Harm("repeated", first.subject, text, _NOT_ATOMIC if is_atomic else _SAVE_FIRST)
     if attempts[-1].is_replay and len(attempts) == 2:
         return None
     if _may_look_up(attempts[-1], repeat):
@@ -113,13 +114,13 @@ def _repeated(run: Run, repeat: Repeat, compared: Comparison) -> Harm | None:
         return None
     if is_atomic and first in run.victim.events:
         text = f"the task rolls back and runs again, so {name} goes out twice"
-        return Harm("repeated", request.name, text, _NOT_ATOMIC)
+        return Harm("repeated", first.subject, text, _NOT_ATOMIC)
     if repeat.surplus > 1 or not (run.victim.is_killed or any(e.has_failed for e in repeat.events)):
         text = f"{name} goes out again, although it had succeeded"
-        return Harm("repeated", request.name, text, _ONE_EFFECT)
+        return Harm("repeated", first.subject, text, _ONE_EFFECT)
     if request.via == "mail":  # no mail server takes a key
         return None
-    return Harm("repeated", request.name, f"{name} goes out twice, without a key", _KEY)
+    return Harm("repeated", first.subject, f"{name} goes out twice, without a key", _KEY)
 
 
 def _may_look_up(attempt: Attempt, repeat: Repeat) -> bool:

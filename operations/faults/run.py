@@ -10,7 +10,7 @@ import pytest
 from operations import testing
 from operations.faults.effects import Request
 from operations.faults.hooks import frames_in_attempt, sites_of
-from operations.faults.records import Attempt, Event, EventType, Fault, Outcome
+from operations.faults.records import Attempt, Event, EventType, Outcome
 from operations.faults.report import Tally
 from operations.faults.rows import Rows
 
@@ -24,10 +24,12 @@ class Stop(pytest.fail.Exception):  # type: ignore[name-defined,misc]
 
 
 class Run:
-    """:param moves_clock: whether skipped waits also pass for ``timezone.now()``"""
+    """:param fault: a ``Fault``, or None
+    :param moves_clock: whether skipped waits also pass for ``timezone.now()``
+    """
 
     def __init__(
-        self, fault: Fault | None, declared: list[str], tally: Tally, *, moves_clock: bool = False
+        self, fault: Any, declared: list[str], tally: Tally, *, moves_clock: bool = False
     ) -> None:
         self.fault, self.declared, self.tally = fault, declared, tally
         self.moves_clock = moves_clock
@@ -87,7 +89,7 @@ class Run:
         """Return whether the fault is meant for this attempt."""
         fault = self.fault
         is_episode = fault is not None and fault.episode == len(self.outcomes)
-        return is_episode and self.attempts[fault.index : fault.index + 1] == [attempt]  # type: ignore[union-attr]
+        return is_episode and self.attempts[fault.index : fault.index + 1] == [attempt]
 
     def is_involved(self, attempt: Attempt) -> bool:
         if self.is_target(attempt) or attempt is self.second:

@@ -38,7 +38,7 @@ class Reader(ExitStack):
     def act(self, text):
         """Run each block that is not a file. Those in Python share their variables."""
         for language, file, code in self.blocks(text):
-            if file or language == "html":
+            if file or language in ("html", "ini", "text"):
                 continue
             if language == "python":
                 run_in_shell(partial(self.shell, session=hash(text)), code)

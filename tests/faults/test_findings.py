@@ -16,8 +16,8 @@ EXPECTED = [
     "shop.tasks.dun:lost:shop.tasks.provider.notify",
     "shop.tasks.flag:lost:shop.Order",
     "shop.tasks.hide:lost:mail",
-    "shop.tasks.ignore_status:lost:POST:provider.invalid/charges",
-    "shop.tasks.pay:lost:shop.tasks.award_ok",
+    "shop.tasks.ignore_status:lost:POST",
+    "shop.tasks.pay:lost:shop.tasks.award_points",
     "shop.tasks.report_spam:lost:shop.Item",
     "shop.views.submit:lost:shop.tasks.send_ok",
     "shop.tasks.credit:rows:shop.Order",
@@ -25,15 +25,15 @@ EXPECTED = [
     "shop.tasks.add_book:race:shop.Item",
     "shop.tasks.add_book_operation:race:shop.Item",
     "shop.tasks.award:race:shop.Order",
-    "shop.tasks.remind:race:mail",
-    "shop.views.revoke:race:shop.Item",
-    "shop.views.send_draft:race:mail",
-    "shop.tasks.handler:crash:GET:provider.invalid/charges",
+    "shop.tasks.remind:race:shop.Order",
+    "shop.views.revoke:race:shop.Order",
+    "shop.views.send_draft:race:shop.Order",
+    "shop.tasks.handler:crash:GET",
     "shop.tasks.atomic_mail:repeated:mail",
     "shop.tasks.charge:repeated:shop.provider.charge",
     "shop.tasks.invite:repeated:mail",
     "shop.tasks.newsletter:repeated:mail",
-    "shop.tasks.post:repeated:POST:provider.invalid/charges",
+    "shop.tasks.post:repeated:POST",
     "shop.tasks.nightly:race:shop.Item",
 ]
 NIGHTLY = EXPECTED[-1]
@@ -41,7 +41,9 @@ NIGHTLY = EXPECTED[-1]
 
 @cache
 def audit_of(project, way):
-    return run_pytest(project, "--sekali-faults", "-W", "error", "check_programs.py", WAY=way)
+    # Tests that commit empty the database, so it must not have the example project's tables.
+    options = "--sekali-faults", "-W", "error", *["--create-db"] * (way == "commit")
+    return run_pytest(project, *options, "check_programs.py", WAY=way)
 
 
 @pytest.fixture

@@ -60,8 +60,8 @@ def test_the_audit_works_with_pytest_7_and_other_mocks(lab, migrated_template, t
     audit = run_pytest(project, *arguments, from_tree=False)
 
     assert audit.ids == [
-        "shop.tasks.ignore_status:lost:POST:provider.invalid/charges",
-        "shop.tasks.post:repeated:POST:provider.invalid/charges",
+        "shop.tasks.ignore_status:lost:POST",
+        "shop.tasks.post:repeated:POST",
         "shop.tasks.nightly:race:shop.Item",
     ], audit.output
     assert "Inconclusive" not in audit.output

@@ -14,10 +14,10 @@ pytestmark = pytest.mark.slow
 EXPECTED = [
     "shop.tasks.dun:lost:shop.tasks.provider.notify",
     "shop.tasks.flag:lost:shop.Order",
-    "shop.tasks.pay:lost:shop.tasks.award_ok",
+    "shop.tasks.pay:lost:shop.tasks.award_points",
     "shop.tasks.charge:repeated:shop.tasks.provider.charge",
     "shop.tasks.newsletter:repeated:mail",
-    "shop.tasks.post:repeated:POST:provider.invalid/charges",
+    "shop.tasks.post:repeated:POST",
     "shop.tasks.nightly:race:shop.Item",
 ]
 

@@ -1,4 +1,4 @@
-"""Tasks with one mistake each. A name that ends with ``_ok`` has none."""
+"""Tasks with one mistake each. ``award_points`` and the names that end with ``_ok`` have none."""
 
 import contextlib
 import logging
@@ -38,7 +38,7 @@ def mail(text="Hello", to="ann@shop.test"):
 
 
 @atomic
-def award_ok(pk):
+def award_points(pk):
     order = Order.objects.select_for_update().get(pk=pk)
     order.points += 5
     order.save()
@@ -50,14 +50,14 @@ def award_ok(pk):
 @rerun
 def pay(pk):
     if new(pk).update(status="paid"):
-        award_ok.delay(pk)
+        award_points.delay(pk)
 
 
 @rerun
 def pay_ok(pk):
     with transaction.atomic():
         if new(pk).update(status="paid"):
-            award_ok.delay(pk)
+            award_points.delay(pk)
 
 
 @rerun
@@ -225,6 +225,12 @@ def remind(pk):
     if new(pk).exists():
         mail()
         new(pk).update(status="reminded")
+
+
+@rerun
+def send_each_time_ok(pk):
+    """Two calls send two mails, whether they overlap or not."""
+    mail(Order.objects.get(pk=pk).status)
 
 
 @atomic
