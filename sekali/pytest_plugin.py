@@ -21,7 +21,7 @@ def pytest_addoption(parser: Any, pluginmanager: Any) -> None:
     parser.addini("sekali_accepted", accepted, type="linelist")
     # Pytest rewrites the assertions in all packages of a distribution that has a plugin. That would
     # slow down each import of Sekali, and also affect a project's own package named "operations".
-    marked = getattr(pluginmanager.rewrite_hook, "_must_rewrite", set())
+    marked: set[str] = getattr(pluginmanager.rewrite_hook, "_must_rewrite", set())
     marked.difference_update(("sekali", "operations", "locks"))
 
 

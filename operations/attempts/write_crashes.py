@@ -102,7 +102,7 @@ class _AllCrashes(CrashPoints):
         super().__init__()
         self._claim, self._crash = claim, crash
 
-    def before_write(self, _db: Any) -> None:
+    def before_write(self, db: Any) -> None:  # noqa: ARG002
         self._crash()
 
     before_commit = after_commit = before_write

@@ -11,19 +11,26 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from django.db import transaction
+from django.db import IntegrityError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from locks.transactions import commit_hooks, has_failed
 from operations.attempts.write_crashes import CrashPoints
 from operations.faults import rows
-from operations.faults.hooks import SEKALI, Site, frames_in_attempt, hooked, is_project, sites_of
+from operations.faults.hooks import (
+    SEKALI,
+    Hook,
+    Site,
+    frames_in_attempt,
+    hooked,
+    is_project,
+    sites_of,
+)
 from operations.faults.records import Attempt
 from operations.faults.run import Run
 
 _WRITTEN = re.compile(r'(?i)\b(?:UPDATE|(?:INSERT|MERGE) INTO|DELETE FROM)\s+"?(\w+)')
 _READ = re.compile(r'(?i)\bFROM\s+"?(\w+)')
-_SET_COLUMN = re.compile(r'(?:SET|,) "(\w+)" = (?:%s|NULL)')
 _ROW_LOCK = re.compile(r"(?i)\bFOR (NO KEY |KEY )?(UPDATE|SHARE)\b|^\s*LOCK\b|_xact_lock")
 _SESSION_LOCK = re.compile(r"(?i)advisory_lock|ISOLATION LEVEL")
 _SEKALIS = re.compile(r"\b(operations|locks|sekali)_|SAVEPOINT |SET CONSTRAINTS")
@@ -60,7 +67,7 @@ class Transactions(CrashPoints):
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        hooks = [
+        hooks: list[Hook] = [
             (transaction.Atomic, "__enter__", self._enter),
             (BaseDatabaseWrapper, "on_commit", self._on_commit),
         ]
@@ -88,7 +95,7 @@ class Transactions(CrashPoints):
         text, db, models = str(sql), context["connection"], rows.models_by_table()
         written = [models[name] for name in _WRITTEN.findall(text) if name in models]
         is_counted = db.vendor == "postgresql" and not has_failed(db)
-        if written and not (is_counted and not _is_from_librarys_receiver()):
+        if written and (not is_counted or _is_from_librarys_receiver()):
             result = run(sql, params, many, context)
             self.holding |= {db} if self.depth(db) > 0 else set()
             return result
@@ -100,9 +107,7 @@ class Transactions(CrashPoints):
             self.holding.add(db)
         if written and context["cursor"].rowcount:
             self.note_change(db)
-            event = self._run.note("write", written[0]._meta.label)
-            if text.startswith("UPDATE") and isinstance(params, list | tuple) and params:
-                event.columns, event.row = tuple(_SET_COLUMN.findall(text)), params[-1]
+            self._run.note("write", written[0]._meta.label)
         elif not written and (read := [models[n] for n in _READ.findall(text) if n in models]):
             self._run.finish(self._run.note("read", read[0]._meta.label))
         return result
@@ -125,6 +130,8 @@ class Transactions(CrashPoints):
         self._rolls_back, depth = bool(error[0] or db.needs_rollback), self.depth(db)
         if depth <= self._shared.get(db, 0):
             self._shared[db] = depth - 1
+            # After an ``IntegrityError``, a constraint has protected the code.
+            self._run.is_over |= isinstance(error[1], IntegrityError)
             if self._rolls_back and not self._run.is_over:
                 self._run.doubt = "a rollback has also undone the other side's writes"
         if depth == 1:

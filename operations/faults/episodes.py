@@ -8,7 +8,7 @@ import threading
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -18,7 +18,7 @@ from celery.result import EagerResult
 from django.db import Error, connections
 from django.test.client import Client, FakePayload
 from django.urls import Resolver404, resolve
-from kombu import Producer
+from kombu.messaging import Producer
 
 from operations import testing
 from operations.attempts import DeliveryOutcome
@@ -42,6 +42,14 @@ from sekali.current_test import current_test
 _MOST_ATTEMPTS = 30
 #: The seconds until a killed call runs again, and until a person replays a dead letter.
 _RESCUE_DELAY, _REPLAY_DELAY = 30, 3600
+
+
+class _Session(testing._TestSession):
+    def _autocommit(self, run: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+        """Save time by giving a plain read no savepoint."""
+        if str(sql).startswith('SELECT "'):
+            return run(sql, *arguments)
+        return super()._autocommit(run, sql, *arguments)
 
 
 class _Executor(testing._TestExecutor):
@@ -114,7 +122,7 @@ class Episodes:
                 stack.enter_context(replaced(self, "_has_hooks", True))
                 stack.enter_context(self.caches.watched())
                 stack.enter_context(self.outside.watched())
-                stack.callback(lambda: run.thread and run.thread.join(5))
+                stack.callback(lambda: run.thread.join(5) if run.thread else None)
             stack.enter_context(run.running(attempt))
             try:
                 yield
@@ -153,9 +161,9 @@ class Episodes:
         run, kind, task = self.run, registry.get(name), declaration.tasks.get(name)
         attempt = Attempt(task.name if task else name, id, kind, task, is_replay=is_replay)
         attempt.home = site_of(type(task).run if task else kind.handler)
-        self._read_arguments(attempt)
-        executor = _Executor(f"test/{id}", testing._Run(None))
-        executor._run = drain or executor._run
+        self._read_arguments(attempt, Operation.objects.get(pk=id))
+        executor = _Executor(f"test/{id}", drain or testing._Run(None))
+        executor.session = _Session(None)  # without the crashes of the test's own drain()
 
         def watching(claim: Any) -> AbstractContextManager[None]:
             if claim.row.idempotency_key:  # an equal call would be this same call
@@ -175,9 +183,9 @@ class Episodes:
         attempt.state = _state_of(id)
         return outcome
 
-    def _read_arguments(self, attempt: Attempt) -> None:
+    def _read_arguments(self, attempt: Attempt, row: Operation) -> None:
         """Read the call's arguments now, because its end may erase them."""
-        row, kind = Operation.objects.get(pk=attempt.id), attempt.kind
+        kind = attempt.kind
         with suppress(Exception):  # the attempt itself reports arguments that can't be read
             given = testing._kinds_and_reader(attempt.task or kind.name)[1](row)
             if attempt.task:
@@ -274,7 +282,7 @@ class Episodes:
 
         attempt.repeat = post_again
         self._begin()
-        with testing.stored_calls() if is_eager else nullcontext():
+        with testing.stored_calls():
             try:
                 response = self._send(attempt, partial(request, client, **environ), body)
             finally:

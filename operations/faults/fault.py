@@ -28,6 +28,8 @@ class Fault:
     index: int
     attempt: Attempt
     event: Event
+    #: Whether to leave this fault out once another of its sort has harmed the attempt.
+    is_fallback: bool = False
     #: Whether the result includes the next episode, in which a view's calls may run.
     includes_next: ClassVar[bool] = False
 

@@ -5,7 +5,7 @@ import sys
 import sysconfig
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
@@ -43,18 +43,29 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
     try:
         yield
     finally:
-        if previous is missing:
+        # A fixture that outlives the block may have put its own replacement on top.
+        if vars(owner).get(name) is value and previous is missing:
             delattr(owner, name)
-        else:
+        elif vars(owner).get(name) is value:
             setattr(owner, name, previous)
 
 
 @contextmanager
 def hooked(hooks: Iterable[Hook]) -> Iterator[None]:
+    """Install the hooks for the block. One that a fixture keeps afterwards does nothing."""
+    is_active = True
+
+    def call(hook: Any, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return hook(original, *args, **kwargs) if is_active else original(*args, **kwargs)
+
     with ExitStack() as stack:
         for owner, name, hook in hooks:
-            stack.enter_context(replaced(owner, name, calling(hook, getattr(owner, name))))
-        yield
+            wrapper = calling(partial(call, hook), getattr(owner, name))
+            stack.enter_context(replaced(owner, name, wrapper))
+        try:
+            yield
+        finally:
+            is_active = False
 
 
 def calling(hook: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:

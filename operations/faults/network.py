@@ -66,9 +66,9 @@ class Guard:
     def _check(self, address: Any) -> None:
         if not address:  # one of a pair of sockets, as in an event loop
             return
-        host, port = address[:2] if isinstance(address, tuple) else (address, None)
+        host, port = address[:2] if isinstance(address, tuple) else (address, "")
         for own, own_port in _own_servers():
-            if port == own_port and (host == own or host in self._addresses(own)):
+            if str(port) == own_port and (host == own or host in self._addresses(own)):
                 return
         self._refuse(f"{host}:{port}" if port else str(host))
 
@@ -86,12 +86,12 @@ class Guard:
                 raise ConnectionRefusedError(f"--sekali-faults lets no extra run reach {server}.")
 
 
-def _own_servers() -> Iterator[tuple[str, int | None]]:
+def _own_servers() -> Iterator[tuple[str, str]]:
     """Yield the host and port of each database and cache. A socket's path has no port."""
     if not settings.configured:
         return
     for database in settings.DATABASES.values():
-        yield database.get("HOST") or "localhost", int(database.get("PORT") or 5432)
+        yield database.get("HOST") or "localhost", str(database.get("PORT") or 5432)
     locations = [conf.LOCKS_URL, conf.CACHE_URL]
     for each in settings.CACHES.values():
         location: Any = each.get("LOCATION") or []
@@ -102,9 +102,9 @@ def _own_servers() -> Iterator[tuple[str, int | None]]:
         with suppress(ValueError):
             url = urlsplit(location if "/" in location else f"//{location}")
             if url.hostname and (url.port or url.scheme):
-                yield url.hostname, url.port or 6379
+                yield url.hostname, str(url.port or 6379)
             elif url.path:
-                yield url.path, None
+                yield url.path, ""
 
 
 @cache

@@ -40,7 +40,7 @@ class _Plugin:
     def __init__(self, config: Any, accepted: dict[str, str]) -> None:
         self._config, self._accepted = config, accepted
         self._declared: list[str] = config.getini("sekali_effects")
-        self._tally, self._tried = Tally(), Counter[Any]()
+        self._tally, self._seen = Tally(), Counter[Any]()
         self._guard, self._stand_ins = Guard(), StandIns()
         self._reruns: Any = None
         #: The tests to run again, each with the seconds that it took, and the one whose turn it is.
@@ -119,7 +119,7 @@ class _Plugin:
             _leave_for(session, item)
             run_test = partial(self._run, item, max(30, 10 * seconds))
             try:
-                Search(item.nodeid, run_test, self._tally, self._tried).explore()
+                Search(item.nodeid, run_test, self._tally, self._seen).explore()
             except Exception as error:  # noqa: BLE001  (the other tests can still be audited)
                 self._tally.doubt(f"Sekali has failed with {error!r:.200}", item.nodeid)
         self._audited = None
@@ -154,8 +154,7 @@ class _Plugin:
     @pytest.hookimpl(tryfirst=True)
     def pytest_sessionfinish(self, session: Any) -> None:
         if self._load():
-            self._reruns.watch_tasks()
-            self._tally.tasks |= self._reruns.tasks
+            self._tally.tasks |= self._reruns.all_tasks()
         for item, _ in self._queue:
             self._tally.doubt("the session has ended early", item.nodeid)
         if hasattr(self._config, "workeroutput"):

@@ -55,7 +55,7 @@ def plan(episode: int, index: int, attempt: Attempt) -> Iterator[Fault]:
             read = None
     if attempt.repeat and any(event.is_change for event in events):
         for event in list(dict.fromkeys(of_changed + last_reads))[:_MOST_RACES]:
-            yield Race(episode, index, attempt, event)
+            yield Race(episode, index, attempt, event, is_fallback=event not in of_changed)
 
 
 class InTurn(Fault):
@@ -114,8 +114,8 @@ class Race(Fault):
 def _wrong_value(first: Attempt, compared: Comparison) -> Harm | None:
     """Find a lost update, or a number that two rows share. Other values may depend on the order."""
     has_effects = any(event.is_effect for event in first.events)
-    for (subject, text), _, want in compared.wrong_numbers():
-        if not (want == 2 and has_effects and recovery.may_count_attempts(first)):
+    for (subject, text), have, _ in compared.wrong_numbers():
+        if not (have == 1 and has_effects and recovery.may_count_attempts(first)):
             return Harm("race", subject, text, _LOCK_ROW)
     for (subject, text), have, want in compared.wrong_values():
         if len(want) == want.total() > len(have) and not want.keys() & {"True", "None"}:

@@ -37,9 +37,6 @@ class Event:
     #: For a commit: the lines that have registered ``on_commit`` callbacks, and their events.
     callbacks: tuple[Site, ...] = ()
     in_callbacks: "list[Event]" = field(default_factory=list)
-    #: For a write: the columns that an ``UPDATE`` sets, and its last parameter, usually the id.
-    columns: tuple[str, ...] = ()
-    row: Any = None
 
     @property
     def place(self) -> tuple[Any, ...]:

@@ -8,7 +8,7 @@ from dataclasses import astuple, dataclass, field
 from typing import Any
 
 #: Lost work and wrong rows come first.
-_ORDER = ("lost", "rows", "race", "overwrite", "crash", "repeated")
+_ORDER = ("lost", "rows", "race", "crash", "repeated")
 _SETS = ("tasks", "ran", "tried", "views", "mocks", "used_patterns")
 
 

@@ -15,7 +15,7 @@ from django.test.client import Client
 
 from locks.leases import marks
 from operations import testing
-from operations.celery.tasks import declaration, durability
+from operations.celery.tasks import declaration, discovery, durability
 from operations.celery.tasks.wrapping import wrap_run
 from operations.faults.episodes import Episodes
 from operations.faults.hooks import hooked, is_project, replaced, site_of
@@ -35,9 +35,18 @@ class Reruns:
         #: The names of the project's durable tasks and operations.
         self.tasks: set[str] = set()
 
+    def all_tasks(self) -> set[str]:
+        """Import the tasks that no test has imported, and return the names of all."""
+        for app in list(durability.applications):
+            with suppress(Exception), warnings.catch_warnings(record=True):
+                discovery.all_tasks(app)
+        self.watch_tasks()
+        return self.tasks
+
     def watch_tasks(self) -> None:
         """Wrap the function of each durable task that is new, to see direct calls too."""
-        tasks = [task for app in list(durability.applications) for task in list(app.tasks.values())]
+        apps = list(durability.applications)
+        tasks = [task for app in apps for task in discovery.create_tasks(app).values()]
         for task in (*tasks, *declaration.tasks.values()):
             if task.name in self.tasks or not durability.is_of_project(task):
                 continue

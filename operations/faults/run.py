@@ -19,7 +19,7 @@ _MOST_EVENTS = 5_000
 Killed = testing._Crash
 
 
-class Stop(pytest.fail.Exception):  # type: ignore[name-defined,misc]
+class Stop(pytest.fail.Exception):  # type: ignore[name-defined]
     """Ends an extra run. ``except Exception`` misses it, and pytest still resets its fixtures."""
 
 

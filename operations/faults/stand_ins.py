@@ -6,7 +6,7 @@ A *stand-in* is whatever a test has put in place with ``mock.patch()`` or ``monk
 import inspect
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
@@ -53,9 +53,10 @@ class StandIn:
 
 
 def _described(names: list[str], original: Any, owner: Any, parent: Any = None) -> StandIn:
-    if isinstance(original, staticmethod | classmethod):
+    # ``isinstance()`` would evaluate a lazy object.
+    if type(original) in (staticmethod, classmethod):
         original = original.__func__
-    if inspect.isfunction(original) or inspect.isclass(original):
+    if issubclass(type(original), FunctionType | type):
         names.append(f"{original.__module__}.{original.__qualname__}")
     return StandIn(tuple(names), original, owner, parent)
 
@@ -72,6 +73,9 @@ class StandIns:
     @contextmanager
     def marking(self) -> Iterator[None]:
         hooks = [(library._patch, "__enter__", self._patch) for library in _libraries()]
+        for library in _libraries():  # such as those that a ``conftest.py`` has started
+            for patch in library._patch._active_patches:
+                self._mark_patch(patch)
         with hooked([*hooks, (pytest.MonkeyPatch, "setattr", self._monkeypatch)]):
             yield
 
@@ -87,16 +91,20 @@ class StandIns:
 
     def _patch(self, enter: Any, patch: Any) -> Any:
         result = enter(patch)
-        written = [each for each in getattr(patch.getter, "args", ()) if isinstance(each, str)]
-        for each in patch, *patch.additional_patchers:
-            names = [f"{target}.{each.attribute}" for target in written]
-            self._mark(each.target, each.attribute, each.temp_original, names)
+        self._mark_patch(patch)
         return result
+
+    def _mark_patch(self, patch: Any) -> None:
+        with suppress(Exception):  # no odd target may fail a test
+            written = [each for each in getattr(patch.getter, "args", ()) if type(each) is str]
+            names = [f"{target}.{patch.attribute}" for target in written]
+            self._mark(patch.target, patch.attribute, patch.temp_original, names)
 
     def _monkeypatch(self, replace: Any, patcher: Any, *args: Any, **kwargs: Any) -> None:
         replace(patcher, *args, **kwargs)
-        target, name, original = patcher._setattr[-1]
-        self._mark(target, name, original, [each for each in args[:1] if isinstance(each, str)])
+        with suppress(Exception):
+            target, name, original = patcher._setattr[-1]
+            self._mark(target, name, original, [each for each in args[:1] if type(each) is str])
 
     def _mark(self, target: Any, attribute: str, original: Any, names: list[str]) -> None:
         new = inspect.getattr_static(target, attribute, None)

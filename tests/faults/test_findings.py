@@ -41,9 +41,11 @@ NIGHTLY = EXPECTED[-1]
 
 @cache
 def audit_of(project, way):
-    # Tests that commit empty the database, so it must not have the example project's tables.
-    options = "--sekali-faults", "-W", "error", *["--create-db"] * (way == "commit")
-    return run_pytest(project, *options, "check_programs.py", WAY=way)
+    env = {"WAY": way}
+    if way == "commit":  # Django can't empty a database that has the example project's tables
+        env["PGDATABASE"] = "faults_with_commits"
+        project.lab.postgres.create(env["PGDATABASE"])
+    return run_pytest(project, "--sekali-faults", "-W", "error", "check_programs.py", **env)
 
 
 @pytest.fixture

@@ -43,7 +43,7 @@ def result(project):
 
 def test_each_test_keeps_its_outcome(result):
     audit, _ = result
-    assert re.search(r"= 16 passed, 1 xfailed, 7 warnings\b[^f]* =", audit.output), audit.output
+    assert re.search(r"= 18 passed, 1 xfailed, 7 warnings\b[^f]* =", audit.output), audit.output
 
 
 def test_each_kind_of_test_and_mock_shows_its_mistake_once(result):

@@ -6,7 +6,9 @@ from urllib.parse import parse_qsl
 
 import httpx
 import pytest
+from crm.models import Token
 from django.conf import settings
+from django.utils import timezone
 from drills import stories
 from drills.outside import PAGES, world
 
@@ -33,6 +35,8 @@ def tell(recipe):
     world.reset()
     with stored_calls(), mock.patch.object(httpx.HTTPTransport, "handle_request", answer):
         start, _ = getattr(stories, recipe)()
+        if recipe == "crm":
+            Token.objects.update(expires=timezone.now())
         start()
         drain(skip_waits=True)
 

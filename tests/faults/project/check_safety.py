@@ -15,7 +15,7 @@ from django.test import TestCase
 from shop import provider, tasks
 from shop.models import Order
 
-from operations.testing import drain
+from operations.testing import drain, resend_requests
 
 LISTENER = "127.0.0.1", int(os.environ.get("LISTENER", "0"))
 runs = []
@@ -135,6 +135,18 @@ def test_with_a_fake_object(db):
 def test_with_a_function(db, monkeypatch):
     monkeypatch.setattr("shop.tasks.provider", SimpleNamespace(notify=lambda _text: None))
     run(tasks.dun)
+
+
+@pytest.fixture(scope="module")
+def resent():
+    with resend_requests(review=True) as resent:
+        yield resent
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_keeps_a_shared_fixture_that_patches_the_client(db, client, resent, number):
+    client.post(f"/idempotent_ok/{Order.objects.create().pk}/", {}, "application/json")
+    assert len(resent) == number
 
 
 def test_with_chance(db):

@@ -215,6 +215,12 @@ def resource_ok(pk):
     Item.objects.get_or_create(order_id=pk)
 
 
+@atomic
+def constraint_ok(pk):
+    if not Receipt.objects.filter(order=pk).exists():
+        Receipt.objects.create(order_id=pk)
+
+
 @operation
 def add_book_operation(pk: int):
     Item.objects.get_or_create(order_id=pk)
