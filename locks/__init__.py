@@ -6,6 +6,8 @@ from such a process carries the fence of the lease (``fenced_update``), or the r
 guards against it.
 
 The cache is in ``locks.cache``.
+
+PYTEST_DONT_REWRITE: pytest would otherwise warn if a project imports this package before it starts.
 """
 
 from typing import TYPE_CHECKING
