@@ -22,6 +22,7 @@ class Repeat(NamedTuple):
     surplus: int
     #: Whether the repeats have idempotency keys, which then differ.
     has_keys: bool
+    is_optional: bool
 
 
 class Comparison:
@@ -66,7 +67,8 @@ class Comparison:
         arrived = _effects(self.got)
         for key, events in _effects(self.usual).items():
             have = arrived.get(key, [])
-            if len(have) < len(events) or len(_distinct(have)) < len(_distinct(events)):
+            is_lost = len(have) < len(events) or len(_distinct(have)) < len(_distinct(events))
+            if is_lost and not events[0].is_optional:
                 yield Difference(key[0], f"{events[0].label} never goes out")
 
     def lost_calls(self) -> Iterator[Difference]:
@@ -131,7 +133,7 @@ class Comparison:
                 has_keys = all(each.request and each.request.key for each in events)
                 count = (lambda sent: len(_distinct(sent))) if has_keys else len
                 if (surplus := count(events) - count(usual[key])) > 0:
-                    yield Repeat(events, surplus, has_keys)
+                    yield Repeat(events, surplus, has_keys, usual[key][0].is_optional)
 
     def has_void_token(self, events: list[Event]) -> bool:
         """Return whether the first request has an unstored value, and the last a stored one."""

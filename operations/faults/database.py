@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import psycopg
 from django.db import IntegrityError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -58,6 +59,7 @@ class Transactions(CrashPoints):
         self._changed: set[Any] = set()
         self._callbacks: list[_Callback] = []
         self._rolls_back = False
+        self._iterators: list[Any] = []
         #: By connection, the depth of the blocks that also contain a fault's own writes.
         self._shared: dict[Any, int] = {}
         attempt.is_locked = any((db.isolation_level or 0) > 2 for db in self._connected())
@@ -71,8 +73,16 @@ class Transactions(CrashPoints):
             (transaction.Atomic, "__enter__", self._enter),
             (BaseDatabaseWrapper, "on_commit", self._on_commit),
         ]
-        with hooked(hooks), super().installed():
-            yield
+        try:
+            with hooked(hooks), super().installed():
+                yield
+        except BaseException:
+            # The garbage collector may close an interrupted ``iterator()`` during another query,
+            # and would wait for ever for the connection. The server's cursor can stay.
+            for cursor in self._iterators:
+                psycopg.Cursor.close(cursor.cursor)
+                cursor.close = lambda: None
+            raise
 
     def share(self) -> None:
         """Note that somebody else writes now. Undoing an open block would undo that too."""
@@ -94,6 +104,8 @@ class Transactions(CrashPoints):
     def _query(self, run: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
         text, db, models = str(sql), context["connection"], rows.models_by_table()
         written = [models[name] for name in _WRITTEN.findall(text) if name in models]
+        if isinstance(context["cursor"].cursor, psycopg.ServerCursor):
+            self._iterators.append(context["cursor"])
         is_counted = db.vendor == "postgresql" and not has_failed(db)
         if written and (not is_counted or _is_from_librarys_receiver()):
             result = run(sql, params, many, context)

@@ -17,6 +17,7 @@ from operations.faults.fault import Fault, Harm
 from operations.faults.hooks import is_project
 from operations.faults.records import Attempt, Event
 from operations.faults.run import Run
+from sekali.error_causes import causes_of
 
 #: An outage ends after this many failures, or when a person replays the call.
 _MOST_FAILURES = 15
@@ -49,7 +50,7 @@ class Outage(Fault):
 
     @property
     def text(self) -> str:
-        return f"{self.event.label} {self.happening}"
+        return f"{self.event.label.replace('a mail', 'the mail server')} {self.happening}"
 
     def intercept(self, run: Run, event: Event, send: Any, frames: list[FrameType]) -> Any:
         assert run.now is not None
@@ -105,6 +106,7 @@ class Outage(Fault):
             return Harm("lost", failed.subject, f"{ending}, but {lost[0].text}", self.fix)
         if not after and (left := stuck if before else [*compared.lost_rows()] * is_only_work):
             return Harm("lost", left[0].subject, f"{ending}, but {left[0].text}", self.fix)
+        self.event.is_optional |= bool(before or after) and run.errors[-1] is not None
         return None
 
 
@@ -202,7 +204,8 @@ def _crash_of_handler(
         return None
     if is_guess and isinstance(getattr(bug, "obj", None), Exception):
         return None  # the declared function's real error may have that attribute
-    cause = bug.__context__
-    is_in_handler = cause is not None and bug.__cause__ is None
-    is_ours = any(cause is each for each in errors) or hasattr(cause, "response")
-    return bug if (is_in_handler and is_ours) or isinstance(bug, UnboundLocalError) else None
+    is_in_handler = bug.__cause__ is None and any(
+        cause in errors or hasattr(cause, "response")
+        for cause in causes_of(bug.__context__, behind=lambda error: [error.__context__])
+    )
+    return bug if is_in_handler or isinstance(bug, UnboundLocalError) else None

@@ -98,7 +98,7 @@ class Race(Fault):
             return None  # the second call has stood back
         if {first.state, second.state} != {self.attempt.state}:
             return None  # the conflict has raised an error
-        for (event, *_), _, _ in compared.repeats():
+        for (event, *_), *_ in compared.repeats():
             text = f"{event.label} goes out twice"
             return Harm("race", event.subject, text, _LEASE if is_task else _CONDITIONAL)
         for subject, text in compared.extra_rows():

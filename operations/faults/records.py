@@ -32,6 +32,8 @@ class Event:
     #: For a request: the other side has received it, and the caller has got an error.
     has_arrived: bool = True
     has_failed: bool = False
+    #: For a request of the run without faults: the task does its work even if this fails.
+    is_optional: bool = False
     #: For a call: a mock has taken it.
     is_mocked: bool = False
     #: For a commit: the lines that have registered ``on_commit`` callbacks, and their events.

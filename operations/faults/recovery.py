@@ -12,6 +12,7 @@ _RECORD_LAST = (
     "Record the work only after its effect, and commit the status together with the next delay() "
     "(guides/habits.md)."
 )
+_KEEP_STATUS = "Change the status only when the service has said yes or no (guides/habits.md)."
 _LEASE = "Use @leased instead of a flag in the cache, which a kill leaves set (guides/leases.md)."
 _ATOMIC = 'Give the task the option "atomic", so that its writes commit once (guides/habits.md).'
 _CONDITIONAL = (
@@ -32,13 +33,17 @@ def attempts_of_victim(run: Run) -> list[Attempt]:
 
 
 def judge(fault: Fault, run: Run, compared: Comparison) -> Harm | None:
-    last = attempts_of_victim(run)[-1]
-    # Sekali has only asked a person about a dead letter, so the repeats of a replay don't count.
+    attempts = attempts_of_victim(run)
     return (
-        _lost(fault, last, compared)
-        or (None if last.is_replay else _wrong_rows(fault, last, compared))
+        _lost(fault, attempts, compared)
+        or (None if _is_only_replayed(attempts) else _wrong_rows(fault, attempts[-1], compared))
         or next(filter(None, (_repeated(run, each, compared) for each in compared.repeats())), None)
     )
+
+
+def _is_only_replayed(attempts: list[Attempt]) -> bool:
+    """Return whether only a person has repeated the call. That person decides about repeats."""
+    return all(attempt.is_replay for attempt in attempts[1:])
 
 
 def last_of(fault: Fault, differences: list[Difference]) -> Difference:
@@ -51,7 +56,8 @@ def _has_effects(attempt: Attempt) -> bool:
     return any(event.is_effect for event in attempt.events)
 
 
-def _lost(fault: Fault, last: Attempt, compared: Comparison) -> Harm | None:
+def _lost(fault: Fault, attempts: list[Attempt], compared: Comparison) -> Harm | None:
+    last = attempts[-1]
     is_stuck = last.state == "dead" and isinstance(last.error, IntegrityError)
     if not is_stuck and (last.state != fault.attempt.state or compared.has_open_calls):
         return None
@@ -72,15 +78,19 @@ def _lost(fault: Fault, last: Attempt, compared: Comparison) -> Harm | None:
         fix = TOGETHER
     elif fault.event.type == "cache":
         fix = _LEASE
+    elif any(map(compared.takes_new_path, attempts)):
+        fix = _KEEP_STATUS
     return Harm("lost", subject, text, fix)
 
 
 def _wrong_rows(fault: Fault, last: Attempt, compared: Comparison) -> Harm | None:
     if last.state != fault.attempt.state:
         return None
+    usual_attempts = sum(each.name == last.name for each in compared.usual.attempts)
     wrong = list(compared.extra_rows(only_copies=True))
     for difference, have, want in compared.wrong_numbers():
-        if abs(have) > abs(want) and not (want == 1 and may_count_attempts(fault.attempt)):
+        is_count = 0 < want <= usual_attempts and may_count_attempts(fault.attempt)
+        if abs(have) > abs(want) and not is_count:
             wrong.append(difference)
     if not wrong:
         return None
@@ -107,7 +117,7 @@ def _repeated(run: Run, repeat: Repeat, compared: Comparison) -> Harm | None:
     if compared.has_void_token(repeat.events) and not first.has_failed:
         text = f"{name} goes out twice, first with a value that is no longer in the database"
         return Harm("repeated", first.subject, text, _NOT_ATOMIC if is_atomic else _SAVE_FIRST)
-    if attempts[-1].is_replay and len(attempts) == 2:
+    if _is_only_replayed(attempts) or repeat.is_optional:
         return None
     if _may_look_up(attempts[-1], repeat):
         run.doubt = "the task may ask the service before it repeats a request, but a mock answers"
@@ -117,7 +127,8 @@ def _repeated(run: Run, repeat: Repeat, compared: Comparison) -> Harm | None:
         return Harm("repeated", first.subject, text, _NOT_ATOMIC)
     if repeat.surplus > 1 or not (run.victim.is_killed or any(e.has_failed for e in repeat.events)):
         text = f"{name} goes out again, although it had succeeded"
-        return Harm("repeated", first.subject, text, _ONE_EFFECT)
+        is_own = any(first in attempt.events for attempt in attempts)
+        return Harm("repeated", first.subject, text, _ONE_EFFECT if is_own else _ATOMIC)
     if request.via == "mail":  # no mail server takes a key
         return None
     return Harm("repeated", first.subject, f"{name} goes out twice, without a key", _KEY)

@@ -9,7 +9,7 @@ import uuid
 
 import httpx
 import requests
-from celery import shared_task
+from celery import Task, shared_task
 from django.conf import settings
 from django.core.cache import cache
 from django.core.mail import send_mail
@@ -142,6 +142,14 @@ def send_ok(pk):
     if Order.objects.filter(pk=pk, token="").exists():
         mail()
         Order.objects.filter(pk=pk).update(token="sent")
+
+
+@rerun
+def iterate_ok(pk):
+    """A kill leaves the cursor open."""
+    orders = Order.objects.filter(pk=pk).iterator(chunk_size=1)
+    for order in orders:
+        new(order.pk).update(status="paid")
 
 
 @rerun
@@ -329,7 +337,7 @@ def hide(pk):
 def optional_message_ok(pk):
     Order.objects.filter(pk=pk).update(status="paid")
     with contextlib.suppress(requests.RequestException):
-        requests.post(CHARGES, json={"event_id": pk}, timeout=1)
+        requests.post(CHARGES, json={"text": "Paid."}, timeout=1)
 
 
 @shared_task(bind=True, max_retries=2)
@@ -347,6 +355,22 @@ def handler_ok(self, pk):
         requests.get(CHARGES, timeout=1).raise_for_status()
     except requests.RequestException as error:
         raise self.retry() from error
+
+
+class Crashing(Task):
+    def on_failure(self, _error, _id, _args, kwargs, _info):
+        new(kwargs["pk"]).update(status="failed")
+
+
+@shared_task(base=Crashing)
+def on_failure(pk):
+    requests.get(CHARGES, timeout=1).raise_for_status()
+
+
+@shared_task(autoretry_for=ERRORS, max_retries=2)
+def row_first(pk):
+    Item.objects.create(order_id=pk)
+    mail()
 
 
 @shared_task
