@@ -104,7 +104,9 @@ class Outage(Fault):
         claims_success = bool(after) and all(e.type == "write" for e in after) and not before
         if lost and (failed.request.via == "declared" or is_only_work or claims_success):
             return Harm("lost", failed.subject, f"{ending}, but {lost[0].text}", self.fix)
-        if not after and (left := stuck if before else [*compared.lost_rows()] * is_only_work):
+        # An effect isn't optional if the task's writes depend on it.
+        unwritten = [*compared.lost_rows()] if is_only_work or failed.is_effect else []
+        if not after and (left := stuck if before else unwritten):
             return Harm("lost", left[0].subject, f"{ending}, but {left[0].text}", self.fix)
         self.event.is_optional |= bool(before or after) and run.errors[-1] is not None
         return None

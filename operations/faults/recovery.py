@@ -3,6 +3,7 @@
 from django.db import IntegrityError
 
 from operations.faults.comparison import Comparison, Difference, Repeat
+from operations.faults.effects import Request
 from operations.faults.fault import Fault, Harm
 from operations.faults.records import Attempt
 from operations.faults.run import Run
@@ -116,7 +117,8 @@ def _repeated(run: Run, repeat: Repeat, compared: Comparison) -> Harm | None:
         return Harm("repeated", first.subject, text, _SAVE_FIRST)
     if compared.has_void_token(repeat.events) and not first.has_failed:
         text = f"{name} goes out twice, first with a value that is no longer in the database"
-        return Harm("repeated", first.subject, text, _NOT_ATOMIC if is_atomic else _SAVE_FIRST)
+        is_atomic_task = is_atomic and run.victim.kind.task
+        return Harm("repeated", first.subject, text, _NOT_ATOMIC if is_atomic_task else _SAVE_FIRST)
     if _is_only_replayed(attempts) or repeat.is_optional:
         return None
     if _may_look_up(attempts[-1], repeat):
@@ -124,7 +126,7 @@ def _repeated(run: Run, repeat: Repeat, compared: Comparison) -> Harm | None:
         return None
     if is_atomic and first in run.victim.events:
         text = f"the task rolls back and runs again, so {name} goes out twice"
-        return Harm("repeated", first.subject, text, _NOT_ATOMIC)
+        return Harm("repeated", first.subject, text, _fix_for_atomic(run.victim, request))
     if repeat.surplus > 1 or not (run.victim.is_killed or any(e.has_failed for e in repeat.events)):
         text = f"{name} goes out again, although it had succeeded"
         is_own = any(first in attempt.events for attempt in attempts)
@@ -132,6 +134,12 @@ def _repeated(run: Run, repeat: Repeat, compared: Comparison) -> Harm | None:
     if request.via == "mail":  # no mail server takes a key
         return None
     return Harm("repeated", first.subject, f"{name} goes out twice, without a key", _KEY)
+
+
+def _fix_for_atomic(attempt: Attempt, request: Request) -> str:
+    if not attempt.kind.task:  # an operation has no ``rerun_lost``
+        return _KEY
+    return _NOT_ATOMIC if request.via == "mail" else f"{_NOT_ATOMIC} Also send an idempotency key."
 
 
 def _may_look_up(attempt: Attempt, repeat: Repeat) -> bool:

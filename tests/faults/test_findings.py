@@ -15,6 +15,7 @@ EXPECTED = [
     "shop.tasks.confirm:lost:mail",
     "shop.tasks.dun:lost:shop.tasks.provider.notify",
     "shop.tasks.flag:lost:shop.Order",
+    "shop.tasks.give_up:lost:shop.Order",
     "shop.tasks.hide:lost:mail",
     "shop.tasks.ignore_status:lost:POST",
     "shop.tasks.pay:lost:shop.tasks.award_points",
@@ -36,9 +37,10 @@ EXPECTED = [
     "shop.tasks.invite:repeated:mail",
     "shop.tasks.newsletter:repeated:mail",
     "shop.tasks.post:repeated:POST",
+    "shop.tasks.post_operation:repeated:POST",
     "shop.tasks.nightly:race:shop.Item",
 ]
-NIGHTLY = EXPECTED[-1]
+CREDIT, NIGHTLY = "shop.tasks.credit:rows:shop.Order", EXPECTED[-1]
 
 
 @cache
@@ -81,6 +83,15 @@ def test_a_finding_names_the_line_that_has_the_mistake(project, audit):
     assert line("handler").startswith("requests.get(")
 
 
+def test_an_operation_gets_no_advice_that_only_a_task_can_take(audit):
+    def fix(name):
+        return re.search(rf"(?s)\nshop\.tasks\.{name} \(.*?Fix: (.*?)Test: ", audit.output)[1]
+
+    assert "rerun_lost" in fix("atomic_mail")
+    assert "rerun_lost" not in fix("post_operation")
+    assert "idempotency key" in fix("post_operation")
+
+
 def test_each_finding_is_a_warning_of_the_test_that_showed_it(audit):
     assert len(audit.warnings) == len(EXPECTED)
     for test, text in audit.warnings:
@@ -95,7 +106,7 @@ def test_the_summary_says_what_was_not_tried(audit):
 
 
 def test_notes_and_accepted_findings_leave_the_exit_code_alone(project):
-    accepted = f"sekali_accepted={EXPECTED[8]} Points are free.\nold:lost:mail It was repaired."
+    accepted = f"sekali_accepted={CREDIT} Points are free.\nold:lost:mail It was repaired."
     tests = [f"check_programs.py::test_program[{name}]" for name in ("credit", "nightly")]
     audit = run_pytest(project, "--sekali-faults", "-o", accepted, *tests)
 

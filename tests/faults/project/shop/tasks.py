@@ -325,6 +325,22 @@ def ignore_status_ok(pk):
     new(pk).update(status="paid")
 
 
+@shared_task
+@alone
+def give_up(pk):
+    try:
+        httpx.post(CHARGES, json={"reference": pk}).raise_for_status()
+    except httpx.HTTPError:
+        return
+    new(pk).update(status="paid")
+
+
+@operation
+@alone
+def post_operation(pk: int):
+    httpx.post(CHARGES, json={"order": pk}).raise_for_status()
+
+
 @rerun
 def hide(pk):
     try:
