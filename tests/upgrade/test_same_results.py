@@ -21,7 +21,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of
 #: ``docs/upgrading.md``. What differs is written as "step: path", and matched as a pattern.
-DIFFERENCES = []
+DIFFERENCES = [
+    (
+        "kinds list --json",
+        r"^doctor --json: json\.dispatcher\.action$",
+        "`doctor` says that a silent dispatcher, worker or beat may lack the database",
+    ),
+]
 
 
 def test_a_changed_or_missing_member_is_a_difference_and_a_new_one_is_not():

@@ -64,4 +64,5 @@ def test_leases():
 
 def test_going_live():
     going_live.tasks.send_reset_link.delay("ann@shop.test", "secret")
+    going_live.tasks.confirm_order.delay(4711)
     drain()
