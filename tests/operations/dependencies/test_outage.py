@@ -42,7 +42,8 @@ def test_a_dependency_gets_few_calls_while_it_is_down_and_while_it_recovers(stac
     others = [accept(label="x") for _ in range(20)]
     wait_until(lambda: done(others) == 20)
     syncs = Operation.objects.filter(kind=KIND)
-    wait_until(syncs.filter(deferrals__gt=0).exists)
+    # Don't wait for a deferral, since an open breaker may hold every call before it is claimed.
+    wait_until(lambda: len(outside.calls) >= 10)
     time.sleep(5)
 
     # Ten calls open the breaker, and each child may make one more. Then there are only probes.
