@@ -4,12 +4,17 @@ import uuid
 
 from operations.database import Row, execute, fetch_all
 
+# Locks the rows in one order, because tests may call this from several threads at once.
 _SEND_DUE = """
 WITH due AS (
     UPDATE operations_operation
     SET sent_at = CASE WHEN kind <> ALL(%(batch_kinds)s::text[]) THEN statement_timestamp() END,
         asleep = false
-    WHERE state = 'pending' AND not_before <= statement_timestamp() AND kind = ANY(%(kinds)s)
+    WHERE id IN (
+        SELECT id FROM operations_operation
+        WHERE state = 'pending' AND not_before <= statement_timestamp() AND kind = ANY(%(kinds)s)
+        ORDER BY seq FOR NO KEY UPDATE
+    )
     RETURNING id, kind, priority, seq, version
 )
 SELECT id, kind, version FROM due ORDER BY priority DESC, seq
