@@ -18,9 +18,12 @@ def check_selection(**_: Any) -> list[checks.CheckMessage]:
     for app in list(durability.applications):
         try:
             tasks = discovery.tasks_to_choose_from(app)
-        except Exception:  # noqa: BLE001, S112  (a worker's module may not load on this host)
-            continue
-        messages += [*_unmatched_patterns(app, tasks), *_ignored_options(tasks)]
+        except Exception as error:  # noqa: BLE001  (a worker's module may not load on this host)
+            message = f"make_durable(): only= and exclude= were not checked, because of {error!r}."
+            hint = "Run the check where all task modules can be imported."
+            messages.append(checks.Info(message, hint=hint, id="operations.I032"))
+        else:
+            messages += [*_unmatched_patterns(app, tasks), *_ignored_options(tasks)]
     return messages
 
 

@@ -208,11 +208,17 @@ def test_an_older_project_gets_only_notes_of_doctor(mistaken):
     assert "W06" not in mistaken.manage("doctor", "--json")
 
 
-@pytest.mark.parametrize("call", [DECLARED, "make_durable(app, exclude=['shop.tasks.*'])"])
-def test_a_module_that_cannot_be_imported_fails_no_check(project, call):
-    project.replace("mysite/celery.py", DECLARED, call)
+def test_a_module_that_cannot_be_imported_fails_no_check(project):
     project.write("shop/tasks.py", "import only_on_workers")
     assert project.warnings("--deploy") == []
+
+
+def test_a_notice_says_that_the_selection_was_not_checked(project):
+    project.replace("mysite/celery.py", DECLARED, "make_durable(app, exclude=['shop.tasks.*'])")
+    project.write("shop/tasks.py", "import only_on_workers")
+    ((code, text),) = project.warnings("--fail-level", "WARNING")
+    assert code == "I032"
+    assert "No module named 'only_on_workers'" in text
 
 
 def test_only_check_imports_further_task_modules(project):
