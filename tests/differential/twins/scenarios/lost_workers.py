@@ -55,15 +55,16 @@ def atomic_import_that_mails(site, fault):
     return atomic_import(site, fault, announcement="The import has begun.")
 
 
-def charge_without_database(site, *, stores_results=True):
+def charge_without_database(site, *, stores_results=True, is_declined=False):
     """A deploy stops the database's proxy, and kills the worker after its charge has succeeded."""
     backend = {"CELERY_RESULT_BACKEND": site.broker.url} if stores_results else {}
     site.restart_with(**backend)
     with Proxy(site.postgres.url_of("postgres")) as proxy:
         worker = site.add_worker(PAYMENTS, PGPORT=str(proxy.port), **backend)
-        with site.paused_at("charging", site.request, "place_order"):
+        with site.paused_at("charging", site.request, "place_order", is_declined):
             proxy.close()
-    wait_until(lambda: "succeeded" in worker.output() and site.world.noted("shipped"))
+    ending, effect = ("raised unexpected", "refunded") if is_declined else ("succeeded", "shipped")
+    wait_until(lambda: ending in worker.output() and site.world.noted(effect))
     wait_until(lambda: len(site.open_calls()) == site.uses_sekali)  # whose charge seems to run
     worker.kill()
     site.outlast_silence()
@@ -76,17 +77,7 @@ def charge_without_database_or_result(site):
 
 def declined_charge_without_database(site):
     """The same deploy kills the worker after its charge has failed, and has sent the errback."""
-    backend = {"CELERY_RESULT_BACKEND": site.broker.url}
-    site.restart_with(**backend)
-    with Proxy(site.postgres.url_of("postgres")) as proxy:
-        worker = site.add_worker(PAYMENTS, PGPORT=str(proxy.port), **backend)
-        with site.paused_at("charging", site.request, "place_order", True):
-            proxy.close()
-    wait_until(lambda: "raised unexpected" in worker.output() and site.world.noted("refunded"))
-    wait_until(lambda: len(site.open_calls()) == site.uses_sekali)  # whose charge seems to run
-    worker.kill()
-    site.outlast_silence()
-    return _harm_to_order(site)
+    return charge_without_database(site, is_declined=True)
 
 
 def charge_without_broker_or_database(site):
