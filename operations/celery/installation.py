@@ -10,7 +10,14 @@ from celery import Celery, signals
 from locks.cache import running_calls
 from operations.celery import checks
 from operations.celery.application import make_durable
-from operations.celery.caller import call_path, groups, hooks, ignored_options, left_out, revoking
+from operations.celery.caller import (
+    call_path,
+    groups,
+    hooks,
+    ignored_options,
+    left_out,
+    revoking,  # noqa: F401  (``application`` had this name in earlier releases)
+)
 from operations.celery.calls import addresses
 from operations.celery.canvas import chords
 from operations.celery.tasks import declaration, discovery, durability, other_applications
@@ -27,7 +34,6 @@ _check_versions = lazy.function("sekali.library_versions:check_versions")
 
 def complete(app: Any) -> None:
     """Add the wrappers that no call needs until Django is set up. Don't read ``app.conf`` here."""
-    revoking.extend_control(app)
     hooks.install()
     chords.install(app)
     addresses.add(app)

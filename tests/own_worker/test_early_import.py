@@ -103,14 +103,14 @@ def test_a_project_without_the_app_is_warned(new_shop):
 EARLY_CONTROL = """
 import django
 from mysite.celery import app
-control = app.control
+revoke = app.control.revoke
 django.setup()
 from shop.tasks import add
-control.revoke(add.apply_async((1, 2), countdown=600).id)
+revoke(add.apply_async((1, 2), countdown=600).id)
 """
 
 
-def test_a_control_that_was_taken_before_django_cancels_stored_calls(new_shop):
+def test_a_revoke_that_was_taken_before_django_cancels_stored_calls(new_shop):
     shop = new_shop("durable")
     shop.python("-c", EARLY_CONTROL)
     assert shop.stored_calls() == {("shop.tasks.add", "cancelled"): 1}

@@ -34,8 +34,8 @@ task. Start with ``call_path``, which leads from ``delay()`` to the row and the 
    - ``packing`` compresses the calls of a long loop until then.
    - ``rollbacks`` drops and logs a call that a rollback undoes.
 
-6. Later, ``results`` reads the call's result, and ``revoking`` cancels the call. ``waiting``
-   notices a ``get()`` that comes before the commit.
+6. Later, ``results`` reads the call's result, and ``revoking`` cancels the call for
+   ``control``. ``waiting`` notices a ``get()`` that comes before the commit.
 
 ``observing`` shows a project's tests which tasks their code calls.
 """

@@ -8,7 +8,7 @@ from celery.contrib.django.task import DjangoTask
 from django.db import connection
 
 from locks.cache import running_calls
-from operations.celery.caller import call_path, hooks, left_out, revoking
+from operations.celery.caller import call_path, control, hooks, left_out
 from operations.celery.caller.results import DurableResult
 from operations.celery.calls import routes, running
 from operations.celery.durable_task import not_stored
@@ -37,7 +37,7 @@ class DurableTask(DjangoTask):
         if cls.name and durability.is_durable(cls) and not durability.runs_on_celery_worker(cls):
             hooks.install()
             not_stored.watch(cls.name)
-            revoking.extend_control(app)
+            control.extend_control(app)
         return bound
 
     def apply_async(
