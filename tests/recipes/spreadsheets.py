@@ -29,6 +29,8 @@ BAD_ROWS = {
     "open quote": (b'T-3,"Cup\nT-4,Jug\n', "quote"),
     "open quote before a quoted cell": (b'T-3,"Cup\nT-4,"Jug, tall"\n', "quote"),
     "open quote before inches": (b'T-3,"Cup\nT-4,Tray 14"\n', "quote"),
+    "open quote with a comma": (b'T-3,"Cup, red\n\nT-4,Tray 14"\n', "quote"),
+    "open quote in the first column": (b'"T-3,Cup\n14",Tray\n', "quote"),
     "unquoted comma": (b"T-3,Cup, red\n", "columns"),
     "missing cell": (b"Total\n", "columns"),
     "no sku": (b",Cup\n", "short SKU"),

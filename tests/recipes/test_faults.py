@@ -215,6 +215,18 @@ def test_an_unquoted_comma_is_noticed_beside_a_cleared_column(site):
     assert_refused(site(r"uploads.upload(b'sku,name,\nT-3,Cup, red\n')"), 2, "columns")
 
 
+@pytest.mark.parametrize(
+    "data", [b'sku,name,note\nA,Cup,"red\nB,Tray,14"\n', b'name,sku\n"Cup,A\nTray 14",B\n']
+)
+def test_an_open_quote_swallows_no_row_in_any_column(site, data):
+    assert_refused(site(f"uploads.upload({data!r})"), 2, "quote")
+
+
+def test_a_name_may_have_lines_that_could_not_be_rows(site):
+    data = b'sku;name\r\nA;"Mug\nblue, large"\r\n'
+    assert site(f"uploads.upload({data!r})")["articles"] == {"A": "Mug\nblue, large"}
+
+
 def test_an_upload_survives_crashes(site):
     good, bad = CLEAN.encode(), CLEAN.encode() + b",Cup\n"
     assert site(f"uploads.upload({good!r}, crash='writes')")["articles"] == ARTICLES
