@@ -5,4 +5,4 @@ PYTEST_DONT_REWRITE: pytest would otherwise warn if a project imports this packa
 
 from sekali import deprecated  # noqa: F401  (makes moved modules importable)
 
-__version__ = "0.17.0"
+__version__ = "0.18.0"

@@ -127,7 +127,6 @@ nav:
           - reference/console.md
           - reference/logs.md
           - reference/deprecated.md
-          - reference/earlier-upgrades.md
       - Glossary: reference/glossary.md
   - The example shop:
       - example/README.md

@@ -13,8 +13,6 @@ from sekali.defaults import NEWEST, Defaults, defaults_of
 from tests.docs.pages import blocks, read
 
 PACKAGES = ("config", "locks", "operations", "purchases", "sekali")
-#: These tell of earlier releases.
-HISTORY = ("upgrading.md", "earlier-upgrades.md")
 
 
 def test_the_page_of_checks_lists_exactly_the_ids_in_the_code():
@@ -43,11 +41,7 @@ def test_the_python_reference_names_no_internals():
 @pytest.mark.parametrize("figure", ["256 KiB", "64 KiB", "72 hours", "45 and 120"])
 def test_a_figure_stands_on_one_page(figure):
     paths = [TREE / "README.md", *(TREE / "docs").rglob("*.md")]
-    pages = [
-        path.name
-        for path in paths
-        if path.name not in HISTORY and figure in " ".join(path.read_text().split())
-    ]
+    pages = [path.name for path in paths if figure in " ".join(path.read_text().split())]
     assert len(pages) == 1, pages
 
 
