@@ -9,9 +9,9 @@ from typing import Any
 
 from operations.errors import InvalidKey
 from operations.http.problem import ApiProblem
-from operations.middleware import chain
 from operations.observability import logs
 from operations.submission import check_key, check_scope
+from sekali import tenants
 
 # The logger isn't named after this module, because a project's ``LOGGING`` may refer to this name
 # or to ``operations.api``.
@@ -70,7 +70,7 @@ def checked(key: object) -> str | None:
 
 def checked_scope(named: Any) -> str:
     """Return the scope ``named``, or else the middleware's. An invalid scope gives a 400."""
-    scope: str = named or chain.default_scope()
+    scope: str = named or tenants.scope()
     try:
         check_scope(scope)
     except ValueError as error:

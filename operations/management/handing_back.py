@@ -16,9 +16,8 @@ from operations.database import Row
 from operations.kinds import registry
 from operations.management.author import author_of
 from operations.management.selecting import limit_of
-from operations.middleware import chain
 from operations.states import handing_back
-from sekali import celery_kinds
+from sekali import celery_kinds, middleware
 
 
 def run(command: BaseCommand, options: dict[str, Any]) -> None:
@@ -29,7 +28,7 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
     kinds = [kind.name for kind in registry.kinds() if kind_names.fits(kind.name, pattern)]
     if not kinds:
         raise CommandError(f"No task has a name like {options['pattern']!r}.")
-    calls = handing_back.find(kinds, list(chain.installed()))
+    calls = handing_back.find(kinds, list(middleware.installed()))
     left = Counter(why for call in calls if (why := _why_not(call)))
     ids = [call["id"] for call in calls if not _why_not(call)][: limit_of(options)]
     reason = options["reason"]

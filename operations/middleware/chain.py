@@ -11,85 +11,22 @@ from contextvars import ContextVar
 from functools import cache
 from types import SimpleNamespace
 from typing import Any
-from urllib.parse import quote
-from uuid import UUID
-
-from django.conf import settings
-from django.core.exceptions import ImproperlyConfigured
-from django.db import connection
-from django.db.models import Model
-from django.utils.module_loading import import_string
 
 from operations.errors import NotReady, Refused
 from operations.kinds.encoding import plain
 from operations.kinds.on_failure import FAILURE
 from operations.kinds.timetable import TICK
 from operations.observability import logs
+from sekali import tenants
 from sekali.conf import conf
+from sekali.middleware import installed
 
 log = logs.get_logger(__name__)
 
 #: The most that one middleware may capture, in bytes of JSON. Every attempt must load that data.
 CAPTURE_LIMIT = 4096
 
-_inherited: ContextVar[tuple[dict[str, Any], str] | None] = ContextVar("inherited", default=None)
-
-
-def installed() -> dict[str, Any]:
-    """Return the middleware instances by name, outermost first.
-
-    :raises ImproperlyConfigured: a class cannot be imported, or two have the same name
-    """
-    return _instances(tuple(conf.SEKALI_MIDDLEWARE))
-
-
-@cache
-def _instances(paths: tuple[str, ...]) -> dict[str, Any]:
-    instances = {}
-    for path in paths:
-        try:
-            cls = import_string(path)
-        except (ImportError, AttributeError) as error:
-            raise ImproperlyConfigured(
-                f"SEKALI_MIDDLEWARE: {path!r} is not the dotted path of a class: {error}"
-            ) from error
-        if not (isinstance(cls, type) and {"scope", "capture", "around"} & set(dir(cls))):
-            raise ImproperlyConfigured(
-                f"SEKALI_MIDDLEWARE: {path} is not a class with scope(), capture() or around()."
-            )
-        name = getattr(cls, "stored_as", cls.__name__)
-        if name in instances:
-            raise ImproperlyConfigured(
-                f"SEKALI_MIDDLEWARE has two classes named {name}. Give one another stored_as."
-            )
-        instances[name] = cls()
-    return instances
-
-
-def as_scope(tenant: Any) -> Any:
-    """Return the text for a tenant's row or id. Any other value stays as it is, to be checked."""
-    id = tenant.pk if isinstance(tenant, Model) else tenant
-    return str(id) if isinstance(id, int | UUID) else id
-
-
-def default_scope() -> Any:
-    """Return the scope that middleware gives to a call whose caller names none.
-
-    The results of several ``scope()`` methods are joined with slashes, as in ``acme/eu``.
-    """
-    scoping = [each for each in installed().values() if hasattr(each, "scope")]
-    if scoping and (inherited := _inherited.get()):
-        return inherited[1]
-    parts = [as_scope(each.scope() or "") for each in scoping]
-    if len(parts) == 1:
-        return parts[0]
-    return "/".join(quote(part, safe="") for part in parts).rstrip("/")
-
-
-def tenant_schema() -> str:
-    """Return the schema of the current tenant of django-tenants, or "" outside a tenant."""
-    schema = getattr(connection, "schema_name", "")
-    return schema if schema and schema != getattr(settings, "PUBLIC_SCHEMA_NAME", "public") else ""
+_inherited: ContextVar[dict[str, Any] | None] = ContextVar("inherited", default=None)
 
 
 @cache
@@ -107,8 +44,8 @@ def capture() -> str | None:
 
     :raises ValueError: a value has no JSON form, or is too large
     """
-    if inherited := _inherited.get():
-        return json.dumps(inherited[0]) if inherited[0] else None
+    if (inherited := _inherited.get()) is not None:
+        return json.dumps(inherited) if inherited else None
     values = {}
     for name, each in installed().items():
         if hasattr(each, "capture") and (value := each.capture()) is not None:
@@ -131,9 +68,10 @@ def inheriting(captured: dict[str, Any] | None, scope: str) -> Iterator[None]:
     ``around()`` could change the state of that process's database connection.
     """
     own = {name: each for name, each in (captured or {}).items() if name not in (FAILURE, TICK)}
-    token = _inherited.set((own, scope))
+    token = _inherited.set(own)
     try:
-        yield
+        with tenants.inheriting(scope):
+            yield
     finally:
         _inherited.reset(token)
 

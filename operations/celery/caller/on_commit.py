@@ -40,6 +40,7 @@ from operations.errors import NotAccepting, QuotaUsedUp
 from operations.middleware import chain
 from operations.observability import logs
 from operations.states import acceptance, plain_calls
+from sekali import tenants
 
 log = logs.get_logger(__name__)
 
@@ -222,7 +223,7 @@ class _CallOnCommit(PublishingHook):
         # tenant, and the calling task may have returned.
         self._context, self._parent = copy_context(), task.app.current_worker_task
         self._request = self._parent and self._parent.request
-        self._captured = json.loads(chain.capture() or "{}"), chain.default_scope()
+        self._captured = json.loads(chain.capture() or "{}"), tenants.scope()
         #: Two snapshots of the arguments with which the call was made, from :meth:`_state` and as
         #: JSON. None until the call is made.
         self._made_with: object = None

@@ -23,11 +23,11 @@ from locks.leases import marks
 from operations.kinds import registry
 from operations.kinds.cron import ambiguity
 from operations.kinds.kind import NO_LIMIT
-from operations.middleware import chain
 from operations.observability import logs
 from sekali import discovery, env, in_memory, lazy
 from sekali.conf import conf, environment
 from sekali.database import require_postgres
+from sekali.middleware import installed
 from sekali.setting import PREFIX
 
 log = logs.get_logger(__name__)
@@ -147,7 +147,7 @@ def check_broker(**_: Any) -> list[CheckMessage]:
 
 def check_middleware(**_: Any) -> list[CheckMessage]:
     try:
-        middleware = chain.installed().values()
+        middleware = installed().values()
     except ImproperlyConfigured as error:
         return [Error(str(error), id="operations.E019")]
     if conf.SEKALI_STATUS_BY_SCOPE and not any(hasattr(each, "scope") for each in middleware):

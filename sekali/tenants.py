@@ -1,0 +1,68 @@
+"""Says who the current tenant is: the middleware's scope, or else the connection's schema."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+from urllib.parse import quote
+from uuid import UUID
+
+from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.models import Model
+
+from sekali.middleware import installed
+
+_inherited: ContextVar[str | None] = ContextVar("inherited_scope", default=None)
+
+
+def current() -> Any:
+    """Return the current tenant's name, or "" outside a tenant.
+
+    A middleware's ``scope()`` may raise an error, or return a value that is no valid scope.
+    """
+    return scope() or schema()
+
+
+def scope() -> Any:
+    """Return the scope that middleware gives to a call whose caller names none."""
+    inherited = _inherited.get()
+    return entered_scope() if inherited is None or not _scoping() else inherited
+
+
+def entered_scope() -> Any:
+    """Return the scope whose data this code sees, which :func:`inheriting` doesn't change.
+
+    The results of several ``scope()`` methods are joined with slashes, as in ``acme/eu``.
+    """
+    parts = [as_scope(each.scope() or "") for each in _scoping()]
+    if len(parts) == 1:
+        return parts[0]
+    return "/".join(quote(part, safe="") for part in parts).rstrip("/")
+
+
+def schema() -> str:
+    """Return the schema of the current tenant of django-tenants, or "" outside a tenant."""
+    db = connections[getattr(settings, "TENANT_DB_ALIAS", DEFAULT_DB_ALIAS)]
+    name = getattr(db, "schema_name", "")
+    return name if name and name != getattr(settings, "PUBLIC_SCHEMA_NAME", "public") else ""
+
+
+def as_scope(tenant: Any) -> Any:
+    """Return the text for a tenant's row or id. Any other value stays as it is, to be checked."""
+    id = tenant.pk if isinstance(tenant, Model) else tenant
+    return str(id) if isinstance(id, int | UUID) else id
+
+
+@contextmanager
+def inheriting(stored_scope: str) -> Iterator[None]:
+    """Let :func:`scope` return a stored call's scope in this block, without asking middleware."""
+    token = _inherited.set(stored_scope)
+    try:
+        yield
+    finally:
+        _inherited.reset(token)
+
+
+def _scoping() -> list[Any]:
+    return [each for each in installed().values() if hasattr(each, "scope")]
