@@ -623,7 +623,8 @@ def bulk(side, options):
 
     def act(side, action, count, *more):
         side.db.execute("ANALYZE")
-        side.call("manage", "sekali_tasks", action, "*.noop", "--wait", "--reason", "bench", *more)
+        line = f"sekali calls bulk-{action} *.noop --wait --reason=bench"
+        side.call("manage", *line.split(), *more)
         done, took = side.db.execute(
             "SELECT succeeded, finished_at - starts_at FROM operations_replayrun ORDER BY id DESC"
         ).fetchone()

@@ -17,8 +17,7 @@ SERVERS = {
     "runserver": "manage.py runserver --noreload {host}:{port}",
     "gunicorn": "-m gunicorn config.wsgi --no-control-socket --threads 8 --bind {host}:{port} "
     "--keep-alive 300 --timeout 0",
-    "uvicorn": "-m uvicorn config.asgi:application --http config.server:Protocol --port {port} "
-    "--timeout-keep-alive 300",
+    "uvicorn": "-m uvicorn config.asgi:application --port {port} --timeout-keep-alive 300",
 }
 
 

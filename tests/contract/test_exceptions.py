@@ -9,14 +9,14 @@ from django.db import OperationalError
 from django.db.models.functions import Now
 
 from locks import LeaseHeld, LeaseLost
-from operations import Dependency, DependencyError, NotReady, Refused, states, testing
+from operations import Dependency, DependencyError, NotReady, Refused, testing
 from operations.bulk_actions.run_again import run_again
 from operations.controls.audit import Author
 from operations.dependencies import bulkhead, dependency
 from operations.diagnostics.figures import history
 from operations.errors import BadPayload, UnusableAnswer
 from operations.models import DeadLetter, Operation
-from operations.states import simulation
+from operations.states import claims, rescue, simulation
 from tests.contract import feature
 from tests.contract.job_declarations import courier, open_breaker, retrying
 from tests.contract.jobs import fresh
@@ -355,8 +355,8 @@ def test_only_a_task_can_choose_not_to_run_again(jobs):
 
     if jobs.is_task:
         row = jobs.call(jobs.declare(rerun_lost=False)(pay_out))
-        assert states.claim(row.id, row.kind, claimed_by="gone#1", fifo=False)
-        states.rescue_claims_of("gone")
+        assert claims.claim(row.id, row.kind, claimed_by="gone#1", fifo=False)
+        rescue.rescue_claims_of("gone")
         assert DeadLetter.objects.get().category == "worker_lost"
     else:
         with pytest.raises((TypeError, ValueError), match="rerun_lost"):

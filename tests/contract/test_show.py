@@ -58,10 +58,8 @@ def test_a_dead_call_leads_to_its_letter_and_to_a_replay(jobs):
         assert "\x1b" not in text
     assert follow(of_letter).startswith("1 match")
     assert "open-sesame" in sekali(f"dead-letters show {letter.pk} --sensitive")
-
-    assert "\nrequest_idempotency_key: order-7\n" in sekali(f"dead_letters show {letter.pk}")
-    assert sekali(f"operation {row.pk}").startswith(f"{row.kind} {row.pk}\n")
-    assert sekali(f"operation {row.pk} --json") == sekali(f"calls show {row.pk} --json")
+    as_json = sekali(f"dead-letters show {letter.pk} --json")
+    assert '"request_idempotency_key": "order-7"' in as_json
 
 
 @feature(DEAD)

@@ -307,7 +307,9 @@ def test_all_reports_agree(jobs, waits, chief, code):
     if registry.find(row.kind):
         samples = [one for one in operation_metrics.backlog() if one.metric is metrics.HELD]
         assert {one.labels[1]: one.value for one in samples} == held
-        (line,) = (one for one in command("kinds", "list").splitlines() if "contract.job" in one)
+        (line,) = (
+            one for one in command("sekali", "tasks", "list").splitlines() if "contract.job" in one
+        )
         named = ["dependency"] if code == "held_value" else list(held)
         assert [name for name in LABELS if f"1 {LABELS[name]}" in line] == named
         assert ("rate_key" in line) == (code == "rate_key")
@@ -330,7 +332,9 @@ def test_run_now_is_not_advised_for_a_deferred_call(waits, code):
 @pytest.mark.parametrize("code", ["held_value", "service"])
 def test_no_age_is_given_if_it_covers_none_of_the_waiting_calls(waits, code):
     getattr(waits, code)()
-    (line,) = (one for one in command("kinds", "list").splitlines() if "contract.job" in one)
+    (line,) = (
+        one for one in command("sekali", "tasks", "list").splitlines() if "contract.job" in one
+    )
     assert "oldest" not in line
 
 
@@ -431,7 +435,7 @@ def test_a_stalled_call_is_told_once_without_its_key(jobs, waits, settings, mail
     assert "contract.job is waiting for a lease" in mail.subject
     assert str(row.pk) in mail.body
     assert "stock:" not in mail.subject + mail.body
-    command("kinds", "pause", "contract.job", "--reason=Deploy")
+    command("sekali", "tasks", "pause", "contract.job", "--reason=Deploy")
     assert not stalled()
 
 

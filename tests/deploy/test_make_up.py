@@ -259,7 +259,7 @@ def test_stripes_event_reaches_its_task_on_the_worker_named_celery(tree):
 @pytest.mark.release
 def test_manage_py_needs_nothing_exported(tree):
     tree.ensure_up()
-    for arguments in (["kinds", "list"], ["migrate", "sessions", "zero"], ["migrate"]):
+    for arguments in (["sekali", "tasks", "list"], ["migrate", "sessions", "zero"], ["migrate"]):
         done = tree.run(".venv/bin/python", "manage.py", *arguments)
         assert done.returncode == 0, done.stderr
     assert "Applying sessions" in done.stdout

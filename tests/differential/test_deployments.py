@@ -24,7 +24,7 @@ def test_a_restored_copy_runs_the_waiting_calls_only_after_adopting_them(
     if is_durable:
         with pytest.raises(AssertionError, match="sekali calls adopt"):
             staging.manage("doctor")
-        assert ": 2." in staging.manage("sekali_tasks", "adopt", "--reason", "It has moved.")
+        assert ": 2." in staging.manage("sekali", "calls", "adopt", "--reason", "It has moved.")
         assert staging.runs(3) == [("staging", text) for text in ("delayed", "own", "queued")]
 
 

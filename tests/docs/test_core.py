@@ -80,7 +80,7 @@ def test_a_page_uses_only_the_core(page):
         ("python", "shared_task(sekali={'atomic': True, 'unique': 'all'})", "unique"),
         ("python", "ship.apply_async([7], key='ship-7')", "key"),
         ("python", "idempotent(atomic=False)", "atomic"),
-        ("sh", "python manage.py dead_letters causes", "dead_letters"),
+        ("sh", "python manage.py leases", "leases"),
     ],
 )
 def test_an_advanced_feature_is_noticed(language, code, name):

@@ -13,7 +13,7 @@ from django.db import connection
 
 from deploy.local import TREE
 from operations import operation, testing
-from operations.bulk_actions import replay_runs
+from operations.bulk_actions import runs
 from operations.bulk_actions.letter_filter import LetterFilter
 from operations.controls import audit
 from operations.dead_letters import groups
@@ -50,7 +50,7 @@ def use_it(user):
     pay.using(run_after=timedelta(days=1)).enqueue(3)
     pay.schedule("daily", every=timedelta(days=1), arguments={"order": 4})
     groups.count_changes()
-    replay_runs.start("replay", LetterFilter(), audit.Author("ada", user.pk), "test")
+    runs.start("replay", LetterFilter(), audit.Author("ada", user.pk), "test")
     Attempt.objects.update(outcome="revoked")  # the first migration's constraint refuses this
     assert DeadLetter.objects.exists()
     assert AuditEntry.objects.exists()

@@ -12,7 +12,7 @@ from django.test import Client
 
 from deploy.local import TREE
 from locks import Lease
-from operations.bulk_actions import replay_runs
+from operations.bulk_actions import runs
 from tests.docs.runbook import PAGES, blocks, lines
 from tests.lab import promql
 from tests.lab.accepting import operator
@@ -53,7 +53,7 @@ def test_every_command_works(stack: Stack) -> None:
     """With a kind, an operation and so on in place of the words in capitals."""
     Lease("forgotten", ttl=60).acquire()
     letter, run = dead_letter(), start()
-    replay_runs.pause(run.pk, operator(), "for this test")
+    runs.pause(run.pk, operator(), "for this test")
     given = {
         "SERVICE": "supplier",
         "TASK": "scripted.local",

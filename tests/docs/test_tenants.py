@@ -139,7 +139,7 @@ for name in "ab":
 for letter in DeadLetter.objects.filter(kind=flaky.kind.name):
     edit = ["--set", "what=edited"] if letter.operation.payload["what"] == "mistyped" else []
     call_command(
-        "dead_letters", *(["edit"] if edit else ["replay"]), letter.pk, *edit,
+        "sekali", "dead-letters", *(["edit"] if edit else ["replay"]), letter.pk, *edit,
         "--reason", "a test", stdout=StringIO(),
     )
 deadline = time.monotonic() + 120

@@ -16,7 +16,7 @@ from redis.exceptions import RedisError
 from inventory.caches import PRODUCT
 from inventory.models import Product
 from locks import LeaseUnavailable
-from operations.bulk_actions import replay_runs
+from operations.bulk_actions import runs
 from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import RunAction
 from operations.controls import kind_controls
@@ -127,7 +127,7 @@ class Disturbances:
     def dead_letters_replayed(self) -> None:
         """All of a kind, by a run."""
         letters = LetterFilter(kind=self.random.choice(_KINDS))
-        _decide(lambda: replay_runs.start(RunAction.REPLAY, letters, operator(), ""))
+        _decide(lambda: runs.start(RunAction.REPLAY, letters, operator(), ""))
 
     def old_operations_pruned(self) -> None:
         """While others are accepted and end."""

@@ -6,7 +6,7 @@ import pytest
 from django.db import transaction
 from django.utils import timezone
 
-from operations.bulk_actions import replay_runs
+from operations.bulk_actions import runs
 from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import RunAction
 from operations.models import Operation
@@ -51,7 +51,7 @@ def test_every_crash_point_is_reached(stack: Stack) -> None:
     accept("scripted.split")
     accept(KIND, script=["kill", "ok"], on="dies")
     submit_repair(uuid.uuid4(), timezone.now(), "", key="repair")
-    replay_runs.start(RunAction.REPLAY, LetterFilter(kind=KIND), operator(), "")
+    runs.start(RunAction.REPLAY, LetterFilter(kind=KIND), operator(), "")
     market.discard(given_up)
     with stack.lab.broker.client() as client:
         client.lpush(KIND, b"unreadable")

@@ -13,16 +13,16 @@ import pytest
 from django.db.models.functions import Now
 from pytest_django import Settings
 
-from operations import database, states
+from operations import database
 from operations.attempts import complete_rescue, execute
 from operations.broker import get_broker
-from operations.bulk_actions import replay_runs
+from operations.bulk_actions import runs
 from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import RunAction
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import Operation, ReplayRun, Step
-from operations.states import steps
+from operations.states import rescue, steps
 from operations.submission import submit
 from sekali import crashpoints
 from tests.failure_lab import checker
@@ -58,7 +58,7 @@ class Flows:
         claim(lost)
         expire(lost)
         dead_letter()
-        run, _ = replay_runs.start(RunAction.REPLAY, LetterFilter(kind=KIND), operator(), "")
+        run, _ = runs.start(RunAction.REPLAY, LetterFilter(kind=KIND), operator(), "")
         ReplayRun.objects.filter(pk=run.pk).update(starts_at=run.created_at)
         return lambda: Dispatcher(get_broker()).run(lambda _: True)
 
@@ -127,7 +127,7 @@ class Flows:
         expire(id)
         # On a busy machine, the attempt has lasted long enough for a heartbeat.
         database.execute("DELETE FROM operations_heartbeat WHERE operation = %(id)s", {"id": id})
-        complete_rescue(*states.rescue_expired(), get_broker().publish)
+        complete_rescue(*rescue.rescue_expired(), get_broker().publish)
         return id
 
 

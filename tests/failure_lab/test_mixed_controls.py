@@ -9,7 +9,7 @@ from django.db import transaction
 from django.db.models import F
 from django.db.models.functions import Now
 
-from operations import Handle, states, testing
+from operations import Handle, testing
 from operations.attempts import execute
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
@@ -63,7 +63,7 @@ def found(invariant, **witnesses):
 def claim_all(**options):
     """Returns how many started."""
     waiting = Operation.objects.filter(state="pending").order_by("seq")
-    made = [states.claim(o.id, o.kind, claimed_by="w", fifo=False, **options) for o in waiting]
+    made = [claims.claim(o.id, o.kind, claimed_by="w", fifo=False, **options) for o in waiting]
     return sum(row is not None for row in made)
 
 

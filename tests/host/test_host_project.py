@@ -68,7 +68,7 @@ assert cache.get("from-a-handler") == "host@here"
 operator = Person.objects.get()
 assert operator.parcels == 1, operator.parcels
 call_command("export_user", operator.email)
-call_command("kinds", "pause", "parcels.send", "--by", operator.email, "--reason", "a test")
+call_command("sekali", "tasks", "pause", "parcels.send", "--by", operator.email, "--reason=a test")
 operator.delete()
 assert AuditEntry.objects.get().reason == "a test"
 """
@@ -79,7 +79,7 @@ from django.apps import apps
 from django.core.management import call_command
 from django.db import connections, router
 from operations import testing
-from operations.dead_letters.run_progress import advance_runs
+from operations.bulk_actions.progress import advance_runs
 from operations.housekeeping.prune import prune
 from operations.models import DeadLetter, Operation, ReplayRun
 from parcels.operations import send
@@ -97,7 +97,7 @@ assert DeadLetter.objects.get().operation.history.count() == 1
 by = ("--by", ann.email, "--reason", "a test")
 for action, state in (("replay", "replayed"), ("discard", "discarded")):
     letter = DeadLetter.objects.get(state="open")
-    call_command("dead_letters", action, "--kind", "parcels.send", *by)
+    call_command("sekali", "dead-letters", action, "--task", "parcels.send", *by)
     while ReplayRun.objects.filter(finished_at=None).exists():
         advance_runs()
         testing.drain(raise_errors=False)

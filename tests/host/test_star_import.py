@@ -68,7 +68,8 @@ class HasPaid(BasePermission):
 ANN = "ann@shop.test"
 _ANN = f"""
 from datetime import timedelta
-from operations import states
+from operations.states import claims
+from operations.states import settlement
 from operations.choices import Category
 from operations.dead_letters.system_user import system_user
 from operations.models import Operation
@@ -80,17 +81,17 @@ ann = Person.objects.create_superuser("{ANN}", password="only-here")
 for owner in (system_user(), ann.pk):
     submit("parcels.send", owner=owner, key="first", data={{"address": "x"}})
 dead = Operation.objects.get(owner=ann).pk
-row = states.claim(dead, "parcels.send", claimed_by="test", fifo=False)
+row = claims.claim(dead, "parcels.send", claimed_by="test", fifo=False)
 failure = Failure(Category.BUG, "RuntimeError", "boom", signature="a" * 64)
-states.settle(row, Dead(failure), retention=timedelta(days=1))
+settlement.settle(row, Dead(failure), retention=timedelta(days=1))
 """
 #: Commands that find her.
 _COMMANDS = f"""
 from django.core.management import call_command
 call_command("tokens", "issue", "{ANN}")
 call_command("tokens", "list", "{ANN}")
-call_command("dead_letters", "list", "--owner", "{ANN}")
-call_command("dead_letters", "discard", "--owner", "{ANN}", "--by", "{ANN}", "--reason", "a test")
+call_command("sekali", "dead-letters", "list", "--owner", "{ANN}")
+call_command("sekali", "dead-letters", "discard", "--owner={ANN}", "--by={ANN}", "--reason=a test")
 """
 
 

@@ -8,13 +8,13 @@ from django.contrib.auth import get_user_model
 from django.db import connection
 from uuid_utils.compat import uuid7
 
-from operations import states
 from operations.broker import get_broker
 from operations.controls.audit import Author
 from operations.kinds import payload, registry
 from operations.kinds.encoding import plain
 from operations.kinds.fingerprint import FINGERPRINT_VERSION, digest, essential
-from operations.states import Envelope
+from operations.states import acceptance
+from operations.states.messages import Envelope
 from operations.submission import Submission
 
 
@@ -85,7 +85,7 @@ def accept(
     id = uuid7()
     by = owner() if user is None else user
     input = Submission(kind, owner=by).validate(data)
-    accepted = states.accept(
+    accepted = acceptance.accept(
         id=id,
         owner=by,
         kind=kind.name,

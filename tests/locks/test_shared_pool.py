@@ -7,7 +7,7 @@ import redis
 from redis import TimeoutError as RedisTimeout
 
 from inventory.caches import PRODUCT
-from inventory.operations import SUPPLIER
+from inventory.supplier_dependency import SUPPLIER
 from locks import Lease
 from locks.cache.server import CacheServer
 from locks.shared_pool import CONNECTIONS, in_turns, shared_client, shared_pool

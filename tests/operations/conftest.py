@@ -7,7 +7,7 @@ import pytest
 from django.db import connection
 from pytest_django import DjangoDbBlocker, Settings
 
-from inventory.operations import SUPPLIER
+from inventory.supplier_dependency import SUPPLIER
 from operations import DependencyError, NotReady
 from operations.dependencies import calling
 from tests.lab.fixtures import API_DATABASE, make_available, use_database

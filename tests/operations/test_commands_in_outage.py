@@ -15,7 +15,9 @@ def _no_database(database):
         yield
 
 
-@pytest.mark.parametrize("command", ["sekali_tasks waiting", "operation export-1", "kinds list"])
+@pytest.mark.parametrize(
+    "command", ["sekali calls list", "operation export-1", "sekali tasks list"]
+)
 def test_a_command_says_so_in_one_line(command, capsys):
     with pytest.raises(SystemExit, match="1"):
         execute_from_command_line(["manage.py", *command.split()])
@@ -24,4 +26,4 @@ def test_a_command_says_so_in_one_line(command, capsys):
 
 def test_the_traceback_can_be_asked_for():
     with pytest.raises(OperationalError):
-        execute_from_command_line(["manage.py", "sekali_tasks", "waiting", "--traceback"])
+        execute_from_command_line(["manage.py", "sekali", "calls", "list", "--traceback"])

@@ -6,7 +6,7 @@ from django.db import OperationalError, connection, transaction
 from operations.attempts import DeliveryOutcome, execute
 from operations.database import CONTENTION_TRIES, DatabaseUnavailable, persistently
 from operations.models import Attempt
-from operations.states import enqueue_due
+from operations.states.outbox import enqueue_due
 from tests.lab.accepting import accept
 
 pytestmark = pytest.mark.slow

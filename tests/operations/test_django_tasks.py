@@ -12,12 +12,12 @@ from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
 from django.utils import timezone
 
-from operations import Handle, OperationFailed, states, testing
+from operations import Handle, OperationFailed, testing
 from operations.attempts.executor import Executor
 from operations.dead_letters import review
 from operations.django_tasks import Backend, base, exceptions, signals
 from operations.models import DeadLetter, Operation
-from operations.states import rescue
+from operations.states import claims, rescue
 from tests.lab.accepting import operator
 
 pytestmark = pytest.mark.usefixtures("own_kinds")
@@ -200,7 +200,7 @@ def test_enqueued_lists_the_calls_of_one_task_on_all_queues():
 
 def test_an_interrupted_run_is_neither_an_attempt_nor_an_error():
     result, row = echo.enqueue(), Operation.objects.get()
-    assert states.claim(row.id, row.kind, claimed_by="old#1", fifo=False)
+    assert claims.claim(row.id, row.kind, claimed_by="old#1", fifo=False)
     rescue.end_stopped_claims_of("old")
     testing.drain()
     result.refresh()

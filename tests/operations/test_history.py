@@ -6,11 +6,11 @@ from django.test import Client
 from pytest_django import Settings
 
 from locks.models import InvalidationRecord
-from operations import states
 from operations.attempts import execute
 from operations.dead_letters import review
 from operations.diagnostics.figures.history import history
 from operations.models import Operation
+from operations.states import acceptance, deferral
 from operations.states.ending_types import Defer
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.services import ValkeyServer
@@ -52,8 +52,8 @@ def test_it_tells_everything_in_order() -> None:
 def test_it_tells_why_an_operation_waits_and_how_often_it_was_requested() -> None:
     """``tests/operations/controls/test_waiting.py`` has all that it may wait for."""
     id = accept(publish=False, key="again")
-    states.find_by_key(owner=owner(), kind=KIND, key="again")
-    states.defer(claim(id).row, Defer(60, "The supplier is recovering.", began=False))
+    acceptance.find_by_key(owner=owner(), kind=KIND, key="again")
+    deferral.defer(claim(id).row, Defer(60, "The supplier is recovering.", began=False))
     events = history(Operation.objects.get())
     assert [event.what for event in events] == [
         "accepted",

@@ -11,12 +11,13 @@ from django.db import transaction
 from django.utils import timezone
 from rest_framework import serializers
 
-from operations import NotReady, Refused, operation, states, testing
+from operations import NotReady, Refused, operation, testing
 from operations.choices import Category
 from operations.controls.audit import Author
 from operations.dead_letters import review
 from operations.diagnostics.figures import history
 from operations.models import DeadLetter, Operation
+from operations.states import cancellation, claims, rescue, settlement, unknown_kinds
 from operations.states.ending_types import Failure, Refusal
 from tests.operations.attempts.running import failures, row, write, written
 
@@ -56,7 +57,7 @@ def follow_ups():
 
 
 def claim(handle):
-    return states.claim(handle.id, "t.export", claimed_by="process#1", fifo=True)
+    return claims.claim(handle.id, "t.export", claimed_by="process#1", fifo=True)
 
 
 @pytest.mark.parametrize("crash", [False, True])
@@ -115,7 +116,7 @@ def test_a_second_death_after_a_replay_creates_none(export, told):
 def test_a_lost_worker_creates_it(export, told, settings):
     settings.SEKALI_MAX_LOSSES = 1
     claim(export.enqueue(Decimal(1)))
-    states.rescue_claims_of("process")
+    rescue.rescue_claims_of("process")
     testing.drain()
     assert [error["category"] for *_, error in told] == ["worker_lost"]
 
@@ -123,7 +124,7 @@ def test_a_lost_worker_creates_it(export, told, settings):
 def test_it_is_created_for_an_operation_that_was_never_claimed(export, told):
     (handle,) = export.enqueue_many([{"total": Decimal(1)}])
     Operation.objects.update(kind="t.old", deferred_since=timezone.now() - timedelta(days=1))
-    states.expire_waiting(handle.id, Failure(Category.UNROUTABLE, "UnknownKind", ""))
+    unknown_kinds.give_up("", handle.id, Failure(Category.UNROUTABLE, "UnknownKind", ""))
     testing.drain()
     assert [error["category"] for *_, error in told] == ["unroutable"]
 
@@ -134,16 +135,16 @@ def test_it_commits_with_the_failure_and_inherits_from_it(export, admin_user):
     Operation.objects.update(captured={"Tenant": "a"})
     claimed, retention = claim(handle), export.kind.key_retention
     with transaction.atomic():
-        states.settle(claimed, Refusal("no", ""), retention=retention)
+        settlement.settle(claimed, Refusal("no", ""), retention=retention)
         transaction.set_rollback(True)
     assert not follow_ups().exists()
-    states.settle(claimed, Refusal("no", ""), retention=retention)
+    settlement.settle(claimed, Refusal("no", ""), retention=retention)
     new = follow_ups().get()
     assert (new.owner, new.scope, new.captured["Tenant"]) == (admin_user, "a", "a")
     assert history.history(new)[0].about == row(handle)
     assert new.id.version == 7
     assert (new.id.int >> 80) / 1000 == pytest.approx(time.time(), abs=3600)
-    assert states.cancel(new.id, owner=admin_user.pk, versions=None) is None
+    assert cancellation.cancel(new.id, owner=admin_user.pk, versions=None) is None
 
 
 @pytest.mark.parametrize("is_added", [True, False])

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from django.db import connection, transaction
 
-from operations import states
 from operations.database import DatabaseUnavailable
 from operations.models import IdempotencyRecord, Operation
-from operations.states import Accepted
+from operations.states import acceptance
+from operations.states.acceptance import Accepted
 from operations.submission import submit
 from tests.lab.accepting import owner
 from tests.lab.services import ValkeyServer
@@ -31,13 +31,13 @@ def submit_one(user: int, key: str = "k", **data: Any) -> Accepted:
 
 def test_a_replay_during_the_pruning_of_its_key_succeeds(user, monkeypatch):
     """It starts again if the record of the key disappears between two statements."""
-    first, find = submit_one(user), states.find_by_key
+    first, find = submit_one(user), acceptance.find_by_key
 
     def prune_and_find(**arguments):
         IdempotencyRecord.objects.all().delete()
         return find(**arguments)
 
-    monkeypatch.setattr(states.acceptance, "find_by_key", prune_and_find)
+    monkeypatch.setattr(acceptance, "find_by_key", prune_and_find)
     second = submit_one(user)
     assert not second.replayed
     assert IdempotencyRecord.objects.get().operation_id == second.operation["id"]
@@ -89,7 +89,7 @@ def test_an_operation_is_found_whose_answer_was_lost(
 ) -> None:
     """The connection dies after the insert; this is neither a replay nor a second insert."""
 
-    accept = states.accept
+    accept = acceptance.accept
     lost: list[Any] = []
 
     def accept_and_lose(**arguments: Any) -> Any:
@@ -100,7 +100,7 @@ def test_an_operation_is_found_whose_answer_was_lost(
                 cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())")
         return row
 
-    monkeypatch.setattr(states.acceptance, "accept", accept_and_lose)
+    monkeypatch.setattr(acceptance, "accept", accept_and_lose)
     accepted = submit_one(user)
     assert not accepted.replayed
     assert accepted.operation["id"] == lost[0]["id"]

@@ -10,7 +10,7 @@ from django.core import mail
 from django.db import transaction
 from django.test import TestCase
 
-from inventory.operations import SUPPLIER
+from inventory.supplier_dependency import SUPPLIER
 from operations import DependencyError, NotReady, operation, testing
 from operations.models import Attempt, DeadLetter, KindControl, Operation
 from tests.lab.scripted.models import Effect

@@ -11,9 +11,10 @@ from django.contrib.auth.models import User
 from django.core.management import CommandError, call_command
 from uuid_utils.compat import uuid7
 
-from operations import BadPayload, Cancelled, operation, states
+from operations import BadPayload, Cancelled, operation
 from operations.management.commands import erase_user, export_user
 from operations.models import DeadLetter, IdempotencyRecord, Operation
+from operations.states import cancellation, dead_letters
 from operations.testing import drain
 from tests.lab.accepting import accept, owner
 
@@ -35,7 +36,7 @@ def test_operations_are_exported_and_erased_and_the_account_stays(db):
 
     with pytest.raises(CommandError, match="1 operation has not ended"):
         run(erase_user, "jane", "--reason=asked")
-    states.cancel(id, owner=owner("jane"), versions=None)
+    cancellation.cancel(id, owner=owner("jane"), versions=None)
     run(erase_user, "jane", "--reason=asked")
     assert "private" not in str([*Operation.objects.values(), *IdempotencyRecord.objects.values()])
     assert Operation.objects.get(pk=other).payload["label"] == "kept"
@@ -76,7 +77,7 @@ def test_nothing_personal_stays_in_a_compensation_or_its_children(db, ending):
     deliver.using(owner=owner("jane")).enqueue(address)
     drain(skip_waits=True, raise_errors=False)
     if ending == "discarded":
-        states.discard(
+        dead_letters.discard(
             DeadLetter.objects.get().pk,
             compensation="t.deliver.compensate",
             compensation_id=uuid7(),
@@ -85,7 +86,7 @@ def test_nothing_personal_stays_in_a_compensation_or_its_children(db, ending):
             reason="asked",
         )
         drain(skip_waits=True, raise_errors=False)
-    assert states.replay(DeadLetter.objects.get(state="open").pk, by=None)
+    assert dead_letters.replay(DeadLetter.objects.get(state="open").pk, by=None)
     drain()
     (exported,) = json.loads(run(export_user, "jane"))["operations"]
     assert exported["steps"]["book"] == address

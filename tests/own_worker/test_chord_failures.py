@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 __all__ = ["new_drill", "rabbit_server"]
 
 _WIPE_RESULTS = "TRUNCATE django_celery_results_taskresult, django_celery_results_chordcounter"
-_REPLAY = "manage.py dead_letters replay --kind celery:shop.chords.part --reason fixed"
+_REPLAY = "manage.py sekali dead-letters replay --task celery:shop.chords.part --reason fixed"
 
 
 @pytest.mark.parametrize(

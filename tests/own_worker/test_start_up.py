@@ -110,7 +110,7 @@ def test_tasks_that_are_declared_on_an_application_without_the_line(new_shop):
     )
     listed = {
         task["name"]: task
-        for task in json.loads(shop.python("manage.py", "sekali_tasks", "--json"))
+        for task in json.loads(shop.python("manage.py", "sekali", "tasks", "describe", "--json"))
     }
     assert not listed["shop.tasks.on_second"]["durable"]
     assert "'second'" in listed["shop.tasks.on_second"]["differences"][0]

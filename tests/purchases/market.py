@@ -15,11 +15,11 @@ from django.db.models.functions import Now
 from uuid_utils.compat import uuid7
 
 from inventory.models import OwnedItem, Product
-from operations import states
 from operations.attempts import DeliveryOutcome, execute
 from operations.choices import State
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import DeadLetter, Operation
+from operations.states import dead_letters
 from purchases.models import Purchase, PurchaseState
 from tests.lab.accepting import accept, owner
 from tests.lab.waiting import wait_until
@@ -85,7 +85,7 @@ class Market:
         """Discard a dead purchase; return its compensation, of which no attempt is made yet."""
         letter = DeadLetter.objects.get(operation_id=id, state="open")
         compensation = uuid7()
-        state = states.discard(
+        state = dead_letters.discard(
             letter.pk,
             compensation=KIND + COMPENSATION_SUFFIX,
             compensation_id=compensation,
@@ -99,7 +99,7 @@ class Market:
     def replay(self, id: uuid.UUID) -> None:
         """Replay a dead purchase."""
         letter = DeadLetter.objects.get(operation_id=id, state="open")
-        assert states.replay(letter.pk, by=owner("operator"))
+        assert dead_letters.replay(letter.pk, by=owner("operator"))
 
     # --- looking ---------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ from locks.leases.process_identity import HOST
 from operations.broker import get_broker
 from operations.models import Attempt, Operation
 from operations.observability.running_workers import Capacity, capacities
-from operations.states import Envelope
+from operations.states.messages import Envelope
 from purchases.gateway_dependency import PAYMENTS
 from purchases.models import Purchase
 from purchases.reconciliation.repair_operation import submit_repair

@@ -12,7 +12,7 @@ from django.test import Client
 from inventory.models import OwnedItem
 from inventory.supplier import Snapshot
 from inventory.user_inventory import apply_snapshot
-from operations.bulk_actions import replay_runs
+from operations.bulk_actions import runs
 from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import RunAction
 from operations.controls.audit import Author
@@ -38,8 +38,8 @@ def look_after_customer(customer: int) -> None:
     token = {"user": customer, "name": "shop", "days": 30}
     assert browser.post("/admin/operations/apitoken/add/", token).status_code == 302
     letters = LetterFilter(owner="customer")
-    run, _ = replay_runs.start(RunAction.REPLAY, letters, Author("chief", chief.pk), "a test")
-    replay_runs.cancel(run.pk, Author("chief", chief.pk))
+    run, _ = runs.start(RunAction.REPLAY, letters, Author("chief", chief.pk), "a test")
+    runs.cancel(run.pk, Author("chief", chief.pk))
 
 
 def test_a_person_is_exported_and_then_erased(market: Market) -> None:

@@ -15,7 +15,7 @@ from operations.attempts import DeliveryOutcome
 from operations.attempts.claim import Claim
 from operations.kinds import registry
 from operations.models import Attempt, Operation
-from operations.states import claim
+from operations.states.claims import claim
 from purchases.gateway_dependency import PAYMENTS
 from purchases.models import Purchase
 from tests.lab.accepting import accept

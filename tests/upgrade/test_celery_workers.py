@@ -62,7 +62,7 @@ def leave_calls():
     delayed, revoked = (work.apply_async([name], countdown=3600) for name in ("delayed", "revoked"))
     return delayed.id, revoked.id
 """
-REPLAY = "dead_letters replay --all --by=operator --reason=fixed"
+REPLAY = "sekali dead-letters replay --all --by=operator --reason=fixed"
 
 
 @pytest.mark.release
@@ -96,7 +96,7 @@ def test_what_the_previous_release_left_behind_can_be_acted_on(
             "User.objects.create_superuser('operator')\n"
             "work.apply_async(['keyed'], key='order-7')\n"
             f"work.AsyncResult({revoked!r}).revoke()\n"
-            + commands(REPLAY, f"operation {delayed} --run-now --by=operator --reason=now")
+            + commands(REPLAY, f"sekali calls run-now {delayed} --by=operator --reason=now")
         )
         wait_until(lambda: shop.stored_calls()["shop.tasks.total", "done"])
         shop.wait_until_settled()

@@ -40,7 +40,7 @@ def test_the_other_release_rescues(lab, postgres, broker, locks, tmp_path, tmp_p
         worker = shop.worker("-c 2", name="first", **first)
         ids = shop.evaluate("shop.tasks", "[safe.delay().id, unsafe.delay().id]")
         wait_until(lambda: len(list(shop.path.glob("*.began"))) == 2)
-        shown = shop.python("manage.py", "operation", ids[0], **second)
+        shown = shop.python("manage.py", "sekali", "calls", "show", ids[0], **second)
         assert f"first@test (main process {worker.pid})" in shown
         worker.kill()
 

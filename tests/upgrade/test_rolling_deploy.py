@@ -48,7 +48,7 @@ from deliveries.operations import send
 from operations.models import Operation
 send.get(Operation.objects.get(kind="deliveries.send").id).signal("go")
 User.objects.create_superuser("operator")
-call_command("dead_letters", "replay", "--kind=deliveries.load", "--by=operator", "--reason=fixed")
+call_command(*"sekali dead-letters replay --task=deliveries.load --by=operator --reason=x".split())
 """
 
 

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
 #: ``docs/upgrading.md``. What differs is written as "step: path", and matched as a pattern.
 DIFFERENCES = [
     (
-        "kinds list --json",
+        "sekali tasks list --json",
         r"^doctor --json: json\.dispatcher\.action$",
         "`doctor` says that a silent dispatcher, worker or beat may lack the database",
     ),

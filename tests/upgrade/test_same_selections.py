@@ -1,4 +1,4 @@
-"""Bulk actions select what they did in release 0.8.0, and finish the runs that it has begun."""
+"""Bulk actions select what they did in the previous release, and finish the runs that it began."""
 
 import json
 import sys
@@ -8,15 +8,17 @@ import pytest
 from deploy.local import TREE
 from tests.host.installation import WHEEL, HostProject
 from tests.upgrade.comparison import PROJECT, differences
-from tests.upgrade.releases import check_out
+from tests.upgrade.releases import PREVIOUS, check_out
 
 pytestmark = [pytest.mark.release, pytest.mark.defaults("")]
 ACTIONS = {"cancel", "run_again", "replay", "discard"}
 
 
-def test_selections_and_runs_are_those_of_0_8(lab, postgres, broker, tmp_path, tmp_path_factory):
+def test_selections_and_runs_are_those_of_the_previous_release(
+    lab, postgres, broker, tmp_path, tmp_path_factory
+):
     database = postgres.create("selections")
-    trees = {"old": check_out("91e4cc3b", tmp_path_factory), "new": TREE}
+    trees = {"old": check_out(PREVIOUS, tmp_path_factory), "new": TREE}
     for release, tree in trees.items():
         (tmp_path / release).mkdir()
         for package in WHEEL:

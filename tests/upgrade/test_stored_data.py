@@ -100,7 +100,9 @@ def upgraded(request, lab, tmp_path_factory):
 
 
 def replay(stack, kind):
-    stack.manage("dead_letters", "replay", f"--kind={kind}", "--by=operator", "--reason=fixed")
+    stack.manage(
+        "sekali", "dead-letters", "replay", f"--task={kind}", "--by=operator", "--reason=fixed"
+    )
 
 
 def test_the_migrations_keep_every_value(upgraded):

@@ -22,7 +22,7 @@ UNFINISHED = ("lost", "interrupted")
 
 @dataclass
 class Attempt:
-    """As ``manage.py operation`` shows it."""
+    """As ``sekali calls show`` shows it."""
 
     began_at: float
     ended_at: float
@@ -122,7 +122,9 @@ def _call(row):
 
 def _letter(letter):
     def says_so(*arguments):
-        call_command("dead_letters", *arguments, str(letter.pk), stdout=(output := StringIO()))
+        call_command(
+            "sekali", "dead-letters", *arguments, str(letter.pk), stdout=(output := StringIO())
+        )
         return says_finished(output.getvalue())
 
     on_page = says_so("show")

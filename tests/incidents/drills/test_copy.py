@@ -49,7 +49,7 @@ def copy(site, broker, locks):
     wait_for_calls(1, waiting__isnull=False)
     for worker in workers:
         worker.kill()
-    site.type("manage.py dead_letters replay --kind shop.tasks.charge --reason Fixed")
+    site.type("manage.py sekali dead-letters replay --task shop.tasks.charge --reason Fixed")
     query(_A_WEEK_LATER)
     for server in (broker, locks):
         server.flush()
@@ -78,7 +78,7 @@ remind.using(run_after=timedelta(seconds=3)).enqueue(0)
 
 
 def test_another_name_and_cancelling_do_not_make_a_copy_harmless(copy):
-    copy.type("manage.py sekali_tasks cancel '*' --operations --reason Copy")
+    copy.type("manage.py sekali calls bulk-cancel '*' --operations --reason Copy")
     start_staging(copy)
     wait_until(lambda: {"refund", "remind 2", "bill"} <= set(copy.effects()))
 

@@ -45,7 +45,7 @@ print(chord([mail.s(3), mail.s(4).set(countdown=3600)], mail.s()).delay())
     site.replace("mysite/celery.py", DURABLE, WINDING_DOWN)
     assert site.type(HAND_BACK) == "Calls handed back: 4.\n"
     assert site.type(HAND_BACK) == "Calls handed back: 0.\n"
-    assert site.type("manage.py sekali_tasks waiting") == "Waiting calls: 0.\n"
+    assert site.type("manage.py sekali calls list") == "Waiting calls: 0.\n"
     assert {headers["id"]: headers["eta"] for headers in queued(broker)} == due
     assert AuditEntry.objects.filter(action="operation.hand_back").count() == 4
 
@@ -68,7 +68,7 @@ def test_it_leaves_and_names_what_plain_celery_would_get_wrong(site, broker):
     assert "still durable. First deploy make_durable(app, only=[]): 3." in site.type(HAND_BACK)
 
     site.replace("mysite/celery.py", DURABLE, WINDING_DOWN)
-    assert site.type("manage.py sekali_tasks hand-back '*'").splitlines() == [
+    assert site.type("manage.py sekali calls hand-back '*'").splitlines() == [
         "Calls to hand back: 1.",
         "Left, because they would lose their context from SEKALI_MIDDLEWARE: 1.",
         "Left, because they have begun their steps, or a job waits for them: 1.",

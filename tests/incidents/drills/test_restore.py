@@ -124,7 +124,7 @@ def test_nothing_runs_twice_after_the_steps_of_the_page(restored):
 def test_a_compensation_stays_held_by_a_pause_of_its_own(restored):
     restored.type(HOLD)
     cancel(restored, listed()["pay"][0])
-    restored.type("manage.py kinds pause shop.pay.compensate --reason Refunded")
+    restored.type("manage.py sekali tasks pause shop.pay.compensate --reason Refunded")
     start_workers(restored)
     restored.type(RESUME)
     wait_until(lambda: "compensate" in listed())

@@ -22,7 +22,7 @@ Celery(broker=settings.CELERY_BROKER_URL, set_as_current=False).send_task(charge
 @pytest.mark.parametrize("purges", [True, False])
 def test_a_purge_loses_only_what_was_not_stored(site, broker, purges):
     site.do(_CALLS)
-    site.type("manage.py sekali_tasks cancel shop.tasks.mail --reason Runaway")
+    site.type("manage.py sekali calls bulk-cancel shop.tasks.mail --reason Runaway")
     with broker.client() as client:
         assert client.llen("celery") == LOOPS + 2
         if purges:

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from uuid_utils.compat import uuid7
 
-from operations import states
+from operations.states import acceptance
 from tests.lab.accepting import owner
 
 #: Known only where ``tests.lab.newer_version`` is installed; it has no queue of its own.
@@ -16,7 +16,7 @@ NEWER = {"EXTRA_APPS": "tests.lab.scripted,tests.lab.newer_version"}
 def accept_newer() -> uuid.UUID:
     """Accept an operation as an API of the newer version does, without publishing it."""
     id = uuid7()
-    states.accept(
+    acceptance.accept(
         id=id,
         owner=owner(),
         kind=SHARED,

@@ -36,7 +36,7 @@ def top(client, id):
 
 
 def again(id):
-    return read("operation", id, "--run-again", "--reason", "restocked")["id"]
+    return read("sekali", "calls", "run-again", id, "--reason", "restocked")["id"]
 
 
 @pytest.fixture
@@ -94,7 +94,7 @@ def test_a_discard_is_said_to_undo_effects_only_if_the_kind_can(chief, compensat
     testing.drain(skip_waits=True, raise_errors=False)
     letter = DeadLetter.objects.get().pk
     with pytest.raises(CommandError) as edit:
-        run("dead_letters", "edit", letter, "--set", "seat=2", "--reason", "x")
+        run("sekali", "dead-letters", "edit", letter, "--set", "seat=2", "--reason", "x")
     pages = (f"{LETTERS}{letter}/change/", f"{LETTERS}decide/?action=discard")
     for text in (str(edit.value), *(page_of(chief, page) for page in pages)):
         assert ("undo them" in text, "leaves them" in text) == (bool(compensate), not compensate)
@@ -109,7 +109,7 @@ def test_an_operation_that_is_being_retried_shows_its_last_error_and_can_run_now
     testing.drain(raise_errors=False)
     for text in ("not due yet", "failed: ConnectionError: No printer.", "Run now"):
         assert text in top(chief, id)
-    run("operation", id, "--run-now", "--reason", "plugged in")
+    run("sekali", "calls", "run-now", id, "--reason", "plugged in")
     assert "not due yet" not in top(chief, id)
 
 
@@ -125,11 +125,11 @@ def test_a_stuck_approval_gets_its_signal_from_the_page_and_from_the_command(chi
     testing.drain()
     assert "Nothing was sent" in chief.post(url, form, follow=True).text, "the page is stale"
 
-    send = ("operation", approval.id, "--reason", "by mail", "--by", "chief", "--signal")
+    send = ("sekali", "calls", "signal", "--reason", "by mail", "--by", "chief")
     for wrong, text in ((["finanse"], "signal 'finance'"), (["finance", "--value=no"], "JSON")):
         with pytest.raises(CommandError, match=text):
-            run(*send, *wrong)
-    run(*send, "finance", "--value", "false")
+            run(*send, *wrong, approval.id)
+    run(*send, "finance", approval.id, "--value", "false")
     testing.drain()
     assert approval.wait(0) == [{"by": "Lovelace"}, False]
     assert list(
@@ -184,7 +184,7 @@ def test_a_failed_operation_runs_again_with_its_arguments_and_context(chief, shi
     assert (new.state, new.resource, new.priority) == ("done", "order:7", 3)
     assert f"{LIST}{new.pk}/change/" in top(chief, old)
     assert f"{LIST}{old}/change/" in top(chief, new.pk)
-    assert str(old) in run("operation", new.pk)
+    assert str(old) in run("sekali", "calls", "show", new.pk)
     assert call.enqueue(7, at, SecretStr("1234")).state == "failed", "the key stays with the old"
     entry = AuditEntry.objects.get(action="operation.run_again")
     assert (entry.author_name, entry.reason) == ("chief", "incident")
@@ -196,12 +196,12 @@ def test_a_failed_operation_runs_again_with_its_arguments_and_context(chief, shi
 def test_cancelled_and_expired_operations_run_again_from_the_command(ship):
     cancelled, expired = ship.enqueue(1).id, ship.using(expires=DAY).enqueue(2).id
     with pytest.raises(CommandError, match="--reason"):
-        run("operation", cancelled, "--cancel")
-    run("operation", cancelled, "--cancel", "--reason", "by mistake")
+        run("sekali", "calls", "cancel", cancelled)
+    run("sekali", "calls", "cancel", cancelled, "--reason", "by mistake")
     Operation.objects.filter(pk=expired).update(expires_at=Now() - DAY)
     assert expire() == 1
     with pytest.raises(CommandError, match="does not apply"):
-        run("operation", expired, "--run-now", "--reason", "late")
+        run("sekali", "calls", "run-now", expired, "--reason", "late")
     ship.stock.append("book")
     again(cancelled)
     again(expired)
@@ -219,7 +219,7 @@ def test_a_revoked_celery_task_runs_again():
             calls.append((user, urgent))
 
         old = notify.delay(7, urgent=True).id
-        run("operation", old, "--cancel", "--reason", "by mistake")
+        run("sekali", "calls", "cancel", old, "--reason", "by mistake")
         again(old)
         testing.drain()
     assert calls == [(7, True)]
@@ -261,7 +261,7 @@ def test_all_times_of_an_operation_are_in_one_zone(chief, approval, settings):
     testing.drain()
     row = Operation.objects.get()
     row.logs.create(attempt=1, started_at=row.created_at, text="20:00:00.123 INFO shop: packed\n")
-    for text in (page_of(chief, f"{LIST}{row.pk}/change/"), run("operation", row.pk)):
+    for text in (page_of(chief, f"{LIST}{row.pk}/change/"), run("sekali", "calls", "show", row.pk)):
         assert "Time zone: Asia/Kolkata" in text
         assert "01:30:00.123 INFO" in text
         assert set(re.findall(r"\d\d(\+\d\d:\d\d)", text)) == {"+05:30"}

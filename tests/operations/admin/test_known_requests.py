@@ -65,13 +65,13 @@ def test_the_list_of_records_says_which_keys_it_leaves_out(chief):
 def test_the_command_names_the_request_and_still_fails(send):
     send()
     with pytest.raises(CommandError, match=f"{KNOWN}.*03:04:05 UTC.*status 201") as raised:
-        call_command("operation", "weight-1", "--json")
+        call_command("sekali", "calls", "show", "weight-1", "--json")
     assert raised.value.returncode == 1
     StoredResponse.objects.update(status=None)
     with pytest.raises(CommandError, match="is running or was lost"):
-        call_command("operation", "weight-1")
+        call_command("sekali", "calls", "show", "weight-1")
     with pytest.raises(CommandError, match=r"idempotency key\.$"):
-        call_command("operation", "weight-2")
+        call_command("sekali", "calls", "show", "weight-2")
 
 
 def test_only_the_newest_requests_with_a_shared_key_are_named(chief, send):

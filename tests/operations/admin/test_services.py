@@ -1,4 +1,4 @@
-"""The page Services and ``manage.py dependencies``: seeing a circuit breaker, and closing it."""
+"""The page Services and ``manage.py sekali services``: seeing a circuit breaker, and closing it."""
 
 import re
 from html import unescape
@@ -41,7 +41,7 @@ def waiting(courier):
 
 
 def command(*arguments):
-    call_command("dependencies", *arguments, stdout=(out := StringIO()))
+    call_command("sekali", "services", *arguments, stdout=(out := StringIO()))
     return out.getvalue()
 
 
@@ -75,8 +75,10 @@ def test_closing_needs_the_permission_to_pause(courier, staff):
 
 
 def test_the_command_does_the_same(courier, waiting):
-    assert re.search("open, next trial .* opened 3 h.* sekali calls list shop.label", command())
-    for name, reason, error in (("post", "x", "No dependency"), (NAME, " ", "needs a reason")):
+    assert re.search(
+        "open, next trial .* opened 3 h.* sekali calls list shop.label", command("list")
+    )
+    for name, reason, error in (("post", "x", "No service"), (NAME, " ", "needs a reason")):
         with pytest.raises(CommandError, match=error):
             command("close", name, "--reason", reason)
     assert not succeed(courier)

@@ -23,7 +23,7 @@ def test_it_stops_and_is_not_tried_again(stack, own_kinds, monkeypatch):
         inspector = app.control.inspect(connection=broker, limit=1)
         wait_until(lambda: Operation.objects.filter(pk=id, state="running").exists())
         wait_until(lambda: str(id) in str(inspector.active()))
-    call_command("operation", str(id), "--terminate", "--reason=It hangs")
+    call_command("sekali", "calls", "terminate", str(id), "--reason=It hangs")
     row = wait_until(Operation.objects.filter(pk=id, state="cancelled").first)
     assert [attempt.outcome for attempt in row.history.all()] == ["revoked"]
 
@@ -48,5 +48,5 @@ def test_it_is_offered_only_where_it_works(
     if why:
         assert why in page
         with pytest.raises(CommandError, match=f"{why}.*restart sekali@a"):
-            call_command("operation", str(id), "--terminate", "--reason=It hangs")
+            call_command("sekali", "calls", "terminate", str(id), "--reason=It hangs")
         assert not Operation.objects.get().cancel_requested

@@ -132,7 +132,7 @@ def test_the_legend_does_not_blame_workers_for_a_held_call(chief):
     def ask() -> None:
         pass
 
-    call_command("kinds", "pause", "shop.ask", reason="An outage")
+    call_command("sekali", "tasks", "pause", "shop.ask", "--reason=An outage")
     legend = page_of(chief, ask.enqueue()).partition("legend")[2].partition("</p>")[0]
     assert re.findall(r"</svg>([^<]+)", legend) == ["Queued"]
 
@@ -152,7 +152,7 @@ def test_a_caught_error_is_shown_without_personal_values(staff):
     testing.drain()
     assert rows_of(viewer, handle)[2:] == ["- Error in card, try 1 caught", "- Call debit"]
     printed = io.StringIO()
-    call_command("operation", str(handle.id), stdout=printed)
+    call_command("sekali", "calls", "show", str(handle.id), stdout=printed)
     assert "ValueError: [hidden]" in page_of(viewer, handle)
     for text in (page_of(staff("view_operation", "view_sensitive"), handle), printed.getvalue()):
         assert "ValueError: No card for [hidden], token=[hidden]" in text
@@ -165,13 +165,15 @@ def test_the_command_shows_the_traceback_of_each_failed_attempt():
 
     handle = greet.enqueue("Lovelace")
     testing.drain(skip_waits=True, raise_errors=False)
-    call_command("operation", str(handle.id), stdout=(printed := io.StringIO()))
+    call_command("sekali", "calls", "show", str(handle.id), stdout=(printed := io.StringIO()))
     text = printed.getvalue()
     assert (
         text.count(", in greet\n") == text.count("    | ValueError: Nobody is called [hidden]") == 2
     )
     assert "Lovelace" not in text
-    call_command("operation", str(handle.id), "--json", stdout=(printed := io.StringIO()))
+    call_command(
+        "sekali", "calls", "show", str(handle.id), "--json", stdout=(printed := io.StringIO())
+    )
     events = json.loads(printed.getvalue())[0]["history"]
     with_traceback = [event["what"] for event in events if "traceback" in event]
     assert with_traceback == ["attempt ended: retry", "dead letter"]

@@ -12,7 +12,7 @@ from django.core.management import call_command
 from django.db.models import F
 
 from locks import Lease, LeaseLost
-from operations import BadPayload, current_claim, states
+from operations import BadPayload, current_claim
 from operations.celery.calls import running
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main.requests import StoredRequest
@@ -21,7 +21,7 @@ from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.diagnostics.figures import kind_history
 from operations.housekeeping import ledger_totals
 from operations.models import Attempt, DeadLetter, Operation
-from operations.states import dead_letters, rescue
+from operations.states import claims, dead_letters, rescue
 from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
 from tests.contract.jobs import fresh
 from tests.lab.waiting import wait_until
@@ -48,7 +48,7 @@ def ingest(jobs):  # noqa: F811
 
 def begin(*rows):
     for row in rows:
-        assert states.claim(row.id, row.kind, claimed_by=f"old#{row.id}", fifo=False)
+        assert claims.claim(row.id, row.kind, claimed_by=f"old#{row.id}", fifo=False)
 
 
 def page_of(client, row):
@@ -81,11 +81,11 @@ def test_an_interrupted_run_is_recorded_and_marked_but_not_counted(ingest, chief
         (row.kind, "done", "", ""): 2,
     }
 
-    call_command("operation", str(row.id))
+    call_command("sekali", "calls", "show", str(row.id))
     printed = capsys.readouterr().out
     assert re.findall(r"attempt ended: (\w+)", printed) == ["interrupted", "done"]
     assert "now done. Attempts: 2" in printed
-    call_command("operation", str(row.id), "--json")
+    call_command("sekali", "calls", "show", str(row.id), "--json")
     assert '"attempts": 1' in json.dumps(json.loads(capsys.readouterr().out))
 
 
@@ -95,7 +95,7 @@ def test_the_list_of_calls_names_an_interrupted_one_on_stderr(ingest, capsys):
     begin(row := ingest.call())
     rescue.end_stopped_claims_of("old")
     ingest.run(row)
-    call_command("sekali_tasks", "waiting", "--state", "done")
+    call_command("sekali", "calls", "list", "--state", "done")
     assert " is done after an interrupted attempt." in capsys.readouterr().err
 
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from django.db.models.functions import Now
 
-from operations import states
 from operations.choices import Category
 from operations.models import Operation
+from operations.states import claims, deferral, settlement
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Dead, Defer, Done, Failure, Refusal, Retry
 from tests.operations.api.client import Client, new_client
@@ -23,13 +23,13 @@ FAILURE = Failure(Category.DEPENDENCY, "Timeout", "no answer")
 
 def claim(id: str) -> ClaimedRow:
     """Claim it as a worker does."""
-    claimed = states.claim(uuid.UUID(id), "scripted.local", claimed_by="test#1", fifo=False)
+    claimed = claims.claim(uuid.UUID(id), "scripted.local", claimed_by="test#1", fifo=False)
     assert claimed is not None
     return claimed
 
 
 def settle(id: str, ending: Done | Refusal | Retry | Dead) -> None:
-    states.settle(claim(id), ending, retention=timedelta(hours=1))
+    settlement.settle(claim(id), ending, retention=timedelta(hours=1))
 
 
 class TestStatus:
@@ -230,7 +230,7 @@ class TestCancel:
         path = f"{accepted.headers['Location']}/cancel"
         held = claim(accepted.json()["id"])
         assert problem(api.post(path), 409, "not_cancellable")["state"] == "running"
-        states.settle(held, Retry(FAILURE, 60), retention=timedelta(hours=1))
+        settlement.settle(held, Retry(FAILURE, 60), retention=timedelta(hours=1))
         assert problem(api.post(path), 409, "not_cancellable")["state"] == "pending"
         Operation.objects.filter(pk=held.id).update(not_before=Now())
         settle(str(held.id), Done(None))
@@ -238,7 +238,7 @@ class TestCancel:
 
     def test_an_operation_that_was_deferred_before_it_began_is_cancelled(self, api: Client) -> None:
         accepted = api.post()
-        states.defer(claim(accepted.json()["id"]), Defer(1, "busy", began=False))
+        deferral.defer(claim(accepted.json()["id"]), Defer(1, "busy", began=False))
         assert api.post(f"{accepted.headers['Location']}/cancel").status_code == 200
 
     def test_the_client_may_send_the_version_it_has_seen(self, api: Client) -> None:

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from django.contrib.auth import get_user_model
 
-from operations import states
 from operations.choices import Category
 from operations.models import IdempotencyRecord, Operation
+from operations.states import claims, settlement
 from operations.states.ending_types import Dead, Done, Failure, Refusal
 from operations.submission import KeyReused, submit
 from tests.lab.scripted.models import Counter
@@ -22,9 +22,9 @@ pytestmark = pytest.mark.slow
 
 def end(id: str, ending: Done | Refusal | Dead) -> None:
     """Claim and settle it as a worker does."""
-    claimed = states.claim(uuid.UUID(id), "scripted.local", claimed_by="test#1", fifo=False)
+    claimed = claims.claim(uuid.UUID(id), "scripted.local", claimed_by="test#1", fifo=False)
     assert claimed is not None
-    states.settle(claimed, ending, retention=timedelta(hours=1))
+    settlement.settle(claimed, ending, retention=timedelta(hours=1))
 
 
 @pytest.mark.quick

@@ -2,8 +2,9 @@
 
 from uuid_utils.compat import uuid7
 
-from operations import operation, states
+from operations import operation
 from operations.models import DeadLetter
+from operations.states import dead_letters
 from tests.operations.attempts.running import write
 
 
@@ -12,7 +13,7 @@ def start(body, **options):
 
 
 def replay():
-    assert states.replay(DeadLetter.objects.get(state="open").pk, by=None)
+    assert dead_letters.replay(DeadLetter.objects.get(state="open").pk, by=None)
 
 
 def undo(claim, _payload):

@@ -6,8 +6,8 @@ import uuid
 import pytest
 from django.db import connection, transaction
 
-from operations import states
 from operations.kinds import registry
+from operations.states import claims
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.query_plans import explained
 
@@ -41,7 +41,7 @@ def pages_of_a_claim(id: uuid.UUID, kind: str = "scripted.local", *, claimed: bo
     for _ in range(6):
         before = transaction.savepoint()
         with explained() as statements:
-            row = states.claim(id, kind, claimed_by="n/1.1#x", fifo=fifo, durable=False)
+            row = claims.claim(id, kind, claimed_by="n/1.1#x", fifo=fifo, durable=False)
         transaction.savepoint_rollback(before)
         assert (row is not None) == claimed, "the claim did not end as expected"
         (statement,) = statements

@@ -11,7 +11,8 @@ from django.db import transaction
 
 from operations.broker import get_broker
 from operations.models import Attempt, Operation
-from operations.states import Envelope, steps
+from operations.states import steps
+from operations.states.messages import Envelope
 from sekali.crashpoints import crash_point
 from tests.lab.accepting import accept
 from tests.lab.crash import Crash

@@ -10,8 +10,8 @@ import psutil
 import pytest
 from django.db import connection
 
-from operations import states
 from operations.models import Attempt, Operation
+from operations.states import claims, settlement
 from operations.states.ending_types import Done
 from tests.lab.accepting import accept
 from tests.lab.crash import Crash
@@ -75,13 +75,13 @@ def test_a_lost_claim_does_not_disturb_the_next_one_with_the_same_epoch(
     """The stopped worker goes on under an epoch that now belongs to another claim."""
     id = accept(label="x")
     holder, epoch = lose_claim(stack, id, crash)
-    row = states.claim(id, "scripted.local", claimed_by="n/1.1#other", fifo=False)
+    row = claims.claim(id, "scripted.local", claimed_by="n/1.1#other", fifo=False)
     assert row is not None
     assert row.epoch == epoch, "PostgreSQL did not hand out the epoch again"
     os.kill(holder, signal.SIGCONT)
     wait_until(lambda: stack.workers[0].events("attempt_finished", outcome="lost"))
     assert Effect.objects.count() == 0
-    states.settle(row, Done(None), retention=RETENTION)
+    settlement.settle(row, Done(None), retention=RETENTION)
     assert Operation.objects.get(pk=id).state == "done"
 
 

@@ -9,10 +9,11 @@ from locks.leases.backends.selection import backend_for
 from locks.leases.forced_release import LeaseInUse, force_release
 from locks.leases.held_leases import held_leases
 from locks.models import LeaseRow
-from operations import operation, states
+from operations import operation
 from operations.attempts import complete_rescue, publish_woken
 from operations.attempts.release import lease_owner
 from operations.models import Attempt, DeadLetter
+from operations.states import claims, rescue
 from operations.states.steps import wake
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, failures, sql, write, written
@@ -29,7 +30,7 @@ def work(settings):
 
 def begin(handle):
     """Take claim and lease as a worker would that then hangs."""
-    row = states.claim(handle.id, handle.kind, claimed_by="gone#a", fifo=False)
+    row = claims.claim(handle.id, handle.kind, claimed_by="gone#a", fifo=False)
     assert Lease("r", ttl=600, owner=lease_owner(row.id, row.claimed_by)).acquire()
     return row
 
@@ -81,7 +82,7 @@ def test_the_lease_of_a_lost_attempt_does_not_hold_up_the_next(work, settings, b
     settings.LOCKS_BACKEND = backend
     handle = work.enqueue()
     begin(handle)
-    complete_rescue(*states.rescue_claims_of("gone"), publish_woken)
+    complete_rescue(*rescue.rescue_claims_of("gone"), publish_woken)
     row = attempt(handle)
     assert (row.state, row.losses, row.deferrals) == ("done", 1, 0)
     assert not held_leases(backend)
@@ -134,10 +135,10 @@ def test_an_attempt_that_lost_its_lease_to_other_code_is_deferred(locks):
 def test_a_lease_server_that_does_not_answer_holds_up_no_heartbeat(settings, monkeypatch):
     asked, answer = threading.Event(), threading.Event()
 
-    def silent(_backend, claims):
+    def silent(_backend, held):
         asked.set()
         answer.wait()
-        return [True] * len(claims)
+        return [True] * len(held)
 
     def last_beat():
         return sql("SELECT max(expires_at) FROM operations_heartbeat")

@@ -4,9 +4,9 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from operations import operation, states
+from operations import operation
 from operations.models import Step
-from operations.states import steps
+from operations.states import claims, rescue, steps
 from operations.testing import drain
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
@@ -23,7 +23,9 @@ def test_a_worker_that_lost_its_claim_cannot_store_a_step(guarded, earlier, monk
     def slow(claim):
         if earlier:
             claim.step("earlier", int)
-        claim.step("a", lambda: write(claim) + str(elsewhere(lambda: states.release("test:1"))))
+        claim.step(
+            "a", lambda: write(claim) + str(elsewhere(lambda: rescue.return_claims_of("test:1")))
+        )
 
     if not guarded:
         unguarded = steps.STORE.replace(steps.CLAIM_IS_HELD, "id = %(id)s")
@@ -59,9 +61,9 @@ def test_a_signal_that_commits_while_the_handler_falls_asleep_is_not_missed(guar
 
 def test_a_rescued_operation_honours_a_request_to_cancel():
     handle = operation("t.write")(write).enqueue()
-    assert states.claim(handle.id, "t.write", claimed_by="gone#1", fifo=False)
+    assert claims.claim(handle.id, "t.write", claimed_by="gone#1", fifo=False)
     assert handle.cancel()
-    states.rescue_claims_of("gone")
+    rescue.rescue_claims_of("gone")
     assert (attempt(handle).state, written()) == ("cancelled", [])
 
 

@@ -7,10 +7,10 @@ from decimal import Decimal
 import pytest
 from uuid_utils.compat import uuid7
 
-from operations import BadPayload, DependencyError, Refused, operation, states
+from operations import BadPayload, DependencyError, Refused, operation
 from operations.attempts import claim as claim_module
 from operations.models import DeadLetter, Operation, Step
-from operations.states import steps
+from operations.states import dead_letters, steps
 from operations.states.cancellation import request_cancel
 from operations.testing import drain
 from tests.lab.accepting import owner
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("
 def discard():
     letter = DeadLetter.objects.get(state="open").pk
     kept = timedelta(days=1)
-    states.discard(
+    dead_letters.discard(
         letter, compensation=None, compensation_id=uuid7(), retention=kept, by=None, reason="test"
     )
 

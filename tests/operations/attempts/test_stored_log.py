@@ -72,7 +72,9 @@ def test_the_page_needs_a_permission_and_the_command_shows_it(failed):
     assert "view_attemptlog" in page("view_operation")
     assert "&lt;b&gt;\\u0000 order=7" in page("view_attemptlog")
     for flags in ([], ["--json"]):
-        call_command("operation", str(failed.pk), *flags, stdout=(out := io.StringIO()))
+        call_command(
+            "sekali", "calls", "show", str(failed.pk), *flags, stdout=(out := io.StringIO())
+        )
         assert "WARNING shop.emails" in out.getvalue()
 
 
@@ -264,7 +266,7 @@ def test_only_the_log_of_a_killed_attempt_may_lack_its_last_lines(failed, ending
     failed.history.update(**ending)
     client, out = Client(), io.StringIO()
     client.force_login(User.objects.create_superuser("root"))
-    call_command("operation", str(failed.pk), stdout=out)
+    call_command("sekali", "calls", "show", str(failed.pk), stdout=out)
     page = client.get(f"/admin/operations/operation/{failed.pk}/change/")
     assert ["may be missing" in text for text in (page.text, out.getvalue())] == [was_killed] * 2
 

@@ -8,7 +8,7 @@ import pytest
 from django.db import connection, transaction
 
 from operations.broker import get_broker
-from operations.states import Envelope
+from operations.states.messages import Envelope
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.proxy import Proxy

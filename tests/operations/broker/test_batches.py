@@ -7,7 +7,7 @@ from django.utils import timezone
 
 from operations.broker import BrokerUnavailable, get_broker
 from operations.kinds import registry
-from operations.states import Envelope
+from operations.states.messages import Envelope
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import redis
 from operations.broker import BrokerUnavailable, get_broker
 from operations.broker.queue_names import DEAD_LETTER
 from operations.diagnostics.doctor.servers import check_queues
-from operations.states import Envelope
+from operations.states.messages import Envelope
 from tests.lab.rabbitmq import RabbitServer
 from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import Platform

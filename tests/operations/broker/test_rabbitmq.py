@@ -19,7 +19,7 @@ from operations.broker.rabbitmq import DEAD_LETTER_EXCHANGE, RabbitBroker, _dead
 from operations.dead_letters.recorder import Recorder
 from operations.diagnostics.doctor.servers import check_broker
 from operations.models import DeadLetter, Operation
-from operations.states import Envelope
+from operations.states.messages import Envelope
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.proxy import Proxy

@@ -55,8 +55,10 @@ def ship(ran):
     return ship
 
 
-def command(*arguments, name="sekali_tasks"):
-    call_command(name, *map(str, arguments), stdout=(out := io.StringIO()), stderr=io.StringIO())
+def command(*arguments):
+    """Run ``manage.py sekali``, and return its stdout."""
+    out = io.StringIO()
+    call_command("sekali", *map(str, arguments), stdout=out, stderr=io.StringIO())
     return out.getvalue()
 
 
@@ -75,12 +77,12 @@ def finish():
 
 
 def grouped(*arguments):
-    rows = json.loads(command("waiting", *arguments, "--json"))
+    rows = json.loads(command("calls", "list", *arguments, "--json"))
     return {row["value"]: row["count"] for row in rows}
 
 
 def cancel_all(*options):
-    command("cancel", "*", *options, "--reason=Broken")
+    command("calls", "bulk-cancel", "*", *options, "--reason=Broken")
     return ReplayRun.objects.latest("pk").pk
 
 
@@ -103,4 +105,4 @@ def deliver(task, ran, down):
 
 def cancel_the_running_call():
     running = Operation.objects.get(state="running")
-    command(running.pk, "--cancel", "--reason=r", name="operation")
+    command("calls", "cancel", running.pk, "--reason=r")

@@ -8,11 +8,12 @@ import pytest
 from celery import group
 from django.db.models.functions import Now
 
-from operations import states, testing
+from operations import testing
 from operations.celery.canvas import overdue
 from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration
 from operations.models import Chord, DeadLetter
+from operations.states import dead_letters
 from tests.operations.celery_tasks import declare
 
 
@@ -60,11 +61,13 @@ class Tasks:
     def replay(self, value):
         self.broken.discard(value)
         letter = DeadLetter.objects.get(state="open", operation__payload__args=[value])
-        assert states.replay(letter.pk, by=None)
+        assert dead_letters.replay(letter.pk, by=None)
 
     def discard(self):
         options = {"compensation": None, "compensation_id": uuid4(), "retention": timedelta(1)}
-        assert states.discard(DeadLetter.objects.get().pk, by=None, reason="obsolete", **options)
+        assert dead_letters.discard(
+            DeadLetter.objects.get().pk, by=None, reason="obsolete", **options
+        )
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from tests.lab.commands import command
 from tests.operations.celery_tasks import declare
 
 SECRET = "open-sesame"
-CANCEL = "sekali_tasks", "cancel", "--reason=Mistake"
+CANCEL = "sekali", "calls", "bulk-cancel", "--reason=Mistake"
 
 
 @pytest.fixture
@@ -46,4 +46,4 @@ def push(durable_app):
 
 
 def preview(condition):
-    return command("sekali_tasks", "cancel", "shop.ship", "--where", condition)
+    return command("sekali", "calls", "bulk-cancel", "shop.ship", "--where", condition)

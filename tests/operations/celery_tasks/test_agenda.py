@@ -11,7 +11,7 @@ from celery import chord
 from django.db import connection
 from django.db.models.functions import Now
 
-from operations import operation, states, testing
+from operations import operation, testing
 from operations.broker import get_broker
 from operations.celery.tasks import declaration
 from operations.controls import pauses
@@ -30,6 +30,7 @@ from operations.models import (
     RateStart,
     StoredSchedule,
 )
+from operations.states import claims
 from tests.lab.accepting import operator
 from tests.lab.nodes import add_node
 from tests.lab.rounds import rounds_of, run_rounds
@@ -95,7 +96,7 @@ def schedule(site):
 
 
 def lost_worker(site):
-    assert states.claim(site.job.enqueue().id, "agenda.job", claimed_by="gone#1", fifo=False)
+    assert claims.claim(site.job.enqueue().id, "agenda.job", claimed_by="gone#1", fifo=False)
     Operation.objects.update(due_at=EARLIER)
     return Operation.objects.filter(state="pending").exists
 
@@ -138,7 +139,7 @@ def pause_that_ends(site):
 
 def held_kind(site):
     KindControl.objects.create(kind="agenda.job", max_running=1)
-    assert states.claim(site.job.enqueue().id, "agenda.job", claimed_by="here#1", fifo=False)
+    assert claims.claim(site.job.enqueue().id, "agenda.job", claimed_by="here#1", fifo=False)
     return KindControl.objects.filter(held_at__isnull=False).exists
 
 

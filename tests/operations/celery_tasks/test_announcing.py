@@ -8,12 +8,11 @@ from celery.app.task import Context
 from django.db import close_old_connections, connection
 from django.db.models.functions import Now
 
-from operations import states
 from operations.celery import DurableTask
 from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration
 from operations.models import Operation
-from operations.states import announcements
+from operations.states import announcements, claims, rescue
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.conftest import closing
 
@@ -30,8 +29,8 @@ def echo(durable_app, database, broker, settings):
 
 
 def lose():
-    assert states.claim(Operation.objects.get().pk, "celery:echo", claimed_by="p#1", fifo=False)
-    states.rescue_claims_of("p")
+    assert claims.claim(Operation.objects.get().pk, "celery:echo", claimed_by="p#1", fifo=False)
+    rescue.rescue_claims_of("p")
 
 
 def announce():

@@ -99,7 +99,9 @@ def test_an_operator_confirms_the_names_under_a_harmless_decorator(task, chief, 
     shipping.delay("post", 5), shipping.delay(5, 9)
     if way == "command":
         assert "--confirm-names" in preview("shop=5")
-        command("sekali_tasks", "cancel", "*", "--where=shop=5", "--confirm-names", "--reason=r")
+        command(
+            "sekali", "calls", "bulk-cancel", "*", "--where=shop=5", "--confirm-names", "--reason=r"
+        )
     else:
         assert "confirm_names=yes" in read(chief, f"{LIST}?where=shop=5")
         assert "may move its arguments" in read(chief, f"{LIST}?q=shop=5")
@@ -114,13 +116,15 @@ def test_names_are_confirmed_for_dead_letters_too(task, chief):
     task(supplying(lambda carrier, shop, parcel=0: carrier / shop / parcel)).delay(1, 5)
     testing.drain(raise_errors=False)
     assert "one of them has carrier=1, shop=5." in read(chief, f"{LETTERS}?where=shop=5")
-    command("dead_letters", "replay", "--where=shop=5", "--confirm-names", "--reason=r")
+    command("sekali", "dead-letters", "replay", "--where=shop=5", "--confirm-names", "--reason=r")
     assert advance(ReplayRun.objects.get()).in_progress == 1
 
 
 def test_a_call_that_does_not_fit_has_no_names_to_confirm(task):
     task(supplying(ship, "post")).delay(5)
-    said = command("sekali_tasks", "cancel", "shop.ship", "--where=shop=5", "--confirm-names")
+    said = command(
+        "sekali", "calls", "bulk-cancel", "shop.ship", "--where=shop=5", "--confirm-names"
+    )
     assert "cancel: 0" in said
     assert "Not selected: 1 call" in said
 
@@ -135,7 +139,7 @@ def test_names_are_confirmed_if_a_decorator_supplies_a_keyword(task, chief, way,
     assert "--confirm-names" in said
     if way == "command":
         said = command(
-            "sekali_tasks", "cancel", "*", "--where=shop=5", "--confirm-names", "--reason=r"
+            "sekali", "calls", "bulk-cancel", "*", "--where=shop=5", "--confirm-names", "--reason=r"
         )
         assert "Not selected" not in said
     else:
@@ -150,15 +154,19 @@ def test_a_replay_of_calls_in_doubt_names_the_remedy_which_works(task):
     failing.delay(5, 1), failing.delay(9, 5)
     testing.drain(raise_errors=False)
     with pytest.raises(CommandError, match=r"one of them has shop=5, note=1\..*--confirm-names"):
-        command("sekali_tasks", "run-again", "*", "--state=dead", "--where=shop=5", "--reason=r")
-    command("dead_letters", "replay", "--where=shop=5", "--confirm-names", "--reason=r")
+        command(
+            "sekali", "calls", "bulk-run-again", "*", "--state=dead", "--where=shop=5", "--reason=r"
+        )
+    command("sekali", "dead-letters", "replay", "--where=shop=5", "--confirm-names", "--reason=r")
     assert advance(ReplayRun.objects.get()).in_progress == 1
 
 
 def test_a_loop_in_doubt_is_mentioned_too(task):
     task(with_client(notify), typing=False).starmap([(5, 1)]).delay()
     assert "one of them has shop=5, note=1." in preview("shop=5")
-    said = command("sekali_tasks", "cancel", "shop.ship", "--where=shop=5", "--confirm-names")
+    said = command(
+        "sekali", "calls", "bulk-cancel", "shop.ship", "--where=shop=5", "--confirm-names"
+    )
     assert "cancel: 1" in said
 
 
@@ -175,7 +183,7 @@ def test_a_curly_apostrophe_is_straight_in_a_search_and_gets_a_remark_in_a_filte
     task, chief, text
 ):
     def counts():
-        calls = json.loads(command("sekali_tasks", "find", text, "--json"))["calls"]
+        calls = json.loads(command("sekali", "calls", "find", text, "--json"))["calls"]
         searches = {"q": text}, {"q": f"shop={text}"}
         return {len(calls), *(len(found(chief, **search)) for search in searches)}
 
@@ -183,7 +191,7 @@ def test_a_curly_apostrophe_is_straight_in_a_search_and_gets_a_remark_in_a_filte
     shipping.delay("post", "O'Brien"), shipping.delay("post", "O'Brien")
     assert "Not selected: 2 calls whose shop has straight quotes" in preview(f"shop={text}")
     with pytest.raises(CommandError, match="No such call is waiting"):
-        command("sekali_tasks", "cancel", "*", f"--where=shop={text}", "--reason=r")
+        command("sekali", "calls", "bulk-cancel", "*", f"--where=shop={text}", "--reason=r")
     assert counts() == {2}
     shipping.delay("post", "O\u2019Brien")
     assert "cancel: 1" in preview(f"shop={text}")
@@ -205,8 +213,8 @@ def test_dead_letters_are_found_by_a_curly_apostrophe_but_a_run_keeps_its_spelli
     failing, option = task(fail), "--text=shop=O\u2019Brien"
     failing.delay("O'Brien")
     testing.drain(raise_errors=False)
-    assert len(json.loads(command("dead_letters", "list", option, "--json"))) == 1
-    assert "O'Brien" in command("dead_letters", "list", option)
+    assert len(json.loads(command("sekali", "dead-letters", "list", option, "--json"))) == 1
+    assert "O'Brien" in command("sekali", "dead-letters", "list", option)
     run = ReplayRun(action="replay", collected=False, filter={"text": "shop=O\u2019Brien"})
     assert not stored.selection_of(run).letters.letters().exists()
 
@@ -275,5 +283,5 @@ def test_one_search_finds_calls_and_operations_in_every_state(task, chief):
     assert {row.state for row in wanted} == {"done", "dead", "failed", "pending"}
     assert found(chief, q="5150") == {row.pk for row in wanted}
     for options, count in (([], 1), (["--operations"], 5)):
-        calls = json.loads(command("sekali_tasks", "find", "5150", "--json", *options))["calls"]
+        calls = json.loads(command("sekali", "calls", "find", "5150", "--json", *options))["calls"]
         assert [call["arguments"]["parcel"] for call in calls] == [5150] * count

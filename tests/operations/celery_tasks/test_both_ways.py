@@ -20,7 +20,7 @@ from django.db.models.functions import Now
 from django.utils import translation
 from uuid_utils.compat import uuid7
 
-from operations import Enqueuer, operation, states, testing
+from operations import Enqueuer, operation, testing
 from operations.bulk_actions.run_again import run_again
 from operations.celery.child import tracing
 from operations.celery.dispatcher import endings
@@ -32,7 +32,7 @@ from operations.dead_letters.skip_reasons import CannotReplay
 from operations.diagnostics.figures import history
 from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.observability.redaction import redact_value
-from operations.states import rescue, task_results
+from operations.states import claims, dead_letters, rescue, task_results
 from tests.lab.accepting import operator
 from tests.lab.waiting import PATIENCE
 from tests.operations.celery_tasks import declare
@@ -68,8 +68,8 @@ def announce():
     endings.announce(list(declaration.tasks))
 
 
-def command(*arguments, **options):
-    call_command("sekali_tasks", *arguments, stdout=(out := io.StringIO()), **options)
+def command(*arguments):
+    call_command("sekali", *arguments, stdout=(out := io.StringIO()))
     return out.getvalue()
 
 
@@ -172,7 +172,7 @@ def test_an_operator_can_edit_arguments_but_not_their_format(task):
     with pytest.raises(CannotReplay, match="cannot be changed"):
         payload_edit.edited(letter, old | {"celery": old["celery"] | {"sekali": pickled}})
     edited = payload_edit.edited(letter, old | {"args": [4]})
-    states.replay_edited(letter.pk, edited, revision=1, resource="", by=None, reason="")
+    dead_letters.replay_edited(letter.pk, edited, revision=1, resource="", by=None, reason="")
     testing.drain()
     assert result.get() == 0.25
 
@@ -219,7 +219,7 @@ def test_a_result_lasts_as_long_as_its_key(echo):
 def test_a_call_that_a_stopping_worker_has_returned_still_expires(echo):
     result = echo.apply_async([1], expires=3600)
     row = Operation.objects.get()
-    assert states.claim(row.pk, "celery:echo", claimed_by="p#1", fifo=False)
+    assert claims.claim(row.pk, "celery:echo", claimed_by="p#1", fifo=False)
     rescue.return_claims_of("p")
     row.payload["celery"]["expires"] = "2000-01-01T00:00:00+00:00"
     Operation.objects.update(payload=row.payload)
@@ -318,8 +318,8 @@ def test_the_backend_learns_of_endings_that_no_tracer_saw(task, echo, settings, 
         result.revoke()
     elif ending == "lost":
         settings.SEKALI_MAX_LOSSES = 1
-        assert states.claim(Operation.objects.get().pk, "celery:echo", claimed_by="p#1", fifo=False)
-        states.rescue_claims_of("p")
+        assert claims.claim(Operation.objects.get().pk, "celery:echo", claimed_by="p#1", fifo=False)
+        rescue.rescue_claims_of("p")
     testing.drain()
     result = echo.app.AsyncResult(result.id)
     assert result.state == "PENDING"
@@ -337,8 +337,8 @@ def test_link_error_after_a_lost_worker_has_the_context_of_the_call(task, echo, 
     errback = task(name="errback")(lambda _id: languages.append(translation.get_language()))
     with translation.override("de"):
         echo.apply_async([1], link_error=errback.s())
-    assert states.claim(Operation.objects.get().pk, "celery:echo", claimed_by="p#1", fifo=False)
-    states.rescue_claims_of("p")
+    assert claims.claim(Operation.objects.get().pk, "celery:echo", claimed_by="p#1", fifo=False)
+    rescue.rescue_claims_of("p")
     announce()
     testing.drain()
     assert languages == ["de"]
@@ -502,16 +502,16 @@ def test_sekali_tasks_names_what_sekali_worker_lacks(either_app):
 def test_waiting_calls_are_listed_and_cancelled(task, echo):
     spared = task(name="other")(lambda: None).apply_async(countdown=60)
     first, second = echo.delay(1), echo.apply_async([2], task_id="my id", countdown=60)
-    listed = json.loads(command("waiting", "ec*", json=True))
+    listed = json.loads(command("calls", "list", "ec*", "--json"))
     assert [(each["task"], each["id"]) for each in listed] == [
         ("echo", first.id),
         ("echo", "my id"),
     ]
-    assert command("waiting", limit=1).endswith("Waiting calls: 3.\n")
+    assert command("calls", "list", "--limit=1").endswith("Waiting calls: 3.\n")
     for arguments, problem in ([], "Name the calls"), (["typo"], "No such call"):
         with pytest.raises(CommandError, match=problem):
-            command("cancel", *arguments, reason="test")
-    assert command("cancel", id="my id", reason="test") == "Cancelled calls: 1.\n"
+            command("calls", "bulk-cancel", *arguments, "--reason=test")
+    assert command("calls", "bulk-cancel", "--id=my id", "--reason=test") == "Cancelled calls: 1.\n"
     assert [each.state for each in (first, second, spared)] == ["PENDING", "REVOKED", "PENDING"]
 
 

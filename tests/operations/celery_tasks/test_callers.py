@@ -178,7 +178,7 @@ def test_options_that_need_a_stored_call_are_not_ignored_silently(app, capsys):
     for only, count in ((["*"], 0), ([], 1), (["mail"], 1)):
         make_durable(app, only=only)
         call_command("check", tag=["compatibility"])
-        call_command("sekali_tasks")
+        call_command("sekali", "tasks", "describe")
         listed, warned = capsys.readouterr()
         for text in (listed, warned):
             # Every application also has the shop's shared tasks.

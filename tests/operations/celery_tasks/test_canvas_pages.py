@@ -121,10 +121,10 @@ def test_the_id_that_the_caller_holds_finds_an_unfinished_canvas(tasks, page, be
     assert address in page(f"{LIST}?q={id}")
     assert address not in page(f"{LIST}?q={id[:-1]}")
     assert "shop.body: not sent" in boxes(page(f"{LIST}{id}/change/"))
-    call_command("operation", id, stdout=output)
+    call_command("sekali", "calls", "show", id, stdout=output)
     assert "shop.body" in output.getvalue()
     with pytest.raises(CommandError, match="Name one call"):
-        call_command("operation", id, "--cancel", "--reason=test")
+        call_command("sekali", "calls", "cancel", id, "--reason=test")
 
 
 def test_task_root_and_group_ids_find_the_calls(tasks, admin_client):
@@ -144,7 +144,7 @@ def test_the_command_prints_a_tree(tasks):
     header = [chain(tasks.parts("bc")), chord(tasks.parts("de"), tasks.part.s())]
     (tasks.part.si("a") | chord(header, tasks.body.s())).delay()
     tasks.work()
-    call_command("operation", first().canvas["id"], stdout=(out := io.StringIO()))
+    call_command("sekali", "calls", "show", first().canvas["id"], stdout=(out := io.StringIO()))
     assert re.findall(r"^ +[+>] \S+ [a-z ]+", out.getvalue(), re.MULTILINE) == [
         "  > shop.part: done",
         "    + shop.part: dead",
@@ -204,7 +204,7 @@ def test_cancelling_a_running_link_stops_what_follows_it(tasks, shape, cancels):
     def running():
         tasks.part.apply_async(["its own"], key="made-by-its-code")
         if cancels:
-            call_command("operation", str(first(state="running").pk), "--cancel", "--reason=r")
+            call_command("sekali", "calls", "cancel", str(first(state="running").pk), "--reason=r")
 
     slow, after = declare(tasks.app, running).si(), tasks.part.si("next")
     match shape:

@@ -371,7 +371,9 @@ def test_a_failed_chord_loses_its_results_after_result_expires(tasks, shape):
     review()
     assert kept_results()[0] == 0
     assert "after result_expires" in str(status_text.after_replay(DeadLetter.objects.all()))
-    call_command("dead_letters", "replay", DeadLetter.objects.get().pk, stderr=(said := StringIO()))
+    call_command(
+        "sekali", "dead-letters", "replay", DeadLetter.objects.get().pk, stderr=(said := StringIO())
+    )
     assert "after result_expires" in said.getvalue()
     tasks.replay("b")
     tasks.work()

@@ -36,7 +36,11 @@ def all_that_viewers_see(staff, letter):
     viewer = staff("view_operation", "view_deadletter", "view_lettergroup")
     pages = [LIST, f"{LIST}?state=dead", f"{LIST}{letter.operation_id}/change/", LETTERS, GROUPS]
     pages += [f"{LETTERS}{letter.pk}/change/", f"{GROUPS}{letter.signature}/change/"]
-    lines = ["dead_letters list", "dead_letters causes", f"dead_letters show {letter.pk}"]
+    lines = [
+        "sekali dead-letters list",
+        "sekali dead-letters causes",
+        f"sekali dead-letters show {letter.pk}",
+    ]
     lines += [f"operation {letter.operation_id}", f"operation {letter.operation_id} --json"]
     assert found(viewer, q=SECRET, kind=letter.kind, period="day") == set()
     texts = [read(viewer, page) for page in pages] + [command(*line.split()) for line in lines]
@@ -67,7 +71,7 @@ def test_other_values_are_shown_and_hidden_ones_on_request(mail):
     mail.delay(4711, "lovelace", SECRET)
     letter = dead()
     assert letter.message == "Refused lovelace with [hidden] and None"
-    assert SECRET in command("dead_letters", "show", letter.pk, "--sensitive")
+    assert SECRET in command("sekali", "dead-letters", "show", letter.pk, "--sensitive")
     letter.message = f"An earlier release has stored {SECRET}"
     assert SECRET not in LetterSummary(letter).data["message"]
 
@@ -92,7 +96,7 @@ def test_the_new_secret_of_a_retry_is_hidden(task):
 
 def test_a_personal_argument_hides_no_other(task):
     task(sekali={"personal": ["name"]})(lambda customer, name: (customer, name)).delay(7, SECRET)
-    assert "shop.mail(customer=7, name=[hidden])" in command("sekali_tasks", "find", 7)
+    assert "shop.mail(customer=7, name=[hidden])" in command("sekali", "calls", "find", 7)
 
 
 @pytest.mark.new_database
@@ -121,7 +125,7 @@ def test_a_search_continues_where_it_has_stopped(mail, monkeypatch, few_open, st
     for number in range(7):
         result = mail.delay(4711, "ada")
         if number % 3:
-            command("operation", result.id, "--cancel", "--reason=test")
+            command("sekali", "calls", "cancel", result.id, "--reason=test")
     monkeypatch.setattr(finding, "FEW_OPEN", few_open)
     monkeypatch.setattr(finding, "WINDOWS", (2, 2))
     pages = []
@@ -142,7 +146,7 @@ def test_erased_arguments_are_called_erased(task, chief):
     assert "were erased" in page
     assert "<pre>4712</pre>" in page
     assert "&quot;args&quot;" not in page
-    assert "Arguments: (erased)" in command("operation", result.id)
+    assert "Arguments: (erased)" in command("sekali", "calls", "show", result.id)
     assert "keep_arguments=" in read(chief, f"{LIST}?q=4711")
 
 
@@ -150,13 +154,13 @@ def test_erased_arguments_are_called_erased(task, chief):
 def test_effects_are_unknown_unless_the_task_is_atomic(task, chief, atomic):
     task(sekali={"atomic": atomic})(lambda: 1 / 0).delay()
     assert ("None committed" in read(chief, f"{LETTERS}{dead().pk}/change/")) == atomic
-    preview = command("dead_letters", "replay", "--all", "--dry-run")
+    preview = command("sekali", "dead-letters", "replay", "--all", "--dry-run")
     assert ("may have had effects" in preview) != atomic
 
 
 def test_an_edit_must_fit_the_task(mail):
     mail.delay(4711, "ada", SECRET)
-    edit = partial(command, "dead_letters", "edit", dead().pk, "--reason=test")
+    edit = partial(command, "sekali", "dead-letters", "edit", dead().pk, "--reason=test")
     for option, error in {
         "--set=args=a@b.de": "args must be a list",
         "--set=args=[1]": "missing a required argument: 'to'",
@@ -190,12 +194,15 @@ def test_commands_and_filters_take_the_name_of_the_task(mail, chief):
     mail.delay(1, "ada")
     letter = dead()
     for name in ("shop.mail", "celery:shop.mail"):
-        assert len(json.loads(command("dead_letters", "list", "--kind", name, "--json"))) == 1
+        assert (
+            len(json.loads(command("sekali", "dead-letters", "list", "--task", name, "--json")))
+            == 1
+        )
         assert found(chief, kind=name) == {letter.operation_id}
     assert "ValueError" in read(chief, f"{GROUPS}?kind=shop.mail")
-    command("kinds", "pause", "shop.mail", "--reason=test")
+    command("sekali", "tasks", "pause", "shop.mail", "--reason=test")
     assert KindControl.objects.get(paused=True).kind == "celery:shop.mail"
-    assert "celery.chord" not in command("kinds", "list")
+    assert "celery.chord" not in command("sekali", "tasks", "list")
 
 
 def test_a_stored_schedule_takes_ordinary_arguments(mail, chief):

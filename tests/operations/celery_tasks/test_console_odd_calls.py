@@ -39,7 +39,7 @@ def test_a_secret_stays_hidden_if_a_decorator_shifts_the_arguments(task):
 
     shifted = task()(wraps(log_in)(lambda *args, **kwargs: log_in("LDAP", *args, **kwargs)))
     shifted.delay("ada", SECRET)
-    assert SECRET not in command("dead_letters", "show", dead().pk)
+    assert SECRET not in command("sekali", "dead-letters", "show", dead().pk)
     shifted.delay("lovelace", password=SECRET)
     assert dead().message == "LDAP refused lovelace with [hidden]"
 

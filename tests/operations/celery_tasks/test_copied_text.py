@@ -243,7 +243,7 @@ def test_a_name_and_a_value_find_only_their_calls(chief, send):
     first = Operation.objects.earliest("seq")
     assert found(chief, q="user_id=4711") == {first.pk}
     assert rows_of(chief, LETTERS, q="user_id=4711") == [first.letters.get().pk]
-    calls = json.loads(command("find", "user_id=4711", "--operations", "--json"))["calls"]
+    calls = json.loads(command("calls", "find", "user_id=4711", "--operations", "--json"))["calls"]
     assert [call["id"] for call in calls] == [str(first.pk)]
 
 

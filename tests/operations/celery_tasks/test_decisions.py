@@ -39,7 +39,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 @pytest.mark.quick
 def test_run_these_again_takes_exactly_the_calls_of_one_cancel(export, ran, admin_client):
     stopped, repeated, _ = (export.delay(customer) for customer in (1, 2, 3))
-    command("cancel", "--id", stopped.id, "--id", repeated.id, "--reason=Asked")
+    command("calls", "bulk-cancel", "--id", stopped.id, "--id", repeated.id, "--reason=Asked")
     run_again.run_again(Operation.objects.order_by("seq")[1].pk, ADA, "Wanted after all")
     run = cancel_all()
     page = read(admin_client, f"{ADMIN}/replayrun/{run}/change/")
@@ -58,7 +58,7 @@ def test_two_cancels_are_undone_separately_and_once(export, ship, admin_client, 
     export.delay(1), ship.enqueue(2)
     cancels = cancel_all(), cancel_all("--operations")
     for run in cancels:
-        command("run-again", f"--cancelled-by={run}", *FAST)
+        command("calls", "bulk-run-again", f"--cancelled-by={run}", *FAST)
     undoing = ReplayRun.objects.filter(action="run_again")
     # An earlier release rejects an unknown key in a selection, and would collect other calls.
     assert [(each.selection, each.collected, each.total) for each in undoing] == [({}, True, 1)] * 2
@@ -66,21 +66,23 @@ def test_two_cancels_are_undone_separately_and_once(export, ship, admin_client, 
     assert re.search(r"Scheduled</span>\s+It has not started", page)
     assert finish().succeeded == 1
     with pytest.raises(CommandError, match="run again already"):
-        command("run-again", f"--cancelled-by={cancels[1]}", *FAST)
+        command("calls", "bulk-run-again", f"--cancelled-by={cancels[1]}", *FAST)
 
 
 @pytest.mark.parametrize("run", ["", "0", "x", "987654", "9" * 30])
 @pytest.mark.usefixtures("export")
 def test_only_the_number_of_a_cancel_selects_calls(run):
     with pytest.raises(CommandError, match="--cancelled-by"):
-        command("run-again", "*", f"--cancelled-by={run}", *FAST)
+        command("calls", "bulk-run-again", "*", f"--cancelled-by={run}", *FAST)
 
 
 def test_a_cancel_of_several_ids_names_each_that_is_not_waiting(export):
     first, second, _ = (export.delay(customer).id for customer in (1, 2, 3))
-    quiet = {"reason": "Done", "stdout": StringIO(), "stderr": (errors := StringIO())}
-    call_command("sekali_tasks", "cancel", id=first, **quiet)
-    call_command("sekali_tasks", "cancel", "--id", second, "--id", first, **quiet)
+    quiet = {"stdout": StringIO(), "stderr": (errors := StringIO())}
+    call_command("sekali", "calls", "bulk-cancel", "--id", first, "--reason=Done", **quiet)
+    call_command(
+        "sekali", "calls", "bulk-cancel", "--id", second, "--id", first, "--reason=Done", **quiet
+    )
     assert states() == ["cancelled", "cancelled", "pending"]
     assert errors.getvalue() == f"{first}: No such call is waiting.\n"
 
@@ -92,11 +94,15 @@ def test_waiting_shows_arguments_and_what_the_backend_knows(durable_app, broker,
     def remind(order, password): ...
 
     def results():
-        return [each["result"] for each in json.loads(command("waiting", "--results", "--json"))]
+        return [
+            each["result"] for each in json.loads(command("calls", "list", "--results", "--json"))
+        ]
 
     done, _ = (remind.delay(order, "hunter-two") for order in (1, 2))
     remind.backend.mark_as_done(done.id, None)
-    assert re.search(r'SUCCESS +order=1, password="?\[hidden', command("waiting", "--results"))
+    assert re.search(
+        r'SUCCESS +order=1, password="?\[hidden', command("calls", "list", "--results")
+    )
     assert results() == ["SUCCESS", "PENDING"]
     with mock.patch.object(remind.backend, "get_state", side_effect=ConnectionRefusedError) as ask:
         assert (results(), ask.call_count) == (["unknown"] * 2, 1)
@@ -108,7 +114,7 @@ def test_the_json_of_waiting_has_arguments_by_name_and_whole_lists(task):
     def remind(orders, password): ...
 
     remind.delay(orders := list(range(2_000)), "hunter-two")
-    (call,) = json.loads(command("waiting", "--json"))
+    (call,) = json.loads(command("calls", "list", "--json"))
     assert call["arguments"] == {"orders": orders, "password": "[hidden]"}
 
 
@@ -117,7 +123,7 @@ def test_the_json_of_waiting_stays_valid_with_a_nan(task):
     def rate(score): ...
 
     rate.delay(float("nan"))
-    (call,) = json.loads(command("waiting", "--json"))
+    (call,) = json.loads(command("calls", "list", "--json"))
     assert call["arguments"] == {"score": "NaN"}
 
 
@@ -125,7 +131,7 @@ def test_the_json_of_waiting_stays_valid_with_a_nan(task):
 def test_newer_flags_leave_the_abbreviations_of_older_ones_working(export, canary):
     export.delay(1)
     cancel_all()
-    command("run-again", "*", canary, "3", "--re", "Mended")
+    command("calls", "bulk-run-again", "*", canary, "3", "--re", "Mended")
     run = ReplayRun.objects.get(action="run_again")
     assert (run.canary, run.reason) == (3, "Mended")
 
@@ -159,4 +165,4 @@ def test_pages_cut_a_long_argument_which_the_form_and_json_keep(export, admin_cl
         assert len(page) < 100_000
         assert all(text in page for text in ("This argument is cut", "[cut; ", "<dd>4711"))
     assert "the end" in read(admin_client, f"{ADMIN}/deadletter/{letter.pk}/edit/")
-    assert "the end" in command("show", letter.pk, "--json", name="dead_letters")
+    assert "the end" in command("dead-letters", "show", letter.pk, "--json")

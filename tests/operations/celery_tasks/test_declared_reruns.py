@@ -30,7 +30,7 @@ def app(durable_app):
 
 
 def listed(*options):
-    call_command("sekali_tasks", *options, stdout=(out := StringIO()))
+    call_command("sekali", "tasks", "describe", *options, stdout=(out := StringIO()))
     return out.getvalue()
 
 

@@ -31,8 +31,8 @@ def address(url, **options):
         return addresses.address_of(app)
 
 
-def sekali_tasks(*arguments):
-    call_command("sekali_tasks", *arguments, stdout=(output := StringIO()))
+def sekali(*arguments):
+    call_command("sekali", *arguments, stdout=(output := StringIO()))
     return output.getvalue()
 
 
@@ -130,27 +130,27 @@ def test_adopting_takes_one_deployment_and_is_audited(app, echo, role):
         Operation.objects.filter(deployment=deployments.name()).update(deployment=name)
     take(app)
     with pytest.raises(CommandError, match="--reason"):
-        sekali_tasks("adopt")
+        sekali("calls", "adopt")
     for name in (), ("misspelt",):
         with pytest.raises(CommandError, match="Choose from: 'blue', 'old'"):
-            sekali_tasks("adopt", *name, "--reason=Moved")
+            sekali("calls", "adopt", *name, "--reason=Moved")
     times = {"started_at": Now(), "seen_at": Now() + timedelta(hours=1)}
     Node.objects.create(id=uuid.uuid4(), role=role, deployment="blue", **times)
-    assert sekali_tasks("adopt", "--reason=Moved") == "Adopted calls of 'old': 1.\n"
+    assert sekali("calls", "adopt", "--reason=Moved") == "Adopted calls of 'old': 1.\n"
     dispatching.step()
     assert [each.decode()[0] for each in take(app)] == [["old"]]
     entry = AuditEntry.objects.get()
     assert (entry.subject, entry.reason, entry.after["calls"]) == ("deployment:old", "Moved", 1)
     with pytest.raises(CommandError, match="it is running"):
-        sekali_tasks("adopt", "--reason=Moved")
-    sekali_tasks("adopt", "blue", "--reason=Moved")
+        sekali("calls", "adopt", "--reason=Moved")
+    sekali("calls", "adopt", "blue", "--reason=Moved")
     assert deployments.foreign() == []
 
 
 def test_without_a_place_for_its_calls_no_task_is_called_durable(echo):
-    assert "echo: durable" in sekali_tasks()
+    assert "echo: durable" in sekali("tasks", "describe")
     with mock.patch.multiple(connections["default"], vendor="mysql", display_name="MySQL"):
-        assert "\n0 of " in (output := sekali_tasks())
+        assert "\n0 of " in (output := sekali("tasks", "describe"))
         assert "not PostgreSQL, but MySQL" in output
         with pytest.raises(CommandError, match="No calls are stored"):
-            sekali_tasks("waiting")
+            sekali("calls", "list")

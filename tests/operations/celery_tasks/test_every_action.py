@@ -49,7 +49,7 @@ def set_limits(task, hard, soft):
 
 def next_messages(task, state):
     """Run the ended calls again, and return the queue and the limits of each message."""
-    command("run-again", task.name, f"--state={state}", *FAST)
+    command("calls", "bulk-run-again", task.name, f"--state={state}", *FAST)
     advance(ReplayRun.objects.get())
     rows = Operation.objects.filter(state="pending").order_by("seq")
     messages = [Message.stored(task, row.payload) for row in rows]
@@ -117,7 +117,7 @@ def test_an_edited_call_is_routed_by_its_new_arguments(deliver):
     deliver.delay(1), testing.drain(raise_errors=False)
     deliver.app.conf.task_routes = [lambda _name, args, *_, **__: {"queue": f"for-{args[0]}"}]
     letter = DeadLetter.objects.get().pk
-    command("edit", letter, "--set=customer_id=3", "--reason=r", name="dead_letters")
+    command("dead-letters", "edit", letter, "--set=customer_id=3", "--reason=r")
     assert (finish().succeeded, Operation.objects.get().queue) == (1, "for-3")
 
 
@@ -126,15 +126,17 @@ def test_the_same_command_replaces_a_run_that_has_paused_itself(deliver, down, r
         deliver.delay(1, event)
     testing.drain(raise_errors=False)
     replay = "replay", "--all", "--canary=2", *FAST
-    command(*replay, name="dead_letters")
+    command("dead-letters", *replay)
     assert finish().state == "paused"
     down.clear()
-    command(*replay, name="dead_letters")
+    command("dead-letters", *replay)
     assert (finish().succeeded, ran) == (4, [(1, event) for event in range(4)])
     assert ReplayRun.objects.earliest("pk").state == "cancelled"
 
 
-@pytest.mark.parametrize("line", ["cancel shop.* --no-wait", "run-again shop.* --state=dead"])
+@pytest.mark.parametrize(
+    "line", ["calls bulk-cancel shop.* --no-wait", "calls bulk-run-again shop.* --state=dead"]
+)
 def test_a_command_fails_while_a_person_holds_its_run(deliver, line):
     deliver.delay(1), testing.drain(raise_errors=False), deliver.delay(1)
     command(*line.split(), "--reason=r")
@@ -151,7 +153,7 @@ def test_a_run_goes_on_when_the_pause_of_its_task_ends(deliver, down, chief, sta
     deliver.delay(1), deliver.delay(3), testing.drain(raise_errors=False), down.clear()
     kind_controls.change("celery:shop.deliver", ADA, "deploy", paused=True)
     for _ in range(2):
-        command("run-again", "shop.deliver", f"--state={state}", *FAST)
+        command("calls", "bulk-run-again", "shop.deliver", f"--state={state}", *FAST)
         run = advance(ReplayRun.objects.get(), 2)
     assert (run.state, run.waiting) == ("paused", 1)
     assert "The bulk action goes on by itself" in read(chief, f"{RUNS}{run.pk}/change/")
@@ -168,7 +170,7 @@ def test_ticked_dead_calls_are_replayed(deliver, down, ran, chief, with_cancelle
     deliver.delay(1), deliver.delay(2), testing.drain(raise_errors=False), down.clear()
     ticked = [Operation.objects.earliest("seq").pk]
     if with_cancelled:
-        deliver.delay(3), command("cancel", "*", "--reason=r")
+        deliver.delay(3), command("calls", "bulk-cancel", "*", "--reason=r")
         ticked.append(Operation.objects.latest("seq").pk)
     action = {"action": "run_again", "_selected_action": ticked}
     page = chief.post(LIST, action)
@@ -189,7 +191,7 @@ def test_a_refused_call_runs_again_without_keep_arguments(task, ran):
             raise Refused("sold_out")
 
     reserve.delay(7), testing.drain()
-    command("run-again", "shop.reserve", *FAST)
+    command("calls", "bulk-run-again", "shop.reserve", *FAST)
     assert (finish().succeeded, ran, states()) == (1, [7, 7], ["failed", "done"])
 
 
@@ -206,7 +208,7 @@ def test_a_unique_call_that_is_made_after_a_cancel_runs(task, ran, chief, monkey
         url = f"{LIST}bulk/?action=cancel&where=product%3D1"
         chief.post(url, CARE | hidden_fields(chief, url))
     else:
-        command("cancel", "shop.*", "--where=product=1", "--no-wait", "--reason=r")
+        command("calls", "bulk-cancel", "shop.*", "--where=product=1", "--no-wait", "--reason=r")
     reindex.delay(1), reindex.delay(1), reindex.delay(2)
     assert finish().succeeded == 1
     testing.drain()
@@ -216,18 +218,22 @@ def test_a_unique_call_that_is_made_after_a_cancel_runs(task, ran, chief, monkey
 @pytest.mark.in_ci("page", "command")
 @pytest.mark.parametrize("how", ["page", "page that stops early", "ticked box", "command"])
 def test_a_preview_names_surprises_and_a_page_leaves_them_out(export, ran, chief, monkeypatch, how):
-    export.delay("repeated"), command("cancel", "*", "--reason=r")
-    command(Operation.objects.get().pk, "--run-again", "--reason=r", name="operation")
-    export.delay("revoked").revoke(), export.delay("wanted"), command("cancel", "*", "--reason=r")
+    export.delay("repeated"), command("calls", "bulk-cancel", "*", "--reason=r")
+    command("calls", "run-again", Operation.objects.get().pk, "--reason=r")
+    (
+        export.delay("revoked").revoke(),
+        export.delay("wanted"),
+        command("calls", "bulk-cancel", "*", "--reason=r"),
+    )
     url = f"{LIST}bulk/?action=run_again&state=cancelled"
-    for text in command("run-again", "*"), read(chief, url):
+    for text in command("calls", "bulk-run-again", "*"), read(chief, url):
         for part in "1 is itself a repeat", "1 was revoked", "has been run again already":
             assert part in text
     assert chief.get(url).context["preview"].total == "1"
     if how == "page that stops early":
         monkeypatch.setattr(bulk_pages, "LIMITS", Limits(rows=1))
     if how == "command":
-        command("run-again", "*", *FAST)
+        command("calls", "bulk-run-again", "*", *FAST)
     else:
         box = {"include_surprises": "on"} if how == "ticked box" else {}
         chief.post(url, CARE | hidden_fields(chief, url) | box)
@@ -238,9 +244,9 @@ def test_a_preview_names_surprises_and_a_page_leaves_them_out(export, ran, chief
 def test_only_the_applications_own_cancel_counts_as_revoked(task, export, deliver):
     (task("first")(cancel_the_running_call).si() | export.si("stopped link")).delay()
     export.apply_async(["expired"], expires=-1), deliver.delay(1), testing.drain(raise_errors=False)
-    command("discard", "--all", *FAST, name="dead_letters"), finish()
+    command("dead-letters", "discard", "--all", *FAST), finish()
     export.delay("revoked").revoke()
-    preview = json.loads(command("run-again", "*", "--json"))
+    preview = json.loads(command("calls", "bulk-run-again", "*", "--json"))
     assert (preview["count"], preview["surprises"]) == (4, {"revoked": 1})
 
 
@@ -273,17 +279,19 @@ def test_every_list_and_preview_counts_the_calls_with_a_default(deliver, chief):
     pages = f"{LIST}?state=dead&", f"{LIST}bulk/?action=cancel&", f"{LETTERS}?"
     texts = [read(chief, f"{page}where=event%3D0") for page in pages]
     texts.append(read(chief, f"{LETTERS}decide/?action=replay&where=event%3D0"))
-    texts.append(command("cancel", "*", "--where=event=0"))
-    texts.append(command("run-again", "*", "--state=dead", "--where=event=0"))
-    texts.append(command("run-again", "*", "--state=dead", "--where=event=0", "--json"))
+    texts.append(command("calls", "bulk-cancel", "*", "--where=event=0"))
+    texts.append(command("calls", "bulk-run-again", "*", "--state=dead", "--where=event=0"))
+    texts.append(
+        command("calls", "bulk-run-again", "*", "--state=dead", "--where=event=0", "--json")
+    )
     assert ["1 call that left event at its default" in text for text in texts] == [True] * 7
     with pytest.raises(CommandError, match="only one value of event"):
-        command("cancel", "*", "--where=event=7", "--where=event=8")
+        command("calls", "bulk-cancel", "*", "--where=event=7", "--where=event=8")
 
 
 def test_a_run_shows_no_total_before_it_has_found_anything(deliver, chief):
     deliver.delay(1), testing.drain(raise_errors=False)
-    command("replay", "--all", *FAST, name="dead_letters")
+    command("dead-letters", "replay", "--all", *FAST)
     run = ReplayRun.objects.get()
     assert "Looking for its dead letters" in read(chief, f"{RUNS}{run.pk}/change/")
     runs.cancel(run.pk, ADA)
@@ -299,18 +307,22 @@ def test_commands_name_a_call_that_is_done_after_a_lost_attempt(task, capsys):
     testing.drain(skip_waits=True)
     first = Operation.objects.earliest("seq").history.earliest("epoch")
     Attempt.objects.filter(pk=first.pk).update(outcome="lost")
-    for line in "find 7", "waiting --state=done":
-        call_command("sekali_tasks", *line.split())
+    for line in "find 7", "list --state=done":
+        call_command("sekali", "calls", *line.split())
         assert re.findall(r"(\S+) is done after a lost", capsys.readouterr().err) == [lost.id]
 
 
 def test_a_run_is_one_entry_of_the_audit_log_which_opens_to_its_calls(deliver, down, chief):
     deliver.delay(1), deliver.delay(2), testing.drain(raise_errors=False), down.clear()
     deliver.delay(3), deliver.delay(4)
-    for line in "cancel *", "run-again * --rate=1000", "run-again * --rate=1000 --state=dead":
+    for line in (
+        "calls bulk-cancel *",
+        "calls bulk-run-again * --rate=1000",
+        "calls bulk-run-again * --rate=1000 --state=dead",
+    ):
         command(*line.split(), "--reason=r"), finish()
     deliver.delay(5)
-    command(Operation.objects.latest("seq").pk, "--cancel", "--reason=r", name="operation")
+    command("calls", "cancel", Operation.objects.latest("seq").pk, "--reason=r")
 
     def actions(url):
         return [entry.action for entry in chief.get(url).context["cl"].result_list]

@@ -57,7 +57,7 @@ def test_queues_count_cancelled_messages_until_they_have_left(divide, chief, bro
     ids = [divide.apply_async(priority=3).id for _ in range(5)]
     divide.apply_async(countdown=3600)  # it has no message yet
     assert "still holds" not in read(chief, f"{ADMIN}queue/")
-    command("sekali_tasks", "cancel", "shop.divide", "--reason=A test")
+    command("sekali", "calls", "bulk-cancel", "shop.divide", "--reason=A test")
     assert "still holds about 5 messages" in read(chief, f"{ADMIN}queue/")
     assert "purge --queues celery" in read(chief, f"{ADMIN}queue/")
     call = Operation.objects.get(pk=ids[1])
@@ -75,7 +75,7 @@ def test_queues_wait_only_briefly_for_a_broker_that_hangs(divide, chief, broker,
     with Proxy(broker.url) as proxy:
         divide.app.conf.broker_url = proxy.url
         divide.delay()
-        command("sekali_tasks", "cancel", "shop.divide", "--reason=A test")
+        command("sekali", "calls", "bulk-cancel", "shop.divide", "--reason=A test")
         proxy.black_hole()
 
         def note_timeout(own, seconds):
@@ -96,7 +96,7 @@ def test_a_cause_with_several_letters_says_whose_message_it_shows(divide, chief)
             assert ("Newest: division by zero" in read(chief, page)) is is_shared
 
 
-@pytest.mark.parametrize("line", ["dead_letters discard --kind", "sekali_tasks cancel"])
+@pytest.mark.parametrize("line", ["sekali dead-letters discard --task", "sekali calls bulk-cancel"])
 def test_the_audit_log_has_the_limit_of_a_run(divide, line):
     for _ in range(3):
         divide.delay(0)
@@ -110,14 +110,18 @@ def test_the_audit_log_reads_as_sentences(divide, chief, staff):
     divide.delay(7)
     id = Operation.objects.get().pk
     sentences = {
-        "kinds pause shop.divide": "chief paused shop.divide.",
-        "kinds resume shop.divide": "chief resumed shop.divide.",
-        "kinds pause --queue celery": "chief paused the queue celery.",
-        "kinds limit shop.divide --rate 5": "chief changed shop.divide, setting the rate to 5.",
-        "kinds limit shop.divide --rate 2": "setting the rate to 2 instead of 5.",
-        "sekali_tasks cancel shop.divide --where by=7": "to cancel calls (tasks: shop.divide; ",
-        f"operation {id} --run-again": f"chief ran call {id} again, as call ",
-        "kinds refuse shop.divide": "chief made shop.divide refuse calls.",
+        "sekali tasks pause shop.divide": "chief paused shop.divide.",
+        "sekali tasks resume shop.divide": "chief resumed shop.divide.",
+        "sekali tasks pause --queue celery": "chief paused the queue celery.",
+        "sekali tasks limit shop.divide --rate 5": (
+            "chief changed shop.divide, setting the rate to 5."
+        ),
+        "sekali tasks limit shop.divide --rate 2": "setting the rate to 2 instead of 5.",
+        "sekali calls bulk-cancel shop.divide --where by=7": (
+            "to cancel calls (tasks: shop.divide; "
+        ),
+        f"sekali calls run-again {id}": f"chief ran call {id} again, as call ",
+        "sekali tasks refuse shop.divide": "chief made shop.divide refuse calls.",
     }
     for line, text in sentences.items():
         command(*line.split(), "--by=chief", "--reason=A test")
@@ -128,7 +132,7 @@ def test_the_audit_log_reads_as_sentences(divide, chief, staff):
 
 def test_the_page_of_an_audit_entry_has_its_sentence_and_its_values(divide, chief):
     divide.delay(7)
-    command("kinds", "limit", "shop.divide", "--rate=5", "--by=chief", "--reason=A test")
+    command("sekali", "tasks", "limit", "shop.divide", "--rate=5", "--by=chief", "--reason=A test")
     text = read(chief, f"{ADMIN}auditentry/{AuditEntry.objects.get().pk}/change/")
     assert "chief changed shop.divide, setting the rate to 5." in text
     assert "kind.control" in text

@@ -1,4 +1,4 @@
-"""``sekali_tasks hand-back``. ``tests/incidents/drills`` follows the whole recipe with workers."""
+"""``sekali calls hand-back``. ``tests/incidents/drills`` follows the whole recipe with workers."""
 
 import json
 from datetime import timedelta
@@ -23,7 +23,7 @@ __all__ = ["app", "echo", "rabbit_server"]
 
 
 def hand_back(*arguments):
-    call_command("sekali_tasks", "hand-back", *arguments, "--json", stdout=(out := StringIO()))
+    call_command("sekali", "calls", "hand-back", *arguments, "--json", stdout=(out := StringIO()))
     return json.loads(out.getvalue())
 
 

@@ -29,7 +29,7 @@ def hanging(app):
 
 
 def report(call):
-    call_command("operation", str(call.pk), stdout=(out := io.StringIO()))
+    call_command("sekali", "calls", "show", str(call.pk), stdout=(out := io.StringIO()))
     return out.getvalue()
 
 

@@ -6,11 +6,10 @@ import pytest
 from celery import chord
 from django.utils import translation
 
-from operations import states
 from operations.celery import make_durable
 from operations.celery.dispatcher import endings
 from operations.models import DeadLetter, Operation
-from operations.states import rescue
+from operations.states import claims, rescue
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
 
@@ -32,7 +31,7 @@ def call(tasks, task=None):
 
 def lose(tasks, state="SUCCESS"):
     row = Operation.objects.earliest("seq")
-    assert states.claim(row.id, row.kind, claimed_by="gone#1", fifo=False)
+    assert claims.claim(row.id, row.kind, claimed_by="gone#1", fifo=False)
     if state:
         tasks.app.backend.store_result("order-7", "charged", state)
     rescue.rescue_claims_of("gone")

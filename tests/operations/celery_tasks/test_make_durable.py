@@ -12,7 +12,7 @@ from celery import Celery, chord, group, signals
 from celery.app.trace import build_tracer
 from celery.worker import state as worker_state
 from django.contrib.auth.models import Group
-from django.core.management import call_command
+from django.core.management import load_command_class
 from django.db import IntegrityError, connection, transaction
 from django.db.models.functions import Now
 from kombu import Exchange, Producer, Queue
@@ -531,11 +531,12 @@ def test_drain_publishes_nothing(app, echo):
         transaction.set_rollback(True)
 
 
-def test_sekali_tasks_runs_the_checks_once(broker):
+def test_describe_runs_the_checks_once(broker, capsys):
     with Celery("shop", set_as_current=False) as app:
         make_durable(app)
         declare(app)
         with mock.patch("django.core.checks.run_checks", return_value=[]) as run_checks:
-            call_command("sekali_tasks", skip_checks=False, stdout=(out := mock.Mock()))
+            command = load_command_class("operations", "sekali")
+            command.run_from_argv(["manage.py", "sekali", "tasks", "describe"])
     assert run_checks.call_count == 1
-    assert "echo: durable, queue celery" in str(out.mock_calls)
+    assert "echo: durable, queue celery" in capsys.readouterr().out

@@ -158,4 +158,4 @@ def test_a_list_of_numbers_may_span_lines(text):
 
 def test_a_request_is_not_freed_for_being_mentioned():
     with pytest.raises(CommandError, match="one id alone"):
-        manage("sekali_requests", "free", f"id={uuid.uuid4()} '{uuid.uuid4()}'", "--reason=r")
+        manage("sekali", "requests", "free", f"id={uuid.uuid4()} '{uuid.uuid4()}'", "--reason=r")

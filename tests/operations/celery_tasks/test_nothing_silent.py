@@ -17,7 +17,7 @@ from tests.operations.dead_letters.pages import read
 __all__ = ["push"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
-REPLAY = "dead_letters", "replay", "--all"
+REPLAY = "sekali", "dead-letters", "replay", "--all"
 
 
 @pytest.fixture
@@ -40,8 +40,12 @@ def test_every_preview_of_a_replay_names_the_newer_call(push, letter, admin_clie
     for text in (
         as_json,
         manage(*REPLAY, "--dry-run"),
-        manage("sekali_tasks", "run-again", "shop.push", "--state=dead", "--where=account=1"),
-        manage("dead_letters", "edit", letter, "--set=seats=6", "--reason=Fix", "--dry-run"),
+        manage(
+            "sekali", "calls", "bulk-run-again", "shop.push", "--state=dead", "--where=account=1"
+        ),
+        manage(
+            "sekali", "dead-letters", "edit", letter, "--set=seats=6", "--reason=Fix", "--dry-run"
+        ),
         read(admin_client, "/admin/operations/deadletter/decide/?action=replay"),
         read(admin_client, f"/admin/operations/deadletter/{letter}/edit/"),
         manage(*REPLAY),
@@ -52,10 +56,10 @@ def test_every_preview_of_a_replay_names_the_newer_call(push, letter, admin_clie
 def test_the_admin_uses_the_words_of_the_manual_and_json_keeps_its_own(push, letter, admin_client):
     page = read(admin_client, "/admin/operations/deadletter/decide/?action=replay")
     assert f"<h1>Replay dead letter {letter}</h1>" in page
-    manage("kinds", "pause", "shop.push", "--reason=Deploy")
+    manage("sekali", "tasks", "pause", "shop.push", "--reason=Deploy")
     id = Handle(push.delay(2, 1).id).id
     assert "its task is paused" in read(admin_client, f"/admin/operations/operation/{id}/change/")
-    assert "its kind is paused" in manage("operation", id, "--json")
+    assert "its kind is paused" in manage("sekali", "calls", "show", id, "--json")
 
 
 def test_further_newer_calls_are_counted(push, letter, monkeypatch):
@@ -72,12 +76,14 @@ def test_a_search_for_newer_calls_that_times_out_says_so(letter, monkeypatch):
 
 
 def test_bulk_actions_take_a_rate_as_the_option_spells_it(letter):
-    manage("dead_letters", "replay", f"{letter},\r\n{letter + 1} ", "--rate=120/m")
+    manage("sekali", "dead-letters", "replay", f"{letter},\r\n{letter + 1} ", "--rate=120/m")
     run = ReplayRun.objects.get()
     assert run.rate == 2
-    manage("replay_runs", "rate", run.pk, "--rate=5/s")
+    manage("sekali", "bulk-actions", "rate", run.pk, "--rate=5/s")
     assert ReplayRun.objects.get().rate == 5
-    assert "1 match" in manage("sekali_tasks", "run-again", "*", "--state=dead", "--rate=5/s")
+    assert "1 match" in manage(
+        "sekali", "calls", "bulk-run-again", "*", "--state=dead", "--rate=5/s"
+    )
 
 
 @pytest.mark.parametrize(
@@ -131,20 +137,20 @@ def test_separators_alone_select_nothing(push):
     with pytest.raises(CommandError, match="Enter a value"):
         manage(*CANCEL, "--id= ,")
     with pytest.raises(CommandError, match="id: "):
-        manage("dead_letters", "replay", " ,", "--kind=shop.push")
+        manage("sekali", "dead-letters", "replay", " ,", "--task=shop.push")
 
 
 def test_a_filter_rejects_a_second_value(push):
     for command, filters in {
-        "sekali_tasks run-again": "queue scope state since until cancelled-by",
-        "dead_letters replay": "queue kind group",
-        "kinds pause": "queue deployment",
+        "sekali calls bulk-run-again": "queue scope state since until cancelled-by",
+        "sekali dead-letters replay": "queue kind group",
+        "sekali tasks pause": "queue deployment",
     }.items():
         for name in filters.split():
             with pytest.raises(CommandError, match=f"--{name}: Use this filter only once"):
                 manage(*command.split(), f"--{name}=1", f"--{name}=2")
     push.delay(1, 1)
-    assert "calls: 1" in manage("sekali_tasks", "waiting", "--queue=celery", "--queue=celery")
+    assert "calls: 1" in manage("sekali", "calls", "list", "--queue=celery", "--queue=celery")
 
 
 @pytest.mark.parametrize(("seats", "advice"), [(5, "Replay its dead letter"), (0, "Use a new key")])

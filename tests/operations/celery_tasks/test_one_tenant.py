@@ -29,13 +29,13 @@ def send(durable_app):
 @pytest.mark.parametrize(
     ("line", "is_mentioned"),
     [
-        ("cancel * --scope=acme --reason=r", True),
-        ("cancel mail.* --where=to=ada", True),
-        ("waiting", True),
-        ("cancel * --scope=other", False),
-        ("cancel mail.* --where=to=bo", False),
-        ("cancel mail.send", False),
-        ("cancel * --operations", False),
+        ("bulk-cancel * --tenant=acme --reason=r", True),
+        ("bulk-cancel mail.* --where=to=ada", True),
+        ("list", True),
+        ("bulk-cancel * --tenant=other", False),
+        ("bulk-cancel mail.* --where=to=bo", False),
+        ("bulk-cancel mail.send", False),
+        ("bulk-cancel * --operations", False),
     ],
 )
 def test_operations_that_a_pattern_leaves_out_are_mentioned(send, line, is_mentioned):
@@ -45,13 +45,13 @@ def test_operations_that_a_pattern_leaves_out_are_mentioned(send, line, is_menti
 
     send.apply_async(["ada"], scope="acme")
     digest.using(scope="acme").enqueue("ada")
-    assert ("Operations match too" in command("sekali_tasks", *line.split())) == is_mentioned
+    assert ("Operations match too" in command("sekali", "calls", *line.split())) == is_mentioned
 
 
 def test_the_audit_log_finds_a_cancellation_by_task_id_and_by_tenant(send, chief):
     cancelled = send.apply_async(["ada"], scope="acme")
     spared = send.apply_async(["bo"], scope="globex")
-    command("sekali_tasks", "cancel", "*", "--scope=acme", "--reason=r")
+    command("sekali", "calls", "bulk-cancel", "*", "--tenant=acme", "--reason=r")
     assert "cancelled call" in read(chief, f"{AUDIT}?q={cancelled.id}%09")
     page = read(chief, f"{AUDIT}?q=acme")
     assert "to cancel calls (tasks: " in page
@@ -63,7 +63,7 @@ def test_the_audit_log_finds_a_cancellation_by_task_id_and_by_tenant(send, chief
 def test_the_audit_log_finds_a_replay_by_task_id_and_by_tenant(send, chief):
     dead = send.apply_async(["ada"], scope="acme")
     testing.drain(raise_errors=False)
-    command("dead_letters", "replay", "--scope=acme", "--reason=r")
+    command("sekali", "dead-letters", "replay", "--tenant=acme", "--reason=r")
     advance(ReplayRun.objects.get())
     assert "to replay dead letters" in read(chief, f"{AUDIT}?q=acme")
     assert "replayed dead letter" in read(chief, f"{AUDIT}?q={dead.id}")
@@ -74,6 +74,10 @@ def test_an_empty_result_says_how_values_are_compared(send, chief):
     for query in ("q=grace", "where=to%3DGrace+Bo", "scope=acme+globex"):
         assert HOW_VALUES_MATCH in read(chief, f"{LIST}?{query}")
     assert HOW_VALUES_MATCH not in read(chief, f"{LIST}?q=Grace")
-    assert HOW_VALUES_MATCH in command("sekali_tasks", "find", "grace")
-    assert "each line" in command("sekali_tasks", "cancel", "mail.send", "--where=to=Grace\r\nBo")
-    assert "each line" not in command("sekali_tasks", "cancel", "mail.send", "--where=to=Grace\r\n")
+    assert HOW_VALUES_MATCH in command("sekali", "calls", "find", "grace")
+    assert "each line" in command(
+        "sekali", "calls", "bulk-cancel", "mail.send", "--where=to=Grace\r\nBo"
+    )
+    assert "each line" not in command(
+        "sekali", "calls", "bulk-cancel", "mail.send", "--where=to=Grace\r\n"
+    )

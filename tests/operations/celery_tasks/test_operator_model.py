@@ -17,7 +17,7 @@ from celery import Celery
 from django.db.models import F, Q
 
 from operations import testing
-from operations.bulk_actions import call_filter, replay_runs, run_preview, run_progress
+from operations.bulk_actions import call_filter, progress, run_preview, runs
 from operations.bulk_actions.call_filter import Limits
 from operations.bulk_actions.letter_filter import LetterFilter
 from operations.celery import make_durable
@@ -39,7 +39,7 @@ pytestmark = [
 ]
 
 ADA = Author("ada")
-PACE = replay_runs.Pace(canary=0, rate=1_000, failure_limit=1)
+PACE = runs.Pace(canary=0, rate=1_000, failure_limit=1)
 TASKS = "shop.mail.send", "shop.mail.news", "shop.export"
 QUEUES, TENANTS, CUSTOMERS = ("celery", "mail"), ("acme", "globex"), (1, 2)
 PAUSABLE = "shop.mail.*", *TASKS, "shop.mail.news shop.export", "--all", "--queue=mail"
@@ -269,9 +269,9 @@ class Game:
         calls = [self.calls[place] for place in places if chosen.matches(self.calls[place])]
         if not any(self.calls[place].state == chosen.state for place in places):
             with pytest.raises(ValueError, match="No such call"):
-                replay_runs.start(action, chosen.real(), ADA, "r", counted=counted)
+                runs.start(action, chosen.real(), ADA, "r", counted=counted)
             return
-        run, _ = replay_runs.start(action, chosen.real(), ADA, "r", pace=PACE, counted=counted)
+        run, _ = runs.start(action, chosen.real(), ADA, "r", pace=PACE, counted=counted)
         self.carry_out(run)
         self.seen[str(action)] += len(calls)
         if action == BulkAction.CANCEL:
@@ -307,7 +307,7 @@ class Game:
         found = run_preview.preview(RunAction.REPLAY, letters)
         assert found.count - sum(found.skipped.values()) == len(calls), "the preview differs"
         if calls and not found.held:  # the run would wait for the end of a pause
-            self.carry_out(replay_runs.start(RunAction.REPLAY, letters, ADA, "r", pace=PACE)[0])
+            self.carry_out(runs.start(RunAction.REPLAY, letters, ADA, "r", pace=PACE)[0])
             self.seen["replay"] += len(calls)
             for call in calls:
                 call.state = "pending"
@@ -315,13 +315,13 @@ class Game:
     def carry_out(self, run):
         """A run that only waits for its calls to end is stopped, so that the next is a new one."""
         if advance(run, 3).state != "done":
-            replay_runs.cancel(run.pk, ADA, "r")
+            runs.cancel(run.pk, ADA, "r")
 
 
 @pytest.fixture
 def app(broker, own_kinds, monkeypatch):
     monkeypatch.setattr(registry, "_kinds", {})
-    monkeypatch.setattr(run_progress, "QUEUED", 200)  # no worker takes calls during a run
+    monkeypatch.setattr(progress, "QUEUED", 200)  # no worker takes calls during a run
     with closing(Celery("shop", broker=broker.url, set_as_current=False, fixups=[])) as app:
         app.conf.task_routes = {"shop.mail.*": {"queue": "mail"}}
         make_durable(app, keep_arguments=True)

@@ -76,7 +76,7 @@ def test_task_ids_are_read_in_each_form_and_unknown_ones_are_named(push, own):
         said = manage(*CANCEL, "--id", form.format(id, "gone"))
         assert said.endswith("gone: No such call is waiting.\nCancelled calls: 1.\n"), form
     assert Operation.objects.get(state="pending").task_id == spared
-    assert "gone: No such" in manage("sekali_tasks", "waiting", f"--id={spared};gone")
+    assert "gone: No such" in manage("sekali", "calls", "list", f"--id={spared};gone")
 
 
 @stored
@@ -101,7 +101,7 @@ def test_the_command_and_the_search_read_ids_of_dead_letters_alike(push, admin_c
     page = admin_client.get("/admin/operations/deadletter/", {"q": text})
     assert [letter.pk for letter in page.context["cl"].result_list] == [second, first]
     assert missing in page.text
-    assert f"{missing}\n2 match" in manage("dead_letters", "replay", text, "--dry-run")
+    assert f"{missing}\n2 match" in manage("sekali", "dead-letters", "replay", text, "--dry-run")
 
     cut = admin_client.get("/admin/operations/deadletter/", {"q": (f"{first} " * 300)[:512]})
     assert "too long" in cut.text
@@ -110,7 +110,7 @@ def test_the_command_and_the_search_read_ids_of_dead_letters_alike(push, admin_c
     page = admin_client.get("/admin/operations/deadletter/", {"q": grouped}, follow=True)
     assert "thousands separator" in page.text
     with pytest.raises(CommandError, match="thousands separator"):
-        manage("dead_letters", "discard", grouped, "--reason=Obsolete")
+        manage("sekali", "dead-letters", "discard", grouped, "--reason=Obsolete")
     assert not ReplayRun.objects.exists()
 
     letters = "/admin/operations/deadletter/"
@@ -151,34 +151,40 @@ def test_an_unclear_rate_is_rejected(text):
 
 @stored
 def test_a_limit_for_a_pattern_says_that_each_task_gets_it(push):
-    assert "Each task" in manage("kinds", "limit", "shop.*", "--rate=5", "--reason=r")
-    assert "Each task" not in manage("kinds", "limit", "shop.push", "--rate=6", "--reason=r")
+    assert "Each task" in manage("sekali", "tasks", "limit", "shop.*", "--rate=5", "--reason=r")
+    assert "Each task" not in manage(
+        "sekali", "tasks", "limit", "shop.push", "--rate=6", "--reason=r"
+    )
 
 
 @stored
 def test_a_command_that_changes_nothing_says_so(push):
-    assert UNCHANGED in manage("kinds", "resume", "shop.push", "--reason=r")
+    assert UNCHANGED in manage("sekali", "tasks", "resume", "shop.push", "--reason=r")
     push.delay(1, 5)
     testing.drain(raise_errors=False)
-    manage("dead_letters", "replay", "--all")
+    manage("sekali", "dead-letters", "replay", "--all")
     run = ReplayRun.objects.get().pk
-    commands = [f"kinds {action} shop.push" for action in ("pause", "resume", "refuse", "accept")]
-    commands += [f"replay_runs {action} {run}" for action in ("pause", "resume", "rate --rate=3")]
-    for command in (*commands, "kinds limit shop.push --rate=5"):
+    commands = [
+        f"sekali tasks {action} shop.push" for action in ("pause", "resume", "refuse", "accept")
+    ]
+    commands += [
+        f"sekali bulk-actions {action} {run}" for action in ("pause", "resume", "rate --rate=3")
+    ]
+    for command in (*commands, "sekali tasks limit shop.push --rate=5"):
         said = [manage(*command.split(), "--reason=r") for _ in range(2)]
         assert [UNCHANGED in each for each in said] == [False, True], command
 
 
 @stored
 def test_a_repeated_flag_is_used_or_named(push):
-    said = manage("kinds", "limit", "shop.push", "--rate=5", "--rate", "7", "--reason=r")
+    said = manage("sekali", "tasks", "limit", "shop.push", "--rate=5", "--rate", "7", "--reason=r")
     assert "--rate is given more than once" in said
     assert KindControl.objects.get(kind="celery:shop.push").rate == 7
     said = manage("leases", "--release=a", "--release=b", "--reason=r")
     assert [line[:14] for line in said.splitlines()] == ["Nobody holds a", "Nobody holds b"]
     push.delay(1, 5)
     testing.drain(raise_errors=False)
-    edit = "dead_letters", "edit", DeadLetter.objects.get().pk, "--reason=r", "--dry-run"
+    edit = "sekali", "dead-letters", "edit", DeadLetter.objects.get().pk, "--reason=r", "--dry-run"
     assert "seats: Only the last" in manage(*edit, "--set=seats=1", "--set=seats=2")
 
 
@@ -197,7 +203,7 @@ UNCLEAR = {
 def test_a_table_or_a_grouped_number_selects_nothing(push, admin_client, text, cause):
     for id in ("1", "2", "234", "235"):
         push.apply_async([1, 1], task_id=id)
-    for command in ("dead_letters", "discard", "--reason=r"), (*CANCEL, "--id"):
+    for command in ("sekali", "dead-letters", "discard", "--reason=r"), (*CANCEL, "--id"):
         with pytest.raises(CommandError, match=cause):
             manage(*command, text)
     for field in ("q", "id"):
@@ -264,7 +270,7 @@ def test_a_uuid_is_found_inside_other_text(push, admin_client, own, case):
     for form in AROUND_A_UUID:
         id = push.apply_async([1, 1], task_id=own(str(uuid.uuid4()))).id
         text = form.format(case(id))
-        assert id in manage("operation", text)
+        assert id in manage("sekali", "calls", "show", text)
         assert id in manage("sekali", "calls", "show", text, "--json")
         page = admin_client.get("/admin/operations/operation/", {"q": text})
         assert [call.task_id for call in page.context["cl"].result_list] == [id], form
@@ -276,7 +282,7 @@ def test_a_uuid_is_found_inside_other_text(push, admin_client, own, case):
 def test_a_uuid_in_another_id_selects_nothing(push):
     spared = push.delay(1, 1).id
     exact = push.apply_async([1, 1], task_id=f"undo[{spared}]").id
-    manage("operation", exact, "--cancel", "--reason=r")
+    manage("sekali", "calls", "cancel", exact, "--reason=r")
     joined = [text for mark in "-:./#|@=+(" for text in (f"undo{mark}{spared}", f"{spared}{mark}2")]
     for text in (exact, *joined):
         with pytest.raises(CommandError, match="No such"):
@@ -289,7 +295,7 @@ def test_a_scripts_key_or_request_id_does_not_act_on_the_uuid_in_it(push):
     spared, meant = push.delay(1, 1).id, push.delay(1, 1).id
     for flags in ("--cancel", "--reason=r"), ("--json",):
         with pytest.raises(CommandError, match="There is no operation"):
-            manage("operation", f"refund {spared}", *flags)
+            manage("sekali", "calls", "show", f"refund {spared}", *flags)
     Operation.objects.filter(pk=meant).update(request_id=f"task[{spared}]")
     manage("sekali", "calls", "cancel", f"task[{spared}]", "--reason=r")
     assert Operation.objects.get(state="pending").task_id == spared
@@ -308,8 +314,8 @@ def test_a_known_word_is_selected_beside_unknown_words_and_a_uuid(push):
 def test_a_request_is_found_by_a_uuid_inside_other_text():
     row = failed(key := str(uuid.uuid4()))
     for id in (key.upper(), row.public_id):
-        assert key in manage("sekali_requests", "find", f"`{id}`")
+        assert key in manage("sekali", "requests", "find", f"`{id}`")
     with pytest.raises(CommandError, match="invalid UUID"):
-        manage("sekali_requests", "checked", f"{row.public_id} or {key}", "--reason=r")
-    manage("sekali_requests", "checked", repr(row.public_id), "--reason=r")
-    assert key not in manage("sekali_requests", "unknown")
+        manage("sekali", "requests", "checked", f"{row.public_id} or {key}", "--reason=r")
+    manage("sekali", "requests", "checked", repr(row.public_id), "--reason=r")
+    assert key not in manage("sekali", "requests", "unknown")

@@ -107,8 +107,8 @@ def test_commands_print_each_value_and_warning_to_stderr(task, capsys):
         assert f'ids = "{ids}" (str)\nnotify = False (bool)\ntoken = [hidden] (str)\n' in err
         assert SECRET not in err
 
-    check("sekali_tasks", "run", "shop.mail", ids="1, 2")
-    check("dead_letters", "edit", str(dead().pk), ids="3, 4")
+    check("sekali", "tasks", "run", "shop.mail", ids="1, 2")
+    check("sekali", "dead-letters", "edit", str(dead().pk), ids="3, 4")
     assert ReplayRun.objects.get().payload["kwargs"]["notify"] is False
 
 
@@ -117,7 +117,7 @@ def test_an_operation_takes_a_column_for_a_list(task):
     @operation("shop.refund")
     def refund(ids: list[int]) -> None: ...
 
-    call_command("sekali_tasks", "run", "shop.refund", "--set=ids=1\r\n2\r\n", "--reason=r")
+    call_command("sekali", "tasks", "run", "shop.refund", "--set=ids=1\r\n2\r\n", "--reason=r")
     assert Operation.objects.get().payload == {"ids": [1, 2]}
 
 

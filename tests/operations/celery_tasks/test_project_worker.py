@@ -12,12 +12,12 @@ from django.core.management import call_command
 from django.db import transaction
 from django.utils import translation
 
-from operations import states
 from operations.bulk_actions.run_again import run_again
 from operations.celery.calls import publishing
 from operations.celery.dispatcher import stored_calls
 from operations.controls.audit import Author
 from operations.models import DeadLetter, Operation
+from operations.states import dead_letters, outbox
 from sekali.task_ids import task_id_of
 from tests.lab.waiting import PATIENCE, wait_until
 
@@ -226,7 +226,7 @@ def test_a_revocation_is_stored_and_reaches_the_backend(app, tasks, notes, how):
     elif how == "broadcast":  # as Flower and ``celery control`` do
         app.control.broadcast("revoke", arguments={"task_id": result.id})
     else:
-        call_command("sekali_tasks", "cancel", id=result.id, reason="test")
+        call_command("sekali", "calls", "bulk-cancel", f"--id={result.id}", "--reason=test")
     with pytest.raises(TaskRevokedError):
         get(result)
     assert ended(result).state == "cancelled"
@@ -254,7 +254,7 @@ def test_a_replay_runs_although_the_worker_remembers_its_id_as_revoked(app, task
     result = tasks.fails_once.apply_async(expires=600)
     assert ended(result).state == "dead"
     app.control.revoke(result.id, reply=True, timeout=PATIENCE, limit=1)
-    assert states.replay(DeadLetter.objects.get(operation=result.id).pk, by=None)
+    assert dead_letters.replay(DeadLetter.objects.get(operation=result.id).pk, by=None)
     assert (ended(result).state, ended(result).result) == ("done", "mended")
 
 
@@ -262,7 +262,7 @@ def test_a_revoked_call_with_a_resource_runs_again_under_a_new_id(app, tasks, no
     result = tasks.in_turn.apply_async([name], countdown=600)
     app.control.revoke(result.id, reply=True, timeout=PATIENCE, limit=1)
     id = run_again(ended(result).pk, Author("test"), "test")
-    assert states.run_now([id])  # it has kept its countdown
+    assert outbox.run_now([id])  # it has kept its countdown
     get(new := app.AsyncResult(task_id_of(id)))
     assert (ended(new).resource, len(notes.of(name))) == (f"order:{name}", 2)
     wait_until(lambda: result.state == "REVOKED")
@@ -277,7 +277,7 @@ def test_a_call_waits_for_its_commit_and_a_lost_message_is_sent_again(tasks):
 
 def test_run_now_ends_a_delay(tasks):
     result = tasks.echo.apply_async([1], countdown=6000)
-    assert states.run_now([Operation.objects.get(pk=result.id).pk])
+    assert outbox.run_now([Operation.objects.get(pk=result.id).pk])
     assert get(result) == 1
 
 

@@ -43,8 +43,8 @@ def age(days):
 def test_a_removed_tasks_letter_is_discarded_at_once_and_keeps_its_key(letter):
     age(100)
     expiry = IdempotencyRecord.objects.get().expires_at
-    arguments = "discard", "--kind=shop.legacy", "--reason=It is gone"
-    call_command("dead_letters", *arguments, stdout=StringIO())
+    arguments = "discard", "--task=shop.legacy", "--reason=It is gone"
+    call_command("sekali", "dead-letters", *arguments, stdout=StringIO())
     assert counts(advance(ReplayRun.objects.get(), 2)) == (0, 0, 1, 0, 0)
     assert DeadLetter.objects.get().state == "discarded"
     assert Operation.objects.get().state == "cancelled"

@@ -52,4 +52,4 @@ def test_a_plain_function_among_the_tasks_breaks_no_call(durable_app, database, 
 
 def test_a_task_with_an_alias_is_listed_once(durable_app, database):
     durable_app.tasks["shop.old"] = durable_app.task(name="shop.new", shared=False)(ship)
-    assert command().count("shop.new: durable") == 1
+    assert command("tasks", "describe").count("shop.new: durable") == 1

@@ -5,13 +5,13 @@ from io import StringIO
 import pytest
 from django.core.management import call_command
 
-from operations import states, testing
+from operations import testing
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main.requests import _for_worker
 from operations.celery.tasks import declaration
 from operations.kinds import registry
 from operations.models import DeadLetter, Operation
-from operations.states import rescue
+from operations.states import claims, rescue
 from tests.operations.celery_tasks import declare
 from tests.operations.states.steps import expire
 
@@ -37,7 +37,7 @@ def claim(task, hostname="celery@app-1"):
     """Store a call, and claim it under the name that the main process of a worker chooses."""
     id = store(task)
     ticket = _for_worker(Ticket(id, 0.0, 0, "celery"), {"task": task.name}, hostname)
-    return states.claim(id, ticket.kind, claimed_by=ticket.claimed_by, fifo=False)
+    return claims.claim(id, ticket.kind, claimed_by=ticket.claimed_by, fifo=False)
 
 
 def lose(row):
@@ -73,7 +73,7 @@ def test_the_rescuer_need_not_know_the_task(pay, ran, state):
 def test_the_rescuers_own_code_judges_an_earlier_releases_claim(pay, host, notices, state):
     deploy(pay, notices)
     id = store(pay)
-    assert lose(states.claim(id, "celery:pay", claimed_by=f"{host}/7#0a1b", fifo=False)) == state
+    assert lose(claims.claim(id, "celery:pay", claimed_by=f"{host}/7#0a1b", fifo=False)) == state
 
 
 @pytest.mark.parametrize("end", [rescue.rescue_claims_of, rescue.end_stopped_claims_of])
@@ -89,7 +89,7 @@ def test_operators_see_the_worker_without_the_suffix(pay):
     assert row.claimed_by.endswith(".rerun")
 
     def shown():
-        call_command("operation", str(row.id), stdout=(out := StringIO()))
+        call_command("sekali", "calls", "show", str(row.id), stdout=(out := StringIO()))
         return out.getvalue()
 
     running = shown()

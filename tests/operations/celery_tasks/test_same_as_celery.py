@@ -81,7 +81,7 @@ def test_effects_hooks_signals_retries_and_results_are_the_same(make_project):
         wait_until(lambda: has_settled(durable))
         assert events(durable) == events(plain)
 
-        listed = durable.manage("sekali_tasks")
+        listed = durable.manage("sekali", "tasks", "describe")
         assert "shop.tasks.routed: durable, queue reports" in listed
         assert "shop.late.found_late: durable" in listed
-        assert "celery:shop.late.found_late" in durable.manage("kinds", "list")
+        assert "celery:shop.late.found_late" in durable.manage("sekali", "tasks", "list")

@@ -169,8 +169,12 @@ def displays(staff, chief, api):
         id = letter.operation_id
         pages = [f"{LIST}?state=dead", f"{LIST}{id}/change/", GROUPS, LETTERS]
         pages += [f"{LETTERS}{letter.pk}/change/", f"{GROUPS}{letter.signature}/change/"]
-        lines = ["dead_letters list", f"dead_letters show {letter.pk}", f"operation {id}"]
-        lines.append("dead_letters causes")
+        lines = [
+            "sekali dead-letters list",
+            f"sekali dead-letters show {letter.pk}",
+            f"operation {id}",
+        ]
+        lines.append("sekali dead-letters causes")
         lines += [f"{line} --json" for line in lines]
         rest = ["/api/v1/ops/dead-letters", f"/api/v1/ops/dead-letters/{letter.pk}"]
         rest.append("/api/v1/ops/dead-letter-groups")
@@ -242,7 +246,7 @@ def test_keys_that_are_made_of_a_personal_value_hide_it(sort, task, staff, cache
     Operation.objects.filter(pk=held).update(throttled=True)
     viewer = staff(*VIEW)
     for id, key in ((done, f"{COUNTER.keys.prefix}:{HIDDEN}"), (held, f"of:{HIDDEN}")):
-        for text in (read(viewer, f"{LIST}{id}/change/"), command("operation", id)):
+        for text in (read(viewer, f"{LIST}{id}/change/"), command("sekali", "calls", "show", id)):
             assert key in text
             assert WORD not in text
 
@@ -403,10 +407,10 @@ def test_a_printed_call_has_its_task_id(chosen, task, api):
     Operation.objects.update(owner=api.user)
     letter = dead()
     printed = [
-        *run("dead_letters", "list"),
-        run("dead_letters", "show", letter.pk),
-        *run("operation", id),
-        *run("sekali_tasks", "find", 1)["calls"],
+        *run("sekali", "dead-letters", "list"),
+        run("sekali", "dead-letters", "show", letter.pk),
+        *run("sekali", "calls", "show", id),
+        *run("sekali", "calls", "find", 1)["calls"],
         *api.get("/api/v1/ops/dead-letters").json()["results"],
         api.get(f"/api/v1/ops/dead-letters/{letter.pk}").json(),
         *api.get("/api/v1/operations").json()["results"],

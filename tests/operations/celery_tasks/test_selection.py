@@ -52,16 +52,16 @@ def dead(database, locks, deliver, down):
 @pytest.mark.usefixtures("dead")
 @pytest.mark.parametrize(
     "line",
-    ["sekali_tasks run-again shop.* --state=dead", "dead_letters replay --kind=shop.deliver"],
+    ["calls bulk-run-again shop.* --state=dead", "dead-letters replay --task=shop.deliver"],
 )
 def test_one_customers_dead_calls_run_again_by_either_command(line, ran, chief):
-    name, *arguments = *line.split(), "--where=customer_id=1"
-    preview = command(*arguments, *["--dry-run"] * (name == "dead_letters"), name=name)
+    arguments = *line.split(), "--where=customer_id=1"
+    preview = command(*arguments, *["--dry-run"] * line.startswith("dead"))
     assert "4 match" in preview
     assert re.search(r"By tenant: (acme 2, globex 2|globex 2, acme 2)\.", preview)
-    command(*arguments, "--scope=acme", "--limit=1", *FAST, name=name)
+    command(*arguments, "--tenant=acme", "--limit=1", *FAST)
     assert (finish().succeeded, ran) == (1, [(1, 0)])
-    command(*arguments, "--where=event=5", *FAST, name=name)
+    command(*arguments, "--where=event=5", *FAST)
     assert (finish().succeeded, ran) == (1, [(1, 0), (1, 5)])
     assert "customer_id" in read(chief, f"{RUNS}{finish().pk}/change/")
     assert Operation.objects.count() == 6
@@ -70,9 +70,9 @@ def test_one_customers_dead_calls_run_again_by_either_command(line, ran, chief):
 @pytest.mark.usefixtures("dead")
 def test_every_list_and_a_discard_take_the_same_fields(chief):
     query = "kind=shop.deliver&scope=acme&queue=celery&where=customer_id%3D1"
-    options = "--scope=acme", "--queue=celery", "--where=customer_id=1", "--json"
-    assert len(json.loads(command("waiting", "--state=dead", *options))) == 2
-    assert len(json.loads(command("list", *options, name="dead_letters"))) == 2
+    options = "--tenant=acme", "--queue=celery", "--where=customer_id=1", "--json"
+    assert len(json.loads(command("calls", "list", "--state=dead", *options))) == 2
+    assert len(json.loads(command("dead-letters", "list", *options))) == 2
     for page in (f"{LIST}?state=dead&{query}", f"{LETTERS}?{query}"):
         assert chief.get(page).context["cl"].result_count == 2
         assert not chief.get(page.replace("=celery", "=other")).context["cl"].result_count
@@ -84,7 +84,9 @@ def test_every_list_and_a_discard_take_the_same_fields(chief):
 @pytest.mark.usefixtures("dead")
 def test_whoever_finds_no_failed_call_is_told_of_the_dead_ones(chief, staff, monkeypatch):
     with pytest.raises(CommandError, match=r"2 dead calls match.*--state dead"):
-        command("run-again", "shop.*", "--state=failed", "--where=customer_id=2", *FAST)
+        command(
+            "calls", "bulk-run-again", "shop.*", "--state=failed", "--where=customer_id=2", *FAST
+        )
     query = "state=failed&where=customer_id%3D2"
     monkeypatch.setattr("operations.admin.call_states.COUNT_TIME", 120_000)
     assert "Dead <span>2<" in read(chief, f"{LIST}?{query}")
@@ -103,12 +105,14 @@ def test_a_filter_of_too_many_dead_calls_is_refused():
 def test_a_cancel_names_the_tenants_and_keeps_to_one(export, chief):
     for scope in ("acme", "acme", "globex"):
         export.apply_async([7], scope=scope)
-    assert "By tenant: acme 2, globex 1." in command("cancel", "shop.*", "--where=customer_id=7")
+    assert "By tenant: acme 2, globex 1." in command(
+        "calls", "bulk-cancel", "shop.*", "--where=customer_id=7"
+    )
     assert "globex" in read(chief, f"{LIST}bulk/?action=cancel")
-    assert "tenant" not in command("cancel", "shop.*", "--scope=acme")
-    command("cancel", "shop.*", "--scope=acme", "--limit=1", "--reason=r")
+    assert "tenant" not in command("calls", "bulk-cancel", "shop.*", "--tenant=acme")
+    command("calls", "bulk-cancel", "shop.*", "--tenant=acme", "--limit=1", "--reason=r")
     assert states() == ["cancelled", "pending", "pending"]
-    command("cancel", "shop.*", "--scope=acme", "--reason=r")
+    command("calls", "bulk-cancel", "shop.*", "--tenant=acme", "--reason=r")
     assert states() == ["cancelled", "cancelled", "pending"]
 
 
@@ -160,13 +164,13 @@ def test_a_run_that_continues_another_leaves_its_repeats_alone(export, ran, stop
     for customer in range(4):
         export.delay(customer)
     testing.drain()
-    again = "run-again", "shop.export", "--state=done"
+    again = "calls", "bulk-run-again", "shop.export", "--state=done"
     if stop == "limit":
         command(*again, *FAST, "--limit=2")
         finish()
     else:
         command(*again, *FAST, "--canary=2")
-        command("cancel", advance(ReplayRun.objects.get()).pk, name="replay_runs")
+        command("bulk-actions", "cancel", advance(ReplayRun.objects.get()).pk)
         testing.drain()
     assert ran[4:] == [0, 1]
     assert "2 would be skipped: It is itself a repeat" in command(*again)
@@ -183,11 +187,11 @@ def test_a_filter_covers_the_calls_in_loops_and_spares_a_mixed_one(export, task,
     assert len(found(chief, kind="shop.export")) == 4
     assert len(found(chief, kind="shop.export", where="customer_id=1")) == 3
     assert grouped("shop.export", "--group-by=customer_id") == {"1": 4, "2": 2}
-    cancel = "cancel", "shop.export", "--where=customer_id=1"
+    cancel = "calls", "bulk-cancel", "shop.export", "--where=customer_id=1"
     assert "1 would be skipped: It is a chunk" in command(*cancel)
     assert command(*cancel, "--reason=r") == "Cancelled calls: 2.\n"
     assert states() == ["cancelled", "pending", "cancelled", "pending", "pending"]
-    assert command("cancel", "shop.export", "--reason=r") == "Cancelled calls: 2.\n"
+    assert command("calls", "bulk-cancel", "shop.export", "--reason=r") == "Cancelled calls: 2.\n"
     assert states()[-1] == "pending"
 
 
@@ -195,9 +199,9 @@ def test_a_discard_covers_dead_loops_and_spares_a_mixed_one(deliver):
     deliver.starmap([[1], [1]]).delay(), deliver.starmap([[1], [2]]).delay()
     testing.drain(raise_errors=False)
     assert letter_filter.parse({"kind": "shop.deliver"}).letters().count() == 2
-    discard = "discard", "--kind=shop.deliver", "--where=customer_id=1", *FAST
-    assert "1 would be skipped" in command(*discard, "--dry-run", name="dead_letters")
-    command(*discard, name="dead_letters")
+    discard = "discard", "--task=shop.deliver", "--where=customer_id=1", *FAST
+    assert "1 would be skipped" in command("dead-letters", *discard, "--dry-run")
+    command("dead-letters", *discard)
     assert (finish().skipped, states()) == (1, ["cancelled", "dead"])
     assert DeadLetter.objects.filter(state="open").count() == 1
 
@@ -205,7 +209,7 @@ def test_a_discard_covers_dead_loops_and_spares_a_mixed_one(deliver):
 def test_a_step_that_is_out_of_time_compares_one_call_and_misses_none(export, monkeypatch):
     deep = json.loads('{"a":' * 400 + "1" + "}" * 400)
     export.delay(1), export.delay(1, deep), export.delay(2, 1), export.delay(1)
-    command("cancel", "shop.*", "--where=customer_id=1", "--no-wait", "--reason=r")
+    command("calls", "bulk-cancel", "shop.*", "--where=customer_id=1", "--no-wait", "--reason=r")
     run, compared = ReplayRun.objects.get(), []
     named_of = argument_values.named_of
     monkeypatch.setattr(
@@ -232,13 +236,13 @@ def test_payloads_that_are_slow_to_read_are_loaded_few_at_a_time(
 @pytest.mark.parametrize("fate", ["dies", "sleeps"])
 def test_a_late_success_is_not_repeated_by_the_next_run(deliver, down, ran, chief, fate):
     down.clear(), deliver.delay(1), deliver.delay(2), testing.drain()
-    again = "run-again", "shop.deliver", "--state=done", *FAST
+    again = "calls", "bulk-run-again", "shop.deliver", "--state=done", *FAST
     command(*again, "--limit=1")
     if fate == "dies":
         down.add(1)
         assert finish().failed == 1
         down.clear()
-        command("replay", "--all", *FAST, name="dead_letters")
+        command("dead-letters", "replay", "--all", *FAST)
         finish()
     else:
         advance(ReplayRun.objects.get())
@@ -260,7 +264,7 @@ def test_a_limited_run_does_not_stand_for_the_whole_one(deliver, down, ran, stat
         down.clear()
     deliver.delay(1), deliver.delay(2), testing.drain(raise_errors=False), down.clear(), ran.clear()
     for limit in (["--limit=1"], ["--limit=1"], []):
-        command("run-again", "shop.deliver", f"--state={state}", *FAST, *limit)
+        command("calls", "bulk-run-again", "shop.deliver", f"--state={state}", *FAST, *limit)
     assert ReplayRun.objects.count() == 2
     finish()
     assert sorted(ran) == [(1, 0), (2, 0)]
@@ -273,7 +277,7 @@ def test_a_limit_of_dead_calls_gets_past_a_mixed_loop(deliver):
         deliver.delay(1),
         testing.drain(raise_errors=False),
     )
-    command("discard", "--where=customer_id=1", "--limit=1", *FAST, name="dead_letters")
+    command("dead-letters", "discard", "--where=customer_id=1", "--limit=1", *FAST)
     assert (finish().succeeded, states()) == (1, ["dead", "cancelled", "dead"])
 
 
@@ -316,7 +320,7 @@ def test_a_link_that_a_cancel_has_stopped_can_run_again(task, export, ran):
     (task("first")(cancel_the_running_call).si() | sync.si(1) | export.si(2)).delay()
     testing.drain()
     assert (ran, states()) == ([], ["done", "cancelled"])
-    command("run-again", "shop.sync", *FAST)
+    command("calls", "bulk-run-again", "shop.sync", *FAST)
     assert (finish().succeeded, ran) == (1, [1, 2])
 
 
@@ -341,14 +345,21 @@ def test_a_cancel_stops_what_follows_a_task_and_not_what_it_calls(task, export, 
 
 @pytest.mark.usefixtures("dead")
 def test_rest_shows_which_dead_calls_a_run_has_selected():
-    command("run-again", "shop.deliver", "--state=dead", "--since=2020-01-01T00:00Z", *FAST)
+    command(
+        "calls",
+        "bulk-run-again",
+        "shop.deliver",
+        "--state=dead",
+        "--since=2020-01-01T00:00Z",
+        *FAST,
+    )
     shown = RunRepresentation(ReplayRun.objects.get()).data["filter"]
     assert shown == {"kind": "celery:shop.deliver", "accepted_since": "2020-01-01T00:00:00+00:00"}
 
 
 def test_a_period_that_begins_after_a_limited_run_selects_its_repeats(export, ran):
     export.delay(1), testing.drain()
-    again = "run-again", "shop.export", "--state=done", *FAST
+    again = "calls", "bulk-run-again", "shop.export", "--state=done", *FAST
     command(*again, "--limit=10"), finish()
     ReplayRun.objects.update(created_at="2020-01-02T00:00Z")
     with pytest.raises(CommandError, match="itself a repeat"):

@@ -36,16 +36,16 @@ def test_pages_and_commands_find_the_task(call, chief):
     id = call(WHOLE)
     call("shop.tasks.prerender_pdf")
     assert listed(chief, q="render_pdf") == listed(chief, kind="tasks.render_pdf") == [id]
-    assert id in command("sekali_tasks", "waiting", "render_pdf")
+    assert id in command("sekali", "calls", "list", "render_pdf")
     chief.post(PAUSE, {"kinds": "render_pdf", "reason": "A test"})
     assert KindControl.objects.get(paused=True).kind == f"celery:{WHOLE}"
-    command("kinds", "resume", "render_pdf", "--reason=A test")
+    command("sekali", "tasks", "resume", "render_pdf", "--reason=A test")
     testing.drain(raise_errors=False)
-    assert WHOLE in command("dead_letters", "list", "--kind=render_pdf")
+    assert WHOLE in command("sekali", "dead-letters", "list", "--task=render_pdf")
     for page in (LETTERS, GROUPS):
         assert chief.get(page, {"kind": "render_pdf"}).context["cl"].result_count == 1
-    command("sekali_tasks", "run", "render_pdf", "--reason=A test")
-    assert "Calls to cancel: 1" in command("sekali_tasks", "cancel", WHOLE)
+    command("sekali", "tasks", "run", "render_pdf", "--reason=A test")
+    assert "Calls to cancel: 1" in command("sekali", "calls", "bulk-cancel", WHOLE)
 
 
 def test_running_by_hand_from_a_filtered_list_finds_the_task(call, chief):
@@ -58,12 +58,12 @@ def test_running_by_hand_from_a_filtered_list_finds_the_task(call, chief):
 @pytest.mark.parametrize(
     "line",
     [
-        "sekali_tasks cancel TASK",
-        "sekali_tasks cancel TASK --reason=Moved",
-        "sekali_tasks run-again TASK --reason=Moved",
-        "dead_letters discard --reason=Moved --dry-run --kind TASK",
-        "dead_letters discard --reason=Moved --kind TASK",
-        "dead_letters replay --reason=Moved --kind TASK",
+        "sekali calls bulk-cancel TASK",
+        "sekali calls bulk-cancel TASK --reason=Moved",
+        "sekali calls bulk-run-again TASK --reason=Moved",
+        "sekali dead-letters discard --reason=Moved --dry-run --task TASK",
+        "sekali dead-letters discard --reason=Moved --task TASK",
+        "sekali dead-letters replay --reason=Moved --task TASK",
     ],
 )
 def test_a_script_that_names_a_removed_task_acts_on_no_other_calls(call, line):
@@ -76,7 +76,12 @@ def test_an_ambiguous_name_is_refused_with_the_candidates(call, chief):
     call(WHOLE)
     operation("blog.render_pdf")(lambda: None)
     choices = f"Choose from: blog.render_pdf, {WHOLE}."
-    lines = "sekali_tasks cancel", "sekali_tasks run", "kinds pause", "dead_letters discard --kind"
+    lines = (
+        "sekali calls bulk-cancel",
+        "sekali tasks run",
+        "sekali tasks pause",
+        "sekali dead-letters discard --task",
+    )
     for line in lines:
         with pytest.raises(CommandError, match=choices):
             command(*line.split(), "render_pdf", "--reason=A test")
@@ -94,7 +99,7 @@ def test_whole_names_and_patterns_keep_their_meaning(call):
         assert kind_names.completed(text) == text
     removed = call("shop.old")
     Operation.objects.filter(pk=removed).update(kind="celery:render_pdf")
-    command("sekali_tasks", "cancel", "render_pdf", "--reason=Its code is gone")
+    command("sekali", "calls", "bulk-cancel", "render_pdf", "--reason=Its code is gone")
     assert Operation.objects.get(state="cancelled").task_id == removed
     operation("tasks.render_pdf")(lambda: None)
     assert kind_names.completed("tasks.render_pdf") == "tasks.render_pdf"

@@ -18,7 +18,7 @@ from celery import Celery, chord, current_app
 from django.db import OperationalError, connection, connections
 from django.db.models.functions import Now
 
-from operations import operation, states, testing
+from operations import operation, testing
 from operations.broker import BrokerUnavailable, get_broker, selection
 from operations.celery import make_durable
 from operations.celery.calls import servers
@@ -26,6 +26,7 @@ from operations.celery.dispatcher import dispatching
 from operations.dispatch import helper_threads, turns
 from operations.dispatch.presence import Presence, in_background
 from operations.models import Chord, Node, Operation, StoredSchedule, UnreportedSuccess
+from operations.states import claims
 from tests.lab.accepting import accept
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until
@@ -95,7 +96,7 @@ def row(id):
 
 
 def lost(id, kind):
-    assert states.claim(id, kind, claimed_by="gone#1", fifo=False)
+    assert claims.claim(id, kind, claimed_by="gone#1", fifo=False)
     Operation.objects.filter(pk=id).update(due_at=Now() - timedelta(minutes=1))
     return id
 

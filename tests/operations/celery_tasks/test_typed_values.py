@@ -127,7 +127,7 @@ def test_what_a_list_prints_finds_its_call_and_makes_the_same_one(task):
             f"x={argument_values.count_values(only(row), seconds=9).most_common('x', 1)[0][0]}",
         ):
             assert selects(row, text), text
-        command("sekali_tasks", "run", "shop.mail", f"--set={line}", "--reason=test")
+        command("sekali", "tasks", "run", "shop.mail", f"--set={line}", "--reason=test")
         testing.drain()
         assert repr(got[-2:]) == repr([value, value])
 
@@ -312,7 +312,7 @@ def test_an_edit_keeps_a_number_whose_default_is_text(task):
         raise ValueError
 
     export.delay(4711)
-    edit = "dead_letters", "edit", dead().pk, "--reason=test", "--dry-run"
+    edit = "sekali", "dead-letters", "edit", dead().pk, "--reason=test", "--dry-run"
     assert (
         command(*edit, "--set=customer=4712") == "customer = 4712 (int)\ncustomer: 4711 -> 4712\n"
     )
@@ -332,7 +332,7 @@ def test_a_confirmation_hides_what_the_page_of_the_call_would_hide(task, capsys)
         ("shop.unlock", [f"pin={SECRET}", f"text=Use {SECRET}"]),
     ]:
         with pytest.raises(CommandError, match="No call was made"):
-            call_command("sekali_tasks", "run", kind, *(f"--set={text}" for text in typed))
+            call_command("sekali", "tasks", "run", kind, *(f"--set={text}" for text in typed))
         assert capsys.readouterr().out.count(" = [hidden] (") == 2
 
 
@@ -374,7 +374,7 @@ def test_an_edit_keeps_the_types(bill, chief):
 @stored
 def test_the_command_that_edits_keeps_the_types(bill):
     bill.delay(ID)
-    edit = "dead_letters", "edit", dead().pk, "--reason=test", "--dry-run"
+    edit = "sekali", "dead-letters", "edit", dead().pk, "--reason=test", "--dry-run"
     assert command(*edit, "--set=amount=1.10").endswith('\namount: None -> Decimal("1.10")\n')
     assert command(*edit, f"--set=to={'0' * 32}").endswith(f'-> UUID("{uuid.UUID(int=0)}")\n')
     whole = json.dumps(codec.encode([DAY], "json"))
@@ -397,11 +397,11 @@ def test_without_a_reason_run_prints_the_values_and_makes_no_call(bill, capsys):
         ),
     ]:
         with pytest.raises(CommandError, match="No call was made"):
-            call_command("sekali_tasks", "run", kind, *(f"--set={text}" for text in typed))
+            call_command("sekali", "tasks", "run", kind, *(f"--set={text}" for text in typed))
         out, err = capsys.readouterr()
         assert out.splitlines() == err.splitlines() == lines
     with pytest.raises(CommandError, match=r"amount: 1,10 could mean 1\.10 or 110"):
-        command("sekali_tasks", "run", "shop.refund", "--set=amount=1,10", "--set=code=7")
+        command("sekali", "tasks", "run", "shop.refund", "--set=amount=1,10", "--set=code=7")
     assert Operation.objects.count() == AuditEntry.objects.count() == 0
 
 
@@ -432,5 +432,5 @@ def test_the_decimals_in_a_list_of_an_operation_keep_their_digits():
     @operation("shop.split")
     def split(shares: list[Decimal]) -> None: ...
 
-    command("sekali_tasks", "run", "shop.split", "--set=shares=[19.90]", "--reason=test")
+    command("sekali", "tasks", "run", "shop.split", "--set=shares=[19.90]", "--reason=test")
     assert Operation.objects.get().payload == {"shares": ["19.90"]}

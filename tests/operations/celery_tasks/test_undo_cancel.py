@@ -9,11 +9,11 @@ from django.core.management import call_command
 from django.db import transaction
 from django.db.models.functions import Now
 
-from operations import current_claim, operation, states, testing
+from operations import current_claim, operation, testing
 from operations.bulk_actions.interventions import NotPossible
 from operations.bulk_actions.run_again import predecessor, run_all_again
 from operations.models import KindControl, Operation, ReplayRun
-from operations.states import outbox, unique_values
+from operations.states import outbox, settlement, unique_values
 from operations.states.ending_types import Done
 from tests.lab.accepting import operator
 from tests.operations.admin.call_pages import ADMIN
@@ -39,7 +39,7 @@ WAITS = {
 
 
 def run_again(*selection):
-    command("run-again", *selection, *FAST)
+    command("calls", "bulk-run-again", *selection, *FAST)
     return ReplayRun.objects.latest("pk")
 
 
@@ -68,7 +68,7 @@ def test_only_an_undo_goes_past_calls_that_must_wait(task, wait, is_task, is_und
     if wait == "operator's rate":
         KindControl.objects.update_or_create(kind=first.kind, defaults={"rate": 0.001})
     if "rate" in wait:
-        states.settle(claim(first.pk, first.kind), Done(None), retention=RETENTION)
+        settlement.settle(claim(first.pk, first.kind), Done(None), retention=RETENTION)
     (held if "rate_key" in wait else declare("free", {}))(2, 0)
     which = [] if is_task else ["--operations"]
     cancel = cancel_all(*which)
@@ -78,7 +78,7 @@ def test_only_an_undo_goes_past_calls_that_must_wait(task, wait, is_task, is_und
         advance(run)
         outbox.enqueue_due([first.kind], 100)
     assert counts(run) == ((0, 1, 12) if is_undo else (3, 10, 0))
-    report = command("show", run.pk, name="replay_runs")
+    report = command("bulk-actions", "show", run.pk)
     assert ("counted as succeeded: 12. Those calls had not started" in report) == is_undo
 
 
@@ -95,7 +95,7 @@ def test_the_trial_batch_of_an_undo_consists_of_calls_that_run(task, admin_clien
     assert "counts as succeeded, although it has not run" in page
     testing.drain(raise_errors=False)
     assert advance(run).pause_reason == "10 of 10 have failed when they ran again."
-    assert "counted as succeeded: 12." in command("show", run.pk, name="replay_runs")
+    assert "counted as succeeded: 12." in command("bulk-actions", "show", run.pk)
 
 
 def test_an_undo_waits_for_a_retry(export):
@@ -201,8 +201,10 @@ def test_an_undo_counts_the_calls_whose_steps_repeat(task, admin_client, steps):
     cancel = cancel_all()
     testing.drain()
     page = read(admin_client, f"{ADMIN}/operation/bulk/?action=run_again&cancelled_by={cancel}")
-    preview = command("run-again", f"--cancelled-by={cancel}")
+    preview = command("calls", "bulk-run-again", f"--cancelled-by={cancel}")
     said = StringIO()
-    call_command("sekali_tasks", "run-again", f"--cancelled-by={cancel}", *FAST, stderr=said)
+    call_command(
+        "sekali", "calls", "bulk-run-again", f"--cancelled-by={cancel}", *FAST, stderr=said
+    )
     for text in (page, preview, said.getvalue()):
         assert ("1 call has finished steps" in text) == ("finished steps" in text) == bool(steps)

@@ -5,9 +5,8 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db import IntegrityError, OperationalError, connection
 
-from operations import states
 from operations.models import Attempt, DeadLetter, Operation
-from operations.states import dead_letters
+from operations.states import claims, dead_letters
 from tests.contract.jobs import Tasks, act_as_child
 
 RETRYING = {
@@ -29,7 +28,7 @@ def attempts():
 
 def claim(process="gone"):
     row = Operation.objects.get()
-    assert states.claim(row.id, row.kind, claimed_by=f"{process}#1", fifo=False)
+    assert claims.claim(row.id, row.kind, claimed_by=f"{process}#1", fifo=False)
 
 
 def replay():

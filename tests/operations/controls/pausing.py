@@ -14,7 +14,9 @@ PAGE = "/admin/operations/kindcontrol/pause/"
 
 
 def kinds(*arguments):
-    call_command("kinds", *arguments, stdout=(output := io.StringIO()), stderr=io.StringIO())
+    call_command(
+        "sekali", "tasks", *arguments, stdout=(output := io.StringIO()), stderr=io.StringIO()
+    )
     return output.getvalue()
 
 

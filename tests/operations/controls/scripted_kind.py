@@ -2,10 +2,10 @@
 
 import uuid
 
-from operations import states
 from operations.controls import kind_controls
 from operations.controls.audit import Author
 from operations.models import Operation
+from operations.states import claims
 from tests.lab.accepting import accept
 
 KIND = "scripted.local"
@@ -24,7 +24,7 @@ def pending(publish: bool = True) -> uuid.UUID:
 
 def claimed(id: uuid.UUID) -> bool:
     """Try to claim an operation."""
-    made = states.claim(id, KIND, claimed_by=f"n/1.1#{uuid.uuid4()}", fifo=False)
+    made = claims.claim(id, KIND, claimed_by=f"n/1.1#{uuid.uuid4()}", fifo=False)
     return made is not None
 
 

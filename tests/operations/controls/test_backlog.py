@@ -10,8 +10,8 @@ from django.db.models import F
 from django.db.models.functions import Now
 from django.test import Client
 
-from inventory.operations import SUPPLIER
-from operations import NotAccepting, operation, states
+from inventory.supplier_dependency import SUPPLIER
+from operations import NotAccepting, operation
 from operations.controls import backlog, kind_controls
 from operations.controls.load_shedding import LoadShedding
 from operations.dependencies import Dependency
@@ -22,7 +22,7 @@ from operations.diagnostics.figures import queues, waiting
 from operations.diagnostics.figures.kind_status import list_kinds
 from operations.kinds import registry
 from operations.models import KindControl, Operation, RateStart
-from operations.states import next_up
+from operations.states import next_up, settlement
 from operations.states.ending_types import Done
 from tests.lab.accepting import operator
 from tests.operations.states.steps import RETENTION, pull
@@ -103,7 +103,7 @@ def test_the_next_one_on_a_resource_waits_for_a_worker_only_since_its_release():
     first = pull(KIND)
     next_up.choose(job.kind, 100)
     time_passes()
-    states.settle(first, Done(None), retention=RETENTION)
+    settlement.settle(first, Done(None), retention=RETENTION)
     assert (status().startable, status().held, alarms()) == (1, {"resource": 3}, set())
     time_passes()
     assert alarms() == ALL
@@ -197,7 +197,7 @@ def test_ready_and_oldest_count_what_is_due_even_while_it_is_held(hold, capsys):
     retry, deferred, *_ = Operation.objects.filter(state="pending").values_list("pk", flat=True)
     Operation.objects.filter(pk=retry).update(not_before=Now() + HOURS)
     Operation.objects.filter(pk=deferred).update(deferred_since=Now())
-    call_command("kinds", "list", "--json")
+    call_command("sekali", "tasks", "list", "--json")
     (shown,) = json.loads(capsys.readouterr().out)
     assert (shown["ready"], shown["startable"], shown["worker_wait"]) == (3, 0, 0)
     assert gauges("sekali_operations_ready") == {(): 3}
@@ -211,7 +211,7 @@ def test_pages_commands_and_metrics_give_the_reason(capsys):
     exports(60, resource="{tenant}")
     client = Client()
     client.force_login(User.objects.create_superuser("root"))
-    call_command("kinds", "list")
+    call_command("sekali", "tasks", "list")
     pages = [client.get(f"/admin/operations/{name}/").text for name in ("overview", "queue")]
     for text in (capsys.readouterr().out, *pages):
         assert "59 waiting for a resource" in text

@@ -10,11 +10,10 @@ from django.core.management import call_command
 from django.db import DatabaseError, connection, transaction
 from django.test import Client as Browser
 
-from operations import states
 from operations.controls import kind_controls
 from operations.kinds import UnknownKind, registry
 from operations.models import AuditEntry, KindControl, Operation
-from operations.states import deferral
+from operations.states import claims, deferral, outbox, settlement
 from operations.states.ending_types import Done
 from operations.submission import NotAccepting, submit
 from tests.lab.accepting import accept, backlog, owner
@@ -63,17 +62,17 @@ def test_no_more_messages_are_marked_than_a_limit_allows_at_once(broker: ValkeyS
     for _ in range(7):
         pending(publish=False)
     change(rate=5.0)
-    assert [len(states.enqueue_due([KIND], 10)) for _ in range(2)] == [5, 0]
+    assert [len(outbox.enqueue_due([KIND], 10)) for _ in range(2)] == [5, 0]
 
 
 @database_only
 def test_the_end_of_an_operation_sends_no_message_of_a_paused_kind(broker: ValkeyServer) -> None:
     """Though the next operation on the resource could start."""
     first, second = (accept(KIND, publish=False, on="r") for _ in range(2))
-    row = states.claim(first, KIND, claimed_by="n/1.1#a", fifo=False)
+    row = claims.claim(first, KIND, claimed_by="n/1.1#a", fifo=False)
     assert row is not None
     change(paused=True)
-    assert states.settle(row, Done(None), retention=registry.get(KIND).key_retention) == []
+    assert settlement.settle(row, Done(None), retention=registry.get(KIND).key_retention) == []
     assert not sent(second)
 
 
@@ -174,16 +173,16 @@ def test_a_pause_and_a_limit_take_effect_at_once_in_all_processes(
     stack: Stack, client: Client
 ) -> None:
     """In API, dispatcher and workers, when set on the command line."""
-    shown = json.loads(stack.manage("kinds", "pause", KIND, "--reason", "r", "--json"))
+    shown = json.loads(stack.manage("sekali", "tasks", "pause", KIND, "--reason", "r", "--json"))
     assert [(kind["kind"], kind["paused"]) for kind in shown] == [(KIND, True)]
     ids = [client.post(body={"label": "x"}).json()["id"] for _ in range(40)]
     assert not Operation.objects.filter(sent_at__isnull=False).exists()
-    stack.manage("kinds", "limit", KIND, "--rate", "0.001", "--reason", "r")
-    stack.manage("kinds", "resume", KIND, "--reason", "r")
+    stack.manage("sekali", "tasks", "limit", KIND, "--rate", "0.001", "--reason", "r")
+    stack.manage("sekali", "tasks", "resume", KIND, "--reason", "r")
     KindControl.objects.update(tokens=1)
     wait_until(Effect.objects.exists)
     assert Operation.objects.filter(sent_at__isnull=False).count() == 1
-    stack.manage("kinds", "limit", KIND, "--rate", "none", "--reason", "r")
+    stack.manage("sekali", "tasks", "limit", KIND, "--rate", "none", "--reason", "r")
     wait_until(lambda: Effect.objects.count() == len(ids), timeout=15)
     assert AuditEntry.objects.count() == 4
 
@@ -232,6 +231,6 @@ def test_staff_with_the_permission_control_kinds_over_http(stack: Stack, client:
 def test_the_list_still_has_the_deprecated_name_of_blocked(db):
     backlog(1, "scripted.strict", resource="r", state="dead")
     backlog(2, "scripted.strict", resource="r")
-    call_command("kinds", "list", "--json", stdout=(output := StringIO()))
+    call_command("sekali", "tasks", "list", "--json", stdout=(output := StringIO()))
     (shown,) = [kind for kind in json.loads(output.getvalue()) if kind["pending"]]
     assert (shown["blocked"], shown["behind_dead"], shown["ready"]) == (2, 2, 0)

@@ -102,7 +102,7 @@ def test_only_a_plain_number_is_a_rate_in_a_text(text: str) -> None:
     """On the command line, in the admin, and in a string over HTTP."""
     for option in ("rate", "max-running"):
         with pytest.raises(CommandError, match=r"plain number|east"):
-            call_command("kinds", "limit", KIND, f"--{option}={text}", "--reason=r")
+            call_command("sekali", "tasks", "limit", KIND, f"--{option}={text}", "--reason=r")
     kind_controls.create_missing_rows()
     browser = Browser()
     browser.force_login(User.objects.create(username="c", is_staff=True, is_superuser=True))
@@ -132,7 +132,9 @@ def test_only_a_plain_number_is_a_rate_in_json(value: object) -> None:
 )
 def test_a_plain_number_is_a_rate(text: str, rate: float | None) -> None:
     change(rate=7)
-    call_command("kinds", "limit", KIND, f"--rate={text}", "--reason=r", stdout=StringIO())
+    call_command(
+        "sekali", "tasks", "limit", KIND, f"--rate={text}", "--reason=r", stdout=StringIO()
+    )
     assert KindControl.objects.get(kind=KIND).rate == rate
 
 

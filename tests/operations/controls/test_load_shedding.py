@@ -6,10 +6,10 @@ import pytest
 from django.db import connection
 from pytest_django import Settings
 
-from operations import states
 from operations.controls import load_shedding
 from operations.controls.load_shedding import LoadShedding
 from operations.models import KindControl, Operation
+from operations.states import acceptance
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.query_plans import explained
 from tests.lab.services import ValkeyServer
@@ -36,8 +36,8 @@ def test_a_long_backlog_refuses_and_the_wait_grows_with_it(
         pending()
         accept("purchases.purchase", publish=False, sku="sku-1")
     LoadShedding().update()
-    assert states.refusal(KIND, owner()) is not None
-    assert states.refusal("purchases.purchase", owner()) is None
+    assert acceptance.refusal(KIND, owner()) is not None
+    assert acceptance.refusal("purchases.purchase", owner()) is None
     row = Operation.objects.filter(kind=KIND).values().first()
     assert row is not None
     waits = []
@@ -54,7 +54,7 @@ def test_a_long_backlog_refuses_and_the_wait_grows_with_it(
                 [size, row["id"]],
             )
         LoadShedding().update()
-        found = states.refusal(KIND, owner())
+        found = acceptance.refusal(KIND, owner())
         assert found is not None
         waits.append(found[1])
     assert 10 < waits[0] < waits[1]
@@ -62,7 +62,7 @@ def test_a_long_backlog_refuses_and_the_wait_grows_with_it(
         state="cancelled", finished_at="2026-01-01T00:00:00Z", due_at=None
     )
     LoadShedding().update()
-    assert states.refusal(KIND, owner()) is None
+    assert acceptance.refusal(KIND, owner()) is None
 
 
 @pytest.mark.quick
@@ -75,16 +75,16 @@ def test_an_old_backlog_refuses_unless_its_operations_have_just_become_due(
     id = pending()
     Operation.objects.filter(pk=id).update(created_at="2020-01-01T00:00:00Z", epoch=5)
     LoadShedding().update()
-    assert states.refusal(KIND, owner()) is None
+    assert acceptance.refusal(KIND, owner()) is None
     Operation.objects.filter(pk=id).update(not_before="2020-01-01T00:00:00Z")
     LoadShedding().update()
-    assert states.refusal(KIND, owner()) is not None
+    assert acceptance.refusal(KIND, owner()) is not None
 
 
 def test_a_refusal_expires_without_a_dispatcher(broker: ValkeyServer) -> None:
     """Then every operation is accepted."""
     KindControl.objects.create(kind=KIND, shed_until="2020-01-01T00:00:00Z", wait=50)
-    assert states.refusal(KIND, owner()) is None
+    assert acceptance.refusal(KIND, owner()) is None
 
 
 @pytest.mark.usefixtures("lasting_refusals")
@@ -97,12 +97,12 @@ def test_an_owner_with_a_long_backlog_is_refused_before_the_others(
     backlog(2_000, KIND, user=heavy)
     backlog(10, KIND, user=light)
     LoadShedding().update()
-    assert states.refusal(KIND, heavy) is not None
-    assert states.refusal(KIND, light) is None
+    assert acceptance.refusal(KIND, heavy) is not None
+    assert acceptance.refusal(KIND, light) is None
     for number in range(9):
         backlog(10, KIND, user=owner(f"light {number}"))
     LoadShedding().update()
-    assert states.refusal(KIND, owner("another")) is not None
+    assert acceptance.refusal(KIND, owner("another")) is not None
 
 
 @pytest.mark.usefixtures("lasting_refusals")
@@ -113,8 +113,8 @@ def test_an_owner_whose_operations_wait_for_long_is_refused_before_the_others(
     backlog(1, KIND, user=owner("slow"))
     Operation.objects.update(not_before="2020-01-01T00:00:00Z")
     LoadShedding().update()
-    assert states.refusal(KIND, owner("slow")) is not None
-    assert states.refusal(KIND, owner("another")) is None
+    assert acceptance.refusal(KIND, owner("slow")) is not None
+    assert acceptance.refusal(KIND, owner("another")) is None
 
 
 @pytest.fixture
@@ -153,9 +153,9 @@ def test_a_refusal_lasts_between_counts_and_ends_when_the_backlog_shrinks(clock,
     KindControl.objects.update(shed_until="2020-01-01T00:00:00Z")
     clock.now += 1
     shedding.update()
-    assert states.refusal(KIND, owner()) is not None
+    assert acceptance.refusal(KIND, owner()) is not None
     Operation.objects.update(state="cancelled", finished_at="2026-01-01T00:00:00Z", due_at=None)
     add(1)
     clock.now += 1
     shedding.update()
-    assert states.refusal(KIND, owner()) is None
+    assert acceptance.refusal(KIND, owner()) is None

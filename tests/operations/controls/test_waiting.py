@@ -12,12 +12,12 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.utils.html import escape
 
-from operations import operation, states
+from operations import operation
 from operations.controls import kind_controls
 from operations.diagnostics.figures import waiting
 from operations.models import Operation
 from operations.observability.running_workers import announce
-from operations.states import unknown_kinds
+from operations.states import deferral, unknown_kinds
 from operations.states.ending_types import Defer
 from tests.lab.accepting import accept, operator
 from tests.operations.dead_letters.dead import dead_letter
@@ -34,9 +34,9 @@ NO_WORKER = f"no worker serves its queue {KIND}"
 
 
 def why(id: uuid.UUID) -> list[str]:
-    """The reasons that ``manage.py operation`` prints last. The page of the operation has them."""
+    """The reasons that ``sekali calls show`` prints last. The page of the operation has them."""
     printed = io.StringIO()
-    call_command("operation", str(id), stdout=printed)
+    call_command("sekali", "calls", "show", str(id), stdout=printed)
     last = printed.getvalue().partition(" now pending")[2].splitlines()[1:]
     reasons = [line.strip().removeprefix("it waits: ") for line in last if "it waits" in line]
     client = Client()
@@ -102,7 +102,7 @@ def test_something_else_is_first_on_its_resource() -> None:
     assert why(second) == [f"an earlier operation on its resource has not ended: id {first}"]
     row = claim(first, "scripted.fifo").row
     assert why(second) == [f"another operation runs on its resource: id {first}"]
-    states.defer(row, Defer(60, "The supplier is recovering.", began=False))
+    deferral.defer(row, Defer(60, "The supplier is recovering.", began=False))
     assert why(first) == ["its next attempt is not due yet"]
 
     dead = dead_letter("scripted.strict", on="s").operation_id

@@ -4,4 +4,4 @@ from tests.lab import commands
 
 
 def command(*arguments):
-    return commands.command("dead_letters", *arguments)
+    return commands.command("sekali", "dead-letters", *arguments)

@@ -4,7 +4,7 @@ import pytest
 from django.contrib.auth.models import Permission, User
 from django.test import Client
 
-from operations.bulk_actions import run_progress
+from operations.bulk_actions import progress
 from tests.operations.broker.conftest import platform, rabbit_server
 from tests.operations.dead_letters.pages import Login
 
@@ -44,4 +44,4 @@ def admin(staff: Login) -> Client:
 @pytest.fixture(autouse=True)
 def _independent_of_speed(monkeypatch):
     """On a slow machine too, a step does all it may."""
-    monkeypatch.setattr(run_progress, "SECONDS", 120)
+    monkeypatch.setattr(progress, "SECONDS", 120)

@@ -6,10 +6,10 @@ from unittest import mock
 
 from django.db import connection
 
-from operations import states
-from operations.bulk_actions import run_progress
+from operations.bulk_actions import progress
 from operations.choices import Category
 from operations.models import DeadLetter, ReplayRun
+from operations.states import settlement
 from operations.states.ending_types import Dead, Done, Failure
 from tests.lab.accepting import accept
 from tests.operations.states.steps import RETENTION, claim
@@ -23,13 +23,13 @@ def failure(signature: str = "a" * 64, message: str = "boom") -> Failure:
 
 def die(id: uuid.UUID, kind: str = KIND, how: Failure | None = None) -> DeadLetter:
     """Make one attempt at the operation, which ends dead."""
-    states.settle(claim(id, kind).row, Dead(how or failure()), retention=RETENTION)
+    settlement.settle(claim(id, kind).row, Dead(how or failure()), retention=RETENTION)
     return DeadLetter.objects.get(operation=id, state="open")
 
 
 def succeed(id: uuid.UUID, kind: str = KIND) -> None:
     """Make one attempt at the operation, which succeeds."""
-    states.settle(claim(id, kind).row, Done(None), retention=RETENTION)
+    settlement.settle(claim(id, kind).row, Done(None), retention=RETENTION)
 
 
 def dead_letter(kind: str = KIND, how: Failure | None = None, **payload: Any) -> DeadLetter:
@@ -44,8 +44,8 @@ def advance(run: ReplayRun, steps: int = 1) -> ReplayRun:
         # At this rate a step would otherwise do one letter for each millisecond since the last.
         ReplayRun.objects.filter(pk=run.pk, rate=1_000).update(tokens=1_000)
         # A slow round would otherwise end before it reaches this run.
-        with mock.patch.object(run_progress, "SECONDS", 120):
-            run_progress.advance_runs()
+        with mock.patch.object(progress, "SECONDS", 120):
+            progress.advance_runs()
     run.refresh_from_db()
     return run
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from operations.bulk_actions import replay_runs
+from operations.bulk_actions import runs
 from operations.bulk_actions.letter_filter import LetterFilter
 from operations.bulk_actions.runs import Pace
 from operations.choices import RunAction
@@ -18,7 +18,7 @@ def start(
     letters: LetterFilter | None = None, action: RunAction = RunAction.REPLAY, **options: Any
 ) -> ReplayRun:
     options.setdefault("pace", FAST)
-    run, _ = replay_runs.start(action, letters or LetterFilter(), operator(), "a test", **options)
+    run, _ = runs.start(action, letters or LetterFilter(), operator(), "a test", **options)
     return run
 
 

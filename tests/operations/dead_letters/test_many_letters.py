@@ -7,7 +7,7 @@ from django.contrib.auth.models import User
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from operations.bulk_actions import run_progress
+from operations.bulk_actions import progress
 from operations.bulk_actions.runs import Pace
 from tests.bench import admin_pages
 from tests.lab.accepting import owner
@@ -36,7 +36,7 @@ def test_no_page_runs_a_query_per_row(client, monkeypatch):
 
 
 def test_a_large_run_is_collected_in_bounded_steps(monkeypatch):
-    monkeypatch.setattr(run_progress, "COLLECTED_AT_ONCE", 100)
+    monkeypatch.setattr(progress, "COLLECTED_AT_ONCE", 100)
     many_dead_letters(250, owner())
     run = start(pace=Pace())
     assert [advance(run).total for _ in range(4)] == [100, 200, 250, 250]

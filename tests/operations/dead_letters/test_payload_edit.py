@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from rest_framework.exceptions import ValidationError
 
-from operations.bulk_actions import replay_runs
+from operations.bulk_actions import runs
 from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import RunAction
 from operations.dead_letters import payload_edit, review
@@ -26,7 +26,7 @@ def edit(letter: DeadLetter, data: dict[str, Any]) -> None:
     """Edit and replay by a run, as operators do."""
     payload = payload_edit.edited(letter, data)
     letters = LetterFilter(id=(letter.pk,))
-    run, _ = replay_runs.start(RunAction.REPLAY, letters, operator(), "mended", payload=payload)
+    run, _ = runs.start(RunAction.REPLAY, letters, operator(), "mended", payload=payload)
     advance(run, 2)
 
 

@@ -10,8 +10,8 @@ from django.db import connection
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
-from operations import states
-from operations.bulk_actions import replay_runs, run_progress
+from operations.bulk_actions import progress
+from operations.bulk_actions import runs as bulk_runs
 from operations.bulk_actions.letter_filter import parse
 from operations.bulk_actions.runs import Pace
 from operations.choices import RunAction
@@ -24,6 +24,7 @@ from operations.models import (
     Operation,
     ReplayRun,
 )
+from operations.states import dead_letters
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import (
@@ -45,7 +46,7 @@ def test_each_letter_is_decided_once_by_two_runs_and_an_operator() -> None:
     by_hand, by_run = dead_letter(), dead_letter()
     runs = [start(), start(parse({"kind": KIND}))]
     advance(runs[0])
-    assert states.replay(by_hand.pk, by=None)
+    assert dead_letters.replay(by_hand.pk, by=None)
     for run in runs:
         advance(run)
     assert sorted(counts(run) for run in runs) == [(0, 0, 0, 0, 2), (0, 1, 0, 0, 1)]
@@ -81,7 +82,7 @@ def test_what_should_not_be_replayed_is_skipped_with_the_reason(
 
     The newer operation on the same resource is of another kind.
     """
-    monkeypatch.setattr(run_progress, "NEWER_VERSION", 0)
+    monkeypatch.setattr(progress, "NEWER_VERSION", 0)
     expired, invalid, unknown, outdated = (dead_letter(on=on) for on in ("", "", "", "r"))
     accept("scripted.fifo", publish=False, on="r")
     IdempotencyRecord.objects.filter(operation=expired.operation_id).update(
@@ -107,18 +108,18 @@ def test_a_run_waits_once_for_a_newer_version() -> None:
     many_dead_letters(250, owner(), kind="no.such")
     run = start()
     assert counts(advance(run, 3)) == (250, 0, 0, 0, 0)
-    ReplayRun.objects.update(advanced_at=Now() - timedelta(seconds=run_progress.NEWER_VERSION))
+    ReplayRun.objects.update(advanced_at=Now() - timedelta(seconds=progress.NEWER_VERSION))
     wait_until(lambda: counts(advance(run)) == (0, 0, 0, 0, 250))
 
 
 def test_what_is_decided_before_a_letter_of_a_newer_version_stays_decided() -> None:
     """Only the rest waits for that version."""
-    many_dead_letters(run_progress.QUEUED, owner())
+    many_dead_letters(progress.QUEUED, owner())
     many_dead_letters(5, owner(), kind="no.such")
     run = start(action=RunAction.DISCARD)
     advance(run)
     ReplayRun.objects.update(advanced_at=Now() - timedelta(seconds=1))
-    assert counts(advance(run, 3)) == (5, 0, run_progress.QUEUED, 0, 0)
+    assert counts(advance(run, 3)) == (5, 0, progress.QUEUED, 0, 0)
 
 
 def test_a_run_outlives_its_letters_and_operations() -> None:
@@ -152,13 +153,13 @@ def test_a_letter_that_always_raises_an_error_does_not_stop_the_others(
 ) -> None:
     """It is skipped, and its transaction is rolled back."""
     bad, good = dead_letter(), dead_letter()
-    replay = states.replay
+    replay = dead_letters.replay
 
     def broken(letter: int, **options: Any) -> bool:
         done = replay(letter, **options)
         return done if letter == good.pk else 1 // 0 > 0
 
-    monkeypatch.setattr(states.dead_letters, "replay", broken)
+    monkeypatch.setattr(dead_letters, "replay", broken)
     run = advance(start(), 2)
     assert counts(run) == (0, 1, 0, 0, 1)
     assert notes(run) == ["Unexpected error (see the log): ZeroDivisionError"]
@@ -192,11 +193,11 @@ def test_a_run_discards() -> None:
 
 def test_discards_follow_the_rate_of_their_run() -> None:
     """Without effects to undo they put nothing into the queue, which would hold them back."""
-    many_dead_letters(3 * run_progress.QUEUED, owner())
+    many_dead_letters(3 * progress.QUEUED, owner())
     run = start(action=RunAction.DISCARD, pace=Pace(canary=1, rate=1_000))
     advance(run)  # the canary
     advance(run)
-    assert counts(run) == (0, 0, 3 * run_progress.QUEUED, 0, 0)
+    assert counts(run) == (0, 0, 3 * progress.QUEUED, 0, 0)
 
 
 def with_effects() -> DeadLetter:
@@ -223,7 +224,7 @@ def test_a_discard_waits_for_its_compensations() -> None:
         "2 of 2 discards have failed: the compensations are dead.",
     )
     assert counts(run) == (1, 0, 0, 2, 0)
-    replay_runs.resume(run.pk, operator())
+    bulk_runs.resume(run.pk, operator())
     advance(run)
     last = undoing.get(state="pending")
     undone = claim(last.pk, last.kind)
@@ -240,21 +241,21 @@ def test_a_run_puts_no_more_into_the_queue_than_workers_take() -> None:
     run = start()
     advance(run, 2)
     pending = Operation.objects.filter(state="pending").order_by("seq")
-    assert pending.count() == run_progress.QUEUED
+    assert pending.count() == progress.QUEUED
     pending.update(sent_at=Now())
     advance(run, 3)
-    assert counts(run) == (100 - run_progress.QUEUED, run_progress.QUEUED, 0, 0, 0)
+    assert counts(run) == (100 - progress.QUEUED, progress.QUEUED, 0, 0, 0)
     for id in list(pending.values_list("pk", flat=True)):
         succeed(id)
     advance(run)
-    assert counts(run)[1:3] == (2 * run_progress.QUEUED, run_progress.QUEUED)
+    assert counts(run)[1:3] == (2 * progress.QUEUED, progress.QUEUED)
 
 
 def test_a_run_of_a_limited_kind_leaves_room_for_new_operations() -> None:
     """The dispatcher sends its operations in the order of their times, replayed ones too."""
     many_dead_letters(100, owner())
     kind_controls.change(KIND, operator(), "a test", rate=0.1)
-    assert counts(advance(start(), 5))[1] == run_progress.QUEUED
+    assert counts(advance(start(), 5))[1] == progress.QUEUED
 
 
 def test_what_is_skipped_does_not_wait_for_the_rate() -> None:
@@ -273,10 +274,10 @@ def test_ten_thousand_letters_of_one_resource_are_replayed_in_order() -> None:
     run = start()
     advance(run)
     assert counts(run) == (10_000, 0, 0, 0, 0)
-    wait_until(lambda: advance(run).in_progress == run_progress.WINDOW)
-    assert counts(run) == (10_000 - run_progress.WINDOW, run_progress.WINDOW, 0, 0, 0)
+    wait_until(lambda: advance(run).in_progress == progress.WINDOW)
+    assert counts(run) == (10_000 - progress.WINDOW, progress.WINDOW, 0, 0, 0)
     replayed = list(Operation.objects.filter(state="pending").order_by("seq"))
-    assert replayed == list(Operation.objects.order_by("seq")[: run_progress.WINDOW])
+    assert replayed == list(Operation.objects.order_by("seq")[: progress.WINDOW])
     with CaptureQueriesContext(connection) as queries:
         advance(run)
     assert len(queries) < 15
@@ -286,7 +287,7 @@ def test_a_replayed_operation_behind_a_dead_one_does_not_hold_the_run() -> None:
     """It waits for a person, and the run for nobody."""
     first = dead_letter("scripted.local", on="r")
     second = accept("scripted.strict", publish=False, on="r")
-    states.replay(first.pk, by=None)
+    dead_letters.replay(first.pk, by=None)
     assert first.operation_id is not None
     succeed(first.operation_id)
     letter = die(second, "scripted.strict")

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from django.db.models.functions import Now
 
-from inventory.operations import SUPPLIER
-from operations.bulk_actions import holds, pause_causes, replay_runs, run_progress
+from inventory.supplier_dependency import SUPPLIER
+from operations.bulk_actions import holds, pause_causes, progress, runs
 from operations.bulk_actions.letter_filter import LetterFilter, parse
 from operations.bulk_actions.runs import KeyReused, Pace, WrongState
 from operations.choices import RunAction
@@ -76,13 +76,13 @@ def test_until_it_starts_a_cancel_undoes_the_decision(settings: Any) -> None:
     dead_letter()
     run = start()
     for _ in range(3):
-        run_progress.advance_runs()
+        progress.advance_runs()
     assert counts(run) == (1, 0, 0, 0, 0)
-    replay_runs.cancel(run.pk, operator(), "a mistake")
+    runs.cancel(run.pk, operator(), "a mistake")
     assert advance(run, 3).state == "cancelled"
     assert set(DeadLetter.objects.values_list("state", flat=True)) == {"open"}
     with pytest.raises(WrongState, match="is cancelled"):
-        replay_runs.resume(run.pk, operator())
+        runs.resume(run.pk, operator())
 
 
 @pytest.mark.quick
@@ -116,7 +116,7 @@ def test_a_run_pauses_when_too_many_fail_and_can_go_on() -> None:
     paused = advance(run, 3)
     assert (paused.state, paused.pause_reason) == ("paused", "2 of 2 operations are dead again.")
     assert counts(run) == (6, 0, 0, 2, 0)
-    replay_runs.resume(run.pk, operator(), rate=500)
+    runs.resume(run.pk, operator(), rate=500)
     assert advance(run, 2).rate == 500
     assert counts(run) == (4, 2, 0, 2, 0)
 
@@ -134,7 +134,7 @@ def test_a_run_pauses_when_the_breaker_of_a_dependency_opens(
 
 @pytest.mark.parametrize(
     ("pace", "in_progress"),
-    [(Pace(canary=2, rate=1_000), 2), (FAST, run_progress.QUEUED), (Pace(0, 0.01), 1)],
+    [(Pace(canary=2, rate=1_000), 2), (FAST, progress.QUEUED), (Pace(0, 0.01), 1)],
     ids=["canary", "queue", "rate"],
 )
 def test_a_run_pauses_also_while_it_may_not_decide(
@@ -158,8 +158,8 @@ def test_a_run_goes_on_when_the_breaker_allows_calls(supplier_fails, locks, stat
     supplier_fails()
     for each in (run, stopped):
         assert advance(each, 3).pause_reason == BREAKER_IS_OPEN
-    assert "goes on by itself when the breaker" in run_progress.shortfall(run)
-    replay_runs.pause(stopped.pk, operator())
+    assert "goes on by itself when the breaker" in progress.shortfall(run)
+    runs.pause(stopped.pk, operator())
     if state == "closed":
         locks.flush()
     else:
@@ -219,7 +219,7 @@ def test_a_run_keeps_its_letters_while_their_kind_is_paused(canary: int) -> None
     assert (paused.state, counts(run)) == ("paused", before)
     assert paused.pause_reason == f"The kind {KIND} is paused. Resume it first."
     kind_controls.change(KIND, operator(), "a test", paused=False)
-    replay_runs.resume(run.pk, operator())
+    runs.resume(run.pk, operator())
     while advance(run).state != "done":
         assert run.state == "running", run.pause_reason
         for id in Operation.objects.filter(state="pending").values_list("pk", flat=True):
@@ -243,9 +243,7 @@ def test_equal_runs_are_one_run() -> None:
 
     def race() -> tuple[int, bool]:
         barrier.wait()
-        run, is_new = replay_runs.start(
-            RunAction.REPLAY, LetterFilter(kind=KIND), operator(), "now"
-        )
+        run, is_new = runs.start(RunAction.REPLAY, LetterFilter(kind=KIND), operator(), "now")
         return run.pk, is_new
 
     owner("operator")
@@ -306,7 +304,7 @@ def test_a_key_that_found_an_equal_run_stays_with_it() -> None:
 def test_a_start_that_makes_no_sense_is_refused(options: dict[str, Any]) -> None:
     """Before anything is stored."""
     with pytest.raises(ValueError, match=r"at least|reason"):
-        replay_runs.start(
+        runs.start(
             RunAction.DISCARD,
             LetterFilter(),
             operator(),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from operations.bulk_actions import replay_runs
+from operations.bulk_actions import runs
 from operations.bulk_actions.letter_filter import LetterFilter, parse
 from operations.bulk_actions.runs import Pace
 from operations.choices import RunAction
@@ -49,7 +49,7 @@ def test_a_run_is_carried_out_once_though_its_dispatchers_die(quick: Stack) -> N
     points = ("run.decided", "run.committed")
     for point in points:
         crash.arm(point)
-    run, _ = replay_runs.start(RunAction.REPLAY, LetterFilter(), operator(), "again", pace=PACE)
+    run, _ = runs.start(RunAction.REPLAY, LetterFilter(), operator(), "again", pace=PACE)
     for point in points:
         killed = crash.wait(point)
         revive(next(process for process in quick.dispatchers if process.pid == killed))
@@ -67,7 +67,7 @@ def test_a_run_goes_on_after_an_outage_of_the_broker(quick: Stack, broker: Valke
     dead(LETTERS)
     quick.start(apis=0, sandbox=False)
     broker.stop()
-    run, _ = replay_runs.start(RunAction.REPLAY, LetterFilter(), operator(), "again", pace=PACE)
+    run, _ = runs.start(RunAction.REPLAY, LetterFilter(), operator(), "again", pace=PACE)
     wait_until(lambda: Operation.objects.filter(state="pending").exists(), timeout=60)
     broker.cont()
     wait_until(lambda: ended(run), timeout=40)
@@ -80,7 +80,7 @@ def test_new_operations_are_not_held_up_by_a_run(quick: Stack) -> None:
     many_dead_letters(400, owner())
     Operation.objects.update(payload={"script": ["sleep:0.2"]})
     quick.start(apis=0, sandbox=False)
-    run, _ = replay_runs.start(
+    run, _ = runs.start(
         RunAction.REPLAY, parse({"kind": KIND}), operator(), "again", pace=Pace(0, 1_000, 1)
     )
     wait_until(lambda: Operation.objects.filter(state="done").count() > 20, timeout=40)

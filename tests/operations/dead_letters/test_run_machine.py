@@ -14,7 +14,7 @@ from hypothesis.stateful import (
 )
 from hypothesis.strategies import booleans, integers, sampled_from
 
-from operations.bulk_actions import replay_runs
+from operations.bulk_actions import runs
 from operations.bulk_actions.progress import advance_runs
 from operations.bulk_actions.runs import Pace, WrongState
 from operations.choices import ItemState, RunAction, RunState
@@ -57,7 +57,7 @@ class Runs(RuleBasedStateMachine):
         start(action=action, pace=Pace(canary=1, rate=1_000, failure_limit=0.5))
         ReplayRun.objects.update(starts_at="2000-01-01T00:00:00Z")
 
-    @rule(change=sampled_from([replay_runs.pause, replay_runs.resume, replay_runs.cancel]))
+    @rule(change=sampled_from([runs.pause, runs.resume, runs.cancel]))
     def change(self, change: Callable[..., object]) -> None:
         for id in ReplayRun.objects.order_by("-pk").values_list("pk", flat=True)[:1]:
             with suppress(WrongState):
@@ -101,7 +101,7 @@ class Runs(RuleBasedStateMachine):
         for _ in range(50):
             paused = ReplayRun.objects.filter(state=RunState.PAUSED)
             for id in paused.values_list("pk", flat=True):
-                replay_runs.resume(id, operator())
+                runs.resume(id, operator())
             if not ReplayRun.objects.exclude(state__in=ENDED).exists():
                 break
             advance_runs()

@@ -29,7 +29,7 @@ def _counts_less(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def dry_run(*options: str) -> str:
     out = StringIO()
-    call_command("dead_letters", "replay", "--all", "--dry-run", *options, stdout=out)
+    call_command("sekali", "dead-letters", "replay", "--all", "--dry-run", *options, stdout=out)
     return out.getvalue()
 
 

@@ -5,7 +5,7 @@ import uuid
 from django.contrib.auth import get_user_model
 
 from operations.broker import get_broker
-from operations.states import Envelope
+from operations.states.messages import Envelope
 from tests.lab.accepting import accept
 
 KIND = "inventory.sync"

@@ -9,11 +9,12 @@ import pytest
 from django.db.models import F
 from django.db.models.functions import Now
 
-from inventory.operations import SUPPLIER
-from operations import DependencyError, states
+from inventory.supplier_dependency import SUPPLIER
+from operations import DependencyError
 from operations.attempts import DeliveryOutcome, execute
 from operations.dependencies import calling
 from operations.models import Attempt, DeadLetter, Operation
+from operations.states import cancellation
 from tests.lab.accepting import accept, owner
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.services import ValkeyServer
@@ -82,7 +83,7 @@ def test_an_open_breaker_defers_without_an_attempt_and_then_gives_up(
     )
     assert attempt(other) == DeliveryOutcome.DEFERRED
     assert other.owner_id is not None
-    assert states.cancel(other.pk, owner=other.owner_id, versions=None) is not None
+    assert cancellation.cancel(other.pk, owner=other.owner_id, versions=None) is not None
 
 
 def test_a_retry_beyond_the_budget_is_deferred_and_then_given_up() -> None:

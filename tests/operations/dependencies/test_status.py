@@ -10,7 +10,7 @@ from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.test import Client as Browser
 
-from inventory.operations import SUPPLIER
+from inventory.supplier_dependency import SUPPLIER
 from operations import DependencyError, NotReady
 from operations.dependencies import (
     BreakerPolicy,
@@ -101,7 +101,7 @@ def command(*options: str) -> tuple[int, str, str]:
     """Run the command. Returns its exit status, stdout and stderr."""
     out, err = StringIO(), StringIO()
     try:
-        call_command("dependencies", *options, stdout=out, stderr=err)
+        call_command("sekali", "services", "list", *options, stdout=out, stderr=err)
     except SystemExit as end:
         return int(str(end.code)), out.getvalue(), err.getvalue()
     return 0, out.getvalue(), err.getvalue()
@@ -156,10 +156,12 @@ def test_the_command_counts_calls_of_all_workers(stack: Stack) -> None:
         stack.env |= {"SUPPLIER_URL": outside.url, "SUPPLIER_TIMEOUT": "45"}
         stack.start(apis=0, workers=0, sandbox=False)
         stack.add_worker(concurrency=4)
-        stack.manage("dependencies", "--json")  # the next one starts before the calls end
+        stack.manage(
+            "sekali", "services", "list", "--json"
+        )  # the next one starts before the calls end
         many(10)
         wait_until(lambda: len(outside.calls) >= 3)
-        told = json.loads(stack.manage("dependencies", "--json"))
+        told = json.loads(stack.manage("sekali", "services", "list", "--json"))
         (state,) = [one for one in told["dependencies"] if one["name"] == "supplier"]
         assert (state["calls_under_way"], state["share_in_use"]) == (3, 1)
         assert [(one["calls"], one["places"]) for one in state["workers"]] == [(3, 3)]

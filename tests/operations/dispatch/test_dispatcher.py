@@ -12,12 +12,13 @@ import redis
 from django.db import connection
 from django.db.models import F
 
-from operations import operation, states
+from operations import operation
 from operations.broker import get_broker
 from operations.dispatch import wake_ups
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds import registry
 from operations.models import BrokerMark, Operation, RateStart
+from operations.states import claims, settlement
 from operations.states.ending_types import Done
 from operations.states.messages import Envelope
 from tests.lab.accepting import accept, backlog
@@ -131,7 +132,7 @@ def test_a_kind_that_loses_its_place_gets_another_whichever_tenant_was_served(
     client.lpush("shared", "of another sender")
     dispatcher = Dispatcher(get_broker())
     assert rounds(dispatcher) == 2
-    assert states.claim(second.id, "t.job", claimed_by="w", fifo=False)
+    assert claims.claim(second.id, "t.job", claimed_by="w", fifo=False)
     assert rounds(dispatcher) == is_guarded
 
 
@@ -153,11 +154,11 @@ def test_only_the_first_operation_on_a_resource_is_sent(client: redis.Redis) -> 
     ids = [accept(publish=False, on="r") for _ in range(50)]
     dispatcher = Dispatcher(get_broker())
     assert rounds(dispatcher) == 1
-    row = states.claim(ids[0], QUEUE, claimed_by="n/1.1#a", fifo=False)
+    row = claims.claim(ids[0], QUEUE, claimed_by="n/1.1#a", fifo=False)
     assert row is not None
     client.delete(QUEUE)
     assert rounds(dispatcher) == 0
-    woken = states.settle(row, Done(None), retention=registry.get(QUEUE).key_retention)
+    woken = settlement.settle(row, Done(None), retention=registry.get(QUEUE).key_retention)
     assert [envelope.id for envelope in woken] == [ids[1]]
 
 
@@ -196,7 +197,7 @@ def test_a_rate_that_has_room_again_gets_a_message_in_a_shared_queue(client):
     dispatcher = Dispatcher(get_broker())
     assert rounds(dispatcher) == 1
     client.ltrim("shared", -1, -1)
-    assert states.claim(other.id, "t.rated", claimed_by="w", fifo=False)
+    assert claims.claim(other.id, "t.rated", claimed_by="w", fifo=False)
     assert dispatcher.round() == 0
     RateStart.objects.update(until=F("until") - timedelta(hours=1))
     assert rounds(dispatcher) == 1
@@ -229,7 +230,7 @@ def test_operations_are_rescued_while_the_broker_is_down(broker: ValkeyServer) -
     stop = threading.Event()
     id = accept(publish=False)
     stuck = accept(publish=True)
-    assert states.claim(stuck, QUEUE, claimed_by="n/1.1#a", fifo=False) is not None
+    assert claims.claim(stuck, QUEUE, claimed_by="n/1.1#a", fifo=False) is not None
     Operation.objects.filter(pk=stuck).update(due_at="2020-01-01T00:00:00Z")
     broker.kill()
 

@@ -8,11 +8,10 @@ from django.db.models import F
 from django.db.models.functions import Mod, Now
 from django.test.utils import CaptureQueriesContext
 
-from operations import states
 from operations.broker import get_broker
 from operations.kinds import registry
 from operations.models import Operation
-from operations.states import candidates
+from operations.states import candidates, outbox, settlement
 from operations.states.candidates import FEW
 from operations.states.ending_types import Done
 from tests.lab.accepting import accept, backlog, owner
@@ -33,7 +32,7 @@ def one(on="", **columns):
 
 
 def next_ids(limit):
-    return [envelope.id for envelope in states.enqueue_due([KIND], limit)]
+    return [envelope.id for envelope in outbox.enqueue_due([KIND], limit)]
 
 
 def test_higher_priorities_go_first_and_equal_ones_keep_their_order(db):
@@ -45,7 +44,7 @@ def test_higher_priorities_go_first_and_equal_ones_keep_their_order(db):
 def test_a_higher_priority_is_next_on_its_resource(database, broker):
     _, high, top = (one("r", priority=p) for p in (0, 1, 2))
     assert next_ids(10) == [top]
-    (woken,) = states.settle(claim(top).row, Done(None), retention=RETENTION)
+    (woken,) = settlement.settle(claim(top).row, Done(None), retention=RETENTION)
     assert woken.id == high
 
 
@@ -74,7 +73,7 @@ def test_choosing_does_not_read_the_backlog(database, analyzed, spread):
     Operation.objects.update(**spread)
     backlog(0, analyze=analyzed)
     with explained() as statements:
-        assert states.due_kinds() == {KIND: 0}
+        assert list(outbox.due()) == [KIND]
         assert len(next_ids(20)) == 20
     assert [statement for statement in statements if statement.rows > 100] == []
 

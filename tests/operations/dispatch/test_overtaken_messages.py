@@ -5,9 +5,9 @@ from datetime import datetime, timedelta
 import pytest
 from django.db.models import F
 
-from operations import states
 from operations.broker.messages import sent_at_header, sent_at_of
 from operations.models import Operation
+from operations.states import claims, outbox
 from operations.states.claimed_row import ClaimedRow
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
@@ -28,14 +28,14 @@ def test_the_wait_counts_from_the_message_that_arrives(
     first = Operation.objects.get(pk=ids[0]).sent_at
     assert first is not None
     Operation.objects.filter(pk=ids[0]).update(sent_at=None)
-    (again,) = states.enqueue_due([KIND], 10)
+    (again,) = outbox.enqueue_due([KIND], 10)
     assert again.id == ids[0]
     claimed = claim(ids[0], first if tells else None)
     assert (claimed.queued_at == first) is tells
 
 
 def claim(id: object, sent_at: datetime | None) -> ClaimedRow:
-    row = states.claim(id, KIND, claimed_by="n/1.1#a", fifo=False, sent_at=sent_at)  # type: ignore[arg-type]
+    row = claims.claim(id, KIND, claimed_by="n/1.1#a", fifo=False, sent_at=sent_at)  # type: ignore[arg-type]
     assert row is not None
     return row
 

@@ -7,12 +7,13 @@ from django.db import connection
 from django.db.models import F
 from django.db.models.functions import Now
 
-from operations import operation, states
+from operations import operation
 from operations.broker import get_broker
 from operations.controls.load_shedding import LoadShedding
 from operations.diagnostics.figures.kind_status import list_kinds
 from operations.dispatch.dispatcher import Dispatcher
 from operations.models import Operation
+from operations.states import outbox, rescue, settlement
 from operations.states.ending_types import Done
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.query_plans import explained
@@ -49,7 +50,7 @@ def test_it_is_sent_at_its_time_whatever_became_of_the_broker(db, broker, remind
     assert Dispatcher(get_broker()).round() == 0
     assert strict_kind.claim(id, KIND) is None, "a stray message started it"
     travel(LATER)
-    assert states.wake_sleepers(10) == 1
+    assert len(outbox.end_delays(10)) == 1
     assert strict_kind.due(KIND) == [id]
 
 
@@ -60,7 +61,7 @@ def test_it_is_no_backlog_and_its_age_counts_from_its_time(db, remind, settings,
     remind.using(run_after=2 * LATER, owner=owner()).enqueue_many([{}] * 5)
     assert (status().pending, status().oldest) == (0, 0)
     travel(LATER)
-    states.wake_sleepers(10)
+    outbox.end_delays(10)
     LoadShedding().update()
     assert (status().pending, status().ready, status().shedding) == (1, 1, False)
     assert status().oldest < 3600
@@ -78,8 +79,8 @@ def test_it_holds_no_place_in_the_order_of_its_resource(db, remind):
 
 def test_an_operator_can_run_it_now(db, remind):
     id = remind.using(run_after=LATER).enqueue().id
-    assert states.run_now([id]) == [id]
-    assert states.run_now([id]) == []
+    assert outbox.run_now([id]) == [id]
+    assert outbox.run_now([id]) == []
     assert status().oldest >= 0
     assert strict_kind.due(KIND) == [id]
 
@@ -95,8 +96,8 @@ def test_no_statement_reads_the_scheduled_rows(database, broker, locks, analyzed
     with explained() as statements:
         first, _ = accept(kind, on="r"), accept(kind, on="r", publish=False)
         Dispatcher(get_broker()).run(lambda _: True)
-        assert states.settle(claim(first, kind).row, Done(None), retention=RETENTION)
+        assert settlement.settle(claim(first, kind).row, Done(None), retention=RETENTION)
         list_kinds()
-        states.rescue_claims_of("n/1.1")
+        rescue.rescue_claims_of("n/1.1")
     assert [statement for statement in statements if statement.rows > 300] == []
     assert [record for record in caplog.records if record.levelname == "ERROR"] == []

@@ -14,9 +14,9 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.models.functions import Now
 from redis import Redis
 
-from inventory.operations import SUPPLIER
+from inventory.supplier_dependency import SUPPLIER
 from locks import Lease
-from operations import DependencyError, states
+from operations import DependencyError
 from operations.bulk_actions.runs import pause
 from operations.controls import needed_servers
 from operations.dependencies import calling
@@ -26,6 +26,7 @@ from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, Operation
 from operations.observability.running_workers import Capacity, announce
 from operations.python_api.handles import Handle
+from operations.states import dead_letters
 from tests.lab.accepting import accept, operator
 from tests.operations.attempts.running import attempt
 from tests.operations.dead_letters.dead import dead_letter
@@ -203,7 +204,7 @@ def test_failures_that_are_repaired_are_only_advice():
         return [each.advice for kind in examine_kinds() for each in kind.findings()]
 
     assert advice() == [False]
-    assert states.replay(letter.pk, by=None)
+    assert dead_letters.replay(letter.pk, by=None)
     assert advice() == [False]
     assert attempt(Handle(letter.operation_id)).state == "done"
     assert advice() == [True]
@@ -216,7 +217,7 @@ def test_the_id_of_a_cause_selects_its_letters(capsys):
     letter = dead_letter()
     (finding,) = work.check_causes()
     cause = finding.problem.partition("(cause ")[2].rstrip(").")
-    call_command("dead_letters", "list", "--group", cause)
+    call_command("sekali", "dead-letters", "list", "--cause", cause)
     assert capsys.readouterr().out.startswith(f"{letter.pk}\t")
 
 

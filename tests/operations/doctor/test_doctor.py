@@ -1,4 +1,4 @@
-"""``manage.py doctor`` and ``manage.py operation``, on a running platform."""
+"""``manage.py doctor`` and ``sekali calls show``, on a running platform."""
 
 import json
 import re
@@ -96,7 +96,7 @@ def test_an_operation_tells_its_whole_life(stack: Stack) -> None:
     wait_until(lambda: DeadLetter.objects.filter(operation=id).exists())
     review.replay(DeadLetter.objects.get(), by=operator())
     wait_until(lambda: DeadLetter.objects.filter(operation=id).count() == 2)
-    (life,) = json.loads(stack.manage("operation", "order-1", "--json"))
+    (life,) = json.loads(stack.manage("sekali", "calls", "show", "order-1", "--json"))
     happened: list[dict[str, Any]] = life["history"]
     assert [event["what"] for event in happened] == [
         "accepted",
@@ -111,10 +111,10 @@ def test_an_operation_tells_its_whole_life(stack: Stack) -> None:
         "dead letter",
         "now dead",
     ]
-    text = stack.manage("operation", str(id))
+    text = stack.manage("sekali", "calls", "show", str(id))
     assert "by operator" in text
     assert "order-1" in text
     assert "Alice" not in text
     assert "sk_live" not in text
     with pytest.raises(AssertionError, match="There is no operation"):
-        stack.manage("operation", "order-2")
+        stack.manage("sekali", "calls", "show", "order-2")

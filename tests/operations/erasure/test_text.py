@@ -17,7 +17,7 @@ from rest_framework.response import Response
 
 from locks import Lease
 from locks.models import InvalidationRecord
-from operations import operation, states
+from operations import operation
 from operations.controls import audit
 from operations.dead_letters import drift, groups
 from operations.housekeeping import text_search
@@ -34,7 +34,7 @@ from operations.models import (
     ReplayRun,
     StoredResponse,
 )
-from operations.states import chords
+from operations.states import chords, dead_letters
 from operations.testing import drain
 from tests.contract.jobs import fresh
 from tests.operations.dead_letters.runs import start
@@ -53,7 +53,7 @@ def nothing(*_):
 def discard(call):
     letter = DeadLetter.objects.get(operation=call, state="open")
     ending = {"compensation": None, "compensation_id": None, "retention": timedelta(days=1)}
-    states.discard(letter.pk, by=None, reason="asked", **ending)
+    dead_letters.discard(letter.pk, by=None, reason="asked", **ending)
     return letter
 
 

@@ -516,7 +516,7 @@ def test_a_call_by_hand_settles_the_overdue_entries_with_its_arguments(app):
     app.conf.beat_schedule = {name: usual | call for name, call in calls.items()}
     process.Diary(beat.Scheduler(app)).write()
     BeatEntry.objects.exclude(name="in time").update(due_at=Now() - timedelta(hours=2))
-    command("run", "shop.bill", "--set=shop=1", "--reason=Missed")
+    command("tasks", "run", "shop.bill", "--set=shop=1", "--reason=Missed")
     process.Diary(beat.Scheduler(app)).write()  # a restart doesn't bring the old time back
     assert [each.name for each in entries.entries() if each.is_overdue] == ["other", "unfit"]
     settled = BeatEntry.objects.filter(last_task_id=Operation.objects.get().task_id)
@@ -541,7 +541,7 @@ for args in ("[1]", "[2]", "broken"):
     PeriodicTask.objects.create(
         name=args, task="bill", args=args, interval=daily, last_run_at="2020-01-01T00:00Z"
     )
-call_command("sekali_tasks", "run", "bill", "--set=shop=1", "--reason=Missed")
+call_command("sekali", "tasks", "run", "bill", "--set=shop=1", "--reason=Missed")
 print(*(entry.name for entry in entries.entries() if entry.is_overdue))
 """
 

@@ -15,7 +15,7 @@ from django.db import connection
 from django.db.models import F
 from django.db.models.functions import Now
 
-from operations import operation, states
+from operations import operation
 from operations.celery.beat import entries
 from operations.celery.beat.process import Diary
 from operations.controls import workers
@@ -24,6 +24,7 @@ from operations.diagnostics.exporter import fleet_metrics, operation_metrics
 from operations.diagnostics.figures import queues
 from operations.models import Attempt, BrokerMark, Node, Operation, StoredSchedule
 from operations.models.node import BeatEntry
+from operations.states import settlement
 from operations.states.ending_types import Done
 from tests.lab.nodes import add_node
 from tests.operations.dead_letters.dead import die
@@ -51,7 +52,7 @@ def started(task, worker="celery@host", **options):
 
 def finished(task, seconds=1, **options):
     held = started(task, **options)
-    states.settle(held.row, Done(None), retention=RETENTION)
+    settlement.settle(held.row, Done(None), retention=RETENTION)
     began = F("finished_at") - timedelta(seconds=seconds)
     Attempt.objects.filter(operation=held.id).update(started_at=began)
 

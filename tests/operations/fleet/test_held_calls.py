@@ -7,8 +7,9 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 
-from operations import operation, states
+from operations import operation
 from operations.models import KindControl, Operation
+from operations.states import settlement
 from operations.states.ending_types import Done, Retry
 from tests.operations.dead_letters.pages import read
 from tests.operations.fleet.examining import findings
@@ -31,7 +32,7 @@ def enqueue(accounts, **options):
 
 def work(ending):
     while claimed := pull(KIND):
-        states.settle(claimed, ending, retention=RETENTION)
+        settlement.settle(claimed, ending, retention=RETENTION)
 
 
 def make_due_for(minutes):
@@ -55,9 +56,9 @@ def test_pages_and_commands_count_the_calls_that_wait_for_a_rate_key(admin_clien
     assert "Waiting for a rate_key</a></dt><dd>3<" in page
     assert "declared rate 1/h for each key" in page
     assert "3 waiting for a rate_key" in read(admin_client, "/admin/operations/overview/")
-    call_command("kinds", "list")
+    call_command("sekali", "tasks", "list")
     assert "1/h for each key, 3 waiting for a rate_key" in capsys.readouterr().out
-    call_command("kinds", "list", "--json")
+    call_command("sekali", "tasks", "list", "--json")
     (shown,) = (each for each in json.loads(capsys.readouterr().out) if each["kind"] == KIND)
     assert (shown["pending"], shown["throttled"]) == (0, 3)
 
@@ -74,7 +75,7 @@ def test_doctor_knows_that_throttled_calls_have_not_ended():
 def test_a_limit_names_the_declared_rate(declared, admin_client, capsys):
     enqueue("", rate=declared)
     warning = "20/h, which still applies"
-    call_command("kinds", "limit", KIND, "--rate=5", "--reason=Quota")
+    call_command("sekali", "tasks", "limit", KIND, "--rate=5", "--reason=Quota")
     assert (warning in capsys.readouterr().err) == bool(declared)
     page = admin_client.post(PAGE, {"accepting": "on", "rate": "6", "reason": "Quota"}, follow=True)
     assert (warning in page.text) == bool(declared)
@@ -83,10 +84,10 @@ def test_a_limit_names_the_declared_rate(declared, admin_client, capsys):
 def test_a_limit_takes_a_rate_as_the_option_spells_it():
     enqueue("")
     for text, rate in {"5/s": 5, "120/m": 2, "1/2s": 0.5, "3": 3, "none": None}.items():
-        call_command("kinds", "limit", KIND, f"--rate={text}", "--reason=Quota")
+        call_command("sekali", "tasks", "limit", KIND, f"--rate={text}", "--reason=Quota")
         assert KindControl.objects.get(kind=KIND).rate == rate
     with pytest.raises(CommandError, match="such as 5/s"):
-        call_command("kinds", "limit", KIND, "--rate=5/week", "--reason=Quota")
+        call_command("sekali", "tasks", "limit", KIND, "--rate=5/week", "--reason=Quota")
 
 
 @pytest.mark.quick
@@ -100,7 +101,9 @@ def test_calls_behind_a_retry_are_told_once_for_their_task(stalled, mailoutbox):
     assert subjects(mailoutbox) == [f"Calls of {KIND} wait behind a retrying call"]
     assert "2 resources" in mailoutbox[0].body
     assert "ann-4711" not in mailoutbox[0].body
-    call_command("sekali_tasks", "cancel", KIND, "--operations", "--state=retrying", "--reason=Bad")
+    call_command(
+        "sekali", "calls", "bulk-cancel", KIND, "--operations", "--state=retrying", "--reason=Bad"
+    )
     assert not findings("stalled calls")
 
 
@@ -111,7 +114,7 @@ def test_the_stall_lasts_while_the_retry_runs(stalled):
 
 
 def test_a_pause_is_no_stall(stalled):
-    call_command("kinds", "pause", KIND, "--reason=Deploy")
+    call_command("sekali", "tasks", "pause", KIND, "--reason=Deploy")
     assert not findings("stalled calls")
 
 

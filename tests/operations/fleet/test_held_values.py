@@ -37,7 +37,7 @@ def release_page():
 
 def listing(capsys, *options):
     capsys.readouterr()
-    call_command("dependencies", *options)
+    call_command("sekali", "services", "list", *options)
     return capsys.readouterr().out
 
 
@@ -78,18 +78,18 @@ def test_the_command_releases_one_value(service, by_value):
     service.work()
     service.responses.clear()
     with pytest.raises(CommandError, match="Give a value"):
-        call_command("dependencies", "release", "crm", "--reason=Back")
+        call_command("sekali", "services", "release", "crm", "--reason=Back")
     which = "ann" if by_value else f"--hold={HeldValue.objects.get(key='ann').pk}"
-    call_command("dependencies", "release", "crm", which, "--reason=Back")
+    call_command("sekali", "services", "release", "crm", which, "--reason=Back")
     assert service.work() == ["ann"] * 2
 
 
 def test_a_pasted_value_is_released_without_its_line_end(service):
     service.held(JOBS, waiting=2)
     service.responses.clear()
-    call_command("dependencies", "release", "crm", "\n", "--reason=Back")
+    call_command("sekali", "services", "release", "crm", "\n", "--reason=Back")
     assert service.work() == []
-    call_command("dependencies", "release", "crm", "ann\r\n", "--reason=Back")
+    call_command("sekali", "services", "release", "crm", "ann\r\n", "--reason=Back")
     assert service.work() == ["ann"] * 2
 
 
@@ -98,7 +98,7 @@ def test_the_retry_after_of_a_whole_service_is_listed_and_released(service, caps
     service.responses["ann"], service.retry_after = 429, "900"
     service.send(service.job(JOBS), "ann", "bob")
     assert "all calls, Retry-After, 1 waiting" in listing(capsys)
-    call_command("dependencies", "release", "crm", "--reason=More quota")
+    call_command("sekali", "services", "release", "crm", "--reason=More quota")
     assert service.work() == ["ann", "bob"]
 
 
@@ -143,7 +143,7 @@ def test_a_dead_endpoint_is_only_a_note(service):
 )
 def test_the_audit_log_identifies_a_value_by_an_id_or_a_call(service, account, personal, is_logged):
     service.held(JOBS, waiting=2, account=account, personal=personal, **IN_ORDER)
-    call_command("dependencies", "release", "crm", account, "--reason=Back")
+    call_command("sekali", "services", "release", "crm", account, "--reason=Back")
     entry, oldest = AuditEntry.objects.get(), Operation.objects.earliest("seq")
     assert sentence(entry).endswith(f"for {account}." if is_logged else f"call {oldest.pk}.")
     assert (account in entry.before.values()) == is_logged
@@ -159,7 +159,7 @@ def test_a_release_starts_only_the_retries_that_the_value_has_caused(service, ca
     service.work()
     Operation.objects.exclude(epoch=None).update(not_before=Now() + timedelta(hours=1))
     service.responses.clear()
-    call_command("dependencies", "release", "crm", "ann", "--reason=Back")
+    call_command("sekali", "services", "release", "crm", "ann", "--reason=Back")
     assert service.work() == sent
     assert Operation.objects.filter(rate_key="bob", not_before__gt=Now()).exists()
 

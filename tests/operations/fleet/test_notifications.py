@@ -16,7 +16,7 @@ from django.core.mail.backends import locmem, smtp
 from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 
-from operations import Dependency, operation, states
+from operations import Dependency, operation
 from operations.controls import workers
 from operations.diagnostics import receivers
 from operations.diagnostics.doctor import examination, examine
@@ -25,7 +25,7 @@ from operations.diagnostics.receivers import Receiver
 from operations.models import DeadLetter, KindControl, Node, Operation
 from operations.models.node import Notice
 from operations.models.receipt import Receipt
-from operations.states import deployments
+from operations.states import dead_letters, deployments
 from sekali import env
 from tests.lab.nodes import add_node
 from tests.lab.receiver import receiver
@@ -51,7 +51,7 @@ EARLIER = Now() - timedelta(minutes=10)
 
 
 def repair(letter):
-    assert states.replay(letter.pk, by=None)
+    assert dead_letters.replay(letter.pk, by=None)
     succeed(letter.operation_id, letter.kind)
 
 
@@ -160,7 +160,7 @@ def test_a_cause_lasts_until_its_replayed_calls_have_ended(mail_task, mailoutbox
         fail(mail_task, cause)
     letter = fail(mail_task, 7)
     notify()
-    assert states.replay(letter.pk, by=None)
+    assert dead_letters.replay(letter.pk, by=None)
     notify()
     letter = die(letter.operation_id, letter.kind, failure(letter.signature))
     notify()

@@ -14,8 +14,9 @@ from operations.celery import checks
 from operations.celery.main.membership import Membership
 from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.models import Operation
-from operations.states import announcements, settle
+from operations.states import announcements
 from operations.states.ending_types import Done, Retry
+from operations.states.settlement import settle
 from tests.operations.dead_letters.dead import failure
 from tests.operations.states.steps import RETENTION, claim
 
@@ -35,7 +36,9 @@ def attempt(call, ending):
 
 def test_the_list_of_tasks_counts_scheduled_and_suspended_calls(mail_task):
     def line():
-        (found,) = (each for each in command("kinds", "list").splitlines() if "shop.mail" in each)
+        (found,) = (
+            each for each in command("sekali", "tasks", "list").splitlines() if "shop.mail" in each
+        )
         return found
 
     mail_task.delay()
@@ -44,7 +47,7 @@ def test_the_list_of_tasks_counts_scheduled_and_suspended_calls(mail_task):
     assert "\t1 pending, 3 scheduled, 0 running" in line()
     Operation.objects.filter(pk=ids[0]).update(waiting={"type": "sleep"})
     assert "\t1 pending, 2 scheduled, 1 waiting in a step, 0 running" in line()
-    listed = json.loads(command("kinds", "list", "--json"))
+    listed = json.loads(command("sekali", "tasks", "list", "--json"))
     assert [each["pending"] for each in listed if "shop.mail" in each["kind"]] == [1]
 
 

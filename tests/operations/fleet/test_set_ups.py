@@ -1,4 +1,4 @@
-"""``sekali_tasks`` and the check W033, in projects whose databases cannot store a call."""
+"""``sekali tasks describe`` and the check W033, in projects whose databases cannot store a call."""
 
 import json
 from contextlib import contextmanager
@@ -16,8 +16,8 @@ from tests.lab.connecting import on_sqlite
 pytestmark = pytest.mark.slow
 
 
-def sekali_tasks(*arguments):
-    call_command("sekali_tasks", *arguments, stdout=(output := StringIO()))
+def sekali(*arguments):
+    call_command("sekali", *arguments, stdout=(output := StringIO()))
     return output.getvalue()
 
 
@@ -47,18 +47,20 @@ def routed_to(alias):
 )
 def test_no_task_is_called_durable(mail_task, set_up, reason):
     with set_up():
-        listed, (warning,) = sekali_tasks(), warnings()
+        listed, (warning,) = sekali("tasks", "describe"), warnings()
         assert "shop.mail: on Celery" in listed
         assert "\n0 of " in listed
         assert reason in listed
         assert reason in warning
-        assert {each["durable"] for each in json.loads(sekali_tasks("--json"))} == {False}
+        assert {each["durable"] for each in json.loads(sekali("tasks", "describe", "--json"))} == {
+            False
+        }
         with pytest.raises(CommandError, match=reason):
-            sekali_tasks("waiting")
+            sekali("calls", "list")
 
 
 @pytest.mark.parametrize("alias", ["default", "unpooled"])
 def test_a_router_that_leaves_the_tables_in_the_default_database_changes_nothing(mail_task, alias):
     with routed_to(alias):
-        assert "shop.mail: durable" in sekali_tasks()
+        assert "shop.mail: durable" in sekali("tasks", "describe")
         assert warnings() == []

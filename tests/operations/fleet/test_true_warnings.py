@@ -70,13 +70,13 @@ def test_queues_lists_a_queue_whose_calls_are_not_due_yet(mail_task, admin_clien
 
 @pytest.mark.parametrize(("what", "name"), [("shop.*",) * 2, ("--queue=celery", "queue celery")])
 def test_a_forgotten_pause_is_told_once(what, name, mailoutbox):
-    command("pause", what, "--reason=Deploy", name="kinds")
+    command("tasks", "pause", what, "--reason=Deploy")
     notify()
     assert not mailoutbox
     make_old()
     notify(), notify()
     assert subjects(mailoutbox) == [f"The pause of {name} has no end"]
-    command("pause", what, "--for=1h", "--reason=Deploy", name="kinds")
+    command("tasks", "pause", what, "--for=1h", "--reason=Deploy")
     assert not problems("forgotten pauses")
 
 
@@ -85,7 +85,7 @@ def test_a_forgotten_pause_of_an_operation_is_one_entry_of_the_overview(admin_cl
     def ship() -> None: ...
 
     ship.enqueue()
-    command("pause", "depot.ship", "--reason=Deploy", name="kinds")
+    command("tasks", "pause", "depot.ship", "--reason=Deploy")
     make_old()
     page = read(admin_client, OVERVIEW)
     assert "The pause of depot.ship has no end" in page

@@ -64,7 +64,7 @@ def test_only_the_caller_and_operators_read_it(letter, staff, chief):
 def test_an_erasure_finds_the_text_and_no_counter_falls(letter):
     review.discard(letter, by=ADA, reason="Obsolete")
     wait_until(lambda: ledger_totals.update() or LedgerTotal.objects.filter(name="attempts"))
-    command("--text=Quarrington", "--reason=Asked", name="erase_user")
+    command("erase_user", "--text=Quarrington", "--reason=Asked")
     assert "quarrington" not in stored(Operation, Attempt, DeadLetter, LetterGroup, LedgerTotal)
     assert counted() == {("refused", ""): 1, ("dead", ""): 1}
 
@@ -87,7 +87,7 @@ def test_a_code_and_a_declared_name_stay(staff):
 
 def test_dead_letters_are_selected_by_a_name_that_is_not_declared():
     run(DependencyError("Mail server"))
-    assert "Mail server" in command("list", "--dependency=Mail server", name="dead_letters")
+    assert "Mail server" in command("dead-letters", "list", "--service=Mail server")
     assert counted() == {("dead", ""): 1}
 
 

@@ -8,7 +8,6 @@ import pytest
 from django.db import DataError, connection, transaction
 from django.db.models.functions import Now
 
-from operations import states
 from operations.attempts.claim import Claim
 from operations.choices import Category
 from operations.diagnostics.exporter import operation_metrics
@@ -16,6 +15,7 @@ from operations.housekeeping import ledger_totals, prune
 from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, LedgerPosition, LedgerTotal
 from operations.observability import metrics
+from operations.states import claims, settlement
 from operations.states.ending_types import Dead, Done, Failure
 from sekali.conf import conf
 from tests.lab.accepting import accept, owner
@@ -30,9 +30,9 @@ DONE = (KIND, "done", "", "")
 def end_one(ending: Done | Dead | None = None) -> uuid.UUID:
     """Accept an operation and end its first attempt."""
     id, kind = accept(publish=False), registry.get(KIND)
-    row = states.claim(id, KIND, claimed_by="n/1.1#a", fifo=False)
+    row = claims.claim(id, KIND, claimed_by="n/1.1#a", fifo=False)
     assert row is not None
-    states.settle(Claim(row, kind).row, ending or Done(None), retention=kind.key_retention)
+    settlement.settle(Claim(row, kind).row, ending or Done(None), retention=kind.key_retention)
     return id
 
 

@@ -16,9 +16,8 @@ from django.utils import timezone
 
 from locks import Lease
 from locks.models import LeaseRow
-from operations import states
 from operations.attempts.claim import Claim
-from operations.bulk_actions import replay_runs
+from operations.bulk_actions import runs as bulk_runs
 from operations.bulk_actions.letter_filter import LetterFilter
 from operations.choices import Category, RunAction
 from operations.dead_letters import groups
@@ -35,6 +34,7 @@ from operations.models import (
     ReplayItem,
     ReplayRun,
 )
+from operations.states import acceptance, claims, dead_letters, settlement
 from operations.states.ending_types import Dead, Done, Failure
 from operations.states.shared_sql import EXTRA_RETENTION
 from tests.lab.accepting import accept, operator, owner
@@ -47,9 +47,9 @@ KIND = "scripted.local"
 
 def end(id: uuid.UUID, ending: Done | Dead) -> None:
     kind = registry.get(KIND)
-    row = states.claim(id, KIND, claimed_by="n/1.1#a", fifo=False)
+    row = claims.claim(id, KIND, claimed_by="n/1.1#a", fifo=False)
     assert row is not None
-    states.settle(Claim(row, kind).row, ending, retention=kind.key_retention)
+    settlement.settle(Claim(row, kind).row, ending, retention=kind.key_retention)
 
 
 def age(seconds: float) -> None:
@@ -116,7 +116,7 @@ def test_an_operation_goes_with_its_children_when_its_time_is_over(
         end(accept(publish=False), Done(None))
     letter = accept(publish=False)
     end(letter, Dead(Failure(Category.BUG, "RuntimeError", "boom", signature="0" * 64)))
-    states.replay(DeadLetter.objects.get().pk, by=owner("operator"))
+    dead_letters.replay(DeadLetter.objects.get().pk, by=owner("operator"))
     end(letter, Done(None))
     kept = accept(publish=False)
     end(kept, Done(None))
@@ -199,7 +199,7 @@ def test_a_retry_that_races_the_pruning_is_a_replay_or_a_new_operation() -> None
         def retry(key: str = key, answers: list[object] = answers) -> None:
             try:
                 for _ in range(5):
-                    found = states.find_by_key(owner=user, kind=KIND, key=key)
+                    found = acceptance.find_by_key(owner=user, kind=KIND, key=key)
                     if found is not None:
                         answers.append("replayed")
                         continue
@@ -229,12 +229,12 @@ def test_ended_replay_runs_and_empty_groups_go_with_their_time() -> None:
     runs = []
     for kind in ("a", "b"):
         letters = LetterFilter(kind=kind)
-        run, _ = replay_runs.start(
+        run, _ = bulk_runs.start(
             RunAction.REPLAY, letters, operator(), "a test", idempotency_key=kind
         )
         ReplayItem.objects.create(run=run, letter=1, seq=1, state="waiting")
         runs.append(run)
-    replay_runs.cancel(runs[0].pk, operator())
+    bulk_runs.cancel(runs[0].pk, operator())
     long_ago = Now() - timedelta(seconds=2 * settings.SEKALI_OPERATION_RETENTION)
     ReplayRun.objects.update(created_at=long_ago)
     ReplayRun.objects.filter(pk=runs[0].pk).update(finished_at=long_ago)

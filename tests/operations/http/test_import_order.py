@@ -11,14 +11,12 @@ PROGRAM = """
 import django
 from django.conf import settings
 settings.REST_FRAMEWORK |= {
-    "DEFAULT_AUTHENTICATION_CLASSES": ["operations.api.authentication.BearerAuthentication"],
-    "DEFAULT_PARSER_CLASSES": ["operations.api.parser.StrictJSONParser"],
-    "DEFAULT_CONTENT_NEGOTIATION_CLASS": "operations.api.negotiation.JSONAnyway",
-    "DEFAULT_THROTTLE_CLASSES": ["operations.api.limits.ReadLimit"],
+    "DEFAULT_AUTHENTICATION_CLASSES": ["operations.http.authentication.BearerAuthentication"],
+    "DEFAULT_PARSER_CLASSES": ["operations.http.json_parser.StrictJSONParser"],
+    "DEFAULT_CONTENT_NEGOTIATION_CLASS": "operations.http.content_negotiation.LenientNegotiation",
+    "DEFAULT_THROTTLE_CLASSES": ["operations.http.rate_limits.ReadLimit"],
 }
-settings.MIDDLEWARE = [
-    "operations.api.correlation.CorrelationMiddleware", "operations.api.privacy.PrivacyMiddleware"
-]
+settings.MIDDLEWARE = ["operations.http.middleware.RequestLogMiddleware"]
 django.setup()
 import FIRST
 from operations.api import SubmitView
@@ -28,7 +26,7 @@ assert Client().get("/api/v1/operations").status_code == 401
 
 
 @pytest.mark.parametrize("module", ["rest_framework.views", "operations.api.submit"])
-def test_any_module_may_come_first_also_with_the_deprecated_names(module):
+def test_any_module_may_come_first(module):
     command = [sys.executable, "-c", PROGRAM.replace("FIRST", module)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

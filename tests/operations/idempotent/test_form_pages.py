@@ -312,7 +312,7 @@ def test_pruning_deletes_a_pages_content_and_keeps_its_row(browser):
 def test_requests_calls_a_page_a_page(browser):
     browser.serve(idempotent(thanks))
     browser.submit()
-    call_command("sekali_requests", "find", "/act", "--json", stdout=(output := StringIO()))
+    call_command("sekali", "requests", "find", "/act", "--json", stdout=(output := StringIO()))
     assert [each["state"] for each in json.loads(output.getvalue())] == ["page"]
     assert Requests.objects.get().has_response
 

@@ -166,5 +166,5 @@ def test_a_checked_request_is_no_longer_in_progress(site):
 def test_a_failed_request_is_listed_with_the_status_that_its_client_got(site, status, capsys):
     site.serve(lambda _: Response(status=status), atomic=False)
     assert site.statuses() == [status, 409]
-    call_command("sekali_requests", "unknown")
+    call_command("sekali", "requests", "unknown")
     assert f"{status} unknown" in capsys.readouterr().out

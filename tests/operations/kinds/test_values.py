@@ -16,10 +16,11 @@ from django.contrib.auth.models import Group, User
 from django.utils.translation import gettext_lazy
 from rest_framework import serializers
 
-from operations import operation, states
+from operations import operation
 from operations.housekeeping import personal_data
 from operations.kinds import encoding, invocation, payload, records, registry
 from operations.models import DeadLetter, Operation
+from operations.states import dead_letters
 from operations.submission import submit
 from operations.testing import drain
 from tests.operations.attempts.running import failures, row
@@ -439,7 +440,7 @@ def test_without_an_annotation_the_dead_letter_names_the_remedy(db, release):
     drain(skip_waits=True, raise_errors=False)
     assert "available as Refund in shop_types" in DeadLetter.objects.get().message
     sys.modules["shop_types"].Refund = moved
-    assert states.replay(DeadLetter.objects.get().pk, by=None)
+    assert dead_letters.replay(DeadLetter.objects.get().pk, by=None)
     drain(skip_waits=True)
     assert Operation.objects.get().result == 7, failures()
 

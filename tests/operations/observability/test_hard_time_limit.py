@@ -5,11 +5,10 @@ from unittest import mock
 import pytest
 from celery.worker.request import Request
 
-from operations import states
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main.requests import StoredRequest
 from operations.celery.tasks import declaration
-from operations.states import rescue
+from operations.states import claims, rescue
 from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
 from tests.contract.jobs import fresh
 
@@ -27,7 +26,7 @@ def test_only_a_stored_dead_letter_is_logged(jobs, caplog, is_rescued_meanwhile,
 
     row = jobs.call(ingest)
     claimed_by, task = f"old#{row.id}", declaration.tasks[row.kind]
-    assert states.claim(row.id, row.kind, claimed_by=claimed_by, fifo=False)
+    assert claims.claim(row.id, row.kind, claimed_by=claimed_by, fifo=False)
     message = mock.Mock(headers={"id": str(row.id), "task": task.name}, payload=((), {}, {}))
     message.properties = message.delivery_info = {}
     request = type("Request", (StoredRequest, Request), {})(message, app=task.app, task=task)

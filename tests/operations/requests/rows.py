@@ -45,9 +45,9 @@ def many(count):
 
 
 def run(*arguments):
-    """Return what ``sekali_requests`` writes to stdout and to stderr."""
+    """Return what ``sekali requests`` writes to stdout and to stderr."""
     out, err = StringIO(), StringIO()
-    call_command("sekali_requests", *map(str, arguments), stdout=out, stderr=err)
+    call_command("sekali", "requests", *map(str, arguments), stdout=out, stderr=err)
     return out.getvalue(), err.getvalue()
 
 

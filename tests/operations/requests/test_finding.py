@@ -192,7 +192,7 @@ def test_commands_that_find_nothing_say_that_a_running_request_cannot_be_seen():
     assert STILL_RUNNING in run("find", "missing")[1]
     assert run("find", "missing", "--json") == ("[]\n", "")
     with pytest.raises(CommandError, match=STILL_RUNNING):
-        call_command("operation", "missing")
+        call_command("sekali", "calls", "show", "missing")
 
 
 def test_only_those_who_may_see_all_calls_see_requests(staff, chief, monkeypatch):
@@ -214,9 +214,9 @@ def test_only_those_who_may_see_all_calls_see_requests(staff, chief, monkeypatch
 def test_the_command_operation_takes_a_request_id(locks):
     ids = [accept(publish=False) for _ in range(3)]
     Operation.objects.filter(pk__in=ids[:2]).update(request_id="req-1")
-    call_command("operation", "req-1", "--json", stdout=(out := StringIO()))
+    call_command("sekali", "calls", "show", "req-1", "--json", stdout=(out := StringIO()))
     assert [each["id"] for each in json.loads(out.getvalue())] == list(map(str, ids[:2]))
     with pytest.raises(CommandError, match="Several operations"):
-        call_command("operation", "req-1", "--cancel", "--reason=test")
+        call_command("sekali", "calls", "cancel", "req-1", "--reason=test")
     with pytest.raises(CommandError, match="There is no operation"):
-        call_command("operation", "")
+        call_command("sekali", "calls", "show", "")

@@ -49,11 +49,11 @@ def output(*arguments):
 
 def commands_for(call):
     return [
-        ("sekali_requests", "find", "pay-1"),
-        ("sekali_tasks", "find", "7"),
-        ("sekali_tasks", "waiting", "--state=done"),
-        ("sekali_tasks", "run-again", "shop.pay", "--state=done"),
-        ("operation", call.pk),
+        ("sekali", "requests", "find", "pay-1"),
+        ("sekali", "calls", "find", "7"),
+        ("sekali", "calls", "list", "--state=done"),
+        ("sekali", "calls", "bulk-run-again", "shop.pay", "--state=done"),
+        ("sekali", "calls", "show", call.pk),
     ]
 
 
@@ -72,7 +72,7 @@ def test_each_page_and_command_that_lists_a_call_shows_its_mark(pay, chief):
         f"{CALLS}bulk/?action=run_again&state=done&kind={call.kind}",
         "/admin/operations/schedule/",
     ]
-    commands = [*commands_for(call), ("operation", follower.pk)]
+    commands = [*commands_for(call), ("sekali", "calls", "show", follower.pk)]
 
     def marked():
         texts = {page: read(chief, page) for page in pages}
@@ -100,9 +100,9 @@ def test_programs_get_the_mark_as_a_further_field_and_the_same_columns(pay):
     pay.delay(7)
     call = run_all()
     stored("pay-1", calls=[call.pk])
-    columns = output("sekali_requests", "find", "pay-1")[0]
+    columns = output("sekali", "requests", "find", "pay-1")[0]
     lose_first_attempt(call)
-    assert output("sekali_requests", "find", "pay-1")[0] == columns
+    assert output("sekali", "requests", "find", "pay-1")[0] == columns
     request, found, waiting, preview, history = (
         json.loads(output(*command, "--json")[0]) for command in commands_for(call)
     )

@@ -35,11 +35,11 @@ AUDIT = "/admin/operations/auditentry/"
 
 def operation(*arguments):
     out, err = StringIO(), StringIO()
-    call_command("operation", *map(str, arguments), stdout=out, stderr=err)
+    call_command("sekali", "calls", "show", *map(str, arguments), stdout=out, stderr=err)
     return out.getvalue(), err.getvalue()
 
 
-def test_the_command_operation_shows_each_request_of_a_key_beside_its_calls(locks):
+def test_calls_show_shows_each_request_of_a_key_beside_its_calls(locks):
     ann, bob = (str(User.objects.create(username=name).pk) for name in ("ann", "bob"))
     hers, his = accept(publish=False), accept(publish=False)
     killed = failed("k", status=None, minutes=20, owner=ann, calls=[hers])

@@ -7,9 +7,9 @@ from typing import Any
 
 import psycopg
 
-from operations import states
 from operations.broker import get_broker
 from operations.dispatch.dispatcher import Dispatcher
+from operations.states import reading, settlement
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Done
 from tests.lab.accepting import accept, owner
@@ -72,11 +72,11 @@ def costs(observer: psycopg.Connection[tuple[Any, ...]]) -> dict[str, float]:
     waiting, claimed = list(ids), list[ClaimedRow]()
 
     def settle() -> None:
-        states.settle(claimed.pop(), Done(None), retention=RETENTION)
+        settlement.settle(claimed.pop(), Done(None), retention=RETENTION)
 
     return {
         "accept": pages(partial(accept, publish=False, user=user)),
-        "status": pages(partial(states.find, ids[0], owner=user)),
+        "status": pages(partial(reading.find, ids[0], owner=user)),
         "claim": pages(lambda: claimed.append(claim(waiting.pop()).row)),
         "settle": pages(settle),
         "dispatcher round": pages(Dispatcher(get_broker()).round),

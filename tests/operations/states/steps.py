@@ -8,11 +8,11 @@ from typing import Any
 
 from django.db import connection
 
-from operations import states
 from operations.attempts.claim import Claim
 from operations.choices import Category
 from operations.kinds import registry
 from operations.models import Operation
+from operations.states import claims
 from operations.states.candidates import Candidates
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
@@ -23,7 +23,7 @@ RETENTION = timedelta(hours=1)
 
 
 def claim(id: uuid.UUID, kind: str = "scripted.local", by: str = "node/1.1#a") -> Claim:
-    row = states.claim(id, kind, claimed_by=by, fifo=registry.get(kind).fifo)
+    row = claims.claim(id, kind, claimed_by=by, fifo=registry.get(kind).fifo)
     assert row is not None
     return Claim(row, registry.get(kind))
 

@@ -2,12 +2,13 @@
 
 import uuid
 
-from operations import states
 from operations.dead_letters import review
 from operations.kinds import registry
 from operations.models import DeadLetter
+from operations.states import claims, outbox, settlement
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Dead
+from operations.states.messages import Envelope
 from tests.lab.accepting import accept, operator
 from tests.operations.states.steps import FAILURE, RETENTION
 
@@ -17,18 +18,18 @@ SPLIT = "scripted.strict-split"
 
 def claim(id: uuid.UUID, kind: str = KIND) -> ClaimedRow | None:
     claimed_by = f"n/1.1#{uuid.uuid4()}"
-    return states.claim(id, kind, claimed_by=claimed_by, fifo=registry.get(kind).fifo)
+    return claims.claim(id, kind, claimed_by=claimed_by, fifo=registry.get(kind).fifo)
 
 
 def accept_one(kind: str = KIND, on: str = "r") -> uuid.UUID:
     return accept(kind, publish=False, on=on)
 
 
-def kill(id: uuid.UUID, kind: str = KIND) -> list[states.Envelope]:
+def kill(id: uuid.UUID, kind: str = KIND) -> list[Envelope]:
     """Make it dead; return the messages of what that woke."""
     row = claim(id, kind)
     assert row is not None
-    return states.settle(row, Dead(FAILURE), retention=RETENTION)
+    return settlement.settle(row, Dead(FAILURE), retention=RETENTION)
 
 
 def letter_of(id: uuid.UUID) -> DeadLetter:
@@ -41,4 +42,4 @@ def discard(id: uuid.UUID) -> str | None:
 
 def due(*kinds: str) -> list[uuid.UUID]:
     kinds = kinds or tuple(kind.name for kind in registry.kinds())
-    return [envelope.id for envelope in states.enqueue_due(kinds, 100)]
+    return [envelope.id for envelope in outbox.enqueue_due(kinds, 100)]

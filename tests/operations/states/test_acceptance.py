@@ -4,8 +4,8 @@ import pytest
 from django.db import connection
 from pytest_django import Settings
 
-from operations import states
 from operations.models import IdempotencyRecord, Operation
+from operations.states import acceptance
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.services import ValkeyServer
 
@@ -18,7 +18,7 @@ def test_accept_inserts_operation_and_record_or_neither() -> None:
     with pytest.raises(AssertionError):
         accept(publish=False, key="k")
     assert Operation.objects.count() == IdempotencyRecord.objects.count() == 1
-    found = states.find_by_key(owner=owner(), kind="scripted.local", key="k")
+    found = acceptance.find_by_key(owner=owner(), kind="scripted.local", key="k")
     assert found is not None
     assert found.operation["id"] == first
     assert IdempotencyRecord.objects.get().replays == 1

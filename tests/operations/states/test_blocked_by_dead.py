@@ -7,13 +7,20 @@ from django.contrib.auth.models import User
 from django.db.models.functions import Now
 from django.test import Client
 
-from operations import states
 from operations.controls.load_shedding import LoadShedding
 from operations.dead_letters.blocked_operations import with_blocked
 from operations.diagnostics.figures import kind_status
 from operations.kinds import registry
 from operations.models import DeadLetter, Operation
-from operations.states import next_up
+from operations.states import (
+    acceptance,
+    deferral,
+    next_up,
+    outbox,
+    rescue,
+    settlement,
+    unknown_kinds,
+)
 from operations.states.ending_types import Done
 from tests.lab.accepting import accept, owner
 from tests.operations.states.steps import FAILURE, RETENTION
@@ -66,7 +73,7 @@ def test_a_rescue_that_makes_it_dead_wakes_nothing() -> None:
     for _ in range(3):
         assert claim(first) is not None
         Operation.objects.filter(pk=first).update(due_at=Now())
-        _, woken = states.rescue_expired()
+        _, woken = rescue.rescue_expired()
     assert Operation.objects.get(pk=first).state == "dead"
     assert woken == []
 
@@ -77,13 +84,13 @@ def test_waiting_for_an_operator_is_no_waiting_for_the_resource() -> None:
     long_ago = Now() - timedelta(days=2)
     kill(first)
     Operation.objects.filter(id__in=(second, third)).update(deferred_since=long_ago)
-    states.expire_waiting(second, FAILURE)
-    assert states.park(second, KIND)
+    unknown_kinds.give_up("", second, FAILURE)
+    assert deferral.set_aside(second, KIND) is not None
     assert due() == []
     for waiting in Operation.objects.filter(id__in=(second, third)):
         assert (waiting.state, waiting.deferrals, waiting.deferred_since) == ("pending", 0, None)
         assert waiting.parked
-    assert states.due_kinds() == {}
+    assert outbox.due() == {}
 
 
 def test_kinds_without_order_on_the_same_resource_are_not_blocked() -> None:
@@ -115,7 +122,7 @@ def test_everything_works_where_no_kind_keeps_an_order(
     first, second, third = (accept_one(kind) for _ in range(3))
     assert due() == [first]
     assert [envelope.id for envelope in kill(first, kind)] == [second]
-    assert states.park(third, kind)
+    assert deferral.set_aside(third, kind) is not None
     letters = with_blocked(DeadLetter.objects.all())
     assert list(letters.values_list("blocked", flat=True)) == [0]
     assert {report.blocked for report in kind_status.list_kinds()} == {0}
@@ -123,7 +130,7 @@ def test_everything_works_where_no_kind_keeps_an_order(
     assert discard(first) == "discarded"
     row = claim(second, kind)
     assert row is not None
-    woken = states.settle(row, Done(None), retention=RETENTION)
+    woken = settlement.settle(row, Done(None), retention=RETENTION)
     assert [envelope.id for envelope in woken] == [third]
 
 
@@ -164,5 +171,5 @@ def test_blocked_operations_do_not_start_load_shedding(monkeypatch: pytest.Monke
     for id in (accept_one(), accept_one("scripted.fifo", on="x")):
         Operation.objects.filter(pk=id).update(**LONG_AGO)
     LoadShedding().update()
-    assert states.refusal(KIND, owner()) is None
-    assert states.refusal("scripted.fifo", owner()) is not None
+    assert acceptance.refusal(KIND, owner()) is None
+    assert acceptance.refusal("scripted.fifo", owner()) is not None

@@ -6,9 +6,9 @@ import psycopg
 import pytest
 from django.db import IntegrityError, OperationalError, transaction
 
-from operations import operation, states
+from operations import operation
 from operations.models import KindBookmark, Operation, ResourceBookmark
-from operations.states import bookmarks, next_up
+from operations.states import bookmarks, cancellation, next_up, settlement
 from operations.states.ending_types import Done, Retry
 from tests.lab.accepting import _MANY, accept, backlog
 from tests.lab.scripted.operations import local
@@ -34,7 +34,7 @@ def held(database):
 
 
 def finish(id, kind):
-    return states.settle(claim(id, kind), Done(None), retention=RETENTION)
+    return settlement.settle(claim(id, kind), Done(None), retention=RETENTION)
 
 
 def wear():
@@ -72,7 +72,7 @@ def test_an_operation_costs_at_most_five_times_as_much_and_does_not_grow(databas
             waiting[:] = [message.id for message in finish(*waiting, FIFO)]
 
     def enqueue():
-        states.revoke(accept(FIFO, on="r"))
+        cancellation.revoke(accept(FIFO, on="r"))
 
     def costs():
         return pages_of(run) / 100, pages_of(enqueue)
@@ -103,7 +103,7 @@ def test_workers_of_any_release_are_kept_apart_until_the_bookmark_is_dropped(hel
     assert claim(other, LOCAL) is None
     with pytest.raises(IntegrityError):
         sql(OLD_CLAIM.format(other))
-    states.settle(running, Done(None), retention=RETENTION)
+    settlement.settle(running, Done(None), retention=RETENTION)
     bookmarks.tidy()
     assert not ResourceBookmark.objects.exists()
     assert claim(other, LOCAL)
@@ -166,7 +166,7 @@ def test_a_late_commit_is_not_passed(held):
 def test_what_comes_back_is_not_passed(held, away):
     id = local.using(run_after=timedelta(days=away == "asleep")).enqueue(on="r").id
     if away == "retry":
-        states.settle(claim(id, LOCAL), Retry(FAILURE, 3600), retention=RETENTION)
+        settlement.settle(claim(id, LOCAL), Retry(FAILURE, 3600), retention=RETENTION)
     elif away == "dead":
         kill(id, LOCAL)
     assert wear().first_seq == Operation.objects.get(pk=id).seq

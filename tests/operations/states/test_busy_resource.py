@@ -6,11 +6,11 @@ from datetime import timedelta
 import pytest
 from django.db.models.functions import Now
 
-from operations import states
 from operations.broker import get_broker
 from operations.controls import kind_controls
 from operations.dispatch.dispatcher import Dispatcher
 from operations.models import Operation
+from operations.states import cancellation, deferral, settlement, unknown_kinds
 from operations.states.ending_types import Done
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.services import ValkeyServer
@@ -26,9 +26,9 @@ LONG_AGO = Now() - timedelta(days=2)
 @pytest.mark.parametrize(
     "end",
     [
-        lambda id: (states.cancel(id, owner=owner(), versions=None) or ({}, None))[1],
-        states.revoke,
-        lambda id: states.expire_waiting(id, FAILURE),
+        lambda id: (cancellation.cancel(id, owner=owner(), versions=None) or ({}, None))[1],
+        cancellation.revoke,
+        lambda id: unknown_kinds.give_up("", id, FAILURE).woken,
     ],
     ids=["cancel", "revoke", "expire"],
 )
@@ -41,13 +41,13 @@ def test_the_end_of_one_that_only_waited_wakes_none_while_another_runs(
     row = claim(running).row
     assert end(waiting) == []
     assert state_of(waiting) != "pending"
-    woken = states.settle(row, Done(None), retention=RETENTION)
+    woken = settlement.settle(row, Done(None), retention=RETENTION)
     assert [envelope.id for envelope in woken] == [following]
 
 
 def test_control_without_another_that_runs_the_next_one_is_woken() -> None:
     waiting, following = (accept(publish=False, on="r") for _ in range(2))
-    cancelled = states.cancel(waiting, owner=owner(), versions=None)
+    cancelled = cancellation.cancel(waiting, owner=owner(), versions=None)
     assert cancelled is not None
     assert [envelope.id for envelope in cancelled[1]] == [following]
 
@@ -57,7 +57,7 @@ def test_waiting_for_others_is_no_deferral() -> None:
     first, second = (accept(publish=False, on="r") for _ in range(2))
     claim(first)
     Operation.objects.filter(pk=second).update(deferred_since=LONG_AGO)
-    assert states.park(second, "scripted.local")
+    assert deferral.set_aside(second, "scripted.local") is not None
     row = Operation.objects.get(pk=second)
     assert (row.state, row.deferrals, row.deferred_since) == ("pending", 0, None)
 

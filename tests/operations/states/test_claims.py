@@ -4,11 +4,10 @@ import psycopg
 import pytest
 from django.db import IntegrityError, connection, transaction
 
-from operations import states
 from operations.attempts.claim import Claim
 from operations.choices import ONE_RUNNING_PER_RESOURCE
 from operations.models import Heartbeat, Operation
-from operations.states import claims
+from operations.states import claims, deferral, heartbeats, rescue, settlement
 from operations.states.ending_types import Retry
 from tests.lab.accepting import accept
 from tests.lab.scripted.models import Effect
@@ -25,7 +24,7 @@ def test_a_claim_takes_an_operation_once() -> None:
     """Five deliveries, one claim."""
     id = accept(publish=False)
     rows = [
-        states.claim(id, "scripted.local", claimed_by=f"n/1.1#{n}", fifo=False) for n in range(5)
+        claims.claim(id, "scripted.local", claimed_by=f"n/1.1#{n}", fifo=False) for n in range(5)
     ]
     assert [row is not None for row in rows] == [True, False, False, False, False]
     assert Operation.objects.get(pk=id).attempts == 1
@@ -49,22 +48,22 @@ def test_epochs_grow_across_operations() -> None:
 def test_a_claim_waits_for_not_before() -> None:
     """A duplicate message cannot start a retry early."""
     id = accept(publish=False)
-    states.settle(claim(id).row, Retry(FAILURE, 60), retention=RETENTION)
-    assert states.claim(id, "scripted.local", claimed_by="n/1.1#b", fifo=False) is None
-    assert not states.park(id, "scripted.local")
+    settlement.settle(claim(id).row, Retry(FAILURE, 60), retention=RETENTION)
+    assert claims.claim(id, "scripted.local", claimed_by="n/1.1#b", fifo=False) is None
+    assert deferral.set_aside(id, "scripted.local") is None
 
 
 def test_a_message_of_another_kind_claims_nothing() -> None:
     id = accept(publish=False)
-    assert states.claim(id, "scripted.fifo", claimed_by="n/1.1#b", fifo=True) is None
+    assert claims.claim(id, "scripted.fifo", claimed_by="n/1.1#b", fifo=True) is None
 
 
 def test_a_lost_answer_to_a_claim_is_found_again() -> None:
     """By the name of its delivery, after the connection was lost."""
     id = accept(publish=False)
     mine = claim(id, by="n/1.1#mine")
-    assert states.claim_made(id, "scripted.local", claimed_by="n/1.1#other") is None
-    found = states.claim_made(id, "scripted.local", claimed_by="n/1.1#mine")
+    assert claims.claim_made(id, "scripted.local", claimed_by="n/1.1#other") is None
+    found = claims.claim_made(id, "scripted.local", claimed_by="n/1.1#mine")
     assert found is not None
     assert found.epoch == mine.epoch
 
@@ -115,7 +114,7 @@ def test_control_without_the_guard_a_worker_that_lost_its_claim_commits(
     id = accept("scripted.split", publish=False)
     stale = claim(id, "scripted.split")
     expire(id)
-    states.rescue_expired()
+    rescue.rescue_expired()
     fresh = claim(id, "scripted.split", by="node/2.2#b")
     for holder in (fresh, stale):
         with holder.fenced():
@@ -127,18 +126,18 @@ def test_control_without_the_guard_a_worker_that_lost_its_claim_commits(
 def test_a_heartbeat_extends_only_its_own_claim_and_only_for_a_time():
     id = accept(publish=False)
     first = claim(id).row
-    assert states.renew(first)
+    assert heartbeats.renew(first)
     expire(id)
-    assert states.rescue_expired() == ([], [])
-    states.release("node/1.1")
+    assert rescue.rescue_expired() == ([], [])
+    rescue.return_claims_of("node/1.1")
     second = claim(id, by="node/2.2#b").row
     expire(id)
-    assert not states.renew(first)
-    assert not states.is_running(id, second.claimed_by)
-    assert states.renew(second)
-    assert states.is_running(id, second.claimed_by)
+    assert not heartbeats.renew(first)
+    assert not claims.is_running(id, second.claimed_by)
+    assert heartbeats.renew(second)
+    assert claims.is_running(id, second.claimed_by)
     Heartbeat.objects.update(expires_at="2020-01-01T00:00:00Z")
-    assert [rescued.id for rescued in states.rescue_expired()[0]] == [id]
+    assert [rescued.id for rescued in rescue.rescue_expired()[0]] == [id]
 
 
 def test_a_stopped_transaction_does_not_hold_rows_against_its_successor():
@@ -151,9 +150,9 @@ def test_a_stopped_transaction_does_not_hold_rows_against_its_successor():
         with stopped.cursor() as cursor:
             cursor.execute("BEGIN")
             cursor.execute("UPDATE operations_operation SET version = 9 WHERE id = %s", [id])
-            assert states.rescue_expired() == ([], [])
+            assert rescue.rescue_expired() == ([], [])
             cursor.execute("SET idle_in_transaction_session_timeout = 100")
-        wait_until(lambda: states.rescue_expired()[0])
+        wait_until(lambda: rescue.rescue_expired()[0])
         assert Operation.objects.get(pk=id).version == 3
     finally:
         stopped.close()

@@ -5,9 +5,10 @@ import threading
 import pytest
 from django.db import IntegrityError
 
-from operations import operation, states
+from operations import operation
 from operations.errors import ClaimLost
 from operations.models import Operation
+from operations.states import rescue, settlement
 from operations.states.ending_types import Done
 from tests.lab.accepting import accept
 from tests.operations.states.steps import RETENTION, expire, in_thread
@@ -28,7 +29,7 @@ def ids(database):
 
 
 def finish(row):
-    return [woken.id for woken in states.settle(row, Done(None), retention=RETENTION)]
+    return [woken.id for woken in settlement.settle(row, Done(None), retention=RETENTION)]
 
 
 def test_as_many_are_sent_as_may_run_and_each_end_wakes_another(ids):
@@ -58,7 +59,7 @@ def test_simultaneous_claims_fill_every_slot_and_no_more(ids):
 def test_a_stale_worker_frees_no_slot(ids):
     stale, _, _ = (claim(id, KIND) for id in ids[:3])
     expire(stale.id)
-    states.rescue_expired()
+    rescue.rescue_expired()
     assert claim(stale.id, KIND)
     with pytest.raises(ClaimLost):
         finish(stale)

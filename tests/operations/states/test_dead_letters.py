@@ -4,8 +4,8 @@ import uuid
 
 import pytest
 
-from operations import states
 from operations.models import DeadLetter, Operation
+from operations.states import dead_letters, settlement
 from operations.states.ending_types import Dead
 from tests.lab.accepting import accept, owner
 from tests.operations.states.steps import FAILURE, RETENTION, claim, state_of
@@ -18,11 +18,11 @@ def test_replay_gives_a_dead_operation_all_its_attempts_again() -> None:
     """Once, while its letter is open."""
     id = accept(publish=False)
     held = claim(id)
-    states.settle(held.row, Dead(FAILURE), retention=RETENTION)
+    settlement.settle(held.row, Dead(FAILURE), retention=RETENTION)
     letter = DeadLetter.objects.get()
     by = owner("operator")
-    assert states.replay(letter.pk, by=by, reason="mended")
-    assert not states.replay(letter.pk, by=by)
+    assert dead_letters.replay(letter.pk, by=by, reason="mended")
+    assert not dead_letters.replay(letter.pk, by=by)
     row = Operation.objects.get(pk=id)
     assert (row.state, row.attempts, row.bugs, row.error) == ("pending", 0, 0, None)
     letter.refresh_from_db()
@@ -35,13 +35,13 @@ def _dead(kind: str, *, effects: bool) -> tuple[uuid.UUID, DeadLetter]:
     if effects:
         with held.fenced():
             pass
-    states.settle(held.row, Dead(FAILURE), retention=RETENTION)
+    settlement.settle(held.row, Dead(FAILURE), retention=RETENTION)
     return id, DeadLetter.objects.get(operation=id)
 
 
 def test_discard_without_effects_cancels_at_once() -> None:
     id, letter = _dead("scripted.split", effects=False)
-    answer = states.discard(
+    answer = dead_letters.discard(
         letter.pk,
         compensation="scripted.split.compensate",
         compensation_id=uuid.uuid4(),
@@ -57,7 +57,7 @@ def test_discard_with_effects_compensates_first() -> None:
     id, letter = _dead("scripted.split", effects=True)
     compensation = uuid.uuid4()
     by = owner("operator")
-    answer = states.discard(
+    answer = dead_letters.discard(
         letter.pk,
         compensation="scripted.split.compensate",
         compensation_id=compensation,
@@ -66,7 +66,7 @@ def test_discard_with_effects_compensates_first() -> None:
         reason="undo it",
     )
     assert (answer, state_of(id)) == ("discarding", "dead")
-    assert not states.replay(letter.pk, by=by)
+    assert not dead_letters.replay(letter.pk, by=by)
     undo = Operation.objects.get(pk=compensation)
     assert (undo.resource, undo.owner_id, undo.payload) == ("r", None, {"operation": str(id)})
     held = claim(compensation, "scripted.split.compensate")

@@ -4,12 +4,18 @@ import pytest
 from django.db import connection, transaction
 from django.db.models.functions import Now
 
-from operations import states
 from operations.controls import kind_controls
 from operations.controls.audit import Author
 from operations.dead_letters import review
 from operations.models import Operation
-from operations.states import next_up
+from operations.states import (
+    cancellation,
+    dead_letters,
+    deferral,
+    next_up,
+    settlement,
+    unknown_kinds,
+)
 from operations.states.ending_types import Done, Retry
 from tests.lab.accepting import operator, owner
 from tests.lab.waiting import wait_until
@@ -39,12 +45,12 @@ def test_the_replayed_one_runs_first_and_its_end_wakes_the_next() -> None:
     row = claim(first)
     assert row is not None
     assert claim(second) is None
-    woken = states.settle(row, Retry(FAILURE, 0), retention=RETENTION)
+    woken = settlement.settle(row, Retry(FAILURE, 0), retention=RETENTION)
     assert [envelope.id for envelope in woken] == [first]
     assert claim(second) is None
     again = claim(first)
     assert again is not None
-    woken = states.settle(again, Done(None), retention=RETENTION)
+    woken = settlement.settle(again, Done(None), retention=RETENTION)
     assert [envelope.id for envelope in woken] == [second]
 
 
@@ -52,7 +58,7 @@ def test_a_client_may_cancel_a_blocked_one() -> None:
     """The next one stays blocked."""
     first, second, third = accept_one(), accept_one(), accept_one()
     kill(first)
-    cancelled = states.cancel(second, owner=owner(), versions=None)
+    cancelled = cancellation.cancel(second, owner=owner(), versions=None)
     assert cancelled is not None
     assert cancelled[1] == []
     assert discard(first) == "discarded"
@@ -63,7 +69,7 @@ def test_only_the_last_decision_lets_the_next_one_run() -> None:
     """With two dead ones before it."""
     first, second, third = accept_one(), accept_one(), accept_one()
     Operation.objects.filter(pk=second).update(deferred_since="2020-01-01T00:00:00Z")
-    states.expire_waiting(second, FAILURE)
+    unknown_kinds.give_up("", second, FAILURE)
     kill(first)
     assert due() == []
     assert discard(first) == "discarded"
@@ -85,8 +91,8 @@ def test_a_compensation_blocks_them_until_it_is_done() -> None:
     assert row is not None
     assert claim(second, SPLIT) is None
     with transaction.atomic():
-        states.finish_discard(first, retention=RETENTION)
-        woken = states.settle(row, Done(None), retention=RETENTION)
+        dead_letters.finish_discard(first, retention=RETENTION)
+        woken = settlement.settle(row, Done(None), retention=RETENTION)
     assert [envelope.id for envelope in woken] == [second]
 
 
@@ -95,7 +101,7 @@ def test_one_that_is_parked_just_before_the_decision_commits_is_woken() -> None:
     kill(first)
     with transaction.atomic():
         assert discard(first) == "discarded"
-        assert elsewhere(lambda: states.park(second, KIND))
+        assert elsewhere(lambda: deferral.set_aside(second, KIND)) is not None
     assert due() == [second]
 
 
@@ -128,7 +134,7 @@ def test_one_of_a_held_kind_becomes_due_instead_of_being_woken(held: str) -> Non
     author = Author("tester", owner())
     assert claim(accept_one(on="elsewhere"))
     kind_controls.change(KIND, author, "slower", **{held: True if held == "paused" else 1})
-    assert states.settle(row, Done(None), retention=RETENTION) == []
+    assert settlement.settle(row, Done(None), retention=RETENTION) == []
     assert Operation.objects.filter(
         pk=second, sent_at=None, parked=False, due_at__lte=Now()
     ).exists()

@@ -5,9 +5,17 @@ from datetime import timedelta
 import pytest
 from django.db.models import F
 
-from operations import operation, states
+from operations import operation
 from operations.kinds import registry
 from operations.models import DeadLetter, KindControl, Operation
+from operations.states import (
+    cancellation,
+    dead_letters,
+    deferral,
+    outbox,
+    settlement,
+    unknown_kinds,
+)
 from operations.states.ending_types import Defer, Retry
 from tests.lab.accepting import accept, backlog, owner
 from tests.operations.states.steps import FAILURE, RETENTION, claim
@@ -20,18 +28,18 @@ pytestmark = pytest.mark.django_db
 def test_deferring_before_the_handler_began_leaves_no_trace_of_the_claim() -> None:
     """An operation that has never run can still be cancelled."""
     id = accept(publish=False)
-    states.defer(claim(id).row, Defer(0, "", began=False))
+    deferral.defer(claim(id).row, Defer(0, "", began=False))
     row = Operation.objects.get(pk=id)
     assert (row.epoch, row.attempts, row.started_at, row.deferrals) == (None, 0, None, 1)
     assert row.deferred_since is not None
-    assert states.cancel(id, owner=owner(), versions=None) is not None
+    assert cancellation.cancel(id, owner=owner(), versions=None) is not None
 
 
 def test_deferring_a_later_claim_restores_the_epoch_of_the_earlier() -> None:
     id = accept(publish=False)
     first = claim(id)
-    states.settle(first.row, Retry(FAILURE, 0), retention=RETENTION)
-    states.defer(claim(id).row, Defer(0, "", began=False))
+    settlement.settle(first.row, Retry(FAILURE, 0), retention=RETENTION)
+    deferral.defer(claim(id).row, Defer(0, "", began=False))
     row = Operation.objects.get(pk=id)
     assert (row.epoch, row.attempts) == (first.epoch, 1)
 
@@ -45,7 +53,7 @@ def hours_later(hours):
 def test_deferred_time_adds_up_and_time_in_the_queue_does_not():
     id = accept(publish=False)
     for _ in range(2):
-        states.defer(claim(id).row, Defer(3600, "", began=True))
+        deferral.defer(claim(id).row, Defer(3600, "", began=True))
         hours_later(5)
     row = claim(id).row
     assert round((row.started_at - row.deferred_since) / HOUR) == 2
@@ -56,21 +64,21 @@ def test_operations_of_a_kind_that_no_process_knows_become_dead_letters():
     backlog(1, "test.gone", sent=True)
     accept(publish=False)
     hours_later(2)
-    assert states.expire_unknown_kinds() == 0, "all dispatchers may have been down"
+    assert unknown_kinds.expire() == 0, "all dispatchers may have been down"
     hours_later(2)
     backlog(1, "test.gone")
-    assert states.expire_unknown_kinds() == 2
+    assert unknown_kinds.expire() == 2
     assert (
         list(DeadLetter.objects.values_list("kind", "category"))
         == [("test.gone", "unroutable")] * 2
     )
-    states.replay(DeadLetter.objects.first().pk, by=None)
-    assert states.expire_unknown_kinds() == 0
+    dead_letters.replay(DeadLetter.objects.first().pk, by=None)
+    assert unknown_kinds.expire() == 0
 
 
 def test_one_dispatcher_that_knows_the_kind_by_an_alias_keeps_it_alive(monkeypatch):
     backlog(1, "test.old")
-    states.expire_unknown_kinds()
+    unknown_kinds.expire()
     hours_later(2)
     with monkeypatch.context() as newer_version:
         newer_version.setattr(registry, "_kinds", {})
@@ -78,13 +86,13 @@ def test_one_dispatcher_that_knows_the_kind_by_an_alias_keeps_it_alive(monkeypat
         @operation("test.new", aliases=["test.old"])
         def renamed() -> None: ...
 
-        assert states.expire_unknown_kinds() == 0
-        assert len(states.enqueue_due(list(states.due_kinds()), 10)) == 1
-    assert states.expire_unknown_kinds() == 0
+        assert unknown_kinds.expire() == 0
+        assert len(outbox.enqueue_due(list(outbox.due()), 10)) == 1
+    assert unknown_kinds.expire() == 0
 
 
 def test_the_history_tells_since_when_an_attempt_could_have_started():
     id = accept(publish=False)
-    states.settle(claim(id).row, Retry(FAILURE, 60), retention=RETENTION)
+    settlement.settle(claim(id).row, Retry(FAILURE, 60), retention=RETENTION)
     row = Operation.objects.get()
     assert row.history.get().ready_at == row.created_at

@@ -8,14 +8,14 @@ from django.db.models import F
 from django.db.models.functions import Now
 from django.utils import timezone
 
-from operations import OperationFailed, operation, states
+from operations import OperationFailed, operation
 from operations.broker import get_broker
 from operations.controls import kind_controls
 from operations.diagnostics.figures import waiting
 from operations.dispatch.dispatcher import Dispatcher
 from operations.models import DeadLetter, Operation
 from operations.observability import process_counts
-from operations.states import deferral, expiry
+from operations.states import deferral, expiry, settlement
 from operations.states.ending_types import Retry
 from operations.testing import drain, enqueued
 from tests.lab.accepting import operator
@@ -82,7 +82,7 @@ def test_a_late_message_cancels_the_operation_and_frees_its_resource():
 
 def test_an_operation_that_has_started_does_not_expire():
     handle = declare(expires=HOUR).enqueue()
-    states.settle(claim(handle.id, KIND), Retry(FAILURE, 0), retention=RETENTION)
+    settlement.settle(claim(handle.id, KIND), Retry(FAILURE, 0), retention=RETENTION)
     let_expire(handle)
     assert expiry.expire() == 0
     assert claim(handle.id, KIND)

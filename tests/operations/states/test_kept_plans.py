@@ -3,10 +3,10 @@
 import pytest
 from django.db import connection
 
-from operations import states
 from operations.database import fetch_all
 from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.models import Operation
+from operations.states import cancellation, claims, deferral, heartbeats, reading, settlement
 from operations.states.ending_types import Defer, Done, Retry
 from tests.lab.accepting import accept, backlog, owner
 from tests.operations.states.steps import FAILURE, RETENTION, claim
@@ -41,18 +41,18 @@ def make_attempts() -> None:
     for ending in (Done(None), Retry(FAILURE, 60), Defer(60, "", began=True)):
         id = accept("scripted.split", publish=False, on="r")
         Operation.objects.filter(pk=id).update(priority=1)  # ahead of the backlog
-        assert states.find(id, owner=owner()) is not None
+        assert reading.find(id, owner=owner()) is not None
         held = claim(id, "scripted.split")
         waiting = accept("scripted.split", publish=False, on="r")
-        assert states.exists(waiting, "scripted.split")
-        assert states.park(waiting, "scripted.split")
-        assert states.cancel(waiting, owner=owner(), versions=None) is not None
-        states.renew(held.row)
-        states.fence(held.row)
+        assert reading.exists(waiting, "scripted.split")
+        assert deferral.set_aside(waiting, "scripted.split") is not None
+        assert cancellation.cancel(waiting, owner=owner(), versions=None) is not None
+        heartbeats.renew(held.row)
+        claims.fence(held.row)
         if isinstance(ending, Defer):
-            states.defer(held.row, ending)
+            deferral.defer(held.row, ending)
         else:
-            states.settle(held.row, ending, retention=RETENTION)
+            settlement.settle(held.row, ending, retention=RETENTION)
 
 
 @pytest.mark.in_ci("VACUUM*")
@@ -91,7 +91,7 @@ def test_postgresql_keeps_the_plans_without_being_forced_to(database, broker, ro
     for number in range(12):
         for kind, on in (("scripted.local", ""), ("scripted.fifo", f"r{number}")):
             id = accept(kind, on=on)
-            states.settle(claim(id, kind).row, Done(None), retention=RETENTION)
+            settlement.settle(claim(id, kind).row, Done(None), retention=RETENTION)
     plans = fetch_all("SELECT statement, generic_plans FROM pg_prepared_statements", {})
     assert len(plans) >= 5
     assert [plan["statement"] for plan in plans if not plan["generic_plans"]] == []

@@ -7,10 +7,10 @@ from django.db import transaction
 from django.db.models import F
 from django.db.models.functions import Now
 
-from operations import NotAccepting, operation, states
+from operations import NotAccepting, operation
 from operations.controls.load_shedding import LoadShedding
 from operations.models import KindControl, Operation
-from operations.states import claims, deferral, next_up
+from operations.states import claims, deferral, next_up, outbox, settlement
 from operations.states.cancellation import request_cancel
 from operations.states.ending_types import Done
 from tests.lab.accepting import backlog
@@ -41,7 +41,7 @@ def test_an_exclusive_claim_sees_a_shared_one_that_was_under_way(guarded, monkey
         assert claim(second.id, "t.shared")
 
         def finish_and_overtake():
-            states.settle(running, Done(None), retention=RETENTION)
+            settlement.settle(running, Done(None), retention=RETENTION)
             return claim(local.using(priority=10).enqueue(on="r").id, LOCAL)
 
         thread, answers = in_thread(finish_and_overtake)
@@ -53,7 +53,7 @@ def test_an_exclusive_claim_sees_a_shared_one_that_was_under_way(guarded, monkey
 def test_a_resource_that_is_freed_between_claim_and_park_is_not_left_idle():
     running, waiting = claim(local.enqueue(on="r").id, LOCAL), local.enqueue(on="r")
     assert claim(waiting.id, LOCAL) is None
-    states.settle(running, Done(None), retention=RETENTION)
+    settlement.settle(running, Done(None), retention=RETENTION)
     assert [message.id for message in deferral.set_aside(waiting.id, LOCAL)] == [waiting.id]
 
 
@@ -62,7 +62,7 @@ def test_the_sweep_wakes_what_a_dead_process_did_not(monkeypatch):
     assert due() == []
     with monkeypatch.context() as dying:
         dying.setattr(next_up, "wake", lambda *_, **__: [])
-        states.settle(running, Done(None), retention=RETENTION)
+        settlement.settle(running, Done(None), retention=RETENTION)
     assert due() == []
     next_up.sweep()
     assert due() == [waiting]
@@ -99,7 +99,7 @@ def test_sleepers_of_one_kind_do_not_delay_those_of_another():
     backlog(50)
     other = accept_one("scripted.split")
     Operation.objects.update(asleep=True)
-    assert states.wake_sleepers(10) == 11
+    assert len(outbox.end_delays(10)) == 11
     assert not Operation.objects.get(pk=other).asleep
 
 
@@ -120,7 +120,7 @@ def test_a_started_workflow_behind_a_dead_one_can_be_cancelled(locks):
     earlier = local.using(run_after=timedelta(days=1)).enqueue(on="r")
     handle = flow.enqueue()
     assert attempt(handle).asleep
-    states.run_now([earlier.id])
+    outbox.run_now([earlier.id])
     kill(earlier.id, LOCAL)
     handle.signal("go")
     assert due() == []
@@ -152,7 +152,7 @@ def test_parked_operations_cost_the_dispatcher_nothing():
         Operation.objects.update(due_at=Now())
         assert due() == []
         sql("VACUUM ANALYZE operations_operation")
-        return pages(states.due_kinds)
+        return pages(outbox.due)
 
     assert cost(200) + 10 > cost(2_000)
 

@@ -21,13 +21,23 @@ from hypothesis.stateful import (
 )
 from hypothesis.strategies import booleans, fixed_dictionaries, integers, lists, sampled_from
 
-from operations import operation, states
+from operations import operation
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import Operation, RateStart, ThrottledKey
-from operations.states import acceptance, claims, deferral, expiry, next_up, rates, rescue
+from operations.states import (
+    acceptance,
+    claims,
+    deferral,
+    expiry,
+    next_up,
+    outbox,
+    rates,
+    rescue,
+    settlement,
+)
 from operations.states.batch_candidates import BatchCandidates
 from operations.states.cancellation import request_cancel
 from operations.states.ending_types import Defer, Done, Retry
@@ -194,7 +204,7 @@ class NextUp(RuleBasedStateMachine):
     def deliver(self, job):
         if job.kind == "m.rated" and Operation.objects.get(pk=job.id).throttled:
             return  # it has no message, and only the dispatcher gives it one
-        row = states.claim(job.id, job.kind, claimed_by="w", fifo=registry.get(job.kind).fifo)
+        row = claims.claim(job.id, job.kind, claimed_by="w", fifo=registry.get(job.kind).fifo)
         assert (row is not None) == self.model.may_start(job), "the claim disagrees"
         if row is None:
             deferral.set_aside(job.id, job.kind)
@@ -215,9 +225,9 @@ class NextUp(RuleBasedStateMachine):
         self.enqueue(kind, on)
         job = self.model.jobs[-1]
         if self.model.may_start(job):
-            row = states.claim(job.id, kind, claimed_by="w", fifo=False)
+            row = claims.claim(job.id, kind, claimed_by="w", fifo=False)
             rates.refund(row)
-            states.defer(row, Defer(0, "Other code holds the lease.", began=False))
+            deferral.defer(row, Defer(0, "Other code holds the lease.", began=False))
 
     @rule(on=CALL["on"])
     def meet_an_open_caller(self, on):
@@ -227,9 +237,9 @@ class NextUp(RuleBasedStateMachine):
         if self.model.may_start(job):
             with psycopg.connect(self.url) as caller:
                 caller.execute(JOIN, [job.id])
-                row = states.claim(job.id, job.kind, claimed_by="w", fifo=False)
+                row = claims.claim(job.id, job.kind, claimed_by="w", fifo=False)
                 assert not claims.drop_unique_key(row)
-                states.defer(row, Defer(0, "A transaction is open.", began=False))
+                deferral.defer(row, Defer(0, "A transaction is open.", began=False))
             job.is_closed = True
             self.enqueue("m.unique", on)
 
@@ -238,14 +248,14 @@ class NextUp(RuleBasedStateMachine):
     def settle(self, number, fails):
         job = self.pick(number, "running")
         ending = Retry(FAILURE, 3600) if fails else Done(None)
-        states.settle(self.claims[job.id], ending, retention=RETENTION)
+        settlement.settle(self.claims[job.id], ending, retention=RETENTION)
         job.state = "retrying" if fails else "ended"
 
     @precondition(lambda self: self.model.having("retrying", "scheduled"))
     @rule(number=NUMBER)
     def its_time_comes(self, number):
         job = self.pick(number, "retrying", "scheduled")
-        states.run_now([job.id])
+        outbox.run_now([job.id])
         job.state = "due"
 
     @precondition(lambda self: self.model.having("due", "scheduled"))
@@ -327,7 +337,7 @@ class NextUp(RuleBasedStateMachine):
         request_cancel([job.id for job in burst if not job.has_begun])
         for job in burst:  # or the other rules would pick little else
             if job.has_begun:
-                states.settle(self.claims[job.id], Done(None), retention=RETENTION)
+                settlement.settle(self.claims[job.id], Done(None), retention=RETENTION)
             job.state = "ended"
 
     @invariant()

@@ -8,7 +8,7 @@ from django.db import transaction
 from django.db.models.functions import Now
 
 from locks import Lease
-from operations import operation, states
+from operations import operation
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.broker import get_broker
@@ -16,7 +16,7 @@ from operations.diagnostics.doctor import work
 from operations.dispatch.dispatcher import Dispatcher
 from operations.models import Operation, Schedule, Step
 from operations.schedules import Scheduler
-from operations.states import outbox, steps
+from operations.states import claims, outbox, steps
 from operations.states.candidates import Candidates
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, row, sql
@@ -105,7 +105,7 @@ def test_unique_holds_while_other_code_has_the_lease(index):
     with Lease("product:1", ttl=60):
         handle = index.enqueue(1)
         assert attempt(handle).state == "pending"
-        claimed = make_due(handle) or states.claim(handle.id, "t.index", claimed_by="w", fifo=False)
+        claimed = make_due(handle) or claims.claim(handle.id, "t.index", claimed_by="w", fifo=False)
         assert claimed is not None
         assert {index.enqueue(1).id for _ in range(8)} == {handle.id}
 
@@ -114,9 +114,9 @@ def test_the_earlier_start_of_a_unique_value_wins(index):
     handle = index.using(run_after=timedelta(days=1)).enqueue(1)
     index.using(run_after=timedelta(days=2)).enqueue(1)
     assert row(handle).not_before - row(handle).created_at < timedelta(days=1, hours=1)
-    assert states.due_kinds() == {}
+    assert outbox.due() == {}
     assert index.enqueue(1).id == handle.id
-    assert [message.id for message in states.enqueue_due(["t.index"], 1)] == [handle.id]
+    assert [message.id for message in outbox.enqueue_due(["t.index"], 1)] == [handle.id]
     assert attempt(handle).state == "done"
 
 
@@ -155,7 +155,7 @@ def test_the_dispatcher_looks_past_locked_operations(index):
     with transaction.atomic():
         for handle in handles[:30]:
             handle.cancel()
-        sent = impatiently(lambda: states.enqueue_due(["t.index"], 2))
+        sent = impatiently(lambda: outbox.enqueue_due(["t.index"], 2))
     assert [message.id for message in sent] == [handle.id for handle in handles[30:32]]
 
 

@@ -6,9 +6,9 @@ from datetime import timedelta
 import pytest
 from django.db.models.functions import Now
 
-from operations import states
 from operations.dead_letters import review
 from operations.models import DeadLetter, Operation
+from operations.states import outbox
 from tests.lab.accepting import accept, operator
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack
@@ -87,7 +87,7 @@ def test_without_fifo_a_later_one_may_go_first(stack: Stack) -> None:
     first = accept(on="r", label="first", script=["dependency", "ok"])
     wait_until(Operation.objects.get(pk=first).history.exists)
     wait_for_end_of(*(accept(on="r", label=label) for label in ("second", "third")))
-    assert states.run_now([first]) == [first]
+    assert outbox.run_now([first]) == [first]
     wait_for_end_of(first)
     assert labels()[-1] == "first"
 

@@ -2,11 +2,10 @@
 
 import pytest
 
-from operations import states
 from operations.diagnostics.doctor.work import check_time_limits
 from operations.kinds import registry
 from operations.models import Operation
-from operations.states import next_up
+from operations.states import next_up, outbox, rescue
 from tests.lab.accepting import backlog, owner
 from tests.lab.query_plans import explained
 
@@ -29,11 +28,11 @@ def test_kinds_on_one_resource_do_not_slow_each_other(dead: bool) -> None:
         Operation.objects.update(not_before="2100-01-01T00:00:00Z", due_at="2100-01-01T00:00:00Z")
     backlog(WAITING, "scripted.local", user=owner(), resource="r")
     with explained() as statements:
-        (sent,) = states.enqueue_due(KINDS, 10)
+        (sent,) = outbox.enqueue_due(KINDS, 10)
     # Most of this is for parking, which writes each row once.
     assert sum(statement.pages for statement in statements) < 30 * 2 * WAITING
     assert sent.kind == "scripted.local"
-    assert states.due_kinds() == {}
+    assert outbox.due() == {}
 
 
 @pytest.mark.usefixtures("database")
@@ -41,8 +40,8 @@ def test_operations_that_cannot_start_do_not_hide_those_behind_them() -> None:
     """However many are due on a busy resource."""
     backlog(2 * next_up.PAGE + 1, "scripted.local", user=owner(), resource="r")
     backlog(3, "scripted.local", user=owner())
-    assert len(states.enqueue_due(KINDS, 10)) == 4
-    assert states.enqueue_due(KINDS, 10) == []
+    assert len(outbox.enqueue_due(KINDS, 10)) == 4
+    assert outbox.enqueue_due(KINDS, 10) == []
 
 
 @pytest.mark.usefixtures("database")
@@ -50,8 +49,8 @@ def test_whoever_looks_for_running_operations_does_not_read_those_that_wait() ->
     """When a process of a worker ends, and when ``doctor`` looks."""
     backlog(10_000, "scripted.local", user=owner(), sent=True)
     with explained() as statements:
-        states.rescue_claims_of("n/1.1")
-        states.release("n/1.1")
+        rescue.rescue_claims_of("n/1.1")
+        rescue.return_claims_of("n/1.1")
         list(check_time_limits())
     assert len(statements) == 3
     assert all(statement.pages < 50 for statement in statements), statements

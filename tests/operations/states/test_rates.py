@@ -14,7 +14,7 @@ from django.template.loader import render_to_string
 from django.test.utils import CaptureQueriesContext
 
 from locks import Lease
-from operations import operation, states
+from operations import operation
 from operations.broker import get_broker
 from operations.controls import kind_controls
 from operations.dead_letters import review
@@ -27,7 +27,16 @@ from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry
 from operations.kinds.rate import parse_rate
 from operations.models import Operation, RateStart, ThrottledKey
-from operations.states import candidates, deferral, next_up, rates, reading
+from operations.states import (
+    candidates,
+    deferral,
+    next_up,
+    outbox,
+    rates,
+    reading,
+    settlement,
+    unknown_kinds,
+)
 from operations.states.ending_types import Done, Retry
 from operations.testing import drain
 from tests.lab.accepting import operator
@@ -64,14 +73,14 @@ def work():
     rates.unthrottle([registry.get(KIND)])
     ids = []
     while claimed := pull(KIND):
-        states.settle(claimed, Done(None), retention=RETENTION)
+        settlement.settle(claimed, Done(None), retention=RETENTION)
         ids.append(claimed.id)
     return ids
 
 
 def run(ids):
     for id in ids:
-        states.settle(claim(id, KIND), Done(None), retention=RETENTION)
+        settlement.settle(claim(id, KIND), Done(None), retention=RETENTION)
     return ids
 
 
@@ -173,13 +182,13 @@ def test_a_high_priority_with_room_is_next_on_its_resource():
     job = declare(rate="1/h", resource="r").using(priority=5)
     urgent, held = job.enqueue().id, job.enqueue().id
     assert (pull(KIND), pull()) == (None, None)
-    states.settle(running, Done(None), retention=RETENTION)
+    settlement.settle(running, Done(None), retention=RETENTION)
     assert pull() is None
     assert work() == [urgent]
     running = pull()
     assert running.id == low[1], "without room it keeps no place"
     an_hour_passes()
-    states.settle(running, Done(None), retention=RETENTION)
+    settlement.settle(running, Done(None), retention=RETENTION)
     assert pull() is None
     assert work() == [held]
 
@@ -208,7 +217,7 @@ def test_only_the_start_of_a_handler_counts(locks, monkeypatch, is_refunded):
     with Lease("r", ttl=600):
         for _ in range(4):
             assert attempt(handle).state == "pending"
-            states.run_now([handle.id])
+            outbox.run_now([handle.id])
     assert (attempt(handle).state == "done") == is_refunded
 
 
@@ -252,7 +261,7 @@ def test_no_second_has_more_starts_than_the_rate():
 
 def test_a_retry_counts_and_a_refused_message_uses_no_attempt():
     handle = declare(rate="1/h", resource="r").enqueue()
-    states.settle(claim(handle.id, KIND), Retry(FAILURE, 0), retention=RETENTION)
+    settlement.settle(claim(handle.id, KIND), Retry(FAILURE, 0), retention=RETENTION)
     assert claim(handle.id, KIND) is None
     assert deferral.set_aside(handle.id, KIND) == []
     assert (row(handle).attempts, row(handle).deferred_since) == (1, None)
@@ -309,7 +318,7 @@ def test_nothing_dies_of_waiting_for_a_rate(rate_key, settings):
     assert claim(second, KIND) is None
     deferral.set_aside(second, KIND)
     Dispatcher(get_broker()).run(lambda _: True)
-    states.expire_waiting(second, FAILURE)
+    unknown_kinds.give_up("", second, FAILURE)
     an_hour_passes()
     assert work() == [second]
 
@@ -340,7 +349,7 @@ def test_a_throttled_key_sleeps_and_lets_others_pass():
     job = declare(rate="2/h", rate_key="{account}")
     *busy, other = many(job, "aaaaab")
     assert work() == [*busy[:2], other]
-    assert states.due_kinds() == {}
+    assert outbox.due() == {}
     assert claim(busy[2], KIND) is None
     (reason,) = waiting.reasons(Operation.objects.get(pk=busy[2]))
     assert reason.text == "its key 'a' has used up the rate 2/h"
@@ -478,7 +487,7 @@ def test_the_dispatcher_comes_back_when_room_opens(rate, rate_key, settings, mon
             broker.flush()
             began = time.monotonic()
             while claimed := pull(KIND):
-                states.settle(claimed, Done(None), retention=RETENTION)
+                settlement.settle(claimed, Done(None), retention=RETENTION)
                 starts.append(clock.now)
             # Starts that a slow machine has spread out lapse one by one, with a pause for each.
             spread = (time.monotonic() - began) / wake_ups.SHORTEST_PAUSE
@@ -502,7 +511,7 @@ def test_drain_ignores_rates():
 
 def test_the_admin_and_the_command_say_that_calls_wait_for_their_key(capsys):
     def reports():
-        call_command("kinds", "list")
+        call_command("sekali", "tasks", "list")
         (health,) = (each for each in examine_kinds() if each.status.kind == KIND)
         page = render_to_string("operations/kind_state.html", {"kind": health})
         return page, capsys.readouterr().out

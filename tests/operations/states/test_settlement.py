@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from django.db.models import F
 
-from operations import states
 from operations.database import fetch_one
 from operations.errors import ClaimLost
 from operations.models import Attempt, IdempotencyRecord, Operation
+from operations.states import claims, deferral, heartbeats, outbox, rescue, settlement
 from operations.states.ending_types import Dead, Defer, Done, Retry
 from tests.lab.accepting import accept
 from tests.lab.scripted.models import Effect
@@ -23,16 +23,16 @@ def test_settle_needs_the_epoch_and_writes_nothing_without_it() -> None:
     id = accept("scripted.split", publish=False)
     stale = claim(id, "scripted.split")
     expire(id)
-    states.rescue_expired()
+    rescue.rescue_expired()
     fresh = claim(id, "scripted.split", by="node/2.2#b")
     with pytest.raises(ClaimLost), stale.fenced():
         Effect.objects.create(operation_id=id, epoch=stale.epoch)
     for ending in (Done(None), Retry(FAILURE, 0), Dead(FAILURE)):
         with pytest.raises(ClaimLost):
-            states.settle(stale.row, ending, retention=RETENTION)
+            settlement.settle(stale.row, ending, retention=RETENTION)
     with pytest.raises(ClaimLost):
-        states.defer(stale.row, Defer(1, "", began=True))
-    assert not states.renew(stale.row)
+        deferral.defer(stale.row, Defer(1, "", began=True))
+    assert not heartbeats.renew(stale.row)
     assert state_of(id) == "running"
     assert Effect.objects.count() == 0
     assert Attempt.objects.get().outcome == "lost"
@@ -68,7 +68,7 @@ def test_a_key_is_kept_for_the_whole_retention_after_the_end(waited, ran):
     row = claim(id).row
     backdate(ran)
     row = replace(row, received_at=row.received_at - ran * RETENTION.total_seconds())
-    states.settle(row, Done(None), retention=RETENTION)
+    settlement.settle(row, Done(None), retention=RETENTION)
     record = IdempotencyRecord.objects.get()
     assert record.expires_at >= record.operation.finished_at + RETENTION
 
@@ -76,10 +76,10 @@ def test_a_key_is_kept_for_the_whole_retention_after_the_end(waited, ran):
 @pytest.mark.parametrize(
     "end",
     [
-        lambda row: states.settle(row, Done(None), retention=RETENTION),
-        lambda row: states.settle(row, Retry(FAILURE, 60), retention=RETENTION),
-        lambda _: states.rescue_claims_of("node/1.1"),
-        lambda _: states.release("node/1.1", revoked=True),
+        lambda row: settlement.settle(row, Done(None), retention=RETENTION),
+        lambda row: settlement.settle(row, Retry(FAILURE, 60), retention=RETENTION),
+        lambda _: rescue.rescue_claims_of("node/1.1"),
+        lambda _: rescue.return_claims_of("node/1.1", revoked=True),
     ],
 )
 def test_the_history_says_since_when_the_attempt_could_have_started(end):
@@ -94,7 +94,7 @@ def test_the_next_on_a_resource_is_written_only_if_it_is_parked(parked):
     Operation.objects.filter(pk=waiting).update(parked=parked)
     read = "SELECT ctid, NOT parked AS is_due FROM operations_operation WHERE id = %(id)s"
     before = fetch_one(read, {"id": waiting})
-    (woken,) = states.settle(running.row, Done(None), retention=RETENTION)
+    (woken,) = settlement.settle(running.row, Done(None), retention=RETENTION)
     assert woken.id == waiting
     after = fetch_one(read, {"id": waiting})
     assert (after["is_due"], after["ctid"] != before["ctid"]) == (True, parked)
@@ -105,9 +105,9 @@ def test_those_that_find_the_resource_busy_are_deferred_and_one_is_woken() -> No
     ids = [accept(publish=False, on="r") for _ in range(4)]
     running = claim(ids[0])
     for id in ids[1:]:
-        assert states.claim(id, "scripted.local", claimed_by="n/1.1#b", fifo=False) is None
-        assert states.park(id, "scripted.local")
-    woken = states.settle(running.row, Done(None), retention=RETENTION)
+        assert claims.claim(id, "scripted.local", claimed_by="n/1.1#b", fifo=False) is None
+        assert deferral.set_aside(id, "scripted.local") is not None
+    woken = settlement.settle(running.row, Done(None), retention=RETENTION)
     assert [envelope.id for envelope in woken] == [ids[1]]
 
 
@@ -115,16 +115,16 @@ def test_those_that_find_the_resource_busy_are_deferred_and_one_is_woken() -> No
 def test_fifo_keeps_a_younger_one_behind_an_older_one() -> None:
     """Also while the older one waits for its retry."""
     older, younger = (accept("scripted.fifo", publish=False, on="r") for _ in range(2))
-    assert states.claim(younger, "scripted.fifo", claimed_by="n/1.1#b", fifo=True) is None
+    assert claims.claim(younger, "scripted.fifo", claimed_by="n/1.1#b", fifo=True) is None
     row = claim(older, "scripted.fifo").row
-    assert states.settle(row, Retry(FAILURE, 60), retention=RETENTION) == []
-    assert states.claim(younger, "scripted.fifo", claimed_by="n/1.1#b", fifo=True) is None
-    assert states.enqueue_due(["scripted.fifo"], 10) == [], "it was sent, but cannot start"
+    assert settlement.settle(row, Retry(FAILURE, 60), retention=RETENTION) == []
+    assert claims.claim(younger, "scripted.fifo", claimed_by="n/1.1#b", fifo=True) is None
+    assert outbox.enqueue_due(["scripted.fifo"], 10) == [], "it was sent, but cannot start"
 
 
 def test_without_fifo_the_younger_one_starts_while_the_older_one_waits() -> None:
     """The default."""
     older, younger = (accept(publish=False, on="r") for _ in range(2))
-    woken = states.settle(claim(older).row, Retry(FAILURE, 60), retention=RETENTION)
+    woken = settlement.settle(claim(older).row, Retry(FAILURE, 60), retention=RETENTION)
     assert [envelope.id for envelope in woken] == [younger]
     claim(younger)

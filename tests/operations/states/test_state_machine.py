@@ -21,14 +21,23 @@ from hypothesis.stateful import (
 from hypothesis.strategies import booleans, integers, sampled_from
 from uuid_utils.compat import uuid7
 
-from operations import states
 from operations.attempts.claim import Claim
 from operations.choices import OPEN, State
 from operations.errors import ClaimLost
 from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, IdempotencyRecord, Operation
-from operations.states import Envelope, settlement
+from operations.states import (
+    cancellation,
+    claims,
+    dead_letters,
+    deferral,
+    heartbeats,
+    outbox,
+    rescue,
+    settlement,
+)
 from operations.states.ending_types import Dead, Defer, Retry
+from operations.states.messages import Envelope
 from operations.states.shared_sql import CLAIM_IS_HELD
 from tests.lab.accepting import accept, owner
 from tests.lab.scripted.models import Effect
@@ -75,7 +84,7 @@ class Life(RuleBasedStateMachine):
     @rule(number=integers(0, 5))
     def cancel(self, number: int) -> None:
         for id in Operation.objects.order_by("-seq").values_list("pk", flat=True)[number:][:1]:
-            if found := states.cancel(id, owner=owner(), versions=None):
+            if found := cancellation.cancel(id, owner=owner(), versions=None):
                 self.messages += found[1]
 
     # --- workers ------------------------------------------------------------------------
@@ -90,7 +99,7 @@ class Life(RuleBasedStateMachine):
         self.deliveries += 1
         kind = registry.get(message.kind)
         try:
-            row = states.claim(
+            row = claims.claim(
                 message.id,
                 kind.name,
                 claimed_by=f"{worker}/1.1#{self.deliveries}",
@@ -100,7 +109,7 @@ class Life(RuleBasedStateMachine):
         except IntegrityError:
             row = None
         if row is None:
-            states.park(message.id, kind.name)
+            deferral.set_aside(message.id, kind.name)
         elif not dies:
             self.claims[worker] = Claim(row, kind)
 
@@ -122,7 +131,7 @@ class Life(RuleBasedStateMachine):
         if claim := self.claims.pop(worker, None):
             try:
                 self.messages += (
-                    states.defer(claim.row, how) if isinstance(how, Defer) else claim.settle(how)
+                    deferral.defer(claim.row, how) if isinstance(how, Defer) else claim.settle(how)
                 )
             except ClaimLost:
                 return
@@ -133,7 +142,7 @@ class Life(RuleBasedStateMachine):
         """A heartbeat, which tells a worker whether it still has its claim."""
         if claim := self.claims.get(worker):
             held = Operation.objects.filter(pk=claim.id, state="running", epoch=claim.epoch)
-            assert states.renew(claim.row) == held.exists()
+            assert heartbeats.renew(claim.row) == held.exists()
 
     @precondition(lambda self: self.claims)
     @rule(worker=WORKERS)
@@ -150,7 +159,7 @@ class Life(RuleBasedStateMachine):
     def end_process(self, worker: str, in_order: bool, dies: bool) -> None:
         """The main process gives back what a child had, whether it was asked to end or killed."""
         self.claims.pop(worker, None)
-        end = states.release if in_order else states.rescue_claims_of
+        end = rescue.return_claims_of if in_order else rescue.rescue_claims_of
         _, woken = end(f"{worker}/1.1")
         self.messages += [] if dies else woken
 
@@ -163,31 +172,34 @@ class Life(RuleBasedStateMachine):
 
     @rule(dies=DIES)
     def dispatch(self, dies: bool) -> None:
-        _, woken = states.rescue_expired()
-        sent = [*woken, *states.enqueue_due(KINDS, 100)]
+        _, woken = rescue.rescue_expired()
+        sent = [*woken, *outbox.enqueue_due(KINDS, 100)]
         self.messages += [] if dies else sent
 
     @rule()
     def lose_all_messages(self) -> None:
         """And notice it, as the dispatcher does."""
         self.messages.clear()
-        states.mark_unsent(database_time(), 100)
+        Operation.objects.filter(state="pending", sent_at__isnull=False).update(due_at=Now())
+        outbox.unmark_overdue(KINDS)
 
     @rule()
     def send_lost_messages_again(self) -> None:
         """The dispatcher believes that all are lost."""
-        self.messages += states.enqueue_lost(dict.fromkeys(KINDS, database_time()), 100)
+        underway = list(self.messages)
+        self.lose_all_messages()
+        self.messages = underway + outbox.enqueue_due(KINDS, 100)
 
     @rule()
     def replay(self) -> None:
         for letter, id in DeadLetter.objects.filter(state="open").values_list("pk", "operation"):
-            assert states.replay(letter, by=owner("operator"))
+            assert dead_letters.replay(letter, by=owner("operator"))
             self.replayed.add(id)
 
     @rule()
     def discard(self) -> None:
         for letter in DeadLetter.objects.filter(state="open").values_list("pk", flat=True)[:1]:
-            assert states.discard(
+            assert dead_letters.discard(
                 letter,
                 compensation=None,
                 compensation_id=uuid7(),

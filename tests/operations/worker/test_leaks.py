@@ -6,7 +6,7 @@ import pytest
 
 from operations.broker import get_broker
 from operations.models import Operation
-from operations.states import Envelope
+from operations.states.messages import Envelope
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.usage import MEGABYTE, Usage

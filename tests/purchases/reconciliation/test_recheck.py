@@ -11,12 +11,12 @@ from django.db.models import F
 from django.test import Client as Browser
 
 from inventory.models import Product
-from operations import states
 from operations.controls import kind_controls
 from operations.controls.audit import Author
 from operations.dead_letters import drift
 from operations.dead_letters.system_user import system_user
 from operations.models import AuditEntry, DeadLetter, Operation, ReplayRun
+from operations.states import cancellation
 from purchases import gateway
 from purchases.models import PurchaseState
 from purchases.reconciliation.recheck_operation import RECHECK_KIND
@@ -164,7 +164,7 @@ def test_a_replay_tries_one_more_repair(market: Market, browser: Browser, helps:
     for _ in range(MAX_REPAIRS + 1):
         compare_all()
         for repair in Operation.objects.filter(kind=REPAIR_KIND, state="pending"):
-            assert states.cancel(repair.pk, owner=system_user(), versions=None) is not None
+            assert cancellation.cancel(repair.pk, owner=system_user(), versions=None) is not None
     assert open_drifts() == ["RepairedInVain"]
     decide(browser, "replay", "It is not cancelled this time.", letter())
     id = Operation.objects.get(kind=RECHECK_KIND).pk
@@ -174,7 +174,7 @@ def test_a_replay_tries_one_more_repair(market: Market, browser: Browser, helps:
     if helps:
         assert market.work(repair.pk, REPAIR_KIND).state == "done"
     else:
-        assert states.cancel(repair.pk, owner=system_user(), versions=None) is not None
+        assert cancellation.cancel(repair.pk, owner=system_user(), versions=None) is not None
     assert market.work(id, RECHECK_KIND).state == "done"
     assert gateway.retrieve(made).status == ("refunded" if helps else "succeeded")
     assert open_drifts() == ([] if helps else ["RepairedInVain"])

@@ -10,10 +10,11 @@ from django.db.models.functions import Now
 
 from inventory.models import Product
 from locks import Lease
-from operations import states, testing
+from operations import testing
 from operations.dead_letters.system_user import system_user
 from operations.models import DeadLetter, Operation, Schedule
 from operations.schedules import Scheduler
+from operations.states import cancellation
 from purchases import gateway, tasks
 from purchases.models import Purchase, PurchaseState, ReconciliationMark
 from purchases.reconciliation import charges, reconcile, reserved_pieces
@@ -236,7 +237,9 @@ def test_a_repair_without_effect_is_repeated_and_then_reported(
         assert again_at_once["repaired"] == 0, "a repair is already waiting"
         for repair in Operation.objects.filter(kind=REPAIR_KIND, state="pending"):
             if ending == "cancelled":
-                assert states.cancel(repair.pk, owner=system_user(), versions=None) is not None
+                assert (
+                    cancellation.cancel(repair.pk, owner=system_user(), versions=None) is not None
+                )
             else:
                 Operation.objects.filter(pk=repair.pk).update(
                     state=ending, finished_at=F("created_at"), due_at=None

@@ -65,7 +65,7 @@ def work():
         deadline, is_over = time.monotonic() + 120, False
         while not is_over:
             assert time.monotonic() < deadline, "a run does not end"
-            runs = command("replay_runs list --json")["json"]
+            runs = command("sekali bulk-actions list --json")["json"]
             is_over = all(run["state"] in ("done", "cancelled") for run in runs)
             testing.drain()
     finally:

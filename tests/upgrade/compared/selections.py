@@ -1,6 +1,6 @@
 """``python selections.py STEP...``: seeded calls, and random commands that select among them.
 
-Each step prints one line of JSON. The imports are those of release 0.8.0.
+Each step prints one line of JSON.
 """
 
 import io
@@ -15,17 +15,17 @@ django.setup()
 
 from django.core.management import CommandError, call_command  # noqa: E402
 from django.db import connection, transaction  # noqa: E402
-from operations.selection import run_progress  # noqa: E402
 from store.operations import app, charge, export, send  # noqa: E402
 
 from operations import testing  # noqa: E402
+from operations.bulk_actions import progress  # noqa: E402
 from operations.celery.tasks import declaration  # noqa: E402
 from operations.models import Operation, ReplayRun  # noqa: E402
 
 SEED, SCENES = 53, 70
 CUSTOMERS, TENANTS = (1, 2, 100, 101), ("acme", "globex")
 PACE = "--rate=1000 --canary=0"
-run_progress.SECONDS, run_progress.QUEUED = 120, 200
+progress.SECONDS, progress.QUEUED = 120, 200
 declaration.declare_all(app.tasks)  # as a worker does, so that runs know celery.map
 
 
@@ -41,7 +41,7 @@ def command(line):
 def advance(steps):
     for _ in range(steps):
         ReplayRun.objects.update(tokens=1000)
-        run_progress.advance_runs()
+        progress.advance_runs()
 
 
 def migrate():
@@ -61,10 +61,10 @@ def fill():
     os.environ["BROKEN"] = "1"
     call(16)
     testing.drain()
-    command(f"sekali_tasks run-again mail.* --state=done --limit=2 --reason=r {PACE}")
+    command(f"sekali calls bulk-run-again mail.* --state=done --limit=2 --reason=r {PACE}")
     finish()
     call(6)
-    command("sekali_tasks cancel * --reason=r")
+    command("sekali calls bulk-cancel * --reason=r")
     call(10)
     send.delay(1).revoke()
 
@@ -73,7 +73,7 @@ def random_lines(chance):
     """The preview of a random action, and the command that starts it."""
     filters = [
         f"--where=customer_id={chance.choice(CUSTOMERS)}",
-        f"--scope={chance.choice(TENANTS)}",
+        f"--tenant={chance.choice(TENANTS)}",
         f"--queue={chance.choice(['celery', 'slow'])}",
         f"--limit={chance.randint(1, 4)}",
         "--since=2020-01-01",
@@ -81,11 +81,11 @@ def random_lines(chance):
     options = " ".join(chance.sample(filters, chance.randint(0, 2)))
     action = chance.choice(["cancel", "run-again", "run-again", "replay", "discard"])
     if action in ("replay", "discard"):
-        kind = chance.choice(["--kind=mail.send", "--kind=billing.charge", "--category=bug"])
-        line = f"dead_letters {action} {kind} {options} --reason=r {PACE}"
+        kind = chance.choice(["--task=mail.send", "--task=billing.charge", "--category=bug"])
+        line = f"sekali dead-letters {action} {kind} {options} --reason=r {PACE}"
         return f"{line} --dry-run", line
     pattern = chance.choice(["*", "mail.*", "mail.send", "billing.*", "* --operations"])
-    line = f"sekali_tasks {action} {pattern} {options}"
+    line = f"sekali calls bulk-{action} {pattern} {options}"
     if action == "cancel":
         return line, f"{line} --reason=r {chance.choice(['', '--no-wait'])}"
     line += chance.choice(["", " --state=done", " --state=cancelled", " --state=dead"])
@@ -121,16 +121,16 @@ def play():
 def begin():
     """Leave two runs of each action: one that has made steps, and one that has made none."""
     slow = "--reason=r --rate=1000 --canary=1 --failure-limit=1"
-    command(f"dead_letters replay --kind=mail.send --scope=acme {slow}")
-    command(f"sekali_tasks run-again mail.* --state=done {slow}")
+    command(f"sekali dead-letters replay --task=mail.send --tenant=acme {slow}")
+    command(f"sekali calls bulk-run-again mail.* --state=done {slow}")
     advance(1)
-    command(f"dead_letters discard --kind=billing.charge --scope=acme {slow}")
-    command("sekali_tasks cancel billing.* --operations --limit=2 --no-wait --reason=r")
+    command(f"sekali dead-letters discard --task=billing.charge --tenant=acme {slow}")
+    command("sekali calls bulk-cancel billing.* --operations --limit=2 --no-wait --reason=r")
     advance(1)
-    command(f"dead_letters replay --kind=mail.send {slow}")
-    command(f"dead_letters discard --kind=billing.charge {slow}")
-    command(f"sekali_tasks run-again * --state=cancelled --where=customer_id=1 {slow}")
-    command("sekali_tasks cancel billing.* --operations --no-wait --reason=r")
+    command(f"sekali dead-letters replay --task=mail.send {slow}")
+    command(f"sekali dead-letters discard --task=billing.charge {slow}")
+    command(f"sekali calls bulk-run-again * --state=cancelled --where=customer_id=1 {slow}")
+    command("sekali calls bulk-cancel billing.* --operations --no-wait --reason=r")
     return runs()
 
 
