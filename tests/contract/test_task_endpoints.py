@@ -16,7 +16,7 @@ from rest_framework import serializers
 
 from operations import testing
 from operations.api import SubmitView
-from operations.celery import DurableTask, make_durable
+from operations.celery import make_durable
 from operations.models import Operation
 from tests.contract.jobs import Operations, Tasks
 
@@ -110,8 +110,7 @@ def test_an_ignored_result_is_null(tasks, site):
 
 
 def test_a_proxy_of_a_durable_task_can_be_served(tasks, site):
-    make_durable(tasks.app, only=[])
-    task = tasks.declare(for_task={"base": DurableTask})(restock)
+    task = tasks.declare()(restock)
     site.serve(Proxy(lambda: task))
     assert (site.check(), site.post().status_code) == ([], 202)
     testing.drain()

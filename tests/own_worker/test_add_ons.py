@@ -18,33 +18,22 @@ def stored_tasks(shop):
     return {task for task, _ in shop.stored_calls()}
 
 
-def sekali_worker(shop):
-    return shop.project.start("manage.py sekali_worker -c 1", ready="ready")
-
-
-def start_workers(shop):
-    """Beside ``sekali_worker``, the project's worker runs the tasks that stay with Celery."""
-    return [shop.worker("-c 1"), *([sekali_worker(shop)] if shop.env["SEKALI"] == "base" else [])]
-
-
 @pytest.mark.release
 def test_tenant_schemas_celery_runs_each_task_in_the_schema_of_its_caller(new_shop):
     def observe(shop):
-        workers = start_workers(shop)
+        worker = shop.worker("-c 1")
         seen = shop.evaluate("clients.scenario", "run()")
-        for worker in workers:
-            worker.terminate()
+        worker.terminate()
         return seen
 
     expected = observe(new_shop("absent", ADD_ONS="tenants"))
     for name, results in expected.items():
         assert {row for result in results for row in result} == {f"{name}: row of {name}"}
 
-    for stage in ("durable", "base"):
-        durable = new_shop(stage, ADD_ONS="tenants")
-        assert observe(durable) == expected
-        assert stored_tasks(durable) == {"clients.tasks.look"}
-        assert durable.open_calls() == []
+    durable = new_shop("durable", ADD_ONS="tenants")
+    assert observe(durable) == expected
+    assert stored_tasks(durable) == {"clients.tasks.look"}
+    assert durable.open_calls() == []
 
 
 def test_an_idempotent_view_runs_once_for_each_tenant(new_shop):
@@ -75,29 +64,13 @@ def test_django_celery_email_celery_batches_and_django_structlog(new_shop):
 
 
 @pytest.mark.release
-def test_django_celery_email_and_celery_batches_with_the_base_class(new_shop):
-    workers = start_workers(shop := new_shop("base", ADD_ONS="email batches"))
-    shop.evaluate(SCENARIOS, "[email(), batches()]")
-    for worker in workers:
-        worker.terminate()
-    assert sorted(shop.notes("mail")) == [
-        ["a@shop.test", [200_000]],
-        ["b@shop.test", []],
-        ["c@shop.test", []],
-    ]
-    assert shop.notes("clicks") == [[["a", "b", "c"]]]
-    assert stored_tasks(shop) == {"djcelery_email_send_multiple"}
-    assert shop.open_calls() == []
-
-
-@pytest.mark.release
 @pytest.mark.usefixtures("cold_starts")  # Sentry patches Celery before the worker is imported
 def test_sentry_gets_each_failure_once_in_the_trace_of_the_caller(new_shop, lab):
     def observe(stage):
         with receiver(lab.port()) as sentry:
             shop = new_shop(stage, ADD_ONS="sentry", SENTRY_DSN=sentry.env["SENTRY_DSN"])
             # Without child processes, all that is left is sent when the worker ends.
-            worker = sekali_worker(shop) if stage == "base" else shop.worker("-P solo")
+            worker = shop.worker("-P solo")
             trace = shop.evaluate(SCENARIOS, "sentry()")
             wait_until(lambda: len(sentry.sentry_items("check_in")) >= 2)
             wait_until(lambda: sentry.sentry_items("event"))
@@ -117,16 +90,9 @@ def test_sentry_gets_each_failure_once_in_the_trace_of_the_caller(new_shop, lab)
         "errors": [("ValueError", True)],
         "check-ins": {"in_progress": False, "ok": True},
     }
-    for stage in ("durable", "base"):
-        durable, seen = observe(stage)
-        assert seen == expected
-        assert stored_tasks(durable) == {"shop.tasks.broken", "shop.tasks.echo"}
-
-
-@pytest.mark.release
-def test_a_durable_task_keeps_the_statement_timeout_of_a_receiver(new_shop):
-    sekali_worker(shop := new_shop("base"))
-    assert shop.evaluate("shop.tasks", "statement_timeout.delay().get()") == "77s"
+    durable, seen = observe("durable")
+    assert seen == expected
+    assert stored_tasks(durable) == {"shop.tasks.broken", "shop.tasks.echo"}
 
 
 @pytest.mark.release

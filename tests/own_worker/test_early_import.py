@@ -140,22 +140,5 @@ def test_eager_calls_keep_their_options_without_the_app(new_shop, decorator):
     assert shop.python("-c", EAGER.format(decorator=decorator)).split() == ["True"]
 
 
-#: What each module had in release 0.16.0, apart from Python's and Celery's own names.
-NAMES = {
-    "operations.celery": """
-        DurableTask make_durable task_options application beat caller calls canvas celery_hooks
-        checks durable_task duties tasks
-    """,
-    "operations.celery.application": """
-        make_durable Selection addresses call_path celery_hooks checks chords declaration discovery
-        durability groups hooks ignored_options in_memory lazy left_out log logs on_beat_init
-        other_applications revoking running_calls _install _on_worker_init _send_task
-    """,
-}
-
-
-@pytest.mark.parametrize("module", NAMES)
-def test_each_name_can_be_imported_before_django_is_set_up(new_shop, module):
-    shop = new_shop("durable")
-    shop.python("-c", f"from {module} import {', '.join(NAMES[module].split())}")
-    assert "ImportError" in shop.project.attempt("-c", f"from {module} import misspelt").stderr
+def test_the_public_names_can_be_imported_before_django_is_set_up(new_shop):
+    new_shop("durable").python("-c", "from operations.celery import make_durable, task_options")

@@ -4,7 +4,6 @@ import re
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from celery import Celery
 from django.contrib.auth.models import Group
 from django.core.management import CommandError
 from django.db.models.functions import Now
@@ -12,7 +11,6 @@ from django.utils import translation
 from pydantic import SecretStr
 
 from operations import Refused, operation, testing
-from operations.celery import DurableTask
 from operations.controls import kind_controls
 from operations.housekeeping import personal_data
 from operations.kinds import registry
@@ -207,22 +205,6 @@ def test_cancelled_and_expired_operations_run_again_from_the_command(ship):
     again(expired)
     testing.drain()
     assert sorted(call[0] for call in ship.calls) == [1, 2]
-
-
-def test_a_revoked_celery_task_runs_again():
-    calls = []
-    with Celery("shop", task_cls=DurableTask, set_as_current=False, fixups=[]) as app:
-        app.conf.broker_url = "memory://"
-
-        @app.task(name="notify", shared=False, lazy=False)
-        def notify(user, urgent=False):
-            calls.append((user, urgent))
-
-        old = notify.delay(7, urgent=True).id
-        run("sekali", "calls", "cancel", old, "--reason", "by mistake")
-        again(old)
-        testing.drain()
-    assert calls == [(7, True)]
 
 
 def test_what_cannot_run_again_says_why_and_leaves_nothing(chief, ship):

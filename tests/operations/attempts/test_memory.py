@@ -11,15 +11,10 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
-from celery import Celery
-from celery.exceptions import Ignore
 
 from operations import Claim, NotReady, Refused, operation
 from operations.attempts import execute
-from operations.celery import DurableTask
-from operations.models import Operation
-from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.conftest import _own_applications, closing
+from tests.operations.celery_tasks.conftest import _own_applications
 
 __all__ = ["_own_applications"]
 
@@ -108,17 +103,4 @@ def no_collector():
 def test_a_failed_handler_leaves_nothing_in_the_worker(handler, atomic):
     handle = operation("convert", max_retries=0, atomic=atomic)(handler).enqueue()
     execute(handle.id, "convert", process="test/1.1")
-    assert [each() for each in held] == [None]
-
-
-def retrying(task):
-    document = Document()  # noqa: F841
-    raise task.retry(exc=ValueError(), countdown=1000)
-
-
-@pytest.mark.parametrize("function", [lambda _: fail(), lambda _: fail(Ignore), retrying])
-def test_neither_does_a_celery_task_on_sekalis_worker(function):
-    with closing(Celery("shop", task_cls=DurableTask, set_as_current=False, fixups=[])) as app:
-        declare(app, function, name="convert", bind=True).delay()
-        execute(Operation.objects.get().pk, "celery:convert", process="test/1.1")
     assert [each() for each in held] == [None]

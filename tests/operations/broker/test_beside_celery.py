@@ -1,10 +1,10 @@
-"""Durable tasks while the project's own worker and beat run, all on one RabbitMQ."""
+"""A project turns on ``make_durable()`` while its RabbitMQ has messages of plain Celery."""
 
 import pytest
 
 from operations.models import Operation
 from tests.lab.waiting import wait_until
-from tests.operations.celery_tasks import DURABLE, shop_project
+from tests.operations.celery_tasks import shop_project
 
 pytestmark = [pytest.mark.release, pytest.mark.new_database]
 
@@ -31,10 +31,9 @@ def test_queued_messages_chords_and_beat(lab, database, broker, rabbit_server, t
     env = {"REDIS_URL": broker.url, "AMQP_URL": rabbit_server.url, "C_FORCE_ROOT": "1"}
     with shop_project(lab, tmp_path, database, **env) as project:
         project.shell(BEFORE)
-        project.env["TASK_CLS"] = DURABLE
+        project.env["DURABLE"] = "1"
         project.start("-m celery -A shop:app worker -B -c 1 -l INFO", ready="ready")
-        project.start("manage.py sekali_worker -c 1", ready="ready")
         assert project.shell(AFTER).splitlines() == ["42 2", "[2, 4, 2, 4]", "ChordError"]
         wait_until(stored("echo").exists)
-        # The retry of a queued message and the body of a chord are durable.
-        wait_until(lambda: stored("count_down").count() == stored("double").count() == 1)
+        # The queued messages have no rows, but the retry and all parts of the chord do.
+        wait_until(lambda: (stored("count_down").count(), stored("double").count()) == (1, 3))

@@ -3,8 +3,6 @@ from pathlib import Path
 
 from tests.docs.pages import new_project
 
-DURABLE = "operations.celery.DurableTask"
-
 
 def shop_project(lab, directory, database, **env):
     project = new_project(lab, directory, database)

@@ -3,18 +3,15 @@
 from unittest import mock
 
 import pytest
-from celery import Celery, chord, signals
-from celery.app.task import Context
+from celery import signals
 from django.db import close_old_connections, connection
 from django.db.models.functions import Now
 
-from operations.celery import DurableTask
 from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration
 from operations.models import Operation
 from operations.states import announcements, claims, rescue
 from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.conftest import closing
 
 
 class Killed(BaseException):
@@ -100,20 +97,3 @@ def test_a_backend_that_is_down_is_told_later(echo):
     assert result.state == "PENDING"
     announce()
     assert result.state == "FAILURE"
-
-
-def test_a_durable_task_s_chord_raises_the_error_of_its_part(db, broker):
-    """The part and the chord fail between two looks of the caller."""
-    with closing(Celery("shop", task_cls=DurableTask, set_as_current=False, fixups=[])) as app:
-        app.conf.update(broker_url=broker.url, result_backend=broker.url)
-        echo = declare(app, lambda value: value, name="echo")
-        result = chord([echo.s(1)], echo.s()).delay()
-
-        def work(*_):
-            with app.connection_for_write() as server, server.channel() as channel:
-                if message := channel.basic_get("celery", no_ack=True):
-                    request = Context(message.headers | message.payload[2])
-                    app.backend.mark_as_failure(request.id, KeyError("sku"), request=request)
-
-        with pytest.raises(KeyError, match="sku"):
-            result.get(on_interval=work)

@@ -3,7 +3,6 @@
 from enum import Enum, StrEnum
 
 import pytest
-from celery import Celery
 from kombu import Exchange, Queue
 
 from operations import (
@@ -14,7 +13,6 @@ from operations import (
     current_claim,
     operation,
 )
-from operations.celery import DurableTask
 from operations.controls.audit import Author
 from operations.dead_letters import review
 from operations.dependencies import dependency
@@ -70,16 +68,6 @@ def test_an_exchange_and_a_routing_key(jobs, name):
     jobs.app.conf.task_default_queue = "bulk"
     row = jobs.call(jobs.declare()(export), using={"exchange": name, "routing_key": name})
     assert (row.queue, row.payload["celery"]["delivery_info"]["exchange"]) == ("bulk", "exports")
-
-
-@queues
-@pytest.mark.parametrize("jobs", ["task"], indirect=True)
-def test_a_further_queue_of_a_durable_task(jobs, queue):
-    with Celery(
-        task_cls=DurableTask, broker=jobs.app.conf.broker_url, set_as_current=False, fixups=[]
-    ) as jobs.app:
-        row = jobs.call(jobs.declare(queues=[queue])(export), using={"queue": queue})
-    assert row.kind == "celery:contract.export@exports"
 
 
 @members

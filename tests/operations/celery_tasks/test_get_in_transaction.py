@@ -12,7 +12,6 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from operations import testing
-from operations.celery import DurableTask
 from operations.celery.caller import waiting
 from tests.operations import celery_tasks
 from tests.operations.celery_tasks.callers import app
@@ -78,12 +77,6 @@ def test_without_the_check_it_waits_in_vain(quote, monkeypatch):
     monkeypatch.setattr(waiting, "check", lambda *_: None)
     with transaction.atomic():
         assert_waits(quote.delay(1))
-
-
-def test_a_group_of_durable_tasks(quote):
-    task = declare(quote.app, "durable", base=DurableTask)
-    with transaction.atomic(), pytest.raises(RuntimeError, match="inside the transaction"):
-        group(task.s(1), task.s(2)).delay().get(on_interval=stop_waiting)
 
 
 def test_a_transaction_that_the_project_commits_by_hand(quote):

@@ -8,7 +8,7 @@ import pytest
 
 from operations.database import left_loop
 from tests.lab.waiting import wait_until
-from tests.operations.celery_tasks import DURABLE, shop_project
+from tests.operations.celery_tasks import shop_project
 
 pytestmark = pytest.mark.slow
 
@@ -17,11 +17,6 @@ WORKERS = {
     "sekali": "manage.py sekali_worker -c 1",
     "threads": "manage.py sekali_worker -c 1 --threads 1",
 }
-MAKE_DURABLE = """
-from operations.celery import make_durable
-make_durable(app)
-app.conf.imports = ["shop.browser"]
-"""
 SETTINGS = """
 SEKALI_SOFT_TIME_LIMIT, SEKALI_TIME_LIMIT = 200, 300
 SEKALI_MIDDLEWARE = ["operations.middleware.Locale"]
@@ -37,13 +32,13 @@ SEKALI_MIDDLEWARE = ["operations.middleware.Locale"]
         ("celery", "step", True),
         ("celery", "early", True),
         ("sekali", "early", True),
-        ("sekali", "atomic", False),
+        ("sekali", "operation", False),
         ("sekali", "operation", True),
-        ("threads", "step", True),
+        ("threads", "operation", True),
     ],
 )
 def test_later_calls_run(lab, database, broker, tmp_path, worker, first, may_query):
-    env = {"REDIS_URL": broker.url, "TASK_CLS": DURABLE, "C_FORCE_ROOT": "1"}
+    env = {"REDIS_URL": broker.url, "DURABLE": "1", "C_FORCE_ROOT": "1"}
     env |= {"DJANGO_ALLOW_ASYNC_UNSAFE": "1"} if may_query else {}
     env |= {"START_EARLY": "1"} if first == "early" else {}
     with (
@@ -62,22 +57,20 @@ def test_later_calls_run(lab, database, broker, tmp_path, worker, first, may_que
 
         shop.append("shop/settings.py", SETTINGS)
         shop.append("shop/operations.py", "import shop.browser")
-        if worker == "celery":
-            shop.append("shop/__init__.py", MAKE_DURABLE)
+        shop.append("shop/__init__.py", 'app.conf.imports = ["shop.browser"]')
         process = shop.start(WORKERS[worker], ready="ready")
-        send(f"first_{first}.{'enqueue' if first == 'operation' else 'delay'}()")
+        send(f"first_{first}.delay()" if worker == "celery" else "first_operation.enqueue()")
         # Sekali must connect again beside the loop.
         others = "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
         select(f"pg_terminate_backend(pid) FROM {others} AND application_name ~ 'sekali'")
 
-        calls = "(plain.s() | atomic.s()).delay(); retries.delay(); queries.delay()"
-        expected = ["first", "plain", "atomic", "retries", "retries", "called"]
         if worker == "celery":
-            calls = f"not_durable.delay(); {calls}"
-            expected.append("not_durable")
+            calls = "not_durable.delay(); (plain.s() | atomic.s()).delay(); retries.delay()"
+            calls += "; queries.delay()"
+            expected = ["first", "not_durable", "plain", "atomic", "retries", "retries", "called"]
         else:
-            calls += "; later_operation.enqueue(); async_operation.enqueue()"
-            expected.append("operation")
+            calls = "later_operation.enqueue(); async_operation.enqueue()"
+            expected = ["first", "operation"]
         send(calls)
 
         seen = sorted((shop.path / "seen").read_text().splitlines())
@@ -88,10 +81,10 @@ def test_later_calls_run(lab, database, broker, tmp_path, worker, first, may_que
         # Django refuses a job's own query, as on plain Celery.
         errors = select("kind || ' ' || error_type FROM operations_deadletter")
         refused = "celery:shop.browser.queries SynchronousOnlyOperation"
-        assert errors == ([] if may_query else [refused]), process.output()
-        assert select("outcome FROM operations_attempt WHERE outcome <> 'done'") == (
-            ["retry"] if may_query else ["dead", "retry"]
-        )
+        is_refused = worker == "celery" and not may_query
+        assert errors == [refused] * is_refused, process.output()
+        others = select("outcome FROM operations_attempt WHERE outcome <> 'done'")
+        assert others == ["dead"] * is_refused + ["retry"] * (worker == "celery")
 
 
 @pytest.mark.parametrize("is_green", [False, True])

@@ -12,14 +12,13 @@ from django.db import Error, OperationalError, close_old_connections, connection
 from locks import leased
 from operations import operation, testing
 from operations.attempts import executor
-from operations.celery import DurableTask, make_durable
+from operations.celery import make_durable
 from operations.celery.child import claiming
 from operations.celery.child.handing_over import NotRun
 from operations.celery.child.session import ProjectSession
 from operations.models import Attempt, DeadLetter, Operation
 from operations.states import rescue
 from tests.lab.waiting import wait_until
-from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.worker_child import (
     RETRYING,
     child,
@@ -161,17 +160,12 @@ def test_a_commit_in_doubt_neither_repeats_nor_skips_silently(child, monkeypatch
     assert outcomes() == (["dead"] if has_hook else ["lost", "done"])
 
 
-@pytest.mark.parametrize("is_task", [True, False])
-def test_a_swallowed_loss_is_no_success_on_sekali_worker(database, durable_app, is_task):
+def test_a_swallowed_loss_is_no_success_on_sekali_worker(database):
     def write():
         lose_session()
         swallows()
 
-    if is_task:
-        make_durable(durable_app, only=[])
-        declare(durable_app, write, base=DurableTask, sekali={"atomic": True}).delay()
-    else:
-        operation("t.write")(write).enqueue()
+    operation("t.write")(write).enqueue()
     call = Operation.objects.get()
     executor.execute(call.id, call.kind, process="test")
     assert outcomes() == ["retry"]

@@ -14,12 +14,11 @@ from psycopg import sql
 
 from locks import leased
 from operations import current_claim, operation, testing
-from operations.celery import DurableTask, make_durable
 from operations.celery.child.lost_work import MESSAGE
 from operations.models import Attempt, DeadLetter, Operation
 from tests.contract.jobs import HOUR, Operations, fresh
 from tests.lab.waiting import wait_until
-from tests.operations.celery_tasks import DURABLE, shop_project
+from tests.operations.celery_tasks import shop_project
 from tests.operations.celery_tasks.worker_child import child
 
 pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17")]
@@ -28,19 +27,16 @@ __all__ = ["child"]
 
 
 class Worker:
-    """Runs atomic tasks as ``celery worker`` or as ``sekali_worker`` does."""
+    """Runs atomic tasks as ``celery worker`` does."""
 
-    def __init__(self, child, *, is_sekalis):
-        if is_sekalis:
-            make_durable(child.app, only=[])
-        self.app, self.base = child.app, DurableTask if is_sekalis else DjangoTask
-        self.jobs = Operations() if is_sekalis else child
+    def __init__(self, child):
+        self.app, self.jobs = child.app, child
         self.other = self.declare("other", lambda: None)
         self.operation = operation("t.other")(lambda: None)
         Group.objects.create(name="taken")
 
     def declare(self, name, function, **options):
-        options = {"base": self.base, "sekali": {"atomic": True}, **options}
+        options = {"base": DjangoTask, "sekali": {"atomic": True}, **options}
 
         @self.app.task(name=name, shared=False, lazy=False, **options)
         def task(*_):
@@ -54,9 +50,9 @@ class Worker:
         return self.jobs.attempt(Operation.objects.get(pk=task.apply_async(link=link).id))
 
 
-@pytest.fixture(params=["celery", "sekali"])
-def worker(request, child):
-    return Worker(child, is_sekalis=request.param == "sekali")
+@pytest.fixture
+def worker(child):
+    return Worker(child)
 
 
 def names():
@@ -315,27 +311,14 @@ def test_a_direct_call_of_the_task_itself_is_not_judged(worker):
     assert worker.run(once_more).state == "done"
 
 
-@pytest.mark.parametrize(("defaults", "state"), [("0.17", "dead"), ("0.15", "done")])
-@pytest.mark.parametrize(
-    ("action", "handlers"),
-    [
-        (write, {"on_success": lambda *_: duplicate()}),
-        (duplicate, {"before_start": lambda *_: write()}),
-    ],
-)
-def test_on_sekali_worker_the_handlers_count(child, settings, action, handlers, defaults, state):
-    settings.SEKALI_DEFAULTS = defaults
-    assert (Worker(child, is_sekalis=True).run(action, **handlers).state, names()) == (state, set())
-
-
 def test_under_drain_the_error_has_the_same_message(worker):
     worker.declare("work", lambda: write() or duplicate()).delay()
     with pytest.raises(TransactionManagementError, match="into its own atomic"):
         testing.drain()
 
 
-def test_under_drain_a_task_fails_even_without_a_loss(child):
-    Worker(child, is_sekalis=False).declare("work", duplicate).delay()
+def test_under_drain_a_task_fails_even_without_a_loss(worker):
+    worker.declare("work", duplicate).delay()
     with pytest.raises(TransactionManagementError):
         testing.drain()
 
@@ -374,17 +357,11 @@ def sweep():
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(
-    "command", ["-m celery -A shop:app worker -l INFO", "manage.py sekali_worker"]
-)
-def test_a_time_limit_that_is_caught_inside_a_query(lab, database, broker, tmp_path, command):
-    env = {"REDIS_URL": broker.url, "TASK_CLS": DURABLE, "C_FORCE_ROOT": "1"}
+def test_a_time_limit_that_is_caught_inside_a_query(lab, database, broker, tmp_path):
+    env = {"REDIS_URL": broker.url, "DURABLE": "1", "C_FORCE_ROOT": "1"}
     with shop_project(lab, tmp_path, database, SEKALI_DEFAULTS="0.17", **env) as shop:
         shop.append("shop/tasks.py", SWEEP)
-        if "celery" in command:
-            shop.append("shop/__init__.py", "from operations.celery import make_durable")
-            shop.append("shop/__init__.py", "make_durable(app)")
-        shop.start(f"{command} -c 1", ready="ready")
+        shop.start("-m celery -A shop:app worker -l INFO -c 1", ready="ready")
         shop.shell("from shop.tasks import sweep; sweep.delay()")
         attempt = wait_until(Attempt.objects.first)
     assert (attempt.outcome, attempt.error_type) == ("dead", "TransactionManagementError")

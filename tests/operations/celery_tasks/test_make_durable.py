@@ -9,7 +9,6 @@ from unittest import mock
 
 import pytest
 from celery import Celery, chord, group, signals
-from celery.app.trace import build_tracer
 from celery.worker import state as worker_state
 from django.contrib.auth.models import Group
 from django.core.management import load_command_class
@@ -20,11 +19,10 @@ from kombu.common import Broadcast
 
 from operations import DatabaseUnavailable, KeyReused, testing
 from operations.broker import BrokerUnavailable, lost_messages
-from operations.celery import DurableTask, make_durable
+from operations.celery import make_durable
 from operations.celery.caller import left_out
 from operations.celery.calls import own_connection, publishing, receipts
 from operations.celery.calls.message import Message
-from operations.celery.child import claiming
 from operations.celery.dispatcher import dispatching
 from operations.celery.main import consuming, verdicts
 from operations.celery.tasks import durability
@@ -150,14 +148,6 @@ def test_only_and_exclude(app, arguments, stored):
     app.send_task("of.another.project")
     assert {row.kind.removeprefix("celery:") for row in Operation.objects.all()} == stored
     assert len(take(app)) == 6
-
-
-@pytest.mark.parametrize(("only", "relayed"), [(None, True), ([], False)])
-def test_a_durable_task_moves_to_the_projects_worker_once_it_is_selected(app, only, relayed):
-    make_durable(app, only=only)
-    declare(app, base=DurableTask).apply_async(key="k")
-    assert registry.get(Operation.objects.get().kind).runs_on_celery_worker == relayed
-    assert any("sekali" in each.headers for each in take(app)) == relayed
 
 
 def test_a_waiting_call_of_a_deselected_task_runs_and_hands_its_retry_to_celery(app):
@@ -447,22 +437,6 @@ def test_a_new_call_does_not_pass_the_backlog_of_a_limit(app, options):
     limited.delay()
     dispatching.step()
     assert [each.headers["id"] for each in take(app)] == [waiting.id]
-
-
-def test_a_call_that_waited_in_a_second_queue_of_a_durable_task_is_claimed(app, monkeypatch):
-    """The project has switched from ``DurableTask`` to ``make_durable()``."""
-    monkeypatch.setattr(claiming, "_collect_logs", lambda _: None)  # it changes the whole process
-    echo = declare(app, sekali={"queues": ["urgent"]})
-    echo.apply_async([1], queue="urgent", countdown=3600)
-    due = {"not_before": Now(), "due_at": Now()}
-    Operation.objects.update(kind="celery:echo@urgent", **due, asleep=False)
-    dispatching.step()
-    (message,) = take(app, "urgent")
-    headers = message.headers | {"delivery_info": message.delivery_info}
-    headers["sekali"]["claimed_by"] = "a worker"
-    tracer = claiming._Tracer(echo, build_tracer("echo", echo, app=app))
-    tracer(headers["id"], [1], {}, headers)
-    assert Operation.objects.get().state == "done"
 
 
 @pytest.mark.quick

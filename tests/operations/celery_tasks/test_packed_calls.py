@@ -10,14 +10,12 @@ from unittest import mock
 import pytest
 from amqp.exceptions import MessageNacked
 from celery import group
-from celery.contrib.django.task import DjangoTask
 from django.db import connection, transaction
 from django.test import TestCase
 from django.utils import timezone
 from kombu import Exchange, Producer, Queue
 
 from locks.transactions import commit_hooks, run_commit_hooks, run_last_hook_first
-from operations.celery import DurableTask
 from operations.celery.caller import after_commit, groups, packing, uncommitted
 from operations.models import Operation
 from tests.operations.celery_tasks.call_loops import (
@@ -151,9 +149,8 @@ def test_any_mix_of_calls_hooks_and_savepoints(app, echo, caplog, pages, seed):
     assert pages.called
 
 
-@pytest.mark.parametrize("base", [DjangoTask, DurableTask])
-def test_a_rollback_counts_packed_calls(app, caplog, pages, base):
-    task = declare(app, base=base)
+def test_a_rollback_counts_packed_calls(app, caplog, pages):
+    task = declare(app)
     with rolled_back():
         ids = [task.delay(row).id for row in ROWS]
     assert (warnings_in(caplog), pages.called) == ([("echo", ids[0], len(ROWS))], True)

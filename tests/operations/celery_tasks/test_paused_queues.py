@@ -3,7 +3,6 @@
 from datetime import timedelta
 
 import pytest
-from celery import Celery
 from django.db.models.functions import Now
 
 from operations import testing
@@ -16,7 +15,7 @@ from operations.models import KindControl, Operation
 from operations.states import deferral
 from tests.lab.waiting import wait_until
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.celery_tasks import DURABLE, declare
+from tests.operations.celery_tasks import declare
 from tests.operations.controls.pausing import PAGE, kinds, paused, starts, time_passes
 
 __all__ = ["chief", "staff"]
@@ -157,14 +156,6 @@ def test_the_operator_learns_that_beat_feeds_a_paused_task(durable_app, tasks, c
         assert "Beat calls shop.mail (mail, every minute). Its ticks pile up" in said
         assert "Beat calls shop.export" not in said
     assert "Beat" not in kinds("resume", which, "--reason=r")
-
-
-def test_a_pause_covers_the_further_queues_of_a_durable_task(broker):
-    with Celery(task_cls=DURABLE, broker=broker.url, set_as_current=False, fixups=[]) as app:
-        mail = declare(app, lambda: None, name="shop.mail", sekali={"queues": ["urgent"]})
-        call = mail.apply_async(queue="urgent")
-        kinds("pause", "shop.mail", "--reason=It is down")
-        assert not starts(call)
 
 
 def test_a_worker_obeys_a_pause_that_is_older_than_its_task(site, tasks):

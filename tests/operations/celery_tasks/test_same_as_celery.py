@@ -1,4 +1,4 @@
-"""The same task module on a plain Celery worker and on ``sekali_worker``."""
+"""The same task module with and without ``make_durable()``."""
 
 import json
 from collections import Counter
@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from tests.lab.waiting import wait_until
-from tests.operations.celery_tasks import DURABLE, shop_project
+from tests.operations.celery_tasks import shop_project
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -42,7 +42,7 @@ results += (double.s(1) | double.s()).delay(), chord([double.s(1)], double.s()).
 print([(each.state, each.result) for each in results], double(3))
 """
     plain = make_project("celery", EAGER_ON_SQLITE="1")
-    durable = make_project("sekali", EAGER_ON_SQLITE="1", TASK_CLS=DURABLE)
+    durable = make_project("sekali", EAGER_ON_SQLITE="1", DURABLE="1")
     assert "('SUCCESS', [2, 2])" in (expected := plain.shell(calls))
     assert durable.shell(calls) == expected
     assert events(durable) == events(plain)
@@ -52,16 +52,17 @@ print([(each.state, each.result) for each in results], double(3))
 def test_effects_hooks_signals_retries_and_results_are_the_same(make_project):
     with (
         make_project("celery", C_FORCE_ROOT="1") as plain,
-        make_project("sekali", TASK_CLS=DURABLE) as durable,
+        make_project("sekali", DURABLE="1", C_FORCE_ROOT="1") as durable,
     ):
         worker = "-m celery -A shop:app worker -c 2 -Q celery,reports -l INFO --without-mingle"
-        plain.start(worker, ready="ready")
+        theirs = plain.start(worker, ready="ready")
         expected = json.loads(plain.shell(SCENARIO))
         wait_until(lambda: has_settled(plain))
         assert expected["rows"] == ["a", "b", "told"]
         assert expected["count_down"][:3] == ["SUCCESS", True, "6"]
 
-        ours = durable.start("manage.py sekali_worker -c 2", ready="ready")
+        theirs.terminate()
+        ours = durable.start(worker, ready="ready")
         assert json.loads(durable.shell(SCENARIO)) == expected
         wait_until(lambda: has_settled(durable))
         assert events(durable) == events(plain)
@@ -70,16 +71,7 @@ def test_effects_hooks_signals_retries_and_results_are_the_same(make_project):
         assert durable.shell(killed).strip() == "0"  # it ran again, and used up no retry
         assert (durable.path / "died").exists()
 
-        hung = "from shop.tasks import hangs_once; print(hangs_once.delay().get(timeout=100))"
-        assert durable.shell(hung).strip() == "finished"  # a soft limit would have failed it
         assert "DuplicateTaskName" not in ours.output()
-
-        ours.kill()
-        (durable.path / "events").unlink()
-        durable.start("manage.py sekali_worker -c 1 --threads 4", ready="ready")
-        assert json.loads(durable.shell(SCENARIO)) == expected
-        wait_until(lambda: has_settled(durable))
-        assert events(durable) == events(plain)
 
         listed = durable.manage("sekali", "tasks", "describe")
         assert "shop.tasks.routed: durable, queue reports" in listed

@@ -17,7 +17,7 @@ from django.db.models.functions import Now
 from kombu.exceptions import OperationalError
 
 from operations import Handle, testing
-from operations.celery import DurableTask, make_durable
+from operations.celery import make_durable
 from operations.celery.calls import own_connection, publishing, report, running
 from operations.celery.canvas import overdue
 from operations.celery.child import reporting
@@ -414,8 +414,9 @@ def test_an_application_that_sends_in_its_own_way_leaves_a_letter(db, broker):
 
 
 @pytest.mark.parametrize("is_atomic", [False, True])
-def test_a_task_of_sekali_worker_is_done_too(db, broker, monkeypatch, is_atomic):
-    with closing(Celery("shop", task_cls=DurableTask, set_as_current=False, fixups=[])) as app:
+def test_under_drain_a_task_is_done_too(db, broker, monkeypatch, is_atomic):
+    with closing(Celery("shop", set_as_current=False, fixups=[])) as app:
+        make_durable(app)
         app.conf.update(broker_url=broker.url, result_backend=broker.url)
         monkeypatch.setattr("celery._state._tls.current_app", app)
         create = declare(

@@ -119,13 +119,13 @@ def test_a_problem_is_found_and_only_then(
     assert found.action
 
 
-@pytest.mark.parametrize("relayed", [True, False])
-def test_a_project_with_only_celery_tasks_needs_no_sekali_worker(monkeypatch, relayed):
-    kind = replace(registry.get("scripted.local"), task=Mock(runs_on_celery_worker=relayed))
+@pytest.mark.parametrize("is_task", [True, False])
+def test_a_project_with_only_celery_tasks_needs_no_sekali_worker(monkeypatch, is_task):
+    kind = replace(registry.get("scripted.local"), task=Mock() if is_task else None)
     monkeypatch.setattr(registry, "_kinds", {kind.name: kind})
     (found,) = work.check_workers()
-    assert ("sekali_worker" in found.action) != relayed
-    assert [health.has_worker for health in examine_kinds()] == [relayed]
+    assert ("sekali_worker" in found.action) != is_task
+    assert [health.has_worker for health in examine_kinds()] == [is_task]
 
 
 def test_an_old_lease_is_found_with_its_holder(settings: LazySettings) -> None:

@@ -13,7 +13,6 @@ DECLARED = 'make_durable(app, rerun_lost="declared")'
 HEAD = """from celery import Task, shared_task
 from locks import leased
 from operations import operation
-from operations.celery import DurableTask
 """
 ATOMIC = '@shared_task(sekali={"atomic": True})\ndef credit(pk): ...\n'
 DRAIN = "from operations.testing import drain; drain()"
@@ -126,11 +125,10 @@ def test_drain_warns_a_test_only_with_the_new_default(project, release):
         pytest.param("make_durable(app, only=[])", "@shared_task\ndef credit(pk): ...", [], id="2"),
         pytest.param("make_durable(app, only=['shop.*'])", ATOMIC, [], id="step 3"),
         pytest.param("", "@shared_task(sekali=False)\ndef credit(pk): ...", [], id="left out"),
-        pytest.param("", ATOMIC.replace("(sek", "(base=DurableTask, sek"), [], id="DurableTask"),
         pytest.param("", ATOMIC, ["W063"], id="options too early"),
     ],
 )
-@pytest.mark.in_ci("step 1", "DurableTask", "options too early")
+@pytest.mark.in_ci("step 1", "options too early")
 def test_only_options_need_the_durable_application(project, call, tasks, codes):
     project.replace("mysite/celery.py", DECLARED, call)
     project.write("shop/tasks.py", HEAD + tasks)

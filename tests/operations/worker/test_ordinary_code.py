@@ -3,7 +3,7 @@
 import pytest
 from django.db import connection
 
-from operations.models import Attempt, Operation
+from operations.models import Attempt
 from tests.lab.process import is_gone
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
@@ -99,28 +99,6 @@ def test_an_attempt_that_has_lost_its_settings_is_retried():
     (row,) = ended(rows := ordinary("dropped"))
     assert (row.state, labels(rows)) == ("done", ["a"])
     assert row.history.earliest("epoch").error_type == "SessionLost"
-
-
-@pytest.mark.in_ci("processes-*")
-@pytest.mark.parametrize(
-    ("task", "calls", "written"),
-    [
-        ("locking", 12, [""]),
-        ("hooked", 6, ["True"]),
-        ("late", 1, ["before", "caught"]),
-    ],
-)
-def test_a_celery_task_behaves_the_same(task, calls, written):
-    (caller,) = ended(ordinary("delaying", name=task, calls=calls))
-    assert_done_at_once(rows := Operation.objects.filter(pk__in=caller.result["ids"]))
-    wait_until(lambda: labels(rows) == written * calls)
-
-
-def test_a_celery_task_enqueues_without_the_workers_timeouts():
-    (caller,) = ended(ordinary("delaying", name="unlimited", calls=1))
-    assert_done_at_once(rows := Operation.objects.filter(pk__in=caller.result["ids"]))
-    in_a_query, in_enqueue = labels(rows)
-    assert caller.result["timeout"] != in_a_query == in_enqueue
 
 
 @pytest.mark.parametrize("kind", ["looking", "looking_awaited"])

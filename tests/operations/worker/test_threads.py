@@ -57,7 +57,7 @@ def test_an_atomic_operation_is_pending_until_it_has_a_connection(worker, gate):
     holding = jobs("atomic", CONNECTIONS - 1, gate=gate)
     at_gate(gate, CONNECTIONS - 1)
     cancelled = jobs("atomic", gate="/")
-    waiting = jobs("atomic", gate="/") | jobs("task", gate="/")
+    waiting = jobs("atomic", gate="/")
     later = jobs("calling", 2, gate="/")  # these get additional connections
     assert {row.state for row in ended(later)} == {"done"}
     assert set((cancelled | waiting).values_list("state", "attempts")) == {("pending", 0)}

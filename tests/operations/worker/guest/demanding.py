@@ -5,7 +5,7 @@ import sys
 
 import sentry_sdk
 
-from operations.celery import DurableTask  # noqa: F401
+from operations.celery import task_options  # noqa: F401
 from tests.operations.worker.guest.settings import *
 
 LOGGING = {

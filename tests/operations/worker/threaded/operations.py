@@ -9,7 +9,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from unittest.mock import Mock
 
 from django.db import DatabaseError, connection, transaction
 from django.db.transaction import TransactionManagementError
@@ -18,8 +17,6 @@ from psycopg.sql import SQL
 from locks import Lease, leased
 from locks.leases.held_leases import held_leases
 from operations import operation
-from operations.kinds import registry
-from operations.kinds.task import Task
 from tests.lab.scripted.models import Counter, Effect
 
 
@@ -61,16 +58,6 @@ def plain(claim, gate: str) -> int:
 def atomic(claim, gate: str) -> None:
     write(claim)
     wait_at(gate, claim)
-
-
-def like_a_celery_task(claim, gate: str) -> None:
-    with claim.session.without_timeouts(), claim.fenced():
-        write(claim)
-        wait_at(gate, claim)
-
-
-_task = Mock(spec=Task, runs_on_celery_worker=False, reruns_lost=True, has_steps=False, members=())
-registry.register("threaded.task", like_a_celery_task, None, {"atomic": True}, task=_task)
 
 
 @operation("threaded.hooked", time_limit=600, max_retries=0)

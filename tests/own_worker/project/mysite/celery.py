@@ -7,10 +7,7 @@ ADD_ONS = os.environ.get("ADD_ONS", "").split()
 if "tenants" in ADD_ONS:
     from tenant_schemas_celery.app import CeleryApp as Celery
 
-BASE = "operations.celery.DurableTask" if os.environ["SEKALI"] == "base" else None
-if BASE and "tenants" in ADD_ONS:
-    BASE = "mysite.tenant_task.DurableTenantTask"
-app = Celery("mysite", task_cls=BASE)
+app = Celery("mysite")
 if os.environ["SEKALI"] in ("claims", "durable"):
     from operations.celery import make_durable
 

@@ -1,7 +1,4 @@
-"""``$SEKALI`` says how far the switch has come: absent, installed, claims or durable.
-
-With "base", the project uses ``DurableTask`` instead.
-"""
+"""``$SEKALI`` says how far the switch has come: absent, installed, claims or durable."""
 
 import os
 

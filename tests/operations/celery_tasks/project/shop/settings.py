@@ -7,11 +7,11 @@ DATABASES = {
 }
 SEKALI_REDIS_URL = CELERY_BROKER_URL = os.environ["REDIS_URL"]
 CELERY_TASK_ROUTES = {"shop.tasks.routed": {"queue": "reports"}}
-if os.environ.get("TASK_CLS"):
+if "DURABLE" in os.environ:
     INSTALLED_APPS += ["operations", "locks"]
     # A task must outlast these.
     SEKALI_SOFT_TIME_LIMIT, SEKALI_TIME_LIMIT = 0.5, 1
-if "AMQP_URL" in os.environ or not os.environ.get("TASK_CLS"):
+if "AMQP_URL" in os.environ or "DURABLE" not in os.environ:
     CELERY_RESULT_BACKEND = SEKALI_REDIS_URL
 if "AMQP_URL" in os.environ:
     SEKALI_BROKER_URL = CELERY_BROKER_URL = os.environ["AMQP_URL"]

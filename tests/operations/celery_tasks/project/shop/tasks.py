@@ -153,11 +153,3 @@ def dies_once(self):
         Path("died").touch()
         os.kill(os.getpid(), signal.SIGKILL)
     return self.request.retries
-
-
-@shared_task(time_limit=8)
-def hangs_once():
-    if not Path("hung").exists():
-        Path("hung").touch()
-        time.sleep(600)
-    return "finished"
