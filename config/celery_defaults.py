@@ -6,6 +6,8 @@ Most projects write ``CELERY_*`` settings instead. In this project, those would 
 
 from typing import Any
 
+from kombu import Exchange, Queue
+
 from sekali.celery_settings import defaults
 from sekali.conf import conf
 
@@ -16,8 +18,8 @@ def for_tasks() -> dict[str, Any]:
         **for_broker(),
         "task_soft_time_limit": conf.SEKALI_SOFT_TIME_LIMIT,
         "task_time_limit": conf.SEKALI_TIME_LIMIT,
-        # Restocks from before SHOP_TASKS was set wait in the second queue.
-        "task_queues": {name: {"exchange": name} for name in ("celery", "restocking")},
+        # Stored restocks may name the second queue. Flower needs objects here, not a dict.
+        "task_queues": [Queue(name, Exchange(name), name) for name in ("celery", "restocking")],
         # A message that waits in a busy worker could be running in another one.
         "worker_prefetch_multiplier": 1,
     }

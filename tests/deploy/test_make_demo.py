@@ -15,7 +15,6 @@ from deploy.local import TREE, make_demo
 from deploy.local.demo_client import Shop
 from inventory.models import Inventory
 from operations.models import DeadLetter, Operation
-from tests.inventory.restocking import add_restocking_worker
 from tests.inventory.shop_tasks import REVIEW, SYNC, add_role
 from tests.lab.processes import FLOWER_LOGIN, Stack
 from tests.lab.waiting import wait_until
@@ -80,11 +79,11 @@ def assert_story_of_tasks(output):
 
 @pytest.mark.release
 def test_each_purchase_is_paid_once(stack: Stack, tmp_path: Path) -> None:
-    stack.env |= {"SHOP_TASKS": "all", "WORKER_REMOTE_CONTROL": "1"}
+    stack.env["WORKER_REMOTE_CONTROL"] = "1"
     tokens = json.loads(stack.manage("demo"))
     stack.start(workers=0)
     add_role(stack, "worker")
-    add_restocking_worker(stack)
+    stack.add_celery_worker()
     run_env = tmp_path / "run.env"
     variables = {**tokens, "API_URL": stack.api_url, "SANDBOX_URL": stack.sandbox_url}
     variables |= {"FLOWER_URL": stack.add_flower(), "FLOWER_BASIC_AUTH": ":".join(FLOWER_LOGIN)}

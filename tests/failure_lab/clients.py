@@ -39,7 +39,6 @@ class Habits:
             "scripted/trusting": 1,
             "scripted/fifo": 3,
             "scripted/workflow": 1,
-            "inventory/sync": 1,
         }
     )
     submits: int = 2
@@ -159,7 +158,7 @@ class FlakyClient(threading.Thread):
         match path:
             case "purchases":
                 return {"sku": "sku-a", "quantity": self._random.randint(1, 3)}
-            case "inventory/sync" | "scripted/workflow":
+            case "scripted/workflow":
                 return {}
             case "scripted/split":  # slow enough to be hit between its two transactions
                 return {"label": label, "script": [self._random.choice(["ok", "sleep:0.5"])]}

@@ -22,7 +22,7 @@ from operations.models import StoredResponse
 from tests.failure_lab.forms.gate import closed_gate
 from tests.failure_lab.seed import SEED
 from tests.failure_lab.web_servers import add_server
-from tests.inventory.shop_tasks import add_review_worker, review_calls
+from tests.inventory.shop_tasks import review_calls
 from tests.lab.crash import Crash
 from tests.lab.processes import answers
 from tests.lab.threads import together
@@ -186,7 +186,7 @@ def review_during(stack, faults, *, server="wsgi", path=FORM):
     chance = random.Random(SEED)
     Product.objects.create(sku="pen", price_minor=1, currency="eur", available=0)
     Crash(stack)
-    add_review_worker(stack)
+    stack.add_celery_worker(env={"CRASH_DIR": ""}, wait=False)  # no crash point kills it
     stack.env["STOREFRONT"] = "1"
     stack.env["EXTRA_APPS"] += ",tests.failure_lab.forms"
     ports = [add_server(stack, server) for _ in range(2)]
@@ -203,7 +203,7 @@ def review_during(stack, faults, *, server="wsgi", path=FORM):
     assert Counter(rows.values()) == dict.fromkeys(visitors.pages, 1), "a review is not saved once"
     if path == WITH_PHOTO:
         assert Product.objects.get().available == len(rows), "a photo is not counted"
-    jobs, reviewed = review_calls(stack)
+    jobs, reviewed = review_calls()
     assert reviewed == sorted(rows)
     wait_until(lambda: not jobs.exclude(state="done").exists())
     assert not Review.objects.filter(verified=None).exists()
@@ -215,19 +215,12 @@ def test_a_waiting_click_gets_the_first_redirect_or_takes_over(stack):
 
 @pytest.mark.release
 @pytest.mark.timeout(900)
+@pytest.mark.usefixtures("early_resend")
 @pytest.mark.parametrize("server", ["wsgi", "asgi"])
 @pytest.mark.parametrize("path", [FORM, WITH_PHOTO], ids=["plain", "upload and lease"])
 def test_each_page_saves_one_review_and_starts_one_job(stack, server, path):
     faults = FAULTS if path == FORM else (*FAULTS, "upload_cut_off")
     review_during(stack, faults, server=server, path=path)
-
-
-@pytest.mark.release
-@pytest.mark.timeout(900)
-@pytest.mark.usefixtures("early_resend")
-def test_each_page_saves_one_review_and_calls_the_celery_task_once(stack):
-    stack.env["SHOP_TASKS"] = "all"
-    review_during(stack, FAULTS)
 
 
 @pytest.mark.release

@@ -178,7 +178,7 @@ def test_a_click_without_a_place_gets_a_page_that_can_be_reloaded(page, stack, o
     page.goto(f"{form.proxy.url}/admin/operations/requests/")
     picture(page, "form-requests")
     page.get_by_role("link", name=f"POST {form.path}").click()
-    expect(page.get_by_role("link", name="inventory.verify_review").first).to_be_visible()
+    expect(page.get_by_role("link", name="inventory.tasks.verify_review").first).to_be_visible()
     picture(page, "form-request")
     assert form.message not in page.content()
 

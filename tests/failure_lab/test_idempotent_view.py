@@ -17,7 +17,7 @@ import pytest
 from inventory.models import Product, Review
 from operations.models import StoredResponse
 from tests.failure_lab.seed import IS_CHAOS, SEED
-from tests.inventory.shop_tasks import add_review_worker, review_calls
+from tests.inventory.shop_tasks import review_calls
 from tests.lab.crash import Crash
 from tests.lab.threads import together
 from tests.lab.waiting import wait_until
@@ -96,8 +96,8 @@ def review_during(stack, faults):
     chance, crash = random.Random(SEED), Crash(stack)
     stack.env["SEKALI_RATE_LIMIT"] = "1000000"
     Product.objects.create(sku="pen", price_minor=1, currency="eur")
-    add_review_worker(stack)
-    stack.start(apis=2, dispatchers=0, sandbox=False)
+    stack.add_celery_worker(env={"CRASH_DIR": ""}, wait=False)  # no crash point kills it
+    stack.start(apis=2, workers=0, dispatchers=0, sandbox=False)
     with new_client(stack.api_url) as client:
         # As behind a proxy, both processes have one host name. Threads share no connection.
         client.http.headers.update({"Host": "localhost", "Connection": "close"})
@@ -110,7 +110,7 @@ def review_during(stack, faults):
     rows = {str(id): text for id, text in Review.objects.values_list("id", "text")}
     assert Counter(rows.values()) == dict.fromkeys(reviewers.told, 1), "a review is not saved once"
     assert {json.loads(body)["id"]: key for key, (body,) in reviewers.told.items()} == rows
-    jobs, reviewed = review_calls(stack)
+    jobs, reviewed = review_calls()
     assert reviewed == sorted(rows)
     wait_until(lambda: not jobs.exclude(state="done").exists())
     assert not Review.objects.filter(verified=None).exists()
@@ -118,9 +118,7 @@ def review_during(stack, faults):
 
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("early_resend")
-@pytest.mark.parametrize("shop_tasks", ["all", pytest.param("", marks=pytest.mark.release)])
-def test_each_request_saves_one_review_and_starts_one_job(stack, shop_tasks):
-    stack.env["SHOP_TASKS"] = shop_tasks
+def test_each_request_saves_one_review_and_starts_one_job(stack):
     review_during(stack, FAULTS * (20 if IS_CHAOS else 1))
 
 

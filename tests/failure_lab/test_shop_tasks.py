@@ -1,4 +1,4 @@
-"""The shop with ``SHOP_TASKS=all``: syncs, reviews and Stripe's events, during faults.
+"""The shop: syncs, reviews and Stripe's events, during faults.
 
 During each fault, a new user syncs with ``If-Match`` and writes a review, and Stripe reports a late
 payment for a purchase that was refused. Only that event can cause the refund, since reconciliation
@@ -18,7 +18,6 @@ from operations.models import Operation
 from tests.failure_lab.faults import Faults, heal
 from tests.failure_lab.run import drain
 from tests.failure_lab.seed import IS_CHAOS, SEED
-from tests.inventory.restocking import add_restocking_worker
 from tests.inventory.shop_tasks import EVENT, REVIEW, SYNC, Customer, add_role
 from tests.lab.crash import Crash
 from tests.lab.shifted_clock import ShiftedClock
@@ -32,7 +31,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.short_timeouts]
 
 FAULTS = ("worker_child_killed", "worker_killed", "broker_wiped", "leases_killed", "cache_killed")
 SETTINGS = {
-    "SHOP_TASKS": "all",
     "STRIPE_WEBHOOK_SECRETS": "whsec_sandbox",
     "SEKALI_RECONCILE_INTERVAL": "10000000",
     "SEKALI_RETRY_BUDGET_FLOOR": "100",  # many of the few calls are retries
@@ -66,7 +64,7 @@ def run_during_faults(stack, broker, names):
     faults = Faults(stack, broker, Crash(stack), chance, clock, spared=1)
     stack.start(workers=0)
     add_role(stack, "worker")
-    add_restocking_worker(stack)
+    stack.add_celery_worker()
     with ExitStack() as clients:
         sandbox = clients.enter_context(closing(SandboxControls(stack.sandbox_url)))
         market = Market.opened(sandbox, pieces=len(names))

@@ -19,7 +19,7 @@ from operations.models import Operation
 from tests.failure_lab.faults import Faults, heal
 from tests.failure_lab.run import drain
 from tests.failure_lab.seed import IS_CHAOS, SEED
-from tests.inventory.restocking import Manager, add_restocking_worker
+from tests.inventory.restocking import Manager
 from tests.lab.crash import Crash
 from tests.lab.shifted_clock import ShiftedClock
 from tests.lab.waiting import PATIENCE, wait_until
@@ -51,14 +51,14 @@ def restock_during_faults(stack, broker, rounds=1):
     """Restock products while each fault happens ``rounds`` times, and assert the invariants."""
     print(f"CHAOS_SEED={SEED}")  # noqa: T201  (shown when the test fails)
     chance = random.Random(SEED)
-    stack.env |= {"RESTOCKING": "1", "SEKALI_RATE_LIMIT": "1000000"}
+    stack.env["SEKALI_RATE_LIMIT"] = "1000000"
     stack.env["SEKALI_RETRY_BUDGET_FLOOR"] = "100"  # many of the few calls are retries
     clock = ShiftedClock(stack.directory / "clock")
     faults = Faults(stack, broker, Crash(stack), chance, clock)
     plan = new_plan(chance, rounds)
     token = json.loads(stack.manage("demo"))["USER_TOKEN"]
     stack.start(workers=0, dispatchers=0)
-    add_restocking_worker(stack)
+    stack.add_celery_worker()
     told = defaultdict(set)
 
     with Manager(stack, token) as manager, closing(SandboxControls(stack.sandbox_url)) as supplier:
@@ -117,12 +117,6 @@ def restock_during_faults(stack, broker, rounds=1):
 @pytest.mark.short_timeouts
 def test_each_request_is_one_call_and_each_delivery_is_stocked_once(platform):
     restock_during_faults(platform.stack, platform.server, rounds=5 if IS_CHAOS else 1)
-
-
-@pytest.mark.short_timeouts
-def test_each_delivery_is_stocked_once_on_the_application_of_shop_tasks(stack):
-    stack.env["SHOP_TASKS"] = "all"
-    restock_during_faults(stack, stack.lab.broker)
 
 
 @pytest.mark.short_timeouts

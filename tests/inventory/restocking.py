@@ -1,16 +1,9 @@
-"""The worker and the client of restocking. The stack needs ``RESTOCKING=1``."""
+"""The client of restocking."""
 
 import httpx
 
-from deploy.local import platform_commands
 from tests.lab.waiting import PATIENCE
 from tests.lab.without_tls import WITHOUT_TLS
-
-
-def add_restocking_worker(stack, **env):
-    command = platform_commands.restocking(stack.env | env, f"worker-{len(stack.workers) + 1}")
-    stack.workers.append(stack.process(command, lambda worker: "ready." in worker.output()))
-    return stack.workers[-1].start()
 
 
 class Manager(httpx.Client):

@@ -1,4 +1,4 @@
-"""The workers and a client of the shop with ``SHOP_TASKS``."""
+"""The workers and a client of the shop."""
 
 import os
 import sys
@@ -11,7 +11,7 @@ from django.contrib.auth.models import User
 from deploy.local import TREE, platform_commands
 from operations.http import tokens
 from operations.models import Operation
-from tests.inventory.restocking import Manager, add_restocking_worker
+from tests.inventory.restocking import Manager
 from tests.lab.waiting import wait_until
 
 SYNC = "celery:inventory.tasks.sync_inventory"
@@ -24,26 +24,15 @@ def add_role(stack, role):
     name = f"worker-{len(stack.workers) + 1}"
     env = stack.env | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     argv = [str(TREE / "deploy" / "start"), role, "--hostname", f"{name}@%h", "--concurrency", "2"]
-    command = replace(platform_commands.worker(env, name), argv=argv)
+    command = replace(platform_commands.sekali_worker(env, name), argv=argv)
     stack.workers.append(stack.process(command, lambda worker: "ready." in worker.output()))
     return stack.workers[-1].start()
 
 
-def add_review_worker(stack):
-    """Start the worker that verifies this stack's reviews. No crash point kills that worker."""
-    if stack.env.get("SHOP_TASKS") == "all":
-        add_restocking_worker(stack, CRASH_DIR="")
-    else:
-        stack.add_worker(queues="inventory.sync", env={"CRASH_DIR": ""}, wait=False)
-
-
-def review_calls(stack):
-    """Return the calls that verify this stack's reviews, and the sorted ids of those reviews."""
-    if stack.env.get("SHOP_TASKS") == "all":
-        calls = Operation.objects.filter(kind=REVIEW)
-        return calls, sorted(call.payload["args"][0] for call in calls)
-    calls = Operation.objects.filter(kind="inventory.verify_review")
-    return calls, sorted(call.payload["review_id"] for call in calls)
+def review_calls():
+    """Return the calls that verify reviews, and the sorted ids of those reviews."""
+    calls = Operation.objects.filter(kind=REVIEW)
+    return calls, sorted(call.payload["args"][0] for call in calls)
 
 
 class Customer(Manager):

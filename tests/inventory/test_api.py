@@ -14,6 +14,7 @@ from inventory.supplier import Snapshot
 from inventory.user_inventory import apply_snapshot, grant
 from operations.models import Operation
 from tests.inventory.client import Api
+from tests.inventory.shop_tasks import SYNC
 
 pytestmark = [
     pytest.mark.slow,
@@ -124,7 +125,7 @@ def test_syncs_of_one_user_share_a_resource(api: Api) -> None:
 
     resources = set(Operation.objects.values_list("kind", "resource"))
 
-    assert resources == {("inventory.sync", f"inventory:user:{api.user}")}
+    assert resources == {(SYNC, f"inventory:user:{api.user}")}
 
 
 # --- products ------------------------------------------------------------------------

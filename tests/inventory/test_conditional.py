@@ -121,6 +121,13 @@ def sync(api: Api, body: dict[str, Any], headers: dict[str, str]) -> Any:
     return api.post("inventory/sync", body, **headers)
 
 
+def expected_versions(call: Operation) -> list[int] | None:
+    """An operation has them in its precondition, and a task in an argument."""
+    if call.precondition:
+        return call.precondition["versions"]
+    return call.payload.get("kwargs", {}).get("expected_versions")
+
+
 PRECONDITIONS: list[tuple[str | None, Any, int]] = [
     ('"1"', None, 202),
     ("*", None, 202),
@@ -175,13 +182,13 @@ def test_preconditions(api: Api, ask: Ask) -> None:
         body = {} if expected is None else {"expected_version": expected}
         with transaction.atomic():
             answer = ask(api, body, {} if header is None else {"If_Match": header})
-            stored = list(Operation.objects.values_list("precondition", flat=True))
+            stored = [expected_versions(call) for call in Operation.objects.all()]
             transaction.set_rollback(True)
         assert answer.status_code == status, (header, expected, answer.content)
         if status == 202:
             star_alone = header is not None and "*" in header and expected is None
             (promise,) = stored
-            assert promise is None if star_alone else 1 in (promise or {})["versions"]
+            assert promise is None if star_alone else 1 in promise
         else:
             assert not stored
         if status == 412:

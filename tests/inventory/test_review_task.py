@@ -1,4 +1,4 @@
-"""Reviews with ``SHOP_TASKS=all``, and the switch to that value."""
+"""The task that verifies reviews."""
 
 import httpx
 import pytest
@@ -29,7 +29,7 @@ def submit_form(api_url):
 
 
 def test_the_api_and_the_form_call_one_task_with_an_owner_and_a_quota(stack):
-    stack.env |= {"SHOP_TASKS": "all", "SEKALI_OWNER_OPEN": "1"}
+    stack.env["SEKALI_OWNER_OPEN"] = "1"
     stack.start(workers=0, dispatchers=0, sandbox=False)
     with Customer(stack, "ann") as ann:
         OwnedItem.objects.create(owner=ann.user, sku="pen", quantity=1, source=Source.SUPPLIER)
@@ -52,22 +52,3 @@ def test_the_api_and_the_form_call_one_task_with_an_owner_and_a_quota(stack):
         assert settle_down(*(call.pk for call in calls)) == ["done", "done"]
         assert [review.verified for review in Review.objects.order_by("owner")] == [True, False]
         wait_until(lambda: "1 verified review." in ann.get(f"{stack.api_url}/shop/reviews").text)
-
-
-def test_the_operation_stays_until_the_switch_and_its_calls_and_keys_still_count(stack):
-    stack.env["SHOP_TASKS"] = "1"
-    stack.start(workers=0, dispatchers=0, sandbox=False)
-    with Customer(stack, "ann") as ann:
-        first = ann.review("a")
-        submit_form(stack.api_url)
-        stack.env["SHOP_TASKS"] = "all"
-        stack.add_api()
-        ann.headers["Host"] = ann.base_url.netloc.decode()  # as behind a proxy
-        ann.base_url = f"{stack.api_urls[1]}/api/v1"
-        assert ann.review("a").json() == first.json()
-
-    calls = dict(Operation.objects.values_list("pk", "kind"))
-    assert list(calls.values()) == ["inventory.verify_review"] * 2
-    add_role(stack, "worker")
-    assert settle_down(*calls) == ["done", "done"]
-    assert [review.verified for review in Review.objects.all()] == [False, False]

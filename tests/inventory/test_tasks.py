@@ -1,4 +1,4 @@
-"""The shop with ``SHOP_TASKS``, and the switch to it."""
+"""The shop's Celery tasks, on real workers."""
 
 import pytest
 
@@ -8,7 +8,6 @@ from inventory.user_inventory import apply_snapshot
 from locks import Lease
 from operations.dead_letters import review
 from operations.models import Attempt, DeadLetter, Operation
-from tests.inventory.restocking import add_restocking_worker
 from tests.inventory.shop_tasks import EVENT, SYNC, Customer, add_role
 from tests.lab.accepting import operator
 from tests.lab.crash import Crash
@@ -21,7 +20,6 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.release
 def test_a_sync_keeps_versions_order_and_ownership(stack):
-    stack.env["SHOP_TASKS"] = "1"
     stack.start(workers=0, dispatchers=0)
     with Customer(stack, "ann") as ann, Customer(stack, "bob") as bob:
         apply_snapshot(ann.user.pk, Snapshot(3, {"pen": 3}), epoch=2**40)  # by an operation
@@ -30,7 +28,7 @@ def test_a_sync_keeps_versions_order_and_ownership(stack):
         assert ann.sync("a", version=0).status_code == 412
         assert bob.sync("a", user_id=ann.user.pk).status_code == 400
         rivals = [ann.sync(key, version=1) for key in "ab"]
-        add_restocking_worker(stack)
+        stack.add_celery_worker()
 
         done, refused = sorted(map(ann.ended, rivals), key=lambda call: call["state"])
         assert done["kind"] == SYNC
@@ -49,10 +47,10 @@ def test_a_sync_keeps_versions_order_and_ownership(stack):
 
 @pytest.mark.short_timeouts
 def test_a_sync_outlasts_its_time_limit_and_a_killed_process(stack):
-    stack.env |= {"SHOP_TASKS": "1", "SUPPLIER_TIMEOUT": "60"}
+    stack.env["SUPPLIER_TIMEOUT"] = "60"
     crash = Crash(stack)
     stack.start(workers=0, dispatchers=0)
-    add_restocking_worker(stack)
+    stack.add_celery_worker()
     with Customer(stack, "ann") as ann:
         ann.disturb_supplier({"mode": "slow", "delay_s": 50, "count": 1})
         crash.arm("sync.fetched")
@@ -63,16 +61,11 @@ def test_a_sync_outlasts_its_time_limit_and_a_killed_process(stack):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("defaults", ["", "0.15"])
-def test_calls_wait_for_a_held_lease_without_a_retry(stack, locks, defaults):
-    stack.env |= {
-        "SHOP_TASKS": "all",
-        "SEKALI_DEFAULTS": defaults,
-        "STRIPE_WEBHOOK_SECRETS": SECRET,
-    }
+def test_calls_wait_for_a_held_lease_without_a_retry(stack, locks):
+    stack.env["STRIPE_WEBHOOK_SECRETS"] = SECRET
     Product.objects.create(sku="pen", price_minor=1, currency="eur")
     stack.start(workers=0, dispatchers=0)
-    add_restocking_worker(stack)
+    stack.add_celery_worker()
     calls = Operation.objects.filter(kind__startswith="celery:")
     event = an_event()
     with Customer(stack, "ann", is_superuser=True) as ann:
@@ -96,7 +89,6 @@ def test_calls_wait_for_a_held_lease_without_a_retry(stack, locks, defaults):
 
 
 def test_each_task_declares_that_it_may_run_again(stack):
-    stack.env["SHOP_TASKS"] = "all"
     code = """
 from celery import Celery
 import inventory.tasks, purchases.tasks
@@ -115,7 +107,7 @@ for name, task in app.tasks.items():
 @pytest.mark.new_database
 def test_calls_dead_letters_and_keys_from_before_the_switch_still_count(platform):
     stack = platform.stack
-    stack.env |= {"RESTOCKING": "1", "STRIPE_WEBHOOK_SECRETS": SECRET}
+    stack.env |= {"SHOP_TASKS": "", "RESTOCKING": "1", "STRIPE_WEBHOOK_SECRETS": SECRET}
     Product.objects.create(sku="pen", price_minor=1, currency="eur")
     stack.start(workers=0, dispatchers=0)
     with Customer(stack, "ann", is_superuser=True) as ann:
@@ -149,38 +141,3 @@ def test_calls_dead_letters_and_keys_from_before_the_switch_still_count(platform
     add_role(stack, "restocking")
     assert settle_down(*after) == ["done"] * 7
     assert Product.objects.get().available == 5
-
-
-def test_the_old_names_still_store_a_restock(stack):
-    stack.env["RESTOCKING"] = "1"
-    code = """
-from inventory.restocking import celery, tasks, urls, views
-assert tasks.restock.app is celery.app and views.RestockInput
-assert urls.urlpatterns[0].callback.cls is views.RestockView
-tasks.restock.delay("pen", 5)
-"""
-    stack.manage("shell", "-c", code)
-    assert Operation.objects.get().queue == "restocking"
-
-
-@pytest.mark.release
-def test_messages_of_plain_tasks_from_before_the_switch_still_run(stack):
-    stack.env["EXTRA_APPS"] += ",tests.lab.own_tasks"
-    stack.env["WORKER_BUILTIN_TASKS"] = "1"
-    code = """
-from locks.tasks import audit_caches
-from operations.tasks import prune_task
-from tests.lab.own_tasks.tasks import begin, say
-audit_caches.delay(), prune_task.delay(), begin.delay()
-(say.si("old") | say.si("end of the old chain")).delay()
-"""
-    stack.manage("shell", "-c", code)
-    stack.env["SHOP_TASKS"] = "1"
-    worker = add_role(stack, "worker")
-    wait_until(
-        lambda: worker.output().count("task_finished") == 5 or "task_unknown" in worker.output()
-    )
-    assert "task_unknown" not in worker.output()
-    assert "end of the old chain" in worker.output()
-    # The calls that such a task makes belong to the shop's new application.
-    assert Operation.objects.filter(kind="celery:own.say", queue="celery").exists()

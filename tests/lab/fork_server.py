@@ -107,6 +107,7 @@ _PLATFORM = {
     ),
     "dispatcher": ("django_redis.cache", "operations.management.commands.dispatch"),
     "worker": (
+        "operations.management.commands.sekali_worker",
         "operations.worker.child_watch",
         "operations.worker.consumer",
         "operations.worker.kind_tasks",

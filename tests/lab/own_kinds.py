@@ -4,9 +4,13 @@ from collections.abc import Iterator
 
 import pytest
 
+from config import celery_app
 from locks.cache import entries
 from operations import submission
+from operations.celery.tasks import durability
 from operations.kinds import registry
+from operations.states import deployments
+from sekali import discovery
 
 
 class KindsBefore:
@@ -34,6 +38,12 @@ class KindsBefore:
             pytest.fail(f"Use the fixture own_kinds: the test has changed {sorted(changed)}.")
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _shop_tasks_are_declared() -> None:
+    """Otherwise the first test that opens a page or runs a command would declare them."""
+    discovery.finish_for_operators()
+
+
 @pytest.fixture(autouse=True)
 def kinds_before() -> Iterator[KindsBefore]:
     """Fails the test that makes a change, instead of a later one that meets it."""
@@ -46,3 +56,16 @@ def kinds_before() -> Iterator[KindsBefore]:
 def own_kinds(kinds_before: KindsBefore) -> None:
     """The test may declare and remove kinds, and they may refuse its operations."""
     kinds_before.may_change = True
+
+
+@pytest.fixture
+def without_shop_tasks(own_kinds: None) -> Iterator[None]:
+    """The process has no durable Celery application, except those that the test makes."""
+    tables = durability.applications, deployments.applications
+    entries_of_shop = [table.pop(celery_app) for table in tables]
+    for name in [kind.name for kind in registry.kinds() if kind.task]:
+        del registry._kinds[name]
+    yield
+    for table, entry in zip(tables, entries_of_shop, strict=True):
+        table.clear()
+        table[celery_app] = entry

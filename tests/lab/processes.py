@@ -125,11 +125,26 @@ class Stack:
         queues: str = "",
         wait: bool = True,
     ) -> Process:
-        """Start one more Celery worker."""
-        name = f"worker-{len(self.workers) + 1}"
-        command = platform_commands.worker(
-            {**self.env, **(env or {})}, name, concurrency=concurrency, queues=queues
+        """Start one more ``sekali_worker``, which runs operations. It has no dispatcher."""
+        options = ("--no-dispatcher", "--concurrency", str(concurrency), "--queues", queues)
+        command = platform_commands.sekali_worker(
+            {**self.env, **(env or {})}, self._next_worker_name(), *options
         )
+        return self._add_worker(command, wait)
+
+    def add_celery_worker(
+        self, *, env: Mapping[str, str] | None = None, wait: bool = True
+    ) -> Process:
+        """Start one more worker for the shop's Celery tasks: syncs, reviews and Stripe's events."""
+        command = platform_commands.restocking(
+            {**self.env, **(env or {})}, self._next_worker_name()
+        )
+        return self._add_worker(command, wait)
+
+    def _next_worker_name(self) -> str:
+        return f"worker-{len(self.workers) + 1}"
+
+    def _add_worker(self, command: Command, wait: bool) -> Process:
         process = self.process(command, lambda worker: "ready." in worker.output())
         self.workers.append(process)
         return process.start(wait=wait)

@@ -73,6 +73,7 @@ def test_one_purchase_one_effect(stack: Stack) -> None:
     assert market.ledger() == [(f"{operation['id']}:1", 2 * PRICE, "succeeded")]
     assert market.agrees()
 
+    stack.add_celery_worker()
     sync = httpx.post(
         f"{stack.api_url}/api/v1/inventory/sync",
         headers={

@@ -67,7 +67,7 @@ def test_a_review_that_is_sent_twice_is_saved_and_verified_once(send_review):
 
     assert resent == ["POST /shop/reviews/new"]
     assert (page.count("Thank you"), page.count("&lt;b&gt;Good")) == (1, 1)
-    assert Operation.objects.get().payload == {"review_id": str(Review.objects.get().pk)}
+    assert Operation.objects.get().payload["args"] == [str(Review.objects.get().pk)]
 
 
 def test_the_cached_number_of_verified_reviews_follows_verification_and_erasure(send_review):
@@ -84,7 +84,7 @@ def test_a_review_that_is_refused_leaves_no_row(send_review, settings):
     for fields in ({"product": "unknown"}, {"product": "\0"}, {"text": "\0"}, {"text": "x" * 2001}):
         assert send_review(**fields).context["form"].errors.keys() == fields.keys()
     for error in (NotAccepting("kind", False, 7), QuotaUsedUp("kind", 7)):
-        with mock.patch("purchases.storefront.verify_review.using", side_effect=error):
+        with mock.patch("purchases.storefront.verify_review.apply_async", side_effect=error):
             assert "Try again later" in send_review().text
     settings.STOREFRONT = False
     assert [send_review().status_code, Client().get("/shop/reviews").status_code] == [404, 404]

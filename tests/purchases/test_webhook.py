@@ -6,8 +6,9 @@ from pytest_django import Settings
 
 from operations.choices import Category
 from operations.models import DeadLetter, Operation
+from operations.testing import drain
 from purchases.models import Purchase, PurchaseState
-from purchases.reconciliation.event_operation import EVENT_KIND
+from tests.inventory.shop_tasks import EVENT
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.purchases.market import Market, settle_down
@@ -30,8 +31,8 @@ class TestTheEndpoint:
             answer = send(body, signed(body, secret))
             assert (answer.status_code, answer.json()) == (200, {"stored": True})
         stored = Operation.objects.get()
-        assert (stored.kind, stored.owner, stored.scope) == (EVENT_KIND, None, "stripe")
-        assert stored.payload == {"type": "payment_intent.succeeded", "charge": "pi_1"}
+        assert (stored.kind, stored.owner, stored.scope) == (EVENT, None, "stripe")
+        assert stored.payload["kwargs"] == {"type": "payment_intent.succeeded", "charge": "pi_1"}
 
     def test_events_have_no_quota(self, settings: Settings) -> None:
         settings.SEKALI_OWNER_OPEN = 1
@@ -89,7 +90,7 @@ def test_the_event_of_a_failed_refund_reaches_an_operator(market: Market, type: 
     body = an_event(type, object="refund", payment_intent=charge)
 
     assert send(body, signed(body)).json() == {"stored": True}
-    market.work(Operation.objects.get(kind=EVENT_KIND).pk, EVENT_KIND)
+    drain()
 
     assert DeadLetter.objects.get().error_type == "RefundFailed"
 
@@ -98,7 +99,7 @@ def test_the_event_of_a_failed_refund_reaches_an_operator(market: Market, type: 
 def test_what_stripe_reports_is_compared_at_once(stack: Stack, sandbox: SandboxControls) -> None:
     """In any order, late and repeated. Nothing waits for the next reconciliation."""
     stack.env["STRIPE_WEBHOOK_SECRETS"] = "whsec_next,whsec_sandbox"
-    stack.start()
+    stack.start().add_celery_worker()
     sandbox.webhook(f"{stack.api_url}{ADDRESS}", copies=2, delay_s=1, newest_first=True)
     market = Market.opened(sandbox)
     ids = [market.order(publish=True) for _ in range(3)]
@@ -112,7 +113,7 @@ def test_what_stripe_reports_is_compared_at_once(stack: Stack, sandbox: SandboxC
 
     wait_until(lambda: market.ledger()[-1][2] == "refunded", message="not repaired")
     wait_until(lambda: {event["answer"] for event in sandbox.events()} == {200})
-    stored = Operation.objects.filter(kind=EVENT_KIND)
+    stored = Operation.objects.filter(kind=EVENT)
     settle_down(*stored.values_list("pk", flat=True))
     assert stored.count() == len(sandbox.events())
     drifts = DeadLetter.objects.filter(category=Category.DRIFT)

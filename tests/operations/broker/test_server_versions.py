@@ -161,6 +161,7 @@ def test_purchases_and_synchronisations(lab: Lab, servers: Servers) -> None:
         assert [shop.end_of(each)["state"] for each in bought] == ["done"] * 5
         assert shop.end_of(declined)["state"] == "failed"
         assert shop.ask("GET", "inventory")["items"] == [{"sku": "sku-1", "quantity": 5}]
+        stack.add_celery_worker()
         synchronised = shop.end_of(shop.ask("POST", "inventory/sync", "sync"))
         assert synchronised["state"] == "done"
         # The cached inventory is dropped after the commit.

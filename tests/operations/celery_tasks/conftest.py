@@ -12,7 +12,6 @@ from deploy.local import TREE
 from operations.celery import DurableTask, make_durable
 from operations.celery.calls import connections, own_connection, receipts
 from operations.celery.main import writes
-from operations.celery.tasks import durability
 from operations.states import deployments
 from sekali import discovery
 from tests.host.installation import HostProject
@@ -23,7 +22,7 @@ SITE = "tests.operations.celery_tasks.site"
 
 
 @pytest.fixture(autouse=True)
-def _own_applications(own_kinds, monkeypatch):
+def _own_applications(without_shop_tasks, monkeypatch):
     """Each test here makes its own Celery applications, whose tasks become kinds."""
     warnings.filterwarnings("ignore", "Call to deprecated setex")  # in Celery's result backend
     monkeypatch.setattr(discovery, "postponed", [])
@@ -32,8 +31,6 @@ def _own_applications(own_kinds, monkeypatch):
     monkeypatch.setattr(writes, "waiting", deque())
     monkeypatch.setattr(deployments, "_synonyms", [])
     yield
-    durability.applications.clear()
-    deployments.applications.clear()
     own_connection.close_idle()
     connections.close_kept()
 

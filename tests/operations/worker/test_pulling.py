@@ -1,13 +1,11 @@
 """A message wakes a worker, which pulls operations and makes a separate attempt at each."""
 
 import uuid
-from dataclasses import replace
 
 import httpx
 import pytest
 from django.contrib.auth.models import Group
 
-from deploy.local import platform_commands
 from deploy.local.ports import HOST
 from operations import operation
 from operations.broker import get_broker
@@ -18,6 +16,7 @@ from operations.states import Envelope
 from tests.lab.accepting import operator
 from tests.lab.processes import answers
 from tests.lab.waiting import wait_until
+from tests.operations.worker.celery_command import celery_command
 from tests.operations.worker.guest_project import django, start
 from tests.operations.worker.pulled_jobs import PROJECT, count_tasks, ended, job, jobs
 
@@ -124,9 +123,8 @@ def test_a_limit_of_tasks_per_child_counts_attempts(stack, job, options, tasks):
     for _ in range(3):
         job.enqueue()
     env = {**stack.env, **PROJECT, "GUEST_REDIS_URL": stack.broker_url}
-    command = platform_commands.worker(env, concurrency=1)
-    argv = ["sekali.celery" if word == "config" else word for word in command.argv]
-    stack.workers.append(stack.process(replace(command, argv=[*argv, *options])).start())
+    command = celery_command(env, "worker", "--concurrency=1", "--without-mingle", *options)
+    stack.workers.append(stack.process(command).start())
     assert count_tasks() == tasks
 
 

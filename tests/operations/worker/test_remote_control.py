@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from functools import partial
 
 import pytest
-from celery import current_app
 
 from operations.broker import get_broker
 from operations.broker.messages import Outgoing
 from operations.kinds import registry
 from operations.models import Attempt, Operation
 from operations.worker.kind_tasks import REVOKED
+from sekali.celery import app
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
@@ -29,7 +29,7 @@ class Remote:
 
     def __call__(self, command: str, **arguments: object) -> list[object]:
         """Send a command and return what the workers have answered."""
-        replies = current_app.control.broadcast(
+        replies = app.control.broadcast(
             command,
             arguments=arguments,
             reply=True,
@@ -46,7 +46,7 @@ def control(stack: Stack) -> Iterator[Remote]:
     """Remote control of a running worker, which a setting allows."""
     stack.env["WORKER_REMOTE_CONTROL"] = "1"
     stack.start(apis=0, sandbox=False)
-    with current_app.connection_for_write(stack.broker_url) as connection:
+    with app.connection_for_write(stack.broker_url) as connection:
         yield Remote(connection)
 
 
@@ -105,7 +105,7 @@ def test_one_attempt_is_found_and_terminated_after_a_duplicate(stack, tmp_path, 
     before = len(dropped())
     get_broker()._send([Outgoing(first.kind, str(first.id), first.kind)])
     wait_until(lambda: len(dropped()) > before)
-    with current_app.connection_for_write(stack.broker_url) as connection:
+    with app.connection_for_write(stack.broker_url) as connection:
         control = Remote(connection)
         wait_until(lambda: [len(each) for each in control("active")[0].values()] == [2])
         (found,) = control("query_task", ids=[str(first.id)])[0].values()
@@ -148,7 +148,7 @@ def test_a_worker_of_the_same_name_works_too(stack: Stack) -> None:
 def test_a_message_can_start_nothing_but_attempts(stack: Stack) -> None:
     """Without the settings that allow it. ``celery inspect`` works all the same."""
     stack.start(apis=0, dispatchers=0, sandbox=False)
-    with current_app.connection_for_write(stack.broker_url) as connection:
+    with app.connection_for_write(stack.broker_url) as connection:
         remote = Remote(connection)
         assert "WORKER_REMOTE_CONTROL" in str(remote("shutdown"))
         assert "celery.chord_unlock" not in str(remote("registered", builtins=True))
@@ -156,7 +156,7 @@ def test_a_message_can_start_nothing_but_attempts(stack: Stack) -> None:
         assert "prefetch_count" in str(remote("stats"))
         id = accept(publish=False)
         assert "WORKER_REMOTE_CONTROL" in str(remote("hello", from_node="x", revoked=[str(id)]))
-        current_app.send_task(
+        app.send_task(
             KIND,
             args=[str(id)],
             queue=registry.get(KIND).queue,
