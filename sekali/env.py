@@ -15,7 +15,6 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -186,18 +185,15 @@ def is_service_link(name: str) -> bool:
     return any(f"{service}_SERVICE_HOST" in os.environ for service in services)
 
 
-def unknown(prefix: str) -> list[tuple[str, str]]:
-    """Find variables with this prefix that no setting reads.
-
-    :returns: the name of each, and the most similar name of a setting, or ``""``
-    """
-    found = []
-    for name in sorted(os.environ):
-        is_read = name.removesuffix(_FILE) in VARIABLES
-        if name.startswith(prefix) and not is_read and not is_service_link(name):
-            similar = get_close_matches(name, VARIABLES, n=1, cutoff=0.6)
-            found.append((name, similar[0] if similar else ""))
-    return found
+def unknown(prefix: str) -> list[str]:
+    """Return the names of the variables with this prefix that no setting reads."""
+    return [
+        name
+        for name in sorted(os.environ)
+        if name.startswith(prefix)
+        and name.removesuffix(_FILE) not in VARIABLES
+        and not is_service_link(name)
+    ]
 
 
 def _database(url: str) -> dict[str, Any]:

@@ -26,9 +26,7 @@ _invalidations: PerTest[dict[object, list[Collection[str]]]] = PerTest(dict)
 
 
 def applies_to(entry: EntryDefinition[Any] | None) -> bool:
-    if entry is None or not is_in_memory(conf.CACHE_URL):
-        return False
-    return (entry.is_function or conf.SEKALI_CACHE_IN_TESTS) and current_test() is not None
+    return entry is not None and is_in_memory(conf.CACHE_URL) and current_test() is not None
 
 
 def get(key: str) -> bytes | None:

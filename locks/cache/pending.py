@@ -32,20 +32,21 @@ class Pending:
         self._at_commit: Counter[str] = Counter()
         _in_process.add(self)
 
-    def add_until_rollback(self, keys: Collection[str]) -> None:
+    def add(self, keys: Collection[str]) -> None:
+        self.at_end.update(keys)
         self._at_commit.update(keys)
         transaction_end.on_end(
             self._db, lambda _: self._at_commit.subtract(keys), with_savepoint=True
         )
 
     def __contains__(self, key: object) -> bool:
-        return key in self.at_end or bool(self._at_commit[str(key)])
+        return key in self.at_end
 
     def __call__(self, has_committed: bool) -> None:
         _in_process.discard(self)
         committed = {key for key, count in self._at_commit.items() if count and has_committed}
         has_callbacks = self._db.alias == database_alias()
-        if keys := self.at_end - committed if has_callbacks else self.at_end | committed:
+        if keys := self.at_end - committed if has_callbacks else self.at_end:
             drop_unrecorded(keys)
 
 

@@ -10,7 +10,6 @@ from contextvars import ContextVar
 from functools import cached_property
 
 from sekali import lazy
-from sekali.conf import conf
 
 # A web process that only calls tasks must not import the Redis client.
 _deleter = lazy.function("locks.cache.invalidation:deleter_before_calls")
@@ -40,8 +39,7 @@ current: ContextVar[tuple[_Call, ...]] = ContextVar("invalidating_calls", defaul
 @contextmanager
 def invalidating(find_keys: Callable[[], Iterable[str]]) -> Iterator[None]:
     """Run the block as a call whose ``invalidates`` has the keys that ``find_keys`` returns."""
-    calls = (*current.get(), _Call(find_keys)) if conf.SEKALI_STRICT_INVALIDATION else ()
-    token = current.set(calls)
+    token = current.set((*current.get(), _Call(find_keys)))
     try:
         yield
     finally:

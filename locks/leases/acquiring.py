@@ -9,7 +9,6 @@ from locks.leases.backends.interface import Deadlock, Refused
 from locks.leases.errors import LeaseHeld, LeaseUnavailable, held_by_caller
 from locks.leases.lease_state import MIN_TTL, LeaseState
 from locks.leases.retry import retry_once
-from sekali.conf import conf
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger("locks.leases.lease")  # a project's ``LOGGING`` may refer to this name
@@ -63,7 +62,7 @@ class Acquirer:
             self.state.backend.wait(self.state.claim, refused, seconds)
         except LeaseUnavailable as error:
             # A switch drops the waiters' connections. The next try tells that from an outage.
-            if error.answered or not conf.SEKALI_LEASES_AS_LOCKS:
+            if error.answered:
                 raise
             time.sleep(min(seconds, _SWITCH_PAUSE))
 
@@ -82,7 +81,7 @@ class Acquirer:
                 pause = _SWITCH_PAUSE if error.is_switching else 0
                 wait = end - boot_clock.now() - pause
                 may_pass = error.timed_out or error.is_switching
-                if not (may_pass and wait >= MIN_TTL and conf.SEKALI_LEASES_AS_LOCKS):
+                if not (may_pass and wait >= MIN_TTL):
                     raise
                 time.sleep(pause)
 

@@ -12,13 +12,11 @@ from locks.leases.lease import Lease, state_of
 class FunctionLease(Lease):
     """A lease that shares that of the call's ``resource``, even without ``reentrant``.
 
-    :param function_name: names the decorated function in a warning
     :param is_passed: whether the function gets the lease, and so can read a fence
     """
 
-    def __init__(self, key: str, function_name: str, *, is_passed: bool, **options: Any) -> None:
+    def __init__(self, key: str, *, is_passed: bool, **options: Any) -> None:
         super().__init__(key, **options)
-        self._function_name = function_name
         self._shares_resource = True
         self._needs_shared_fence = self._fenced and is_passed
 
@@ -31,7 +29,7 @@ class FunctionLease(Lease):
         finally:
             state, block = self._state, self._innermost_block()
             self._end_block()
-            keeper.need(state, asks_store=self._lasts_until_commit)
+            keeper.need(state, asks_store=self._until_commit)
             if block and not block.is_shared and state.may_be_stored:
                 others = keepers.of_open_transactions() if state.until_commit else []
                 keepers.hold(state, [keeper, *others])

@@ -21,7 +21,7 @@ class StaffView(ApiView):
 
     def initial(self, request: Any, *args: Any, **kwargs: Any) -> None:
         super().initial(request, *args, **kwargs)  # authenticates the user
-        is_hidden = hidden_text.applies_to(request.user, in_rest=True)
+        is_hidden = hidden_text.applies_to(request.user)
         self._until_response.enter_context(hidden_text.hiding(is_hidden))
 
 

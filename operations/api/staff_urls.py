@@ -5,10 +5,9 @@ from django.urls import path
 from operations.api.dead_letter_views import GroupList, LetterDetail, LetterList
 from operations.api.kind_control_views import KindDetail, KindList
 from operations.api.replay_run_views import RunDetail, RunList, RunPreview
-from operations.http.addresses import DEAD_LETTERS
 
 urlpatterns = [
-    path("ops/dead-letters", LetterList.as_view(), name=DEAD_LETTERS),
+    path("ops/dead-letters", LetterList.as_view(), name="sekali-dead-letters"),
     path("ops/dead-letters/<int:id>", LetterDetail.as_view()),
     path("ops/dead-letter-groups", GroupList.as_view()),
     path("ops/kinds", KindList.as_view()),

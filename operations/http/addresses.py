@@ -4,14 +4,11 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any
 
-from django.conf import settings
 from django.http import HttpRequest
 from django.urls import NoReverseMatch, URLResolver, get_resolver, reverse
 
 #: The name of the first URL in ``operations.api.status_urls``.
 OPERATIONS = "sekali-operations"
-#: The name of the first URL in ``operations.api.staff_urls``.
-DEAD_LETTERS = "sekali-dead-letters"
 
 
 def operations_url(request: HttpRequest) -> str:
@@ -37,12 +34,6 @@ def _operations_url(
         except NoReverseMatch:
             continue
     return ""
-
-
-def serves_staff_routes() -> bool:
-    return bool(getattr(settings, "ROOT_URLCONF", None)) and any(
-        _mounts(get_resolver(), DEAD_LETTERS)
-    )
 
 
 def _mounts(entry: Any, wanted: str) -> Iterator[tuple[str, set[str]]]:

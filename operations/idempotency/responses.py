@@ -128,15 +128,8 @@ class Incoming:
     #: finished it.
     waits: bool = False
 
-    def stored_form_of(self, fingerprint: str) -> str:
-        """Return the fingerprint to store, which a setting may seal with ``SECRET_KEY``.
-
-        A form's fingerprint is always sealed, because the form may contain a password.
-        """
-        is_sealed = self.is_over or conf.SEKALI_SEAL_FINGERPRINTS
-        return seals.seal(fingerprint) if is_sealed else fingerprint
-
     def is_repeat_of(self, first: StoredResponse) -> bool:
+        # A stored fingerprint is sealed, or else the plain hash.
         matches: Callable[[str], bool] = first.fingerprint.__eq__
         if seals.is_sealed(first.fingerprint):
             matches = partial(seals.matches, first.fingerprint)
@@ -223,7 +216,7 @@ def _insert(incoming: Incoming) -> "TakenKey | None":
         **incoming.identity._asdict(),
         "caller": incoming.identity.caller.name,
         "credentials": credentials[0] if credentials else None,
-        "fingerprint": incoming.stored_form_of(incoming.fingerprint),
+        "fingerprint": seals.seal(incoming.fingerprint),
         "method": incoming.method,
         "path": incoming.path,
         "is_form": incoming.is_form,
@@ -312,7 +305,7 @@ class TakenKey:
 
     def _final_fingerprint(self) -> str | None:
         final = self._incoming.final_fingerprint
-        return self._incoming.stored_form_of(final()) if final else None
+        return seals.seal(final()) if final else None
 
     def _write(self, sql: str, *values: Any) -> None:
         """Run a statement on this request's row, through psycopg's own cursor.

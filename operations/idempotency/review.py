@@ -26,7 +26,6 @@ from operations.idempotency.options import Options
 from operations.idempotency.transaction import ViewTransaction
 from operations.python_api.enqueueing import Enqueuer
 from operations.submission import Submission
-from sekali.conf import conf
 from sekali.discovery import place_of
 
 _CACHE = (
@@ -129,7 +128,7 @@ class _Watch:
 
     def note_hook(self, name: str, *, may_delay: bool) -> None:
         """Note a call from a callback. Only a transactional task may use ``delay()`` instead."""
-        method = "delay()" if may_delay and conf.SEKALI_STRICT_CHECKS else "delay_on_commit()"
+        method = "delay()" if may_delay else "delay_on_commit()"
         self.note(_FROM_HOOK, name, method)
 
     def warn(self) -> None:
@@ -138,8 +137,7 @@ class _Watch:
             texts = [f"A key runs {self._name} in a transaction.", *self._findings.values()]
             if self._findings.keys() == {_NO_SCOPE}:
                 texts[0] = f"{self._name} has no scope."
-            if conf.SEKALI_STRICT_CHECKS:
-                texts.append(f"See {place_of(self._view[0])}.")
+            texts.append(f"See {place_of(self._view[0])}.")
             warnings.warn(" ".join(texts), RuntimeWarning, 2)
 
 
@@ -203,7 +201,7 @@ def _identify(
     *more: Any,
 ) -> Identity:
     identity = identify(request, user, options, *more)
-    is_checked = conf.SEKALI_STRICT_CHECKS and not (options.scope or options.key)
+    is_checked = not (options.scope or options.key)
     if (
         is_checked
         and not _is_told_apart(identity, user)

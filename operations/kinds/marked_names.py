@@ -1,8 +1,8 @@
 """Converts between the two spellings of a name that contains a UUID, a decimal or a date.
 
-A task's argument of such a type is stored with kombu's marker. Without ``SEKALI_NAMES_FROM_TEXT``,
-the marker becomes part of the name: ``day:{'__type__': 'date', '__value__': '2026-03-01'}``.
-With that setting the name is ``day:2026-03-01``, but calls with the marked name may still be open.
+A task's argument of such a type is stored with kombu's marker. A name has the value's text:
+``day:2026-03-01``. A stored call's resource may have the marker instead:
+``day:{'__type__': 'date', '__value__': '2026-03-01'}``. Both names mean the same resource.
 """
 
 import ast
@@ -11,7 +11,6 @@ from itertools import product
 from typing import Any
 
 from operations.database import fetch_one
-from sekali.conf import conf
 from sekali.type_markers import is_marker, with_types
 
 _DATE = r"\d{4}-\d\d-\d\d"
@@ -54,12 +53,8 @@ def as_text(value: Any) -> Any:
 
 
 def unmarked(name: str) -> str:
+    """Return the name without markers. It is the key of the lease that both spellings share."""
     return _MARKER.sub(lambda found: str(as_text(ast.literal_eval(found[0]))), name)
-
-
-def lease_key(resource: str) -> str:
-    """Return the key of a resource's lease, which keeps calls of both spellings apart."""
-    return unmarked(resource) if conf.SEKALI_NAMES_FROM_TEXT else resource
 
 
 def spellings(name: str, *, whole_numbers: bool) -> list[str]:

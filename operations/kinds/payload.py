@@ -61,7 +61,6 @@ from operations.kinds.serializer_fields import (
 )
 from operations.observability import logs
 from sekali.conf import conf
-from sekali.type_markers import is_marker
 
 log = logs.get_logger(__name__)
 
@@ -495,7 +494,7 @@ def derived_columns(kind: Kind, input: Input, *, id: object, owner: object) -> d
     """Return the columns that depend on the input. Code that stores input must store these too."""
     values = template_values(kind, input)
     resource = kind.resource_of(id=id, owner=owner, payload=values)
-    if resource and kind.task and conf.SEKALI_NAMES_FROM_TEXT:
+    if resource and kind.task:
         resource = _spelling_in_use(kind, input, resource, id=id, owner=owner)
     return {"resource": resource, "rate_key": kind.rate_key_of(owner=owner, payload=values)}
 
@@ -508,8 +507,7 @@ def _spelling_in_use(kind: Kind, input: Input, resource: str, *, id: object, own
     # Spare a call with plain text the query, if the resource's lease is all that it needs.
     if not is_strict and kind.concurrency == 1 and shortened(names[-1]) == names[-1]:
         names = [resource]
-    # Prefer the spelling that this call would have had without the setting, whose calls it must
-    # not overtake.
+    # Prefer the spelling with this call's own markers, whose calls it must not overtake.
     with suppress(TypeError):  # a marker takes no format, as in "{day:.7}"
         names.insert(0, kind.resource_of(id=id, owner=owner, payload=_as_stored(kind, input)))
     if len(names := list(dict.fromkeys(map(shortened, names)))) == 1:
@@ -523,7 +521,7 @@ def template_values(kind: Kind, input: Input) -> Payload:
     The values are the validated ones, so that different spellings give the same name.
     """
     values = _as_stored(kind, input)
-    if kind.task and conf.SEKALI_NAMES_FROM_TEXT:
+    if kind.task:
         return {name: marked_names.as_text(value) for name, value in values.items()}
     return values
 
@@ -534,33 +532,10 @@ def _as_stored(kind: Kind, input: Input) -> Payload:
     }
 
 
-_warned_of_names: set[str] = set()
-
-
-def _warn_of_marked_name(kind_name: str, argument: str) -> None:
-    """Log ``name_differs_from_text`` once per task, for an argument such as a UUID or a date.
-
-    In ``resource``, ``unique`` and ``rate_key``, ``pk`` and ``str(pk)`` then give different names,
-    unless ``SEKALI_NAMES_FROM_TEXT`` is on.
-    """
-    if not (conf.SEKALI_NAMES_FROM_TEXT or kind_name in _warned_of_names):
-        _warned_of_names.add(kind_name)
-        reason = (
-            f"The argument {argument!r} has a type that JSON lacks, such as a UUID, a decimal or a "
-            "date. In resource, unique and rate_key it gives another name than its text does. "
-            f"Pass str({argument}) in every call, once no call with the old name is waiting, "
-            "or turn on SEKALI_NAMES_FROM_TEXT."
-        )
-        log.warning("name_differs_from_text", extra={"task": kind_name, "reason": reason})
-
-
 def _template_value(kind: Kind, name: str, input: Input) -> Any:
     if kind.signature and name in input.data and not is_secret(type(input.data[name])):
         with suppress(*MISMATCH):
-            value = plain(input.data[name])  # as a serializer field would represent the value
-            if isinstance(value, dict) and kind.task and is_marker(value):
-                _warn_of_marked_name(kind.name, name)
-            return value
+            return plain(input.data[name])  # as a serializer field would represent the value
     field = shape_of(kind.serializer).fields[name]
     value = value_of(field, input.data)
     if is_secret(type(value)):  # use a hash, because every secret has the same mask

@@ -14,7 +14,6 @@ from operations.kinds import Kind
 from operations.states.claimed_row import ClaimedRow
 from operations.states.shared_sql import CLAIM_IS_HELD, claim_parameters
 from operations.states.unique_values import IS_UNIQUE, stem_of
-from sekali.conf import conf
 
 #: An older call that sleeps or waits for a retry holds up nobody, as without a lease. One whose
 #: last attempt was lost or interrupted keeps its turn.
@@ -36,7 +35,7 @@ FROM turn WHERE {CLAIM_IS_HELD} RETURNING has_come
 
 
 def applies_to(kind: Kind) -> bool:
-    if not (kind.debounce and conf.SEKALI_LEASES_AS_LOCKS) or kind.fifo or kind.batch:
+    if not kind.debounce or kind.fifo or kind.batch:
         return False
     leases_resource = bool(kind.resource) and kind.concurrency == 1
     return leases_resource or marks.waits(kind.task.function if kind.task else kind.handler)

@@ -14,7 +14,6 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 
 from deploy.local.command import Command
-from operations.diagnostics import checks
 from sekali import env
 from tests.lab.services import Lab
 
@@ -26,16 +25,6 @@ def _declared_here() -> Iterator[None]:
     yield
     env.VARIABLES.clear()
     env.VARIABLES.update(before)
-
-
-def test_a_misspelt_variable_is_an_error_that_names_the_right_one(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    assert checks.check_variables() == []
-    monkeypatch.setenv("SEKALI_CLAIM_TLL", "30")
-    (error,) = checks.check_variables()
-    assert error.id == "operations.E018"
-    assert error.hint == "Did you mean SEKALI_CLAIM_TTL?"
 
 
 def test_a_value_may_come_from_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

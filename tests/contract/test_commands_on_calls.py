@@ -18,7 +18,6 @@ pytestmark = pytest.mark.slow
 
 DEBOUNCE = "`unique`, `debounce` and `max_delay`"
 #: With older defaults, a debounced call takes no more merges once it has been claimed.
-merging_until_leased = pytest.mark.defaults("0.17", "0.15")
 
 
 def debounced(jobs, by=None):
@@ -55,7 +54,6 @@ def test_a_call_that_is_merely_due_is_postponed(jobs):
 
 
 @feature(DEBOUNCE)
-@merging_until_leased
 @pytest.mark.parametrize("by", ["decorator", "resource"])
 @pytest.mark.parametrize("pause", [600, 86_400])
 def test_run_now_outlasts_a_wait_for_a_lease(jobs, settings, monkeypatch, by, pause):
@@ -76,7 +74,6 @@ def test_run_now_outlasts_a_wait_for_a_lease(jobs, settings, monkeypatch, by, pa
 
 
 @feature(DEBOUNCE)
-@merging_until_leased
 @pytest.mark.parametrize("end", [rescue.return_claims_of, rescue.rescue_claims_of])
 def test_run_now_outlasts_a_claim_that_ends_before_the_function_begins(jobs, end):
     job = debounced(jobs, "decorator")  # with a lease, a claimed call keeps its unique key

@@ -21,6 +21,7 @@ from rest_framework.throttling import UserRateThrottle
 
 from operations.api import SubmitView, waiting
 from operations.http import request_counts
+from operations.kinds import seals
 from operations.models import IdempotencyRecord, KindControl, Operation
 from tests.contract import feature
 from tests.contract.jobs import Operations, Tasks
@@ -278,9 +279,10 @@ def test_the_job_gets_the_versions_that_the_view_has_compared(jobs, site):
 @pytest.mark.parametrize("successor", ["operation", "task"])
 @pytest.mark.parametrize("is_sealed", [False, True])
 def test_the_key_of_a_former_kind_gets_its_first_call(
-    jobs, site, restock, durable_app, settings, successor, is_sealed
+    jobs, site, restock, durable_app, monkeypatch, successor, is_sealed
 ):
-    settings.SEKALI_SEAL_FINGERPRINTS = is_sealed
+    if not is_sealed:  # as a database of 0.17.0 may have it
+        monkeypatch.setattr(seals, "seal", lambda *parts: "".join(parts))
     first = site.post().json()
     jobs.work()
 

@@ -1,4 +1,4 @@
-"""With ``SEKALI_DEFAULTS``, a call waits for its lease, and its transaction keeps every lease."""
+"""By default, a call waits for its lease, and its transaction keeps every lease."""
 
 import asyncio
 import threading
@@ -16,20 +16,19 @@ from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import Handle, current_claim
 from operations.models import Operation
 from operations.states import rescue
-from sekali.conf import conf
 from tests.contract import feature
 from tests.contract.job_declarations import STEPS
 from tests.contract.jobs import fresh, is_waiting
 from tests.contract.lease_features import COVERS, HELD, WAITS, before_commit, held
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE
-from tests.locks.leases.holding import block, take_away, unavailable
+from tests.locks.leases.holding import block, take_away, unavailable, without_until_commit
 from tests.operations.attempts.conftest import as_worker  # noqa: F401
 from tests.operations.idempotent.site import closing
 
 __all__ = ["before_commit"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15", "0.14")]
+pytestmark = pytest.mark.slow
 
 
 def declare(jobs, if_held=None, retrying=(), **options):
@@ -79,24 +78,20 @@ DEBOUNCED = {"unique": "{name}", "debounce": 600}
 
 @feature(HELD)
 @pytest.mark.parametrize(
-    ("defaults", "options", "waits"),
+    ("options", "waits"),
     [
-        ("", {}, False),
-        ("", {"if_held": "wait"}, True),
-        ("0.14", {"if_held": "raise"}, False),
-        ("0.14", {"retrying": (LeaseHeld,)}, False),
-        ("0.14", {"retrying": (LeaseError,), "if_held": "wait"}, False),
-        ("0.14", {"retrying": (LeaseUnavailable, Exception)}, True),
-        ("0.14", DEBOUNCED, False),
-        ("0.14", DEBOUNCED | {"if_held": "wait"}, True),
-        ("0.14", DEBOUNCED | {"resource": "other"}, True),
-        ("0.15", {"if_held": "raise"}, False),
-        ("0.15", {"retrying": (LeaseHeld,)}, False),
-        ("0.15", {"retrying": (LeaseUnavailable, Exception)}, True),
+        ({}, True),
+        ({"if_held": "wait"}, True),
+        ({"if_held": "raise"}, False),
+        ({"retrying": (LeaseHeld,)}, False),
+        ({"retrying": (LeaseError,), "if_held": "wait"}, False),
+        ({"retrying": (LeaseUnavailable, Exception)}, True),
+        (DEBOUNCED, True),
+        (DEBOUNCED | {"if_held": "wait"}, True),
+        (DEBOUNCED | {"resource": "other"}, True),
     ],
 )
-def test_which_calls_wait(jobs, settings, defaults, options, waits):
-    settings.SEKALI_DEFAULTS = defaults
+def test_which_calls_wait(jobs, options, waits):
     row = jobs.call(declare(jobs, **options))
     if "debounce" in options:
         jobs.skip_wait()
@@ -127,7 +122,7 @@ def test_a_waiting_call_has_not_begun(jobs):
 
 
 @feature(HELD)
-def test_a_call_looks_every_30_seconds_and_only_old_defaults_limit_its_wait(jobs):
+def test_a_call_looks_every_30_seconds_and_waits_without_a_limit(jobs):
     row = jobs.call(declare(jobs, retrying=(Exception,)))
     with Lease("a", ttl=600):
         age(row, 3000)
@@ -135,18 +130,12 @@ def test_a_call_looks_every_30_seconds_and_only_old_defaults_limit_its_wait(jobs
         jobs.skip_wait()
         age(row, 7000)
         row = jobs.attempt(row)
-    if conf.SEKALI_LEASES_AS_LOCKS:
-        assert is_waiting(row)
-        assert is_due_soon(row)
-    else:
-        assert row.history.get().error_type == "DeferredTooLong"
+    assert is_waiting(row)
+    assert is_due_soon(row)
 
 
 @feature(WAITS)
-@pytest.mark.parametrize("defaults", ["", "0.14", "0.15"])
-def test_a_call_looks_for_its_own_old_lease_every_30_seconds(jobs, settings, monkeypatch, defaults):
-    settings.SEKALI_DEFAULTS = defaults
-
+def test_a_call_looks_for_its_own_old_lease_every_30_seconds(jobs, monkeypatch):
     @jobs.declare(atomic=False)
     @leased("a", ttl=86_400)
     def build():
@@ -160,9 +149,8 @@ def test_a_call_looks_for_its_own_old_lease_every_30_seconds(jobs, settings, mon
 
 
 @feature(WAITS)
-@pytest.mark.parametrize("defaults", ["", "0.14", "0.15"])
-def test_looking_for_its_own_old_lease_repeats_no_work(jobs, settings, monkeypatch, defaults):
-    settings.SEKALI_DEFAULTS, mails = defaults, []
+def test_looking_for_its_own_old_lease_repeats_no_work(jobs, monkeypatch):
+    mails = []
 
     @jobs.declare(atomic=False)
     def build():
@@ -219,9 +207,12 @@ def test_a_release_by_the_owner_token_waits_for_the_commit(jobs):
 
 
 @feature(COVERS)
-@pytest.mark.parametrize("defaults", ["", "0.14", "0.15"])
-def test_without_the_setting_only_a_block_gets_the_functions_lease(jobs, settings, defaults):
-    settings.SEKALI_DEFAULTS = defaults
+@pytest.mark.parametrize("until_commit", [True, False])
+def test_without_until_commit_only_a_block_gets_the_functions_lease(
+    jobs, monkeypatch, until_commit
+):
+    if not until_commit:
+        without_until_commit(monkeypatch)
     function = leased("a", ttl=600)(lambda: None)
 
     @wraps(function, assigned=())
@@ -232,7 +223,7 @@ def test_without_the_setting_only_a_block_gets_the_functions_lease(jobs, setting
         return lease.acquire() and lease.release()
 
     row = jobs.attempt(jobs.call(jobs.declare(atomic=True)(work)))
-    assert (row.result, held()) == (bool(defaults), [])
+    assert (row.result, held()) == (until_commit, [])
 
 
 @feature(COVERS)

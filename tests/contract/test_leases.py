@@ -9,12 +9,11 @@ from locks import Lease, LeaseHeld, LeaseLost, leased, release
 from locks.leases.held_leases import held_leases
 from operations import current_claim
 from operations.states import cancellation, rescue
-from sekali.conf import conf
 from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.contract.lease_features import COVERS, WAITS, before_commit, held
 from tests.lab.scripted.models import Counter
-from tests.locks.leases.holding import take_away
+from tests.locks.leases.holding import take_away, without_until_commit
 
 __all__ = ["before_commit"]
 
@@ -23,8 +22,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.quick
 @feature(COVERS)
-@pytest.mark.defaults("")
-def test_only_the_jobs_own_leases_last_until_the_commit(jobs, before_commit):
+def test_without_until_commit_only_the_jobs_own_leases_last(jobs, before_commit, monkeypatch):
+    without_until_commit(monkeypatch)
     seen = []
     before_commit.append(lambda: seen.append(held()))
 
@@ -80,10 +79,7 @@ def test_a_lost_lease_rolls_the_job_back(jobs, before_commit, has_returned):
     retrying = {"autoretry_for": (LeaseLost,)}
 
     def lose(lease):
-        if conf.defaults.until_commit:
-            take_away()  # the holder's own release would wait for the commit
-        else:
-            release(lease.key, lease.owner)
+        take_away()  # the holder's own release would wait for the commit
         with suppress(LeaseLost):
             lease.renew()
 
@@ -199,10 +195,9 @@ def test_the_owner_token_has_the_same_form_as_outside_a_job(jobs):
 
 
 @feature(COVERS)
-@pytest.mark.defaults("")
 def test_a_function_that_releases_its_lease_itself_commits(jobs):
     @jobs.declare(atomic=True)
-    @leased("a", ttl=600)
+    @leased("a", ttl=600, until_commit=False)
     def write(*, lease):
         Counter.objects.create(name="a")
         lease.release()
@@ -228,8 +223,7 @@ def test_the_lease_of_a_step_lasts_until_its_commit(jobs, before_commit):
         current_claim().step("helper", lambda: [add()])
 
     assert jobs.attempt(jobs.call(work)).state == "done"
-    of_helper = ["a"] if conf.defaults.until_commit else []
-    assert seen == [["a"], [], ["a"], [], of_helper, []]
+    assert seen == [["a"], [], ["a"], [], ["a"], []]
 
 
 @feature(COVERS)

@@ -27,7 +27,7 @@ from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.idempotent.site import elsewhere
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
+pytestmark = pytest.mark.slow
 
 __all__ = ["chief", "pass_time", "staff"]
 
@@ -72,17 +72,14 @@ def test_a_helper_waits(jobs, monkeypatch):
 
 @feature(HELD)
 @pytest.mark.parametrize(
-    ("defaults", "options", "least", "most"),
+    ("options", "least", "most"),
     [
-        ("0.15", {"time_limit": 900}, 60, 60),
-        ("0.15", {"time_limit": 900, "soft_time_limit": 100}, 1, 50),
-        ("0.15", {"autoretry_for": (LeaseHeld,)}, 0, 0),
-        ("0.14", {}, 0, 0),
+        ({"time_limit": 900}, 60, 60),
+        ({"time_limit": 900, "soft_time_limit": 100}, 1, 50),
+        ({"autoretry_for": (LeaseHeld,)}, 0, 0),
     ],
 )
-def test_how_long_a_helper_waits(jobs, settings, waits, defaults, options, least, most):
-    settings.SEKALI_DEFAULTS = defaults
-
+def test_how_long_a_helper_waits(jobs, waits, options, least, most):
     @jobs.declare(**both(**options))
     @leased("own", ttl=600)
     def work():
@@ -193,12 +190,10 @@ def test_a_finished_function_survives_if_its_lease_only_vanished(jobs, chief, op
 
 
 @feature(COVERS)
-@pytest.mark.parametrize("why", ["expired", "fenced", "retried"])
-def test_other_losses_stay_errors(jobs, settings, pass_time, why):
-    settings.SEKALI_TOLERATE_LEASE_EXPIRY = why != "expired"
-
+@pytest.mark.parametrize("why", ["fenced", "retried"])
+def test_other_losses_stay_errors(jobs, why):
     def plain():
-        return pass_time(700) if why == "expired" else take_away()
+        take_away()
 
     def fenced(*, lease):
         take_away()

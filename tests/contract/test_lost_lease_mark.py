@@ -10,7 +10,7 @@ from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.dead_letters.pages import read
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15", "0.14")]
+pytestmark = pytest.mark.slow
 
 __all__ = ["chief", "staff"]
 
@@ -43,8 +43,7 @@ def test_the_list_marks_a_call_that_ran_again(jobs, locks, chief, losses, retrie
 
 @feature("Retries and dead letters")
 @pytest.mark.parametrize("atomic", [True, False])
-def test_the_admin_shows_a_loss_that_raised_no_error(jobs, locks, chief, settings, atomic):
-    settings.SEKALI_DEFAULTS = "0.15"
+def test_the_admin_shows_a_loss_that_raised_no_error(jobs, locks, chief, atomic):
     losses = [locks.flush]
 
     @jobs.declare(atomic=atomic)

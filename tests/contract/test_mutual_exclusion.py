@@ -22,6 +22,7 @@ from locks import Lease, leased
 from locks.leases.lease_state import LeaseState
 from operations import current_claim
 from operations.api import idempotent
+from operations.kinds import marked_names
 from operations.models import StoredResponse
 from tests.contract import feature
 from tests.contract.job_declarations import STEPS
@@ -29,6 +30,7 @@ from tests.contract.jobs import Operations
 from tests.contract.lease_features import COVERS
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE, wait_until
+from tests.locks.leases.holding import without_until_commit
 from tests.operations.idempotent.browser import MIDDLEWARE, NAVIGATION, Browser, page
 from tests.operations.idempotent.site import IdempotentSite, closing
 
@@ -178,8 +180,7 @@ def cases():
         sample = set(zip(HOLDERS, chance.sample(list(HOLDERS), len(HOLDERS)), strict=True))
         for pair in itertools.product(HOLDERS, repeat=2):
             marks = () if pair in sample else pytest.mark.release
-            defaults = "0.15" if SAVEPOINTS.keys() & pair else chance.choice(["0.14", "0.15"])
-            yield pytest.param(*pair, chance.choice(list(IDS)), moment, defaults, marks=marks)
+            yield pytest.param(*pair, chance.choice(list(IDS)), moment, marks=marks)
 
 
 @pytest.fixture
@@ -217,9 +218,8 @@ def count(world, first, second, ids, moment):
 
 
 @feature(COVERS)
-@pytest.mark.parametrize(("first", "second", "ids", "moment", "defaults"), list(cases()))
-def test_no_pair_loses_an_update(jobs, world, settings, first, second, ids, moment, defaults):
-    settings.SEKALI_DEFAULTS = defaults
+@pytest.mark.parametrize(("first", "second", "ids", "moment"), list(cases()))
+def test_no_pair_loses_an_update(jobs, world, first, second, ids, moment):
     assert count(world, first, second, ids, moment) == 2
 
 
@@ -237,7 +237,7 @@ def test_no_pair_loses_an_update(jobs, world, settings, first, second, ids, mome
     ],
     ids="-".join,
 )
-@pytest.mark.defaults("")
-def test_without_the_setting_an_update_is_lost(jobs, world, settings, case):
-    settings.SEKALI_DEFAULTS = ""
+def test_control_an_early_release_or_a_second_name_loses_an_update(jobs, world, monkeypatch, case):
+    without_until_commit(monkeypatch)
+    monkeypatch.setattr(marked_names, "as_text", lambda value: value)
     assert count(world, *case) == 1

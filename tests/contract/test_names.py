@@ -2,20 +2,21 @@
 
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
+from unittest import mock
 from uuid import UUID
 
 import pytest
 from django.db import connection
-from django.test import override_settings
 
 from locks import Lease
 from locks.leases.held_leases import held_leases
 from operations import BadPayload, Handle, open_calls
 from operations.attempts.release import lease_owner, release_resource
+from operations.kinds import marked_names
 from tests.contract import feature
 from tests.lab.query_plans import explained
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15", "0.14")]
+pytestmark = pytest.mark.slow
 
 RESOURCE = "`resource` and `concurrency`"
 PK = UUID(int=7)
@@ -31,27 +32,29 @@ def declare(jobs, **options):
     return work
 
 
-@override_settings(SEKALI_DEFAULTS="")
-def call_before_switch(jobs, *args):
-    return jobs.call(*args)
+def call_with_marked_name(jobs, *args):
+    """Store a call whose resource has kombu's markers, as a database of 0.17.0 may have."""
+    with mock.patch.multiple(
+        marked_names, as_text=lambda value: value, first_in_use=mock.Mock(return_value=None)
+    ):
+        return jobs.call(*args)
 
 
 @feature(RESOURCE)
 @pytest.mark.quick
-def test_a_value_has_the_names_of_its_text(jobs, caplog):
+def test_a_value_has_the_names_of_its_text(jobs):
     work = declare(jobs, unique="{pk}", rate="9/s", rate_key="{pk}")
     for value, text in [*((each, str(each)) for each in VALUES), ([PK], [str(PK)])]:
         row = jobs.call(work, value)
         assert (row.resource, row.rate_key) == (f"a:{text}", f"{text}")
         assert jobs.call(work, text) == row
-    assert "name_differs_from_text" not in caplog.text
 
 
 @feature("`order` and `on_dead`")
 @pytest.mark.parametrize("value", VALUES, ids=repr)
 def test_new_calls_wait_behind_those_with_the_old_name(jobs, value):
     work = declare(jobs, order="fifo")
-    old = call_before_switch(jobs, work, value)
+    old = call_with_marked_name(jobs, work, value)
     assert ("__type__" in old.resource) == jobs.is_task
     new = [jobs.call(work, value), jobs.call(work, str(value))]
     assert [jobs.attempt(row).state for row in new] == ["pending"] * 2
@@ -62,33 +65,30 @@ def test_new_calls_wait_behind_those_with_the_old_name(jobs, value):
 @feature("`order` and `on_dead`")
 def test_each_spelling_keeps_its_order_if_both_have_waiting_calls(jobs):
     work = declare(jobs, order="fifo")
-    old = [call_before_switch(jobs, work, pk).resource for pk in (PK, str(PK))]
+    old = [call_with_marked_name(jobs, work, pk).resource for pk in (PK, str(PK))]
     assert [jobs.call(work, pk).resource for pk in (PK, str(PK))] == old
 
 
 @feature("`order` and `on_dead`")
 def test_a_dead_letter_with_the_old_name_still_blocks(jobs):
     work = declare(jobs, order="fifo", on_dead="block")
-    assert jobs.attempt(call_before_switch(jobs, work, PK, True)).state == "dead"
+    assert jobs.attempt(call_with_marked_name(jobs, work, PK, True)).state == "dead"
     assert jobs.attempt(jobs.call(work, PK)).state == "pending"
 
 
 @feature(RESOURCE)
-@pytest.mark.parametrize("is_on", [True, False])
-def test_a_call_with_the_old_name_needs_the_lease_of_the_text(jobs, settings, is_on):
-    old = call_before_switch(jobs, declare(jobs), PK)
-    settings.SEKALI_NAMES_FROM_TEXT = is_on
+def test_a_call_with_the_old_name_needs_the_lease_of_the_text(jobs):
+    old = call_with_marked_name(jobs, declare(jobs), PK)
     with Lease(f"a:{PK}", ttl=30):
-        assert jobs.attempt(old).state == ("done" if jobs.is_task and not is_on else "pending")
+        assert jobs.attempt(old).state == "pending"
 
 
 @feature(RESOURCE)
-def test_a_rescue_releases_the_lease_under_either_name(jobs):
-    old = call_before_switch(jobs, declare(jobs), PK)
-    for key in (old.resource, f"a:{PK}"):
-        assert Lease(key, ttl=600, owner=lease_owner(old.id, "lost")).acquire()
-        release_resource(old.resource, old.id, "lost")
-        assert list(held_leases()) == []
+def test_a_rescue_releases_the_lease_of_the_text(jobs):
+    old = call_with_marked_name(jobs, declare(jobs), PK)
+    assert Lease(f"a:{PK}", ttl=600, owner=lease_owner(old.id, "lost")).acquire()
+    release_resource(old.resource, old.id, "lost")
+    assert list(held_leases()) == []
 
 
 @feature(RESOURCE)
@@ -117,7 +117,7 @@ def test_open_calls_finds_old_and_long_names(jobs, template):
     work = declare(jobs, resource=template)
     moments = [datetime(2026, 1, 2, 3, tzinfo=UTC)] * jobs.is_task
     for value in (PK, Decimal(5), Decimal("1.5"), date(2026, 1, 2), time(9, 30), *moments):
-        old = call_before_switch(jobs, work, value)
+        old = call_with_marked_name(jobs, work, value)
         for name in (template.format(pk=value), old.resource):
             assert open_calls(name) == [Handle(old.id)]
 
@@ -153,7 +153,7 @@ def test_the_lookups_read_no_calls_of_other_resources(jobs):
 )
 def test_text_costs_a_query_only_where_the_lease_does_not_suffice(jobs, options, pk, looks):
     work = declare(jobs, **options)
-    old = call_before_switch(jobs, work, PK)
+    old = call_with_marked_name(jobs, work, PK)
     with explained("AS names") as statements:
         new = jobs.call(work, pk)
     assert (len(statements), new.resource == old.resource) == (looks, looks)

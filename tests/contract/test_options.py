@@ -85,16 +85,6 @@ def test_a_resource_admits_so_many_calls_at_once(jobs, concurrency, second):
             may_end.set()
 
 
-@feature("`resource` and `concurrency`")
-@pytest.mark.defaults("")
-def test_only_an_operation_takes_a_uuid_and_its_text_for_one_resource(jobs):
-    """A new spelling for tasks would let calls overtake those that an earlier release stored."""
-    job, id = jobs.declare(resource="order:{value}")(echo), uuid.uuid4()
-    typed, again, text = (jobs.call(job, value).resource for value in (id, id, str(id)))
-    assert (again, text) == (typed, f"order:{id}")
-    assert (typed != text) is jobs.is_task
-
-
 @pytest.mark.quick
 @feature("`order` and `on_dead`")
 @pytest.mark.parametrize(("on_dead", "later"), [("continue", "done"), ("block", "pending")])

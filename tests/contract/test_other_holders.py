@@ -20,7 +20,7 @@ from tests.locks.leases.conftest import pass_time, proxy
 from tests.locks.leases.holding import take_away, unavailable
 from tests.operations.idempotent.site import elsewhere
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
+pytestmark = pytest.mark.slow
 
 __all__ = ["pass_time", "proxy"]
 
@@ -160,7 +160,6 @@ def events(locks, pass_time, monkeypatch):
 
 
 @feature(COVERS)
-@pytest.mark.defaults("0.17")
 @pytest.mark.parametrize(
     ("backend", "words", "ending"),
     [
@@ -184,7 +183,6 @@ def test_an_expired_lease_needs_the_stores_proof(
 
 
 @feature(COVERS)
-@pytest.mark.defaults("0.17")
 @pytest.mark.parametrize(("words", "ending"), [("expire-here", DONE), ("expire", DEAD)])
 def test_a_store_without_records_must_still_have_the_lease(
     ending_after, events, settings, words, ending
@@ -194,7 +192,6 @@ def test_a_store_without_records_must_still_have_the_lease(
 
 
 @feature(COVERS)
-@pytest.mark.defaults("0.17")
 def test_a_record_from_before_the_calls_grant_proves_nothing(ending_after, events):
     for event in events("visit save"):
         event()
@@ -202,7 +199,6 @@ def test_a_record_from_before_the_calls_grant_proves_nothing(ending_after, event
 
 
 @feature(COVERS)
-@pytest.mark.defaults("0.17")
 @pytest.mark.parametrize(
     ("words", "ending"),
     [
@@ -230,21 +226,12 @@ def test_an_expired_resource_needs_the_same_proof(ending_after, events, monkeypa
 
 
 @feature(COVERS)
-@pytest.mark.defaults("0.17")
 @pytest.mark.parametrize(("words", "ending"), [("expire", DONE), ("expire visit", DEAD)])
 def test_a_listed_error_is_not_raised_for_a_harmless_expiry(ending_after, events, words, ending):
     assert ending_after(*events(words), listed=(LeaseLost,)) == ending
 
 
 @feature(COVERS)
-@pytest.mark.parametrize("words", ["expire", "expire-here"])
-def test_an_expiry_is_an_error_with_older_defaults(ending_after, events, settings, words):
-    settings.SEKALI_DEFAULTS = "0.16"
-    assert ending_after(*events(words)) == DEAD
-
-
-@feature(COVERS)
-@pytest.mark.defaults("0.17")
 def test_a_function_that_can_use_its_fence_never_outlasts_an_expiry(jobs, pass_time):
     @jobs.declare(atomic=False, **both(max_retries=0))
     @leased("a", ttl=600)
@@ -268,7 +255,6 @@ def test_a_listed_error_repeats_the_call(jobs, events, words):
 
 
 @feature(COVERS)
-@pytest.mark.defaults("0.17")
 def test_a_holder_without_a_record_goes_unnoticed_after_an_expiry(ending_after, events):
     # The documented limit: a holder on 0.15.0, or a snapshot from before that holder's grant.
     assert ending_after(*events("save expire visit restore")) == DONE

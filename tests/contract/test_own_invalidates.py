@@ -6,11 +6,12 @@ import pytest
 from celery import group
 from django.db import transaction
 
+from locks.cache import running_calls
 from locks.cache.definition import definitions
 from tests.contract import feature
 from tests.locks.cache.cached_function import declare, elsewhere
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
+pytestmark = pytest.mark.slow
 
 INVALIDATES = "`invalidates`"
 
@@ -34,12 +35,14 @@ def child(jobs):
 
 
 @feature(INVALIDATES)
-@pytest.mark.parametrize("is_strict", [True, False])
+@pytest.mark.parametrize("is_guarded", [True, False])
 @pytest.mark.parametrize("way", [pytest.param("one", marks=pytest.mark.quick), "many", "eager"])
 def test_neither_a_call_nor_its_children_read_the_old_value(
-    jobs, plan, child, settings, is_strict, way
+    jobs, plan, child, monkeypatch, is_guarded, way
 ):
-    settings.SEKALI_STRICT_INVALIDATION, seen = is_strict, []
+    if not is_guarded:
+        monkeypatch.setattr(running_calls._Call, "keys", frozenset())
+    seen = []
 
     @jobs.declare(atomic=False, invalidates=[plan.on(of="{of}")])
     def upgrade(of: str):
@@ -57,7 +60,7 @@ def test_neither_a_call_nor_its_children_read_the_old_value(
         upgrade.apply(["a"], throw=True)
     else:
         jobs.attempt(jobs.call(upgrade, "a"))
-    assert seen == (["pro", "free", "pro", "team", "free", "team"] if is_strict else ["free"] * 6)
+    assert seen == (["pro", "free", "pro", "team", "free", "team"] if is_guarded else ["free"] * 6)
 
 
 @feature(INVALIDATES)
@@ -81,7 +84,7 @@ def test_calls_in_a_transaction_delete_once_and_again_at_its_end(jobs, plan, chi
 
 @feature(INVALIDATES)
 def test_a_utc_time_matches_its_key(jobs, plan, settings):
-    settings.SEKALI_DEFAULTS, settings.TIME_ZONE = "0.14", "Asia/Tokyo"
+    settings.TIME_ZONE = "Asia/Tokyo"
     noon = datetime(2030, 1, 2, 12, tzinfo=UTC)
 
     @jobs.declare(invalidates=[plan.on(of="{at}"), plan.on(of="{times}")])
@@ -95,9 +98,8 @@ def test_a_utc_time_matches_its_key(jobs, plan, settings):
 
 
 @feature(INVALIDATES)
-@pytest.mark.parametrize("is_strict", [True, False])
-def test_an_atomic_call_that_invalidates_and_raises_deletes(jobs, plan, settings, is_strict):
-    settings.SEKALI_STRICT_INVALIDATION, plan.source = is_strict, "pro"
+def test_an_atomic_call_that_invalidates_and_raises_deletes(jobs, plan):
+    plan.source = "pro"
 
     @jobs.declare(atomic=True)
     def rejected():
@@ -105,4 +107,4 @@ def test_an_atomic_call_that_invalidates_and_raises_deletes(jobs, plan, settings
         raise PermissionError
 
     jobs.attempt(jobs.call(rejected))
-    assert plan("a") == ("pro" if is_strict else "free")
+    assert plan("a") == "pro"

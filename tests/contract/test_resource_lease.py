@@ -1,14 +1,10 @@
 from contextlib import suppress
-from datetime import date
-from decimal import Decimal
-from uuid import UUID
 
 import pytest
 
 from locks import Lease, LeaseLost, leased, release
 from locks.leases.held_leases import held_leases
 from operations import current_claim
-from operations.kinds import payload
 from tests.contract import feature
 from tests.contract.lease_features import RESOURCE
 from tests.lab.scripted.models import Counter
@@ -104,21 +100,3 @@ def test_a_second_lease_with_the_name_of_the_jobs_resource_says_who_holds_it(job
     attempt = jobs.attempt(jobs.call(work, "A")).history.get()
     assert attempt.error_type == "LeaseHeld"
     assert "already holds the lease on 'a' as its resource" in attempt.message
-
-
-@feature(RESOURCE)
-@pytest.mark.parametrize("value", [UUID(int=7), Decimal("1.5"), date(2026, 1, 2)], ids=repr)
-@pytest.mark.defaults("")
-def test_a_name_that_differs_from_its_text_gets_one_warning(jobs, value, caplog, monkeypatch):
-    monkeypatch.setattr(payload, "_warned_of_names", set())
-
-    @jobs.declare(resource="a:{id}")
-    def work(id):
-        pass
-
-    assert jobs.call(work, str(value)).resource == f"a:{value}"
-    assert "name_differs_from_text" not in caplog.text
-    (name,) = {jobs.call(work, value).resource for _ in range(2)}
-    reasons = [each.reason for each in caplog.records if each.msg == "name_differs_from_text"]
-    assert (name != f"a:{value}") == jobs.is_task
-    assert ["Pass str(id)" in each for each in reasons] == [True] * jobs.is_task

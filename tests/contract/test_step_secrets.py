@@ -43,10 +43,17 @@ class Model(BaseModel):
 CLIENT = Object(api_key=KEY)
 
 
+@pytest.fixture(params=[True, False], ids=["encrypted", "plain"])
+def encrypts(request, monkeypatch):
+    """Also runs a test with results in plain text, as a database of 0.17.0 may have them."""
+    if not request.param:
+        monkeypatch.setattr(step_secrets, "protect", lambda text: text)
+    return request.param
+
+
 @pytest.fixture
 def bill(jobs):
     """A job that waits once after its step, and then checks that it still has the key."""
-    step_secrets._warn_once.cache_clear()
 
     @with_steps(jobs)
     def bill():
@@ -78,20 +85,16 @@ def bill(jobs):
         ({"$object": 1, step_secrets.ENCRYPTED: "text"}, False),
     ],
 )
-@pytest.mark.defaults("0.17", "0.15", "0.14")
 def test_which_results_are_encrypted(result, is_encrypted):
     text = encoding.to_text(result, 10_000)
-    stored = step_secrets.protect(text, "bill")
+    stored = step_secrets.protect(text)
     assert KEY not in stored if is_encrypted else stored == text
     assert step_secrets.decrypted(json.loads(stored)) == json.loads(text)
 
 
-@pytest.mark.parametrize("encrypts", [True, False])
-def test_the_export_keeps_the_other_fields_of_a_record(settings, encrypts):
-    settings.SEKALI_ENCRYPT_STEPS = encrypts
-
+def test_the_export_keeps_the_other_fields_of_a_record(encrypts):
     def exported(result):
-        stored = step_secrets.protect(encoding.to_text(result, 1000), "bill")
+        stored = step_secrets.protect(encoding.to_text(result, 1000))
         return step_secrets.for_export(json.loads(stored))
 
     assert encoding.decode(exported([Record("Zoe", api_key=KEY)])) == [Record("Zoe")]
@@ -99,15 +102,11 @@ def test_the_export_keeps_the_other_fields_of_a_record(settings, encrypts):
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("encrypts", [True, False])
 @feature("`steps`")
-def test_the_key_is_encrypted_or_else_reported_once(jobs, bill, settings, caplog, encrypts):
-    settings.SEKALI_DEFAULTS = "0.14" if encrypts else "0.13"
+def test_the_key_is_encrypted_and_both_forms_are_restored(jobs, bill, settings, encrypts):
     calls = [jobs.call(bill), jobs.call(bill)]
     drain()
     assert Step.objects.filter(result__contains=KEY).exists() != encrypts
-    assert [each.msg for each in caplog.records].count("step_stores_credentials") == (not encrypts)
-    settings.SEKALI_ENCRYPT_STEPS = not encrypts
     settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "new", [settings.SECRET_KEY]
     drain(skip_waits=True)
     assert [fresh(call).state for call in calls] == ["done", "done"]
@@ -115,7 +114,6 @@ def test_the_key_is_encrypted_or_else_reported_once(jobs, bill, settings, caplog
 
 @feature("`steps`")
 def test_a_lost_secret_key_makes_a_dead_letter(jobs, bill, settings):
-    settings.SEKALI_ENCRYPT_STEPS = True
     jobs.call(bill)
     drain()
     settings.SECRET_KEY = "another-made-up-value"
@@ -124,19 +122,16 @@ def test_a_lost_secret_key_makes_a_dead_letter(jobs, bill, settings):
     assert text_search.search(PersonalText([ADDRESS])) == []
 
 
-@pytest.mark.defaults("0.17", "0.15", "0.14")
 def test_a_reader_that_cannot_decrypt_sees_an_unknown_field():
-    stored = step_secrets.protect(encoding.to_text(CLIENT, 1000), "bill")
+    stored = step_secrets.protect(encoding.to_text(CLIENT, 1000))
     with pytest.raises(UnknownField):
         encoding.decode(json.loads(stored))
 
 
-@pytest.mark.parametrize("encrypts", [True, False])
 @feature("`steps`")
 def test_the_export_omits_the_result_and_an_erasure_finds_it(
-    jobs, bill, settings, admin_user, admin_client, encrypts
+    jobs, bill, admin_user, admin_client, encrypts
 ):
-    settings.SEKALI_ENCRYPT_STEPS = encrypts
     call = jobs.call(bill, using={"owner": admin_user})
     drain()
     (exported,) = personal_data.export(admin_user.pk)
@@ -151,22 +146,18 @@ URL = f"postgres://shop:{KEY}@db.example.com/shop"
 
 
 @pytest.mark.parametrize("result", [URL, {"dsn": [URL]}, Object(url=f"redis://:{KEY}@cache")])
-@pytest.mark.parametrize("defaults", ["0.14", "0.15"])
-def test_only_the_newest_defaults_encrypt_a_password_in_a_url(settings, defaults, result):
-    settings.SEKALI_DEFAULTS = defaults
+def test_a_password_in_a_url_is_encrypted(result):
     text = encoding.to_text(result, 10_000)
-    stored = step_secrets.protect(text, "bill")
-    assert KEY not in stored if defaults == "0.15" else stored == text
+    stored = step_secrets.protect(text)
+    assert KEY not in stored
     assert step_secrets.decrypted(json.loads(stored)) == json.loads(text)
 
 
-@pytest.mark.defaults("0.17", "0.15")
 def test_a_url_without_a_password_stays_readable():
     text = json.dumps(["https://example.com:8443/@zoe", "ssh://git@example.com", ADDRESS])
-    assert step_secrets.protect(text, "bill") == text
+    assert step_secrets.protect(text) == text
 
 
-@pytest.mark.defaults("0.17", "0.15")
 @feature("`steps`")
 def test_an_encrypted_url_is_restored_after_a_crash(jobs):
     @with_steps(jobs)

@@ -9,19 +9,16 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    ("defaults", "options", "merges"),
+    ("options", "merges"),
     [
-        pytest.param("0.15", {}, False, marks=pytest.mark.quick),
-        ("0.15", {"expires": 600}, False),
-        ("0.15", {"debounce": 60}, True),
-        ("0.15", {"resource": "index", "order": "fifo"}, True),
-        ("0.14", {}, False),
-        ("0.13", {}, True),
+        pytest.param({}, False, marks=pytest.mark.quick),
+        ({"expires": 600}, False),
+        ({"debounce": 60}, True),
+        ({"resource": "index", "order": "fifo"}, True),
     ],
 )
 @feature("`unique`, `debounce` and `max_delay`")
-def test_an_urgent_call_does_not_merge_into_the_backlog(jobs, settings, defaults, options, merges):
-    settings.SEKALI_DEFAULTS = defaults
+def test_an_urgent_call_does_not_merge_into_the_backlog(jobs, options, merges):
     is_reversed = jobs.is_task and addresses.urls_of(jobs.app)[0].startswith("redis")
     low, high = (9, 1) if is_reversed else (1, 9)
 

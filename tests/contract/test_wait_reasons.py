@@ -45,7 +45,7 @@ from tests.operations.erasure.erasing import ERIN, erase, tables_with
 
 __all__ = ["service"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
+pytestmark = pytest.mark.slow
 CALLS, LEASES = "/admin/operations/operation/", "/admin/locks/leaserow/"
 PENDING = ("queued", "retrying", "deferred", "scheduled", "waiting")
 HELD = "A call waits while its `@leased` is held"
@@ -396,7 +396,7 @@ def test_a_call_is_deferred_until_it_is_due_even_after_a_change_of_limits(waits,
 
 @feature(HELD)
 @pytest.mark.parametrize("options", [{}, {"resource": "stock:{sku}"}])
-def test_a_call_outwaits_the_holder_and_is_reported_after_an_hour(jobs, waits, settings, options):
+def test_a_call_outwaits_the_holder_and_is_reported_after_an_hour(jobs, waits, options):
     row = try_again_after(jobs, waits.lease(**options), minutes=50)
     assert not stalled()
     row = try_again_after(jobs, row, minutes=11)
@@ -405,14 +405,10 @@ def test_a_call_outwaits_the_holder_and_is_reported_after_an_hour(jobs, waits, s
     assert finding.page == ("operation", str(row.pk))
     row = try_again_after(jobs, row, minutes=120)
     assert row.state == "pending"
-    settings.SEKALI_LEASES_AS_LOCKS = False
-    assert try_again_after(jobs, row, minutes=120).state == "dead"
 
 
 @feature("Circuit breakers and `dependencies`")
-@pytest.mark.parametrize("as_locks", [True, False])
-def test_a_call_that_a_full_share_holds_is_reported_after_an_hour(jobs, waits, settings, as_locks):
-    settings.SEKALI_LEASES_AS_LOCKS = as_locks
+def test_a_call_that_a_full_share_holds_is_reported_after_an_hour(jobs, waits):
     row = try_again_after(jobs, waits.share(), minutes=50)
     assert not stalled()
     try_again_after(jobs, row, minutes=11)

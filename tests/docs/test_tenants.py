@@ -358,13 +358,12 @@ def reindex(pk: int): ...
 
 task = app.task(name="reindex", sekali={"unique": "{pk}"})(reindex)
 for start in task.delay, operation("shop.reindex", unique="{pk}")(reindex).enqueue:
-    for release in "0.13", "0.14":
-        with override_settings(SEKALI_MIDDLEWARE=[], SEKALI_DEFAULTS=release):
-            print(len({schema_context(tenant)(start)(7).id for tenant in "abab"}))
+    with override_settings(SEKALI_MIDDLEWARE=[]):
+        print(len({schema_context(tenant)(start)(7).id for tenant in "abab"}))
 """
 
 
 def test_unique_calls_without_a_scope_merge_only_within_their_tenant(migrated, postgres, broker):
     postgres.create("tenants", "tenants_migrated")
     with migrated as project:
-        assert project.shell(MERGING).split() == ["1", "2", "1", "2"]
+        assert project.shell(MERGING).split() == ["2", "2"]

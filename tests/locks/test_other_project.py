@@ -66,7 +66,7 @@ def run(tmp_path: Path, postgres: PostgresServer, locks: ValkeyServer) -> Iterat
         "reports/models.py": _MODELS,
     }.items():
         (tmp_path / name).write_text(text)
-    names = "PATH", "HOME", "TMPDIR", "SEKALI_DEFAULTS"
+    names = "PATH", "HOME", "TMPDIR"
     kept = {name: os.environ[name] for name in names if name in os.environ}
     env = {
         **kept,

@@ -52,10 +52,43 @@ def test_a_database_that_is_not_postgresql_is_told(monkeypatch: pytest.MonkeyPat
     assert [problem.id for problem in checks.check_deployed_database()] == ["operations.E015"]
 
 
-def test_a_misspelt_setting_is_named_with_the_nearest_one(settings):
-    settings.SEKALI_STORE_LOGS, settings.SEKALI_EVIDENCE_AGE = False, 10
-    assert checks.check_setting_names() == []
-    settings.SEKALI_STORE_LOG = False
-    (warning,) = checks.check_setting_names()
-    assert warning.msg == "There is no setting SEKALI_STORE_LOG."
-    assert warning.hint == "Did you mean SEKALI_STORE_LOGS?"
+@pytest.fixture(params=["setting", "variable"])
+def reports_of(request, settings, monkeypatch):
+    """Sets a name in Django's settings or in the environment, and returns its check's messages."""
+
+    def reports_of(name):
+        if request.param == "setting":
+            setattr(settings, name, "1")
+        else:
+            monkeypatch.setenv(name, "1")
+        return [each for each in checks.check_setting_names() if f"{name}." in each.msg]
+
+    return reports_of
+
+
+@pytest.mark.parametrize(
+    ("wrong", "right"),
+    [("STORE_LOG", "STORE_LOGS"), ("CLAIM_TLL", "CLAIM_TTL"), ("REDIS_URI", "REDIS_URL")],
+)
+def test_a_misspelt_setting_is_an_error_that_names_the_right_one(reports_of, wrong, right):
+    (error,) = reports_of(f"SEKALI_{wrong}")
+    assert (error.id, error.is_serious()) == ("operations.E018", True)
+    assert error.msg == f"There is no setting SEKALI_{wrong}."
+    assert error.hint == f"Did you mean SEKALI_{right}?"
+
+
+def test_a_real_setting_is_not_reported(reports_of):
+    assert reports_of("SEKALI_STORE_LOGS") == []
+
+
+#: Projects that have run an earlier release may still set these.
+REMOVED = """
+SHOP_COLOUR
+"""
+
+
+def test_any_other_name_is_a_warning_that_points_to_the_changelog(reports_of):
+    for name in REMOVED.split():
+        (warning,) = reports_of(f"SEKALI_{name}")
+        assert (warning.id, warning.is_serious()) == ("operations.W018", False)
+        assert "CHANGELOG.md" in warning.hint

@@ -154,6 +154,10 @@ def tick_while_held(until):
             time.sleep(0.1)
     sentry_sdk.flush(30)
 """
+#: A wait for a lease has no limit, so these tasks wait for something else.
+NEVER_READY = "from operations import NotReady" + TICKS.replace(
+    '@leased("catalog", ttl=30)\n', ""
+).replace("    pass", "    raise NotReady(0.5)")
 
 
 @pytest.mark.in_ci("short-celery worker")
@@ -162,8 +166,8 @@ def tick_while_held(until):
 def test_a_wait_is_an_error_for_the_monitor_only_if_it_makes_a_dead_letter(
     new_shop, sentry, worker, wait
 ):
-    limit = {} if wait == "short" else {"SEKALI_DEFER_LIMIT": "1", "SEKALI_LEASES_AS_LOCKS": "0"}
-    shop, process = start(new_shop, sentry, worker, TICKS, **limit)
+    tasks, limit = (TICKS, {}) if wait == "short" else (NEVER_READY, {"SEKALI_DEFER_LIMIT": "1"})
+    shop, process = start(new_shop, sentry, worker, tasks, **limit)
     until = {"deferred_since__isnull": False} if wait == "short" else {"state": "dead"}
     shop.evaluate("shop.tasks", f"tick_while_held({until})")
     shop.wait_until_settled()

@@ -109,7 +109,7 @@ def test_the_variables_of_a_kubernetes_service_are_ignored(environ, service):
     environ.update({f"{service}_{name}": value for name, value in links.items()})
     assert len(env.unknown("SEKALI_")) == len(links)  # without its host, there is no such Service
     environ.update({f"{service}_SERVICE_HOST": "10.0.0.7", f"{service}_TYPO": "1"})
-    assert [name for name, _ in env.unknown("SEKALI_")] == [f"{service}_TYPO"]
+    assert env.unknown("SEKALI_") == [f"{service}_TYPO"]
 
 
 def test_a_setting_is_given_even_with_its_default(environ):

@@ -20,7 +20,6 @@ from operations.kinds.payload import Input
 from operations.kinds.serializer_fields import shape_of
 from operations.states.acceptance import Accepted
 from operations.submission import Submission
-from sekali.conf import conf
 from sekali.current_test import STORE_IN_TESTS
 
 #: The task's parameter that gets the versions from a request's ``If-Match`` or
@@ -129,10 +128,6 @@ class TaskSubmission(Submission):
     def _means_the_same(self, found: Accepted) -> bool:
         return self._agrees_with_task(found)
 
-    def _fingerprint_to_store(self) -> str:
-        plain = self._fingerprint()
-        return seals.seal(*halves(plain)) if conf.SEKALI_SEAL_FINGERPRINTS else plain
-
     def _find_or_store(self) -> Accepted:
         """Return the existing call for the request's idempotency key, or else call the task.
 
@@ -174,5 +169,5 @@ class TaskSubmission(Submission):
             call.own["key"] = call.submission.key = self.key
             call.submission.scope = self.scope
             call.submission.owner = self.owner
-            call.submission.fingerprint = self._fingerprint_to_store()
+            call.submission.fingerprint = seals.seal(*halves(self._fingerprint()))
             call.submission.traceparent = self.traceparent or call.submission.traceparent

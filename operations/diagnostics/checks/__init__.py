@@ -215,34 +215,23 @@ def check_assignments(**_: Any) -> list[CheckMessage]:
     ]
 
 
-def check_variables(**_: Any) -> list[CheckMessage]:
-    """Report each environment variable ``SEKALI_…`` that is no setting, such as a misspelt one."""
-    conf.variables()
-    return [
-        _no_such_setting(checks.ERROR, "operations.E018", *names) for names in env.unknown(PREFIX)
-    ]
-
-
 def check_setting_names(**_: Any) -> list[CheckMessage]:
-    """Warn about unknown Django settings named ``SEKALI_…``.
-
-    This is no error, since the project may use the name for its own purposes.
-    """
-    known = {each.name for each in conf.variables()} | {each.formerly for each in conf.declared()}
-    return [
-        _no_such_setting(
-            checks.WARNING, "operations.W018", name, *get_close_matches(name, known, 1)
-        )
-        for name in dir(settings)
-        if name.startswith(PREFIX) and name not in known
-    ]
+    """Report each Django setting or environment variable ``SEKALI_…`` that Sekali doesn't read."""
+    known = {each.name for each in conf.variables() if each.name.startswith(PREFIX)}
+    assigned = {name for name in dir(settings) if name.startswith(PREFIX)}
+    assigned -= known | {each.formerly for each in conf.declared()}
+    return [_no_such_setting(name, known) for name in sorted({*assigned, *env.unknown(PREFIX)})]
 
 
-def _no_such_setting(level: int, id: str, name: str, similar: str = "") -> CheckMessage:
-    hint = (
-        f"Did you mean {similar}?" if similar else "docs/reference/settings.md lists all settings."
-    )
-    return CheckMessage(level, f"There is no setting {name}.", hint=hint, id=id)
+def _no_such_setting(name: str, known: set[str]) -> CheckMessage:
+    """Return an error for a misspelt name. Any other may be the project's own, or a removed one."""
+    message = f"There is no setting {name}."
+    # The prefix would make any two short names similar.
+    endings = [each.removeprefix(PREFIX) for each in known]
+    if similar := get_close_matches(name.removeprefix(PREFIX), endings, n=1, cutoff=0.8):
+        return Error(message, hint=f"Did you mean {PREFIX}{similar[0]}?", id="operations.E018")
+    hint = "Sekali ignores it. If the setting was removed, CHANGELOG.md says what to do."
+    return checks.Warning(message, hint=hint, id="operations.W018")
 
 
 def check_retention(**_: Any) -> list[CheckMessage]:
@@ -362,7 +351,6 @@ ALL = (
     check_isolation,
     check_database,
     check_assignments,
-    check_variables,
     check_setting_names,
     check_retention,
     check_cron,

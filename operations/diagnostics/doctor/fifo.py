@@ -87,9 +87,7 @@ def check_stalled_calls() -> Iterator[Finding]:
 
 def _deferred() -> Iterator[Finding]:
     """Report each task or operation with such calls. Omit a lease's key, which may be personal."""
-    codes = ["share"]
-    if not wait_reasons.REASONS["lease"].is_limited():  # otherwise a dead letter reports the call
-        codes += wait_reasons.FOR_HOLDER
+    codes = ["share", *wait_reasons.FOR_HOLDER]
     for row in fetch_in_index_order(_DEFERRED, {"codes": array(codes), **deployments.parameters()}):
         kind, count, code = row["kind"], row["calls"], row["code"]
         awaited, remedy = _WORDS[code]

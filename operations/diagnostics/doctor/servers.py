@@ -24,7 +24,6 @@ from operations.celery.calls import connections
 from operations.controls.needed_servers import needs_own_broker, uses_cache, uses_redis
 from operations.diagnostics.checks import TAGS
 from operations.diagnostics.doctor.finding import BROKER, DATABASE, Finding
-from operations.http.addresses import serves_staff_routes
 from operations.kinds import registry
 from operations.observability.running_workers import capacities, queues_by_worker
 from sekali.conf import conf
@@ -40,7 +39,7 @@ MOST_MEMORY = 0.8
 
 
 def check_settings() -> Iterator[Finding]:
-    """Report Sekali's system checks, and advise hiding users' text in the REST API."""
+    """Report Sekali's system checks."""
     for message in (*checks.run_checks(tags=TAGS), *check_servers()):
         if not message.is_silenced():
             yield Finding(
@@ -48,23 +47,6 @@ def check_settings() -> Iterator[Finding]:
                 message.hint or "Correct the setting.",
                 advice=not message.is_serious(),
             )
-    if conf.SEKALI_HIDE_TEXT is None and _may_serve_staff_routes():
-        yield Finding(
-            "Viewers can read the texts of arguments and errors, such as a reset link, in REST.",
-            "Set SEKALI_HIDE_TEXT = True, and give view_sensitive to programs that need them.",
-            advice=True,
-        )
-
-
-def _may_serve_staff_routes() -> bool:
-    """Return whether the project serves the staff's REST routes, or False if its URLs don't load.
-
-    A worker's host may be unable to import the views, which must not fail the check.
-    """
-    try:
-        return serves_staff_routes()
-    except Exception:  # noqa: BLE001  (Django's own check reports a broken URLconf)
-        return False
 
 
 #: Counts client connections. PostgreSQL hides ``backend_type`` for other roles, so those count if

@@ -66,13 +66,6 @@ def counter(source, cache_server, own_entries, monkeypatch):
     return counter
 
 
-@pytest.fixture(params=[True, False], ids=["strict", "not strict"])
-def is_strict(request, settings):
-    """Runs a test with ``SEKALI_STRICT_INVALIDATION``, and without it as the negative control."""
-    settings.SEKALI_STRICT_INVALIDATION = request.param
-    return request.param
-
-
 @pytest.fixture
 def other_database(counter):
     connections.settings["other"] = dict(connection.settings_dict)

@@ -15,7 +15,7 @@ def run(kind):
     return handle.wait()
 
 
-def test_another_kinds_invalidates_leaves_the_cache_in_use(counter, is_strict):
+def test_another_kinds_invalidates_leaves_the_cache_in_use(counter):
     @operation("write", invalidates=[counter.get.on()])
     def write() -> int:
         counter.put(value=2)
@@ -26,7 +26,7 @@ def test_another_kinds_invalidates_leaves_the_cache_in_use(counter, is_strict):
         return counter.get()
 
     assert [run(kind) for kind in (read, read, write, read, read)] == [1, 1, 2, 2, 2]
-    assert len(counter.loads) == (3 if is_strict else 5)
+    assert len(counter.loads) == 3
 
 
 def test_a_lazy_result_sees_the_calls_own_write(counter):

@@ -71,7 +71,7 @@ def test_a_method_is_reported_unless_its_instance_can_be_part_of_a_key(own_entri
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_an_alias_may_use_either_protocol(counter, cache_server, settings, is_strict, protocol):
+def test_an_alias_may_use_either_protocol(counter, cache_server, settings, protocol):
     location = f"{cache_server.url}?protocol={protocol}"
     options = OPTIONS | {"CONNECTION_POOL_KWARGS": {}}
     settings.CACHES = {"default": CACHES["default"] | {"LOCATION": location, "OPTIONS": options}}

@@ -10,6 +10,7 @@ from pytest_django import Settings
 from locks.cache import invalidation_records
 from locks.cache.breaker import breaker_for
 from locks.cache.consistency_audit import audit
+from locks.cache.server import CacheServer
 from tests.lab.proxy import Proxy
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
@@ -161,10 +162,10 @@ def test_with_a_token_from_a_snapshot_an_old_value_is_stored_for_one_ttl_at_most
     assert cached.get() == 2
 
 
-@pytest.mark.defaults("")
-def test_a_version_from_a_snapshot_is_as_old_as_its_values(
-    server: ValkeyServer, way: Proxy
+def test_without_run_ids_a_version_from_a_snapshot_is_as_old_as_its_values(
+    server: ValkeyServer, way: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(CacheServer, "_checks_run", False)  # as if the server refused INFO
     cached = CachedCounter(ttl=60, jitter=0, versioned=True)
     cached.put(value=1)
     cached.get()

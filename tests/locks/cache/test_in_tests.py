@@ -40,14 +40,12 @@ def test_a_test_sees_a_forgotten_invalidation(db, django_assert_num_queries):
     assert connection.run_on_commit == []
 
 
-@pytest.mark.parametrize("is_new", [True, False])
-def test_an_entry_is_cached_only_with_the_new_defaults(db, settings, is_new):
-    settings.SEKALI_DEFAULTS = "0.14" if is_new else "0.13"
+def test_an_entry_is_cached(db):
     counter = CachedCounter()
     counter.put()
     counter.get()
     counter.put(value=2)
-    assert counter.get() == (1 if is_new else 2)
+    assert counter.get() == 1
     with transaction.atomic():
         assert counter.get() == 2
     counter.count_up()

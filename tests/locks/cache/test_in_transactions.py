@@ -31,7 +31,7 @@ def test_a_reader_stores_a_value_and_a_hit_costs_no_query(cached, django_assert_
 
 
 @pytest.mark.quick
-def test_only_what_the_transaction_has_invalidated_is_read_from_the_source(cached, is_strict):
+def test_only_what_the_transaction_has_invalidated_is_read_from_the_source(cached):
     both = [{"name": "a"}, {"name": "b"}]
     cached.entry.get_many(both)
     with transaction.atomic():
@@ -40,7 +40,7 @@ def test_only_what_the_transaction_has_invalidated_is_read_from_the_source(cache
         assert cached.entry.get_many(both) == [2, 1]
         with suppress(Failure):
             cached.write_and_fail("b")
-        assert cached.entry.get_many(both) == [2, 5 if is_strict else 1]
+        assert cached.entry.get_many(both) == [2, 5]
         cached.entry.invalidate_all()
         assert cached.entry.get_many(both) == [2, 5]
 

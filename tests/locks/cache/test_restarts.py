@@ -15,6 +15,14 @@ from tests.locks.cache.cached_function import declare
 pytestmark = pytest.mark.slow
 
 
+@pytest.fixture(params=[True, False], ids=["guarded", "control"])
+def checks_run(request, monkeypatch):
+    """The negative control doesn't compare the server's run id."""
+    if not request.param:
+        monkeypatch.setattr(CacheServer, "_checks_run", False)
+    return request.param
+
+
 @pytest.fixture
 def server(counter, spare, settings):
     server = spare("cache")
@@ -28,7 +36,7 @@ def run(server, *command):
 
 
 @pytest.mark.parametrize("way", ["function", "entry", "alias"])
-def test_a_snapshot_brings_no_invalidated_value_back(counter, server, settings, is_strict, way):
+def test_a_snapshot_brings_no_invalidated_value_back(counter, server, settings, checks_run, way):
     if way == "alias":
         settings.CACHES = {"default": CACHES["default"] | {"LOCATION": server.url}}
         settings.CACHE_ALIAS = "default"
@@ -40,10 +48,10 @@ def test_a_snapshot_brings_no_invalidated_value_back(counter, server, settings, 
     (counter.entry if way == "entry" else counter.get).invalidate(name="a")
     server.kill()
     server.start()
-    assert (counter.get(), counter.get(), len(counter.loads)) == (2 if is_strict else 1,) * 3
+    assert (counter.get(), counter.get(), len(counter.loads)) == (2 if checks_run else 1,) * 3
 
 
-def test_a_restart_between_a_miss_and_its_load_is_noticed(counter, server, is_strict, monkeypatch):
+def test_a_restart_between_a_miss_and_its_load_is_noticed(counter, server, checks_run, monkeypatch):
     begin_loads = CacheServer.begin_loads
 
     def after_restart(*args, **kwargs):
@@ -56,7 +64,7 @@ def test_a_restart_between_a_miss_and_its_load_is_noticed(counter, server, is_st
     counter.put(value=2)
     counter.get.invalidate("a")
     monkeypatch.setattr(CacheServer, "begin_loads", after_restart)
-    assert counter.get() == (2 if is_strict else 1)
+    assert counter.get() == (2 if checks_run else 1)
 
 
 def test_a_server_that_refuses_info_still_caches_and_is_asked_once(counter, server):
@@ -81,25 +89,9 @@ def test_a_hit_stays_one_round_trip(counter, wire, is_outdated):
     assert (counter.get(), len(wire.requests), len(counter.loads)) == (1, 1, 1)
 
 
-@pytest.mark.parametrize("method", ["invalidate", "invalidate_all"])
-def test_processes_with_and_without_the_setting_share_a_cache(counter, settings, method):
-    def read_as(*processes):
-        for is_strict in processes:
-            settings.SEKALI_STRICT_INVALIDATION = is_strict
-            yield counter.get()
-
-    for value, writer in enumerate([True, False, True]):
-        settings.SEKALI_STRICT_INVALIDATION = writer
-        counter.put(value=value)
-        getattr(counter.get, method)()
-        assert set(read_as(not writer, writer)) == {value}
-        counter.loads.clear()
-        assert (set(read_as(True, False, True)), counter.loads) == ({value}, [])
-
-
 @pytest.mark.release
 def test_a_replica_that_missed_invalidations_takes_over_under_load(
-    lab, source, own_entries, settings, is_strict
+    lab, source, own_entries, settings, checks_run
 ):
     truth, loads, seen, stop = ["old"], [], [], threading.Event()
     read = declare(lambda key: loads.append(key) or truth[0])
@@ -135,4 +127,4 @@ def test_a_replica_that_missed_invalidations_takes_over_under_load(
             stop.set()
             for reader in readers:
                 reader.result(PATIENCE)
-    assert set(seen) == ({"new"} if is_strict else {"new", "old"})
+    assert set(seen) == ({"new"} if checks_run else {"new", "old"})

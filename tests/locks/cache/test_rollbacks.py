@@ -8,7 +8,7 @@ import pytest
 from django.db import OperationalError, connection, transaction
 
 from locks import transaction_end
-from locks.cache import invalidation_records
+from locks.cache import invalidation_records, pending
 from operations import Refused, operation
 from operations.testing import drain
 from tests.locks.cache.cached_counter import Failure
@@ -26,33 +26,31 @@ def read(counter):
     return counter.get
 
 
-@pytest.fixture
-def final(is_strict):
-    return 2 if is_strict else 1
-
-
 @pytest.mark.quick
-def test_a_rollback_deletes_the_value_before_leases_are_released(read, final):
+@pytest.mark.parametrize("is_guarded", [True, False], ids=["guarded", "control"])
+def test_a_rollback_deletes_the_value_before_leases_are_released(read, monkeypatch, is_guarded):
+    if not is_guarded:
+        monkeypatch.setattr(pending, "drop_unrecorded", lambda _: False)
     seen = []
     with suppress(Failure), transaction.atomic():
         read.invalidate("a")
         transaction_end.on_end(connection, lambda _: seen.append(elsewhere(read)))
         assert (read(), elsewhere(read)) == (2, 1)
         raise Failure
-    assert seen == [final]
+    assert seen == [2 if is_guarded else 1]
 
 
 @pytest.mark.parametrize("commits", [True, False])
-def test_after_a_savepoints_rollback_the_deletion_waits_for_the_end(read, final, commits):
+def test_after_a_savepoints_rollback_the_deletion_waits_for_the_end(read, commits):
     seen = []
     with transaction.atomic():
         transaction.on_commit(lambda: seen.append(elsewhere(read)))
         with suppress(Failure), transaction.atomic():
             read.invalidate_all()
             raise Failure
-        assert (read(), elsewhere(read)) == (final, 1)
+        assert (read(), elsewhere(read)) == (2, 1)
         transaction.set_rollback(not commits)
-    assert (read(), seen) == (final, [final] * commits)
+    assert (read(), seen) == (2, [2] * commits)
 
 
 @pytest.mark.parametrize("is_before", [True, False])
@@ -67,14 +65,14 @@ def test_a_broken_transaction_raises_nothing_and_deletes(read, breaks, is_before
     assert (read(), invalidation_records.pending().number) == (2, 0)
 
 
-def test_the_value_is_deleted_if_the_record_fails(read, final, monkeypatch):
+def test_the_value_is_deleted_if_the_record_fails(read, monkeypatch):
     def record(_):
         raise OperationalError
 
     monkeypatch.setattr(invalidation_records, "record", record)
     with pytest.raises(OperationalError):
         read.invalidate_all()
-    assert read() == final
+    assert read() == 2
 
 
 def test_an_outage_does_not_hide_the_reason_for_the_rollback(read, wire, caplog):
@@ -93,7 +91,7 @@ def test_a_commit_deletes_once_in_a_callback(read, wire):
 
 
 @pytest.mark.parametrize("fails", [True, False])
-def test_a_rollback_in_an_atomic_call_deletes_too(database, read, final, own_kinds, fails):
+def test_a_rollback_in_an_atomic_call_deletes_too(database, read, own_kinds, fails):
     @operation("rejected")
     def rejected() -> None:
         with transaction.atomic():
@@ -104,22 +102,22 @@ def test_a_rollback_in_an_atomic_call_deletes_too(database, read, final, own_kin
 
     rejected.enqueue()
     drain()
-    assert read() == final
+    assert read() == 2
 
 
 @pytest.mark.usefixtures("other_database")
 @pytest.mark.parametrize("commits", [True, False])
-def test_the_end_of_another_databases_transaction_deletes_again(counter, is_strict, commits):
+def test_the_end_of_another_databases_transaction_deletes_again(counter, commits):
     with transaction.atomic(using="other"):
         counter.get.invalidate("a")
         elsewhere(counter.get)
         counter.put(value=2)
         assert (counter.get(), elsewhere(counter.get)) == (2, 1)
         transaction.set_rollback(not commits, using="other")
-    assert counter.get() == (2 if commits or is_strict else 1)
+    assert counter.get() == 2
 
 
-def test_the_work_for_one_row_does_not_grow_with_earlier_invalidations(read, is_strict):
+def test_the_work_for_one_row_does_not_grow_with_earlier_invalidations(read):
     def calls_for(name):
         with Profile() as profile:
             read()

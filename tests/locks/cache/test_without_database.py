@@ -1,7 +1,5 @@
 """``invalidate()`` after the connection to PostgreSQL is lost."""
 
-from contextlib import nullcontext
-
 import pytest
 from django.db import OperationalError, connection, transaction
 
@@ -21,13 +19,12 @@ def token():
 
 
 @pytest.mark.parametrize("reconnects", [True, False])
-def test_a_confirmed_deletion_needs_no_record(token, is_strict, reconnects, lab, monkeypatch):
+def test_a_confirmed_deletion_needs_no_record(token, reconnects, lab, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setitem(connection.settings_dict, "PORT", lab.port())
         (connection if reconnects else connection.connection).close()
-        with nullcontext() if is_strict else pytest.raises(OperationalError):
-            token.invalidate()
-        assert token() == ("new" if is_strict else "old")
+        token.invalidate()
+        assert token() == "new"
 
 
 def test_the_error_is_raised_if_redis_is_down_too(token, wire):

@@ -54,6 +54,16 @@ def function():
 WAYS = [block, decorator, method, function]
 
 
+def without_until_commit(monkeypatch):
+    """Give every lease of the test ``until_commit=False``."""
+    init = Lease.__init__
+
+    def init_without(*args, **options):
+        init(*args, **options | {"until_commit": False})
+
+    monkeypatch.setattr(Lease, "__init__", init_without)
+
+
 def take_away():
     assert elsewhere(lambda: release("a", held_leases()[0].owner))
 

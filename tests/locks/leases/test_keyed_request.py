@@ -10,17 +10,26 @@ from django.db import transaction
 from locks import Lease, LeaseHeld, LeaseLost, release
 from locks.cache import invalidation
 from locks.leases.requests import keyed_request
-from sekali.conf import conf
-from sekali.defaults import NEWEST
-from tests.locks.leases.holding import block, decorator, elsewhere, function, held, method, request
+from tests.locks.leases.holding import (
+    block,
+    decorator,
+    elsewhere,
+    function,
+    held,
+    method,
+    request,
+    without_until_commit,
+)
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(autouse=True, params=[NEWEST, ""], ids=["newest", "no setting"])
-def _either_defaults(request, settings):
+@pytest.fixture(autouse=True, params=[True, False], ids=["default", "not until commit"])
+def until_commit(request, monkeypatch):
     """With ``until_commit``, the transaction would keep most leases even without the request."""
-    settings.SEKALI_DEFAULTS = request.param
+    if not request.param:
+        without_until_commit(monkeypatch)
+    return request.param
 
 
 def async_block():
@@ -34,9 +43,9 @@ def async_block():
 WAYS = [block, async_block, decorator, method, function]
 
 
-@pytest.mark.in_ci("newest-*")
+@pytest.mark.in_ci("default-*")
 @pytest.mark.parametrize("take", WAYS)
-def test_a_lease_lasts_until_the_commit_and_can_be_taken_again(store, take, caplog):
+def test_a_lease_lasts_until_the_commit_and_can_be_taken_again(store, take):
     seen = []
     with request():
         transaction.on_commit(lambda: seen.append(held()))
@@ -45,13 +54,12 @@ def test_a_lease_lasts_until_the_commit_and_can_be_taken_again(store, take, capl
             way()
             assert held() == ["a"]
     assert seen == [[], []]
-    assert "lease_released_before_commit" not in caplog.text
 
 
-def test_an_ordinary_transaction_keeps_a_lease_only_with_until_commit(fences, locks):
+def test_an_ordinary_transaction_keeps_a_lease_only_with_until_commit(fences, locks, until_commit):
     with transaction.atomic():
         method()
-        assert held() == (["a"] if conf.defaults.until_commit else [])
+        assert held() == (["a"] if until_commit else [])
 
 
 def test_a_release_before_the_transaction_is_not_postponed(fences, locks):

@@ -10,7 +10,7 @@ from tests.lab.sentinels import Sentinels
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.leases.holding import acquire, together
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -40,9 +40,8 @@ def test_a_caller_that_may_wait_gets_its_lease(primary, locks, settings, lab, is
     assert together([partial(acquire, PATIENCE), switch]) == [True, None]
 
 
-@pytest.mark.parametrize(("defaults", "wait"), [("0.14", 3600), ("0.15", 0), ("0.15", 0.3)])
-def test_any_other_caller_gets_the_error(primary, lab, settings, defaults, wait):
-    settings.SEKALI_DEFAULTS = defaults
+@pytest.mark.parametrize("wait", [0, 0.3])
+def test_any_other_caller_gets_the_error(primary, lab, wait):
     primary.replicaof("127.0.0.1", lab.port())
     with pytest.raises(LeaseUnavailable, match="read only"):
         acquire(wait)

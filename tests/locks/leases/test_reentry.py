@@ -111,15 +111,13 @@ def test_an_inner_block_gets_a_fence_that_the_outer_one_lacks(fences):
 
 
 @pytest.mark.parametrize("backend", ["valkey", "postgres"])
-@pytest.mark.defaults("")
-def test_sharing_inside_a_transaction_is_no_early_release(database, backend, caplog):
+def test_a_block_shares_only_a_lease_of_its_own_backend(database, backend):
     other = "postgres" if backend == "valkey" else "valkey"
     with lease(backend=backend) as outer:
         with transaction.atomic(), lease(backend=backend, reentrant=True) as inner:
             assert inner.owner == outer.owner
         with lease(backend=other, reentrant=True) as separate:
             assert separate.owner != outer.owner
-    assert "lease_released_before_commit" not in caplog.text
 
 
 def test_a_coroutine_shares_its_lease_but_not_with_another_task():

@@ -34,8 +34,7 @@ def test_a_caller_that_may_wait_gets_its_lease(stalled):
     assert acquire(PATIENCE)
 
 
-@pytest.mark.parametrize(("defaults", "wait"), [("0.14", PATIENCE), ("0.15", 0), ("0.15", 0.1)])
-def test_any_other_caller_gets_the_error(stalled, settings, defaults, wait):
-    settings.SEKALI_DEFAULTS = defaults
+@pytest.mark.parametrize("wait", [0, 0.1])
+def test_any_other_caller_gets_the_error(stalled, wait):
     with pytest.raises(LeaseUnavailable):
         acquire(wait)

@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("locks")]
 
 @pytest.mark.quick
 @pytest.mark.parametrize("take", WAYS)
-def test_it_can_be_taken_again_and_ends_before_the_callbacks(database, take, caplog):
+def test_it_can_be_taken_again_and_ends_before_the_callbacks(database, take):
     seen = []
     with transaction.atomic():
         transaction.on_commit(lambda: seen.append(held()))
@@ -41,29 +41,21 @@ def test_it_can_be_taken_again_and_ends_before_the_callbacks(database, take, cap
             assert held() == ["a"]
         assert not elsewhere(Lease("a", ttl=600).acquire)
     assert seen == [[]]
-    assert "lease_released_before_commit" not in caplog.text
 
 
-@pytest.mark.parametrize("defaults", ["", "0.14", "0.15"])
-@pytest.mark.parametrize("keyword", [None, False, True])
-def test_the_keyword_wins_over_the_setting(database, settings, defaults, keyword):
-    take = leased("a", ttl=600, until_commit=keyword)(lambda: None)
-    settings.SEKALI_DEFAULTS = defaults
+@pytest.mark.parametrize(("keyword", "is_kept"), [(None, True), (True, True), (False, False)])
+def test_the_keyword_decides(database, keyword, is_kept):
     with transaction.atomic():
-        take()
-        assert bool(held()) == (bool(defaults) if keyword is None else keyword)
+        leased("a", ttl=600, until_commit=keyword)(lambda: None)()
+        assert bool(held()) == is_kept
 
 
 @pytest.mark.parametrize("failure", FAILURES)
-@pytest.mark.parametrize(
-    "is_undone", [False, pytest.param(True, marks=pytest.mark.defaults("0.14"))]
-)
-def test_it_outlasts_a_savepoint_but_no_end_of_its_transaction(database, failure, is_undone):
+def test_it_outlasts_a_savepoint_but_no_end_of_its_transaction(database, failure):
     seen = []
     with suppress(Exception), transaction.atomic():
         with transaction.atomic():
             block()
-            transaction.set_rollback(is_undone)
         seen += held()
         FAILURES[failure]()
     assert (seen, held()) == (["a"], [])

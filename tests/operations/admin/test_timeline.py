@@ -228,10 +228,9 @@ def test_a_cancelled_wait_ends_with_its_operation(chief):
     assert "Sleep night interrupted" in rows_of(chief, handle)
 
 
-def test_results_need_a_permission_and_hide_secrets_and_personal_values(chief, staff, settings):
-    settings.SEKALI_ENCRYPT_STEPS = (
-        False  # or the page would show no part of a result with a secret
-    )
+def test_results_need_a_permission_and_hide_secrets_and_personal_values(chief, staff, monkeypatch):
+    # The page shows no part of an encrypted result, but a stored secret may be in plain text.
+    monkeypatch.setattr("operations.kinds.step_secrets.protect", lambda text: text)
 
     @operation("shop.greet", atomic=False, personal=["name", "number"])
     def greet(claim, name: str, number: int) -> None:

@@ -77,8 +77,7 @@ def test_every_fenced_transaction_invalidates(counter: None) -> None:
     assert COUNTER.get(name="a") == 4
 
 
-@pytest.mark.defaults("")
-def test_a_savepoint_that_is_rolled_back_in_a_handler_invalidates_nothing(counter: None) -> None:
+def test_a_savepoint_that_is_rolled_back_in_a_handler_invalidates_too(counter: None) -> None:
 
     @operation("scripted.savepoint", serializer=Script)
     def handler(*_: object) -> None:
@@ -91,8 +90,8 @@ def test_a_savepoint_that_is_rolled_back_in_a_handler_invalidates_nothing(counte
             pass
 
     assert attempt("scripted.savepoint") is DeliveryOutcome.DONE
-    keys = list(InvalidationRecord.objects.values_list("key", flat=True))
-    assert keys == [COUNTER.key(name="kept")]
+    keys = set(InvalidationRecord.objects.values_list("key", flat=True))
+    assert keys == {COUNTER.key(name=name) for name in ("kept", "undone")}
 
 
 def test_an_invalidation_in_an_on_commit_hook_is_not_lost(counter: None) -> None:

@@ -52,17 +52,14 @@ def test_while_other_code_holds_the_lease_an_operation_waits_uncounted(work, set
     assert (attempt(kept).attempts, written()) == (1, ["x"])
 
 
-@pytest.mark.defaults("0.14", "")
-def test_an_operation_whose_lease_is_never_free_becomes_a_dead_letter(work):
+def test_a_wait_for_a_lease_outlasts_the_defer_limit(work):
     assert Lease("r", ttl=600).acquire()
     handle = work.enqueue()
     attempt(handle)
     sql("UPDATE operations_operation SET deferred_since = deferred_since - interval '1 day'")
     wake([handle.id])
-    assert attempt(handle).state == "dead"
-    letter = DeadLetter.objects.get()
-    assert (letter.category, letter.error_type) == ("lock", "DeferredTooLong")
-    assert "the lease on r" in letter.message
+    assert attempt(handle).state == "pending"
+    assert not DeadLetter.objects.exists()
 
 
 @pytest.mark.parametrize("how", ["kill", "stop"])

@@ -11,7 +11,7 @@ from operations.testing import drain
 pytestmark = pytest.mark.slow
 
 
-def test_on_failure_follows_the_rollback_and_the_release(either_app, locks, caplog):
+def test_on_failure_follows_the_rollback_and_the_release(either_app, locks):
     seen = []
 
     def on_failure(*_):
@@ -28,7 +28,6 @@ def test_on_failure_follows_the_rollback_and_the_release(either_app, locks, capl
     create.delay("red")
     drain(raise_errors=False)
     assert (DeadLetter.objects.get().error_type, seen) == ("LookupError", [(0, [])])
-    assert "lease_released_before_commit" not in caplog.text
 
 
 def test_a_chain_goes_on_after_a_skip_and_an_unstored_retry_is_not_skipped(either_app, locks):
@@ -70,9 +69,8 @@ def test_a_waiting_call_keeps_its_chain_and_calls_no_on_failure(either_app, lock
     assert (seen, held_leases()) == (["polled"], [])
 
 
-@pytest.mark.parametrize("defaults", ["0.14", "0.15"])
-def test_a_task_that_always_loses_its_lease_ends(either_app, locks, settings, defaults):
-    settings.SEKALI_DEFAULTS, mails = defaults, []
+def test_a_task_that_always_loses_its_lease_ends(either_app, locks):
+    mails = []
 
     @either_app.task(shared=False, sekali={"atomic": True})
     @leased("a", ttl=600, fenced=False)

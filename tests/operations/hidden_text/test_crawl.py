@@ -64,20 +64,10 @@ def test_each_marker_is_shown_with_the_permission(chief):
     assert missing == set()
 
 
-@pytest.mark.parametrize(
-    ("setting", "in_admin", "in_rest"),
-    [
-        pytest.param(None, False, True, marks=pytest.mark.defaults("")),
-        (None, False, False),
-        (False, True, True),
-    ],
-)
-def test_the_setting_says_where_a_viewer_reads_text(staff, settings, setting, in_admin, in_rest):
+@pytest.mark.parametrize(("setting", "is_shown"), [(None, False), (False, True)])
+def test_the_setting_says_whether_a_viewer_reads_text(staff, settings, setting, is_shown):
     settings.SEKALI_HIDE_TEXT = setting
     viewer = with_token(staff("view_deadletter"))
-    for address, is_shown in (
-        ("/admin/operations/deadletter/", in_admin),
-        (f"{API}ops/dead-letters", in_rest),
-    ):
+    for address in "/admin/operations/deadletter/", f"{API}ops/dead-letters":
         assert ("zqerror" in viewer.get(address).text) == is_shown
         assert viewer.get(f"{address}?text=zqerr").status_code == (200 if is_shown else 400)

@@ -12,7 +12,6 @@ from rest_framework import serializers
 
 from operations import operation
 from operations.bulk_actions.shown import shown_note
-from operations.diagnostics.doctor import examine
 from operations.django_tasks import base
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
@@ -118,22 +117,3 @@ def test_an_argument_that_is_joined_to_the_first_word_of_a_name_is_hidden():
 def test_the_note_of_a_run_quotes_nothing():
     assert shown_note('It is not valid: {"to": "ann"}') == "It is not valid: [hidden]"
     assert "ann" not in shown_note("The shop.user with primary key ann no longer exists.")
-
-
-@pytest.mark.parametrize(
-    ("urls", "setting", "is_given"),
-    [
-        pytest.param("operations.api.staff_urls", None, True, marks=pytest.mark.defaults("")),
-        ("operations.api.staff_urls", None, False),
-        ("operations.api.staff_urls", True, False),
-        ("operations.api.staff_urls", False, False),
-        pytest.param("operations.api.status_urls", None, False, marks=pytest.mark.defaults("")),
-    ],
-)
-@pytest.mark.django_db
-def test_doctor_advises_the_setting_where_staff_routes_are_served(
-    settings, urls, setting, is_given
-):
-    settings.ROOT_URLCONF, settings.SEKALI_HIDE_TEXT = urls, setting
-    findings = dict(examine(["settings"]))["settings"]
-    assert [each.advice for each in findings if "HIDE_TEXT" in each.action] == [True] * is_given

@@ -13,6 +13,7 @@ from django.test.client import encode_multipart
 from httpx import ASGITransport, AsyncClient
 from rest_framework.response import Response
 
+from operations.kinds import seals
 from operations.models import StoredResponse
 from tests.operations.idempotent.site import JSON, code_of, is_replay, save, saved
 
@@ -83,9 +84,9 @@ def test_content_is_compared_and_not_its_encoding(site):
 
 
 @pytest.mark.quick
-@pytest.mark.defaults("")
-def test_stored_requests_keep_their_ids_and_fingerprints(site):
+def test_stored_requests_keep_their_ids_and_fingerprints(site, monkeypatch):
     """A change of these values would refuse or repeat requests across a deploy."""
+    monkeypatch.setattr(seals, "seal", lambda plain: plain)  # a seal has a random salt
     site.serve()
     for number, (first, _) in enumerate(SAME):
         site.send(*first, key=str(number) * 32, user=None)

@@ -175,15 +175,13 @@ def test_a_wrapper_that_was_added_in_the_block_stays(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("is_strict", "sekali", "advice"),
+    ("sekali", "advice"),
     [
-        (True, {}, "delay()"),
-        (True, {"transactional": False}, "delay_on_commit()"),
-        (False, {}, "delay_on_commit()"),
+        ({}, "delay()"),
+        ({"transactional": False}, "delay_on_commit()"),
     ],
 )
-def test_the_advice_for_a_call_from_a_hook(site, settings, declare, is_strict, sekali, advice):
-    settings.SEKALI_STRICT_CHECKS = is_strict
+def test_the_advice_for_a_call_from_a_hook(site, declare, sekali, advice):
     task = declare(sekali=sekali)
     [warning] = reviewed(site, lambda: transaction.on_commit(task.delay))
     assert f"Call it in the view, with {advice} for" in warning
@@ -218,7 +216,7 @@ OWN_HEADER = {"HTTP_X_PARTNER_TOKEN": "secret"}
         (..., OWN_HEADER, {}, False),
     ],
 )
-def test_it_names_a_view_that_needs_a_scope(site, settings, user, headers, options, is_named):
+def test_it_names_a_view_that_needs_a_scope(site, user, headers, options, is_named):
     @idempotent(**options)
     class Orders(Open):
         def post(self, _request):
@@ -228,8 +226,5 @@ def test_it_names_a_view_that_needs_a_scope(site, settings, user, headers, optio
         assert site.send(key=None, user=user, **headers).status_code == 201
 
     site.route(Orders.as_view())
-    settings.SEKALI_STRICT_CHECKS = False
-    assert warnings_of(send) == []
-    settings.SEKALI_STRICT_CHECKS = True
     named = r".*Orders\.post has no scope\..*Pass scope=.*test_review\.py:\d+\."
     assert [bool(re.fullmatch(named, each)) for each in warnings_of(send)] == [True] * is_named

@@ -1,4 +1,7 @@
-"""``SEKALI_SEAL_FINGERPRINTS``, for ``@idempotent`` and for a task's endpoint."""
+"""Sealed fingerprints, for ``@idempotent`` and for a task's endpoint."""
+
+from contextlib import nullcontext
+from unittest import mock
 
 import pytest
 from django.contrib.auth.models import User
@@ -25,33 +28,39 @@ def rows(request, site, durable_app):
     return IdempotencyRecord.objects
 
 
+def storing(*, is_sealed):
+    """Unless ``is_sealed``, store plain fingerprints, as a database of 0.17.0 may have them."""
+    return (
+        nullcontext()
+        if is_sealed
+        else mock.patch.object(seals, "seal", lambda *parts: "".join(parts))
+    )
+
+
 def outcomes(site, *pins):
     responses = (site.send(f'{{"pin": {pin}}}') for pin in pins)
     return ["repeat" if is_replay(each) else each.status_code // 100 for each in responses]
 
 
 @pytest.mark.parametrize("is_sealed", [False, True])
-def test_equal_requests_have_equal_fingerprints_only_without_a_seal(
-    site, rows, settings, is_sealed
-):
-    settings.SEKALI_SEAL_FINGERPRINTS = is_sealed
-    for user in (site.user, User.objects.create()):
-        site.send('{"pin": 4711}', user=user)
+def test_equal_requests_have_equal_fingerprints_only_without_a_seal(site, rows, is_sealed):
+    with storing(is_sealed=is_sealed):
+        for user in (site.user, User.objects.create()):
+            site.send('{"pin": 4711}', user=user)
     stored = set(rows.values_list("fingerprint", flat=True))
     assert [seals.is_sealed(each) for each in stored] == ([True, True] if is_sealed else [False])
 
 
-@pytest.mark.parametrize("at_first", [False, True])
-def test_both_forms_are_always_read(site, rows, settings, at_first):
-    settings.SEKALI_SEAL_FINGERPRINTS = at_first
-    assert outcomes(site, 4711, 4711, 1234) == [2, "repeat", 4]
-    settings.SEKALI_SEAL_FINGERPRINTS = not at_first
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_both_forms_are_always_read(site, rows, is_sealed):
+    with storing(is_sealed=is_sealed):
+        assert outcomes(site, 4711) == [2]
     assert outcomes(site, 4711, 4711.0, 1234) == ["repeat", "repeat", 4]
 
 
 @pytest.mark.quick
 def test_a_new_secret_refuses_no_repeat(site, rows, settings, caplog):
-    settings.SEKALI_SEAL_FINGERPRINTS, old = True, settings.SECRET_KEY
+    old = settings.SECRET_KEY
     outcomes(site, 4711)
     settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "new", [old]
     assert outcomes(site, 4711, 1234) == ["repeat", 4]
@@ -62,7 +71,6 @@ def test_a_new_secret_refuses_no_repeat(site, rows, settings, caplog):
 
 
 def test_without_the_secret_a_view_still_compares_the_path(site, settings):
-    settings.SEKALI_SEAL_FINGERPRINTS = True
     site.serve()
     site.send()
     settings.SECRET_KEY = "new"
@@ -70,8 +78,7 @@ def test_without_the_secret_a_view_still_compares_the_path(site, settings):
 
 
 @pytest.mark.parametrize("rows", ["endpoint"], indirect=True)
-def test_a_sealed_endpoint_still_knows_a_default_that_is_spelled_out(site, rows, settings):
-    settings.SEKALI_SEAL_FINGERPRINTS = True
+def test_a_sealed_endpoint_still_knows_a_default_that_is_spelled_out(site, rows):
     site.send('{"pin": 4711}')
     assert is_replay(site.send('{"pin": 4711, "card": 1}'))
     assert Operation.objects.count() == 1

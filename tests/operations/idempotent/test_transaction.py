@@ -200,11 +200,13 @@ def test_the_repeat_gets_the_success_if_a_commit_hook_fails(site, either_mode):
 
 
 @pytest.mark.parametrize(
-    "is_guarded",
-    [True, *(pytest.param(each, marks=pytest.mark.defaults("")) for each in (True, False))],
-    ids=["newest defaults", "no setting", "control"],
+    ("until_commit", "is_guarded"),
+    [(True, True), (False, True), (False, False)],
+    ids=["default", "not until commit", "control"],
 )
-def test_a_lease_lasts_until_the_commit(site, either_mode, locks, monkeypatch, is_guarded):
+def test_a_lease_lasts_until_the_commit(
+    site, either_mode, locks, monkeypatch, until_commit, is_guarded
+):
     if not is_guarded:
         monkeypatch.setattr(keyed, "keyed_request", nullcontext)
     seen = []
@@ -217,7 +219,7 @@ def test_a_lease_lasts_until_the_commit(site, either_mode, locks, monkeypatch, i
     def handler(request):
         transaction.on_commit(lambda: seen.append(elsewhere(is_free)))
         for _ in range(2):
-            with Lease("stock", ttl=600):
+            with Lease("stock", ttl=600, until_commit=until_commit):
                 save()
         seen.append(elsewhere(is_free))
         return Response({}, 201 if len(seen) > 1 else 503)

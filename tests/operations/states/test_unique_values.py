@@ -138,9 +138,7 @@ def test_transactions_in_random_orders_all_commit_and_get_their_results(options)
 
 
 @pytest.mark.parametrize("options", [{"expires": 3600}, {"debounce": 60}])
-@pytest.mark.parametrize(("longest_wait", "calls"), [(10, 1), (1, 2)])
-@pytest.mark.defaults("")
-def test_a_caller_waits_anew_for_each_short_transaction(monkeypatch, options, longest_wait, calls):
+def test_a_caller_waits_anew_for_each_short_transaction(monkeypatch, options):
     """Each of five transactions holds the call for 0.4 seconds of the caller's clock."""
     job, pauses, goes_on = declare(**options), Queue(), Semaphore(0)
     clock = SimpleNamespace(
@@ -148,7 +146,6 @@ def test_a_caller_waits_anew_for_each_short_transaction(monkeypatch, options, lo
         sleep=lambda _: pauses.put(True) or goes_on.acquire(timeout=PATIENCE),
     )
     monkeypatch.setattr(unique_values, "PATIENCE", 1)
-    monkeypatch.setattr(unique_values, "LONGEST_WAIT", longest_wait)
     first = job.enqueue(1)
     monkeypatch.setattr(unique_values, "time", clock)
     with ThreadPoolExecutor(1) as pool:
@@ -163,23 +160,14 @@ def test_a_caller_waits_anew_for_each_short_transaction(monkeypatch, options, lo
                 if not pauses.get(timeout=PATIENCE):
                     break
         goes_on.release()
-        assert len({first.id, caller.result().id}) == calls
+        assert caller.result().id == first.id
 
 
-@pytest.mark.parametrize("options", [{"expires": 3600}, {"debounce": 60}])
-def test_with_the_new_defaults_a_long_burst_makes_one_call(monkeypatch, options):
-    test_a_caller_waits_anew_for_each_short_transaction(
-        monkeypatch, options, longest_wait=1, calls=1
-    )
-
-
-@pytest.mark.parametrize("defaults", ["0.13", "0.14"])
 @pytest.mark.parametrize("block", [transaction.atomic, non_transactional.without_waiting])
 @pytest.mark.parametrize(("lock_timeout", "seconds"), [("0", 1), ("500ms", 0.5)])
 def test_only_the_projects_lock_timeout_shortens_the_wait(
-    monkeypatch, settings, defaults, block, lock_timeout, seconds
+    monkeypatch, block, lock_timeout, seconds
 ):
-    settings.SEKALI_DEFAULTS = defaults
     job, pauses = declare(debounce=60), []
     monkeypatch.setattr(unique_values, "PATIENCE", 1)
     monkeypatch.setattr(unique_values, "time", Mock(monotonic=lambda: 0, sleep=pauses.append))
