@@ -6,8 +6,8 @@ each place, and a calling process locks one byte. The kernel releases the lock w
 ends, however it ends. The file also records when each place was taken. In a worker with threads,
 each process keeps its own places in memory.
 
-With ``SEKALI_BREAKER_BEFORE_START``, an attempt that declares the dependency keeps one place from
-its start to its end, and requests need none.
+Unless the dependency has ``fail_fast``, an attempt that declares it keeps one place from its start
+to its end, and requests need none.
 
 A call that finds no place waits briefly, since most calls are short. It does not wait if all
 running calls have already taken longer than that, because the dependency is then slow.

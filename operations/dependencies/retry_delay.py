@@ -4,7 +4,6 @@ from operations.dependencies.calling_attempt import CallingAttempt
 from operations.dependencies.client_errors import retry_after_of
 from operations.dependencies.dependency import registered
 from operations.errors import DependencyError
-from sekali.conf import conf
 from sekali.error_causes import causes_of
 from sekali.retry_after import LONGEST_RETRY
 
@@ -16,7 +15,7 @@ def requested_delay(error: object, attempt: CallingAttempt | None) -> float:
     """
     if isinstance(error, DependencyError) and error.retry_after:
         return error.retry_after
-    if not (conf.SEKALI_BREAKER_BEFORE_START and attempt and isinstance(error, BaseException)):
+    if not (attempt and isinstance(error, BaseException)):
         return 0
     listed: tuple[type[Exception], ...] = (DependencyError,)
     for dependency in registered(attempt.counted.union(attempt.declared or ())):

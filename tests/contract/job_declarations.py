@@ -19,11 +19,13 @@ def retrying(*errors, times=1):
 
 
 @pytest.fixture
-def courier(jobs, monkeypatch):
+def courier(jobs, monkeypatch, request):
+    """A dependency. An indirect parameter gives it further options."""
     monkeypatch.setattr(dependency, "_registered", {})
     monkeypatch.setattr(dependency, "STATE_TTL", 0)
     policy = BreakerPolicy(minimum=1, window=600, cooldown=600, longest_cooldown=600)
-    return Dependency("courier", connect_timeout=1, total_timeout=60, breaker=policy)
+    options = getattr(request, "param", {})
+    return Dependency("courier", connect_timeout=1, total_timeout=60, breaker=policy, **options)
 
 
 def open_breaker(service):

@@ -17,7 +17,7 @@ from tests.contract.job_declarations import retrying
 from tests.lab.closed_port import CLOSED_PORT
 from tests.operations.dependencies.conftest import pass_time  # noqa: F401
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17", "0.15")]
+pytestmark = pytest.mark.slow
 
 BREAKERS = feature("Circuit breakers and `dependencies`")
 COOLDOWN = 200
@@ -100,10 +100,8 @@ def test_a_running_call_goes_on_and_only_declared_calls_wait(crm, either):
 
 
 @BREAKERS
-@pytest.mark.parametrize(("defaults", "fail_fast"), [("0.14", None), ("0.15", True)])
-def test_the_classic_breaker_interrupts_a_call(crm, settings, defaults, fail_fast):
-    settings.SEKALI_DEFAULTS = defaults
-    crm.declare(fail_fast=fail_fast)
+def test_with_fail_fast_the_breaker_interrupts_a_call(crm):
+    crm.declare(fail_fast=True)
     assert crm.job(each=crm.ignoring_errors)(503, 503, 503, 503, 200).state == "pending"
     assert len(crm.requests) == 3
 
@@ -230,26 +228,18 @@ def test_a_declared_call_needs_a_place_for_its_whole_attempt(crm):
 
 
 @BREAKERS
-@pytest.mark.parametrize(("defaults", "warnings"), [("0.15", 1), ("0.14", 0)])
-def test_an_undeclared_task_is_named_once_if_it_retries(crm, settings, caplog, defaults, warnings):
-    settings.SEKALI_DEFAULTS = defaults
+def test_an_undeclared_task_is_named_once_if_it_retries(crm, caplog):
     crm.declare(breaker=BreakerPolicy(minimum=100))
     unlisted = crm.job("unlisted", dependencies=[])
     fallback = crm.job("fallback", each=crm.ignoring_errors, dependencies=[])
     rows = [job(503) for job in (unlisted, unlisted, fallback, crm.job())]
     named = [each.task for each in caplog.records if "dependency_not_listed" in each.getMessage()]
-    assert named == [rows[0].kind] * warnings
+    assert named == [rows[0].kind]
 
 
 @BREAKERS
-@pytest.mark.parametrize(
-    ("defaults", "declared", "state"),
-    [("0.15", ["crm"], "open"), ("0.15", [], "closed"), ("0.14", ["crm"], "closed")],
-)
-def test_a_view_closes_no_breaker_while_calls_fail(
-    crm, either, settings, defaults, declared, state
-):
-    settings.SEKALI_DEFAULTS = defaults
+@pytest.mark.parametrize(("declared", "state"), [(["crm"], "open"), ([], "closed")])
+def test_a_view_closes_no_breaker_while_calls_fail(crm, either, declared, state):
     crm.job(each=crm.ignoring_errors, dependencies=declared)(503, 503, 503)
     crm.request(200)
     assert crm.state == state
@@ -283,10 +273,8 @@ def test_views_wait_one_at_a_time_until_one_gets_a_response(crm, either, monkeyp
 
 
 @BREAKERS
-@pytest.mark.parametrize("defaults", ["", "0.15"])
 @pytest.mark.parametrize("end", ["success", "time"])
-def test_an_outage_is_resolved_by_a_call_or_after_15_minutes(crm, locks, settings, defaults, end):
-    settings.SEKALI_DEFAULTS = defaults
+def test_an_outage_is_resolved_by_a_call_or_after_15_minutes(crm, locks, end):
     push = crm.job(each=crm.ignoring_errors)
     push(503, 503, 503)
     assert crm.service.close_breaker()
@@ -308,12 +296,9 @@ def hours_until_retry(row):
 
 
 @BREAKERS
-@pytest.mark.parametrize(
-    ("defaults", "status", "header", "hours"),
-    [("0.15", 429, "7200", 2), ("0.15", 403, "1800000000", 24), ("0.14", 429, "7200", 0)],
-)
-def test_a_listed_errors_header_delays_the_retry(crm, settings, defaults, status, header, hours):
-    settings.SEKALI_DEFAULTS, crm.headers = defaults, {"Retry-After": header}
+@pytest.mark.parametrize(("status", "header", "hours"), [(429, "7200", 2), (403, "1800000000", 24)])
+def test_a_listed_errors_header_delays_the_retry(crm, status, header, hours):
+    crm.headers = {"Retry-After": header}
     assert hours_until_retry(crm.job(dependencies=[])(status)) == hours
 
 

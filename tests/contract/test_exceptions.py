@@ -25,8 +25,9 @@ __all__ = ["courier"]
 
 pytestmark = pytest.mark.slow
 
+FAIL_FAST = {"fail_fast": True}
+
 #: With these defaults, a dependency also stops calls that don't list it, or that are running.
-interrupting = pytest.mark.defaults("0.14", "")
 
 
 @pytest.mark.quick
@@ -156,8 +157,10 @@ def test_attempts_and_letters_have_the_category_and_dependency_of_their_error(jo
     [{"dependencies": ["courier"]}, retrying(DependencyError), {}],
     ids=["declared", "retrying", "neither"],
 )
-@pytest.mark.defaults("")
-def test_an_open_breaker_makes_a_call_wait_if_it_may_start_again(jobs, courier, options):
+@pytest.mark.parametrize("courier", [FAIL_FAST], indirect=True)
+def test_with_fail_fast_an_open_breaker_makes_a_call_wait_if_it_may_start_again(
+    jobs, courier, options
+):
     @jobs.declare(**options)
     def label():
         with courier.call():
@@ -229,31 +232,15 @@ def test_an_unexpected_error_is_logged_although_a_breaker_counts_it(jobs, courie
     assert errors_logged(True) == errors_logged(False) > 0
 
 
-@pytest.mark.quick
-@feature("Circuit breakers and `dependencies`")
-@pytest.mark.defaults("0.14")
-def test_only_a_call_that_cannot_wait_passes_an_open_breaker(jobs, courier):
-    @jobs.declare()
-    def label():
-        with courier.call():
-            pass
-
-    open_breaker(courier)
-    assert jobs.attempt(jobs.call(label)).state == ("done" if jobs.is_task else "pending")
-
-
 @feature("Bulkheads")
 @pytest.mark.parametrize("share", [0.75, None])
 @pytest.mark.parametrize(
-    "options",
-    [
-        pytest.param({"dependencies": ["bank"]}, id="declared"),
-        pytest.param(retrying(OSError), id="retrying", marks=interrupting),
-        pytest.param({}, id="plain", marks=interrupting),
-    ],
+    ("options", "fail_fast"),
+    [({"dependencies": ["bank"]}, False), (retrying(OSError), True), ({}, True)],
+    ids=["declared", "retrying", "plain"],
 )
-def test_a_full_bulkhead_makes_a_call_wait(jobs, courier, monkeypatch, share, options):
-    bank = Dependency("bank", connect_timeout=1, total_timeout=60, share=share)
+def test_a_full_bulkhead_makes_a_call_wait(jobs, courier, monkeypatch, share, options, fail_fast):
+    bank = Dependency("bank", connect_timeout=1, total_timeout=60, share=share, fail_fast=fail_fast)
 
     @jobs.declare(**options)
     def pay():
@@ -278,15 +265,15 @@ def wait_twice(jobs, row):
 
 @feature("Bulkheads")
 @pytest.mark.parametrize(
-    "options",
-    [{"dependencies": ["bank"]}, pytest.param(retrying(Exception), marks=interrupting)],
-    ids=min,
+    ("options", "fail_fast"),
+    [({"dependencies": ["bank"]}, False), (retrying(Exception), True)],
+    ids=["declared", "retrying"],
 )
 def test_only_the_wait_for_a_share_is_left_out_of_the_defer_limit(
-    jobs, courier, monkeypatch, settings, options
+    jobs, courier, monkeypatch, settings, options, fail_fast
 ):
     settings.SEKALI_DEFER_LIMIT = 1000
-    bank = Dependency("bank", connect_timeout=1, total_timeout=60, share=0.5)
+    bank = Dependency("bank", connect_timeout=1, total_timeout=60, share=0.5, fail_fast=fail_fast)
     pool = bulkhead._Pool(-1, processes=1, threads=2, worker="w", is_projects=jobs.is_task)
     monkeypatch.setattr(bulkhead, "_pool", pool)
     monkeypatch.setattr(bulkhead, "MAX_WAIT", 0)
@@ -311,7 +298,9 @@ def test_only_the_wait_for_a_share_is_left_out_of_the_defer_limit(
     ("options", "state"),
     [({}, "pending"), ({"max_retries": 9}, "dead"), ({"retry_kwargs": {"max_retries": 9}}, "dead")],
 )
-@pytest.mark.parametrize("declared", [pytest.param([], marks=interrupting), ["courier"]], ids=len)
+@pytest.mark.parametrize(
+    ("declared", "courier"), [([], FAIL_FAST), (["courier"], {})], indirect=["courier"]
+)
 def test_endless_retries_outlast_an_open_breaker_but_not_the_tasks_own_wait(
     jobs, courier, locks, settings, declared, options, state
 ):
@@ -336,7 +325,7 @@ def test_endless_retries_outlast_an_open_breaker_but_not_the_tasks_own_wait(
 
 @feature("Circuit breakers and `dependencies`")
 @pytest.mark.parametrize("declared", [[], ["courier"]], ids=len)
-@interrupting
+@pytest.mark.parametrize("courier", [FAIL_FAST], indirect=True)
 def test_a_call_sleeps_through_the_cooldown_unless_the_dispatcher_holds_it(jobs, courier, declared):
     @jobs.declare(dependencies=declared, **retrying(DependencyError))
     def ship():

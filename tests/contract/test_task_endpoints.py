@@ -130,8 +130,7 @@ def test_a_logged_error_has_no_personal_argument(tasks, site, caplog):
     assert "Wilhelmina" not in caplog.text
 
 
-@pytest.mark.defaults("")
-def test_in_eager_mode_the_view_refuses_and_a_key_logs_a_warning(tasks, site, caplog):
+def test_in_eager_mode_the_view_refuses_and_a_key_warns(tasks, site):
     runs = []
 
     @tasks.declare()
@@ -142,9 +141,11 @@ def test_in_eager_mode_the_view_refuses_and_a_key_logs_a_warning(tasks, site, ca
     tasks.app.conf.task_always_eager = True
     assert "task_always_eager" in only_message(site, "operations.W040")
     assert (site.post().status_code, runs) == (500, [])
-    for key in (None, "one", "one"):
-        count.apply_async(key=key)
-    assert (len(runs), [each.msg for each in caplog.records].count("task_key_ignored")) == (3, 2)
+    count.apply_async(key=None)
+    for _ in range(2):
+        with pytest.warns(RuntimeWarning, match="ignores its key"):
+            count.apply_async(key="one")
+    assert len(runs) == 3
 
 
 def test_the_check_knows_which_annotations_a_message_restores(tasks, site):

@@ -142,20 +142,7 @@ def test_the_reports_are_true_and_the_runbook_repeats_nothing(drill, fault):
     expect_a_full_recovery(drill)
 
 
-@pytest.mark.parametrize(
-    "lease_letters",
-    [
-        pytest.param(set(), marks=pytest.mark.defaults("0.15"), id="0.15"),
-        pytest.param(
-            {("celery:leased", True), ("celery:atomic_leased", False)},
-            marks=pytest.mark.defaults(""),
-            id="no setting",
-        ),
-    ],
-)
-def test_the_operator_meets_letters_of_functions_that_had_and_had_not_finished(
-    drill, lease_letters
-):
+def test_the_operator_meets_no_letter_of_a_task_that_has_lost_its_lease(drill):
     """Redis has lost both leases, but only the atomic task's write rolls back."""
 
     def jobs_end_after_a_renewal_has_failed(drill):
@@ -168,7 +155,7 @@ def test_the_operator_meets_letters_of_functions_that_had_and_had_not_finished(
     letters = {
         (call.kind, letter.page_says_finished) for call in evidence.calls for letter in call.letters
     }
-    assert letters == {("celery:plain", False), *lease_letters}
+    assert letters == {("celery:plain", False)}
     expect_a_full_recovery(drill)
 
 
@@ -208,7 +195,6 @@ def test_the_same_holds_for_faults_at_random_moments(drill):
     ],
     ids=["cold_shutdown", "redis_restart"],
 )
-@pytest.mark.defaults("")
 def test_control_the_false_reports_of_an_earlier_release_are_found(
     drill, tmp_path_factory, fault, checks
 ):

@@ -39,7 +39,6 @@ def test_many_random_runs(violations, part):
 
 
 @pytest.mark.release
-@pytest.mark.defaults("")
 def test_release_0_6_breaks_each_rule(violations, tmp_path, tmp_path_factory):
     """The negative control."""
     release = check_out(COMMITS["0.6.0"], tmp_path_factory)

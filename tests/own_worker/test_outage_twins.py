@@ -32,12 +32,12 @@ class Providers(FailingService):
 
 @pytest.fixture
 def outage(service, new_shop):
-    """Starts all four needs, and returns their shop. Without ``defaults``, Sekali is absent."""
+    """Starts all four needs, and returns their shop."""
 
-    def start(defaults="", pool="-c 2"):
+    def start(sekali="absent", pool="-c 2", **env):
         service.RequestHandlerClass, service.requests, service.mode = Providers, [], "down"
-        env = {"SERVICE_PORT": str(service.server_port), "SEKALI_DEFAULTS": defaults}
-        shop = new_shop("durable" if defaults else "absent", no_proxy="127.0.0.1", **env)
+        env["SERVICE_PORT"] = str(service.server_port)
+        shop = new_shop(sekali, no_proxy="127.0.0.1", **env)
         shop.project.append("shop/tasks.py", f"import {TWINS}")
         shop.worker(pool)
         shop.evaluate(TWINS, f"start({COUNT})")
@@ -71,7 +71,7 @@ def plain(outage, service):
 
 @pytest.mark.parametrize("pool", ["-c 2", "-P threads -c 4"])
 def test_no_twin_does_worse_and_the_writes_outlast_their_outage(plain, outage, service, pool):
-    shop = outage("0.17", pool)
+    shop = outage("durable", pool)
     guarded = damage(shop, service)
     assert guarded.pop("failed writes") <= plain.pop("failed writes") / 5
     assert guarded == plain
@@ -82,5 +82,7 @@ def test_no_twin_does_worse_and_the_writes_outlast_their_outage(plain, outage, s
 
 def test_a_breaker_that_interrupts_calls_fails_each_comparison(plain, outage, service):
     plain["failed writes"] /= 5
-    guarded = damage(outage("0.14"), service, most_writes=plain["failed writes"] + 1)
+    guarded = damage(
+        outage("durable", FAIL_FAST="1"), service, most_writes=plain["failed writes"] + 1
+    )
     assert [name for name in plain if guarded[name] <= plain[name]] == []

@@ -87,12 +87,6 @@ def test_the_service_is_down_and_recovers(shop, service, pool):
     assert count(shop, "guarded.once", "done") == 10
 
 
-@pytest.mark.parametrize("pool", ["-c 2", "-c 1 --threads 4"])
-@pytest.mark.defaults("0.14")
-def test_a_breaker_that_interrupts_calls_does_as_well(shop, service, pool):
-    test_the_service_is_down_and_recovers(shop, service, pool)
-
-
 def test_redis_fails_during_the_outage(shop, service, broker, locks):
     shop.env["REDIS_URL"] = broker.url  # results and messages must outlive the lease server
     shop.project.append("mysite/settings.py", f"SEKALI_LOCKS_URL = {locks.url!r}")
@@ -132,8 +126,8 @@ def test_the_service_fails_for_a_few_records(shop, service):
     assert dead(shop)["guarded"] <= dead(shop)["plain"] == 6
 
 
-@pytest.mark.defaults("")
-def test_without_the_setting_an_open_breaker_bypasses_the_fallback(shop):
+def test_with_fail_fast_an_open_breaker_bypasses_the_fallback(shop):
+    shop.env["FAIL_FAST"] = "1"
     pages = run(shop, "[visit('broken'), visit('broken')][1]")
     assert pages["plain"] == ["fallback"]
     assert "500" in pages["guarded"]

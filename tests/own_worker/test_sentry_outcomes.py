@@ -44,16 +44,23 @@ def call_each_end():
     atomic_end.delay("refused")
     retried_end.delay("gave_up")
 """
+UNGUARDED = """
+from contextlib import nullcontext
+from operations.celery.child import tracing
+tracing._skipping_expected_errors = lambda _: nullcontext()
+"""
 ALWAYS = ["bug", "captured", "gave_up", "too_long"]
 EXPECTED = ["refused", "refused", "too_long", "waits"]
 
 
-@pytest.mark.parametrize(("defaults", "reported"), [("0.15", ALWAYS), ("", ALWAYS + EXPECTED)])
-def test_sentry_gets_no_event_for_a_wait_or_a_refusal(new_shop, lab, defaults, reported):
+@pytest.mark.parametrize(
+    ("more", "reported"), [("", ALWAYS), (UNGUARDED, ALWAYS + EXPECTED)], ids=["guarded", "control"]
+)
+def test_sentry_gets_no_event_for_a_wait_or_a_refusal(new_shop, lab, more, reported):
     with receiver(lab.port()) as sentry:
         shop = new_shop("durable", ADD_ONS="sentry", SENTRY_DSN=sentry.env["SENTRY_DSN"])
-        shop.env |= {"SEKALI_DEFAULTS": defaults, "SEKALI_DEFER_LIMIT": "1"}
-        shop.project.append("shop/tasks.py", TASKS)
+        shop.env |= {"SEKALI_DEFER_LIMIT": "1"}
+        shop.project.append("shop/tasks.py", TASKS + more)
         worker = shop.worker("-P solo")
         shop.evaluate("shop.tasks", "call_each_end()")
         shop.wait_until_settled()

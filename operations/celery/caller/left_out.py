@@ -13,7 +13,6 @@ from operations.celery.calls import addresses
 from operations.celery.tasks import durability
 from operations.database import DatabaseUnavailable, execute, persistently
 from operations.observability import logs
-from sekali.conf import conf
 from sekali.current_test import STORE_IN_TESTS, current_test
 
 log = logs.get_logger(__name__)
@@ -120,11 +119,8 @@ def report_ignored_key(task: Any, own: Mapping[str, Any]) -> None:
 
 
 def warn(event: str, text: str, **fields: str) -> None:
-    """Log a warning. In a test, issue a ``RuntimeWarning`` instead, because pytest hides the log.
-
-    That needs ``SEKALI_EAGER_OPTIONS``, since an existing suite may treat warnings as errors.
-    """
-    if current_test() and conf.SEKALI_EAGER_OPTIONS:
+    """Log a warning. In a test, issue a ``RuntimeWarning`` instead, since pytest hides the log."""
+    if current_test():
         warnings.warn(text, RuntimeWarning, stacklevel=2)
     else:
         log.warning(event, extra={**fields, "reason": text})

@@ -21,7 +21,6 @@ from operations.celery.caller import many_calls
 from operations.celery.calls.running import Run
 from operations.celery.tasks import autoretry
 from operations.observability import logs
-from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
@@ -79,14 +78,13 @@ class LossWatch:
         # A lost connection has its own rules; see ``lost_connections``.
         if self._has_logged or db.connection is None or db.connection.closed:
             return None
-        is_lost = self._has_work() and not (run.will_run_again or run.has_sent_retry)
-        if is_lost and conf.SEKALI_FAIL_LOST_WRITES:
+        if self._has_work() and not (run.will_run_again or run.has_sent_retry):
             run.postponed.clear()  # a failed call is not replaced
             error = TransactionManagementError(MESSAGE)
             error.__cause__ = self._error or db.rollback_exc
             return error
-        (log.error if is_lost else log.warning)("task_rolled_back", extra={"reason": MESSAGE})
-        if run.savepoint and db.needs_rollback and conf.SEKALI_FAIL_LOST_WRITES:
+        log.warning("task_rolled_back", extra={"reason": MESSAGE})
+        if run.savepoint and db.needs_rollback:
             # On ``sekali_worker``, the task's links and handlers need a sound savepoint.
             run.savepoint.close()
             run.savepoint.enter_context(transaction.atomic())

@@ -8,7 +8,6 @@ from unittest import mock
 from operations.celery.caller import left_out
 from operations.celery.tasks import declaration, durability, mistakes
 from operations.kinds import registry
-from sekali.conf import conf
 from sekali.current_test import STORE_IN_TESTS
 
 
@@ -35,12 +34,8 @@ def storing() -> Iterator[None]:
 def warn_unless_stored() -> None:
     """Warn if the reason why ``drain()`` has run nothing may be that calls are not stored."""
     if cause := mistakes.missing_application():
-        text = f"drain() has run nothing. {cause.msg} {cause.hint}"
-        if conf.SEKALI_STRICT_CHECKS:
-            left_out.warn("calls_not_stored", text)
-            return
-        # Only log it, since an existing suite may treat warnings as errors.
-        left_out.log.warning("calls_not_stored", extra={"reason": text})
+        left_out.warn("calls_not_stored", f"drain() has run nothing. {cause.msg} {cause.hint}")
+        return
     for app in _applications():
         if why := left_out.why_not_stored(app, on_celery_worker=app in durability.applications):
             text = f"drain() has run nothing. Celery calls are not stored, since {why}."

@@ -7,8 +7,7 @@
 -- ARGV[5], ARGV[6]  as in admit.lua
 -- ARGV[7]           '1' if the call has passed an open breaker with the verdict extra
 -- ARGV[8]           see Role in circuit_breaker.py
--- ARGV[9]           '1' if only a trial closes the breaker while calls fail
--- ARGV[10]          the new value of the field hang, if there is one
+-- ARGV[9]           the new value of the field hang, if there is one
 --
 -- Returns 'open' or 'closed' if the breaker changed to that, otherwise ''.
 local result, retry_after, role = ARGV[3], tonumber(ARGV[4]), ARGV[8]
@@ -27,8 +26,8 @@ local function open(cooldown)
 end
 
 redis.call('ZREM', calls, call_name(ARGV[2], ARGV[5], ARGV[6]))
-if ARGV[10] then
-    redis.call('HSET', key, 'hang', ARGV[10])
+if ARGV[9] then
+    redis.call('HSET', key, 'hang', ARGV[9])
 end
 if state.view == ARGV[2] then
     drop('view_until')
@@ -40,7 +39,7 @@ elseif role ~= 'other' and result == 'ok' and (is_trial or not state.open_until)
 end
 if state.open_until then
     if result == 'ok' and (is_trial or ARGV[7] == '1') then
-        if is_trial or not (ARGV[9] == '1' and calls_fail()) then
+        if is_trial or not calls_fail() then
             return close()
         end
         drop('hang')

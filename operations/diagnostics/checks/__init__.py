@@ -281,12 +281,12 @@ def check_templates(**_: Any) -> list[CheckMessage]:
 
 @checks.register(_MISTAKES)
 def check_mistakes(**_: Any) -> list[CheckMessage]:
-    return mistakes(_tasks_to_check()) if conf.SEKALI_STRICT_CHECKS else []
+    return mistakes(_tasks_to_check())
 
 
 @checks.register(_MISTAKES, deploy=True)
 def check_deployed_mistakes(**_: Any) -> list[CheckMessage]:
-    return deployed_mistakes(_tasks_to_check()) if conf.SEKALI_STRICT_CHECKS else []
+    return deployed_mistakes(_tasks_to_check())
 
 
 def _tasks_to_check() -> list[Any]:
@@ -298,7 +298,7 @@ def _tasks_to_check() -> list[Any]:
 
 
 def mistakes(tasks: list[Any]) -> list[CheckMessage]:
-    """Return the warnings of ``SEKALI_STRICT_CHECKS`` about these tasks and all operations."""
+    """Return the mistakes of set-up in these tasks and all operations."""
     functions = {
         one.name: one.handler for one in registry.kinds() if not one.task and not one.alias_of
     }

@@ -23,7 +23,6 @@ from operations.diagnostics.doctor.examination import CHECKS, UNMIGRATED
 from operations.diagnostics.doctor.finding import RUNBOOK, Finding, merged
 from operations.diagnostics.notifications.rounds import notify_now
 from sekali.conf import conf
-from sekali.defaults import NEWEST, RELEASES
 from sekali.one_line import one_line
 
 
@@ -72,11 +71,6 @@ class Command(ReportCommand):
                 self.stdout.write(
                     f"{self.style.SUCCESS('ok')}       {CHECKS[name].ok_text or name}"
                 )
-        if conf.defaults != RELEASES[NEWEST]:
-            self.stdout.write(
-                f'note     SEKALI_DEFAULTS = "{NEWEST}" turns on safer defaults. '
-                "Read docs/reference/defaults.md before you set it."
-            )
         self._write_mistakes({finding.problem for _, finding in findings})
         for name, finding in findings:
             self._write(name, finding)
@@ -88,7 +82,7 @@ class Command(ReportCommand):
             self.stdout.write(f"Not checked without PostgreSQL: {', '.join(unchecked)}.")
 
     def _write_mistakes(self, reported: set[str]) -> None:
-        """Write the warnings of ``SEKALI_STRICT_CHECKS`` as notes, with or without that setting."""
+        """Write the mistakes of set-up as notes, which leave the exit code alone."""
         tasks = own_tasks()
         for each in (*checks.mistakes(tasks), *checks.deployed_mistakes(tasks)):
             if not (each.is_silenced() or any(each.msg in problem for problem in reported)):

@@ -58,7 +58,7 @@ class Redis(ValkeyServer):
 
 
 class TwinSite(ABC):
-    def __init__(self, lab, path, template, defaults=""):
+    def __init__(self, lab, path, template, side):
         self.postgres, self._name, self._port = lab.postgres, path.name, lab.port()
         self._template = template
         self.redis, self.broker = Redis(lab, self._name), Redis(lab, f"{self._name}_broker")
@@ -74,7 +74,7 @@ class TwinSite(ABC):
             C_FORCE_ROOT="1",
             CELERY_BROKER_URL=self.broker.url,
             REDIS_URL=self.redis.url,
-            SEKALI_DEFAULTS=defaults,
+            TWIN_SIDE=side,
             **SHORT_PAUSES,
         )
         # The mere presence of this setting changes how readers wait.

@@ -1,4 +1,4 @@
-"""Every twin, with the harm on plain Celery and Django, and with Sekali's newest defaults."""
+"""Every twin, with the harm on plain Celery and Django, and with Sekali."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -19,7 +19,7 @@ class Twin(NamedTuple):
     fault: Callable | None
     plain: Harm
     sekali: Harm
-    #: With "0.14", Sekali does worse than the plain twin, which makes a negative control.
+    #: Without its guard, Sekali does worse than the plain twin; see ``project/apps.py``.
     is_control: bool = False
     #: Why Sekali may do worse here.
     exception: str = ""

@@ -36,13 +36,13 @@ def sampled(twins):
 
 @pytest.fixture(scope="module")
 def site_with(lab, migrated_template, tmp_path_factory):
-    """Returns the site with this ``SEKALI_DEFAULTS``, or for "" the one without Sekali."""
+    """Returns the site of a side: "plain", "sekali" or "control"."""
     with ExitStack() as stack:
 
         @cache
-        def make(defaults):
-            site_class = SekaliSite if defaults else PlainSite
-            site = site_class(lab, tmp_path_factory.mktemp("twins"), migrated_template, defaults)
+        def make(side):
+            site_class = PlainSite if side == "plain" else SekaliSite
+            site = site_class(lab, tmp_path_factory.mktemp("twins"), migrated_template, side)
             return stack.enter_context(closing(site))
 
         yield make
@@ -50,13 +50,13 @@ def site_with(lab, migrated_template, tmp_path_factory):
 
 @sampled(TABLE)
 def test_both_twins_do_what_the_table_says(twin, site_with, postgres):
-    assert site_with("").play(twin) == twin.plain
-    assert site_with("0.17").play(twin) == twin.sekali
+    assert site_with("plain").play(twin) == twin.plain
+    assert site_with("sekali").play(twin) == twin.sekali
 
 
 @sampled(CONTROLS)
-def test_the_earlier_defaults_do_worse_than_plain(twin, site_with, postgres):
-    assert site_with("0.14").play(twin).exceeds(twin.plain)
+def test_without_its_guard_sekali_does_worse_than_plain(twin, site_with, postgres):
+    assert site_with("control").play(twin).exceeds(twin.plain)
 
 
 def test_sekali_does_worse_in_exactly_the_named_exceptions():

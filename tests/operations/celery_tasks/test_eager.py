@@ -57,11 +57,10 @@ def events(caplog, name):
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize(("defaults", "left"), [("0.14", 0), ("0.13", 1)])
-def test_an_atomic_task_rolls_back(either_app, settings, caplog, defaults, left):
-    settings.SEKALI_DEFAULTS, either_app.conf.task_always_eager = defaults, True
+def test_an_atomic_task_rolls_back(either_app, caplog):
+    either_app.conf.task_always_eager = True
     assert task(either_app, sekali={"atomic": True})(fail).delay().state == "FAILURE"
-    assert count() == len(events(caplog, "task_options_ignored")) == left
+    assert count() == len(events(caplog, "task_options_ignored")) == 0
 
 
 def test_a_direct_call_stays_plain(app, db):
@@ -255,7 +254,7 @@ def test_eager_mode_returns_after_an_error(either_app):
 
 
 @pytest.mark.parametrize("why", ["task_always_eager", "memory://"])
-def test_drain_warns_if_it_runs_nothing(app, db, settings, caplog, why):
+def test_drain_warns_if_it_runs_nothing(app, db, settings, why):
     settings.EAGER_TASK_ALWAYS_EAGER = why == "task_always_eager"
     with pytest.warns(RuntimeWarning, match=why):
         testing.drain()
@@ -263,9 +262,6 @@ def test_drain_warns_if_it_runs_nothing(app, db, settings, caplog, why):
         testing.drain()
     operation(count).enqueue()
     testing.drain()
-    settings.SEKALI_DEFAULTS = "0.13"
-    testing.drain()
-    assert [why in reason for reason in events(caplog, "calls_not_stored")] == [True]
 
 
 @pytest.fixture(params=["task", "operation"])
@@ -297,11 +293,9 @@ def test_drain_finishes_and_then_raises_the_first_error(call):
     assert Handle(last.id).state == "done"
 
 
-@pytest.mark.parametrize(("defaults", "given"), [("0.13", None), ("0.14", False)])
-def test_without_raise_errors_a_dead_letter_passes(call, settings, defaults, given):
-    settings.SEKALI_DEFAULTS = defaults
+def test_without_raise_errors_a_dead_letter_passes(call):
     handle = call(fail)
-    testing.drain(skip_waits=True, raise_errors=given)
+    testing.drain(skip_waits=True, raise_errors=False)
     testing.drain(raise_errors=True)
     assert Handle(handle.id).state == "dead"
 
@@ -332,20 +326,18 @@ def test_an_error_that_a_retry_overcomes_is_not_raised(db):
 
 
 @pytest.mark.parametrize(
-    ("defaults", "send", "end", "warns"),
+    ("send", "end", "warns"),
     [
-        ("0.15", lambda child: child.delay(), fail, True),
-        ("0.15", lambda child: (child.si() | child.si()).delay(), fail, True),
-        ("0.15", lambda child: child.delay(), lambda: transaction.set_rollback(True), True),
-        ("0.15", lambda child: child.delay(), create, False),
-        ("0.15", lambda child: transaction.on_commit(child.delay), fail, False),
-        ("0.15", lambda child: child(), fail, False),
-        ("0.14", lambda child: child.delay(), fail, False),
+        (lambda child: child.delay(), fail, True),
+        (lambda child: (child.si() | child.si()).delay(), fail, True),
+        (lambda child: child.delay(), lambda: transaction.set_rollback(True), True),
+        (lambda child: child.delay(), create, False),
+        (lambda child: transaction.on_commit(child.delay), fail, False),
+        (lambda child: child(), fail, False),
     ],
 )
 @pytest.mark.usefixtures("db")
-def test_a_rollback_after_a_child_has_run_warns(app, settings, recwarn, defaults, send, end, warns):
-    settings.SEKALI_DEFAULTS = defaults
+def test_a_rollback_after_a_child_has_run_warns(app, recwarn, send, end, warns):
     child = task(app, name="count")(count)
 
     @task(app, sekali={"atomic": True})

@@ -38,7 +38,6 @@ def break_foreign_key():
         (break_foreign_key, True),
         (break_foreign_key, False),
         (lose_session, True),
-        pytest.param(lose_session, False, marks=pytest.mark.defaults("0.14", "")),
     ],
 )
 def test_autoretry_for_covers_the_commit(child, fault, is_listed):

@@ -92,13 +92,10 @@ every_reaction = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.in_ci("0.15-*", "0.14-swallows")
 @every_reaction
-@pytest.mark.parametrize("defaults", ["0.14", "0.15"])
-def test_the_call_is_never_done_without_its_rows(child, settings, react, defaults):
-    settings.SEKALI_DEFAULTS = defaults
+def test_the_call_is_never_done_without_its_rows(child, react):
     run(child, lambda: lose_session() or react())
-    assert (outcomes(), rows()) == ((["lost", "done"], 1) if defaults == "0.15" else (["dead"], 0))
+    assert (outcomes(), rows()) == (["lost", "done"], 1)
 
 
 @every_reaction

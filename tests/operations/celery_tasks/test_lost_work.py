@@ -21,7 +21,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.celery_tasks import shop_project
 from tests.operations.celery_tasks.worker_child import child
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17")]
+pytestmark = pytest.mark.slow
 
 __all__ = ["child"]
 
@@ -181,10 +181,9 @@ def test_a_call_that_has_lost_work_fails(worker, case):
 
 
 @pytest.mark.parametrize("case", ["write", "later call", "ignore"])
-def test_older_defaults_only_log_an_error(worker, settings, caplog, case):
-    settings.SEKALI_DEFAULTS = "0.15"
+def test_control_an_unnoticed_loss_is_done_without_its_rows(worker, monkeypatch, case):
+    monkeypatch.setattr("operations.celery.child.lost_work.LossWatch._has_work", lambda _: False)
     assert (worker.run(*LOSSES[case]).state, names()) == ("done", set())
-    assert logged(caplog) == [logging.ERROR]
 
 
 @pytest.mark.parametrize("case", NO_LOSSES)
@@ -323,11 +322,9 @@ def test_under_drain_a_task_fails_even_without_a_loss(worker):
         testing.drain()
 
 
-@pytest.mark.parametrize("defaults", ["0.15", "0.17"])
 @pytest.mark.parametrize("fault", [duplicate, bad_value])
 @pytest.mark.parametrize("job", ["operation", "step"])
-def test_an_operation_or_a_step_always_fails(child, settings, job, fault, defaults):
-    settings.SEKALI_DEFAULTS = defaults
+def test_an_operation_or_a_step_always_fails(child, job, fault):
     Group.objects.create(name="taken")
 
     def work():
@@ -359,7 +356,7 @@ def sweep():
 @pytest.mark.release
 def test_a_time_limit_that_is_caught_inside_a_query(lab, database, broker, tmp_path):
     env = {"REDIS_URL": broker.url, "DURABLE": "1", "C_FORCE_ROOT": "1"}
-    with shop_project(lab, tmp_path, database, SEKALI_DEFAULTS="0.17", **env) as shop:
+    with shop_project(lab, tmp_path, database, **env) as shop:
         shop.append("shop/tasks.py", SWEEP)
         shop.start("-m celery -A shop:app worker -l INFO -c 1", ready="ready")
         shop.shell("from shop.tasks import sweep; sweep.delay()")

@@ -227,8 +227,7 @@ def test_a_wrong_declaration_is_refused(task, options):
         declaration.declare(task(double, sekali=options))
 
 
-@pytest.mark.parametrize("is_eager", [False, pytest.param(True, marks=pytest.mark.defaults(""))])
-def test_without_a_stored_call_only_steps_raise(task, is_eager):
+def test_without_a_stored_call_only_steps_raise(task):
     @task
     def report(self):
         current_claim().progress(1, 2)
@@ -236,7 +235,7 @@ def test_without_a_stored_call_only_steps_raise(task, is_eager):
         current_claim().call("send", str)
 
     with pytest.raises(RuntimeError, match=r"operations\.testing\.drain\(\)"):
-        report.apply(throw=True) if is_eager else report()
+        report()
 
 
 @pytest.mark.parametrize("keeps", [False, True])

@@ -6,13 +6,18 @@ import pytest
 
 from tests.operations.celery_tasks.conftest import SITE
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("0.17")]
+pytestmark = pytest.mark.slow
 
 MODULE = f"{SITE}.three_ways"
+#: The negative control, in which an eager call ignores its task's options.
+WITHOUT_OPTIONS = """
+from operations.celery.caller import hooks
+hooks._apply_with_options = lambda original, *_: original()
+"""
 
 
-def run(site, way, **env):
-    site.run("-c", f"from {MODULE} import main; main({way!r})", **env)
+def run(site, way, prelude="", **env):
+    site.run("-c", f"from {MODULE} import main\n{prelude}\nmain({way!r})", **env)
     return json.loads((site.path / f"{way}.json").read_text())
 
 
@@ -23,7 +28,7 @@ def differing(one, other):
 def test_all_ways_agree_unless_the_eager_call_warns(site):
     in_memory = {"SEKALI_CACHE_URL": "memory://", "SEKALI_LOCKS_URL": "memory://"}
     eager, drained = run(site, "eager", **in_memory), run(site, "drain", **in_memory)
-    control = run(site, "eager", **in_memory, SEKALI_DEFAULTS="0.13")
+    control = run(site, "eager", prelude=WITHOUT_OPTIONS, **in_memory)
     worker = site.start(
         f"-m celery -A {MODULE} worker -l INFO -c 1 --without-mingle", ready="ready."
     )

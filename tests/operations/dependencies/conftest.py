@@ -38,14 +38,11 @@ def either(request: pytest.FixtureRequest, locks: ValkeyServer, settings: Settin
         settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
 
 
-@pytest.fixture(
-    params=[
-        "before the start",
-        pytest.param("at the request", marks=[pytest.mark.slow, pytest.mark.defaults("", "0.14")]),
-    ]
-)
-def refused_either_way():
-    """Repeat a test with the old defaults, which refuse an attempt only when it makes a request."""
+@pytest.fixture(params=["before the start", pytest.param("at the request", marks=pytest.mark.slow)])
+def refused_either_way(request, monkeypatch):
+    """Repeat a test with ``fail_fast``, which refuses an attempt only when it makes a request."""
+    if request.param == "at the request":
+        monkeypatch.setitem(Dependency.__init__.__kwdefaults__, "fail_fast", True)
 
 
 @pytest.fixture

@@ -158,24 +158,11 @@ def test_only_an_outage_opens_the_breaker(locks, make, service, send, response, 
     assert succeed(dependency) is (result == "rejected")
 
 
-@pytest.mark.parametrize("send", HANDLERS)
-@pytest.mark.parametrize("status", [401, 403, 404])
-@pytest.mark.defaults("")
-def test_without_the_setting_a_denied_request_counts_as_in_0_13(locks, make, service, send, status):
-    dependency = make(AT_ONCE, failures=[Exception])
-    error_of(dependency, send, f"{service}/{status}/No")
-    assert succeed(dependency) is (status == 404 or send in (with_httpx, with_requests))
-
-
-@pytest.mark.parametrize("defaults", ["", "0.14"])
 @pytest.mark.parametrize("status", [301, 302, 307])
-def test_a_temporary_redirect_counts_only_without_the_setting(
-    locks, make, service, settings, defaults, status
-):
-    settings.SEKALI_DEFAULTS = defaults
+def test_a_redirect_opens_no_breaker(locks, make, service, status):
     dependency = make(AT_ONCE, failures=[httpx.HTTPError], fail_fast=True)
     error_of(dependency, with_httpx, f"{service}/{status}/No")
-    assert succeed(dependency) is (status == 301 or defaults == "0.14")
+    assert succeed(dependency)
 
 
 @pytest.mark.parametrize("send", HANDLERS)

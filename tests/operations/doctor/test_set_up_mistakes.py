@@ -25,7 +25,6 @@ class Project:
         self.host = host
         host.run("-m", "django", "startproject", "mysite", ".")
         host.append("shop/__init__.py", "")
-        host.env.pop("SEKALI_DEFAULTS", None)
 
     def follow(self, *pages):
         for page in pages:
@@ -108,14 +107,11 @@ def test_all_reports_name_the_missing_import(project):
     assert "sekali_worker" not in described + doctor
 
 
-@pytest.mark.parametrize("release", ["0.15", "0.17"])
-def test_drain_warns_a_test_only_with_the_new_default(project, release):
+def test_drain_warns_a_test(project):
     project.write("mysite/__init__.py", "")
-    project.set(f"SEKALI_DEFAULTS = {release!r}")
     as_test = f"import unittest; unittest.FunctionTestCase(lambda: exec({DRAIN!r})).run()"
     said = project.manage("shell", "-c", as_test)
-    assert "drain() has run nothing" in said
-    assert ("RuntimeWarning: drain()" in said) == (release == "0.17")
+    assert "RuntimeWarning: drain() has run nothing" in said
 
 
 @pytest.mark.parametrize(
@@ -198,9 +194,8 @@ def test_each_mistake_is_named_with_its_line_and_no_twin_is(mistaken):
     assert {code for code, _ in mistaken.warnings()} == {"W061", "W064", "W065"}
 
 
-def test_an_older_project_gets_only_notes_of_doctor(mistaken):
-    mistaken.set("SEKALI_DEFAULTS = '0.15'", "SILENCED_SYSTEM_CHECKS = ['operations.W064']")
-    assert mistaken.warnings("--deploy") == []
+def test_doctor_notes_the_mistakes_that_are_not_silenced(mistaken):
+    mistaken.set("SILENCED_SYSTEM_CHECKS = ['operations.W064']")
     notes = re.findall(r"(?m)^note .*\(operations\.(\w+)\)$", mistaken.manage("doctor"))
     assert sorted(notes) == ["W061", "W065", "W066"]
     assert "W06" not in mistaken.manage("doctor", "--json")

@@ -9,11 +9,7 @@ app.set_default()  # for the web server's threads
 if settings.USES_SEKALI:
     from operations.celery import make_durable
 
-    # Each side has the line that the README of its release shows.
-    if settings.SEKALI_DEFAULTS == "0.14":
-        make_durable(app)
-    else:
-        make_durable(app, rerun_lost="declared")
+    make_durable(app, rerun_lost=True if settings.SIDE == "control" else "declared")
 else:
     # Plain Celery keeps no list of calls, so these receivers write one for the test.
 

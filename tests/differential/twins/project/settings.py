@@ -1,7 +1,8 @@
 import os
 
-SEKALI_DEFAULTS = os.environ["SEKALI_DEFAULTS"]
-USES_SEKALI = bool(SEKALI_DEFAULTS)
+#: "plain", "sekali", or "control" for Sekali without some of its guards.
+SIDE = os.environ["TWIN_SIDE"]
+USES_SEKALI = SIDE != "plain"
 CODE = f"{__package__}.{'with_sekali' if USES_SEKALI else 'plain'}"
 
 SECRET_KEY = "only for the differential tests"

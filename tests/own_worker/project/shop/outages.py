@@ -22,6 +22,7 @@ CRM = Dependency(
     connect_timeout=TIMEOUT,
     total_timeout=TIMEOUT,
     failures=[OSError],
+    fail_fast="FAIL_FAST" in os.environ,
     breaker=BreakerPolicy(cooldown=COOLDOWN, longest_cooldown=2 * COOLDOWN),
 )
 RETRIES = {"autoretry_for": (OSError,), "max_retries": 5}

@@ -19,7 +19,12 @@ if not IS_PLAIN:
     policy = BreakerPolicy(window=600, cooldown=600, longest_cooldown=600, ramp_start=50)
     for name in ("first", "second", "rows", "pages", "orders"):
         SERVICES[name] = Dependency(
-            name, connect_timeout=60, total_timeout=60, failures=[OSError], breaker=policy
+            name,
+            connect_timeout=60,
+            total_timeout=60,
+            failures=[OSError],
+            breaker=policy,
+            fail_fast="FAIL_FAST" in os.environ,
         )
 
 
