@@ -32,9 +32,7 @@ def status_of(row: Schedule | StoredSchedule) -> str:
         return state
     if registry.find(row.kind) is None:
         return two_lines(badge("broken"), "This version of the code does not define its task.")
-    ours = row.problem_start
-    if not (ours and row.problem.startswith(ours)):  # a release up to 0.14 has written the problem
-        ours = "".join(row.problem.partition("Postponed. ")[:2])
+    ours = row.problem_start if row.problem else ""
     return two_lines(state, f"{ours}{hidden_text.message(row.problem.removeprefix(ours))}")
 
 

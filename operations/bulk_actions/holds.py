@@ -20,8 +20,7 @@ from operations.kinds import UnknownKind, registry
 from operations.models import ReplayRun
 
 #: Selects the paused bulk actions that resume by themselves. Dispatchers keep checking those, which
-#: updates ``advanced_at``. Earlier releases did not, so the limit of one day keeps an upgrade from
-#: resuming a bulk action that was abandoned long ago.
+#: updates ``advanced_at``. One that nobody has checked for a day counts as abandoned.
 GOES_ON_BY_ITSELF = Q(
     IS_TEMPORARY,
     state=RunState.PAUSED,

@@ -1,13 +1,8 @@
-"""Why a bulk action is paused: a code and a subject for the program, and a sentence for people.
+"""Why a bulk action is paused: a code and a subject for the program, and a sentence for people."""
 
-Releases up to 0.14 store only the sentence, in ``pause_reason``, and leave ``pause_cause`` as it
-was. So a stored cause counts only while its sentence is still the one in ``pause_reason``.
-"""
-
-import re
 from typing import Any, NamedTuple
 
-from django.db.models import F, Func, JSONField, Q
+from django.db.models import Q
 
 from operations.choices import RunState
 from operations.models import ReplayRun
@@ -19,17 +14,8 @@ _SENTENCES = {
     KIND: "The kind {} is paused. Resume it first.",
     DEPENDENCY: "The circuit breaker of {} is open.",
 }
-#: The sentences that earlier releases have stored without a code.
-_RELEASED = {
-    PERSON: "^By (.*).",
-    KIND: "^The kind ([!-~]+) is paused. Resume it first.$",
-    DEPENDENCY: "^The circuit breaker of (.+) is open.$",
-}
 #: Selects the bulk actions that were paused for a task, an operation or a dependency.
-IS_TEMPORARY = Q(
-    pause_cause__code__in=[KIND, DEPENDENCY],
-    pause_cause__sentence=Func(F("pause_reason"), function="to_jsonb", output_field=JSONField()),
-) | Q(pause_reason__regex=f"{_RELEASED[KIND]}|{_RELEASED[DEPENDENCY]}")
+IS_TEMPORARY = Q(pause_cause__code__in=[KIND, DEPENDENCY])
 
 
 class Cause(NamedTuple):
@@ -47,9 +33,5 @@ def cause(code: str, subject: str) -> Cause:
 
 def subject_of(run: ReplayRun, code: str) -> str | None:
     """Return who or what has paused the bulk action, or None unless its pause has this code."""
-    if run.state != RunState.PAUSED:
-        return None
-    if (stored := run.pause_cause) and stored["sentence"] == run.pause_reason:
-        return stored["subject"] if stored["code"] == code else None
-    found = re.match(_RELEASED[code], run.pause_reason)
-    return found[1] if found else None
+    stored = run.pause_cause if run.state == RunState.PAUSED else None
+    return stored["subject"] if stored and stored["code"] == code else None

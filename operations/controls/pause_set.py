@@ -4,13 +4,9 @@ A *control* is the ``KindControl`` row of a task, operation or queue. A ``Pause`
 controls that it pauses, and afterwards *slows* them to its resume rate. A *newcomer* is a task or
 operation that was deployed during a pause that covers it.
 
-Workers read only the controls when they claim calls, so workers of any release obey every pause. A
-control is paused while any pause holds it, with the latest end and the lowest rate of those pauses.
-The resume rate is an ordinary rate limit, whose starts are counted under the pause's key.
-
-Earlier releases write only the controls. If a control differs from what the pauses imply, an
-earlier release has therefore paused or resumed it, before or during an upgrade. The pauses then
-*adopt* that change.
+Workers read only the controls when they claim calls. A control is paused while any pause holds it,
+with the latest end and the lowest rate of those pauses. The resume rate is an ordinary rate limit,
+whose starts are counted under the pause's key.
 """
 
 import math
@@ -38,7 +34,7 @@ ALL_OF = f"{ALL} --deployment="
 #: In ``Pause.patterns``, this prefix marks a task or operation that was freed from the pause.
 EXCEPT = "except "
 #: In ``Pause.patterns``, this prefix marks a task or operation that was deployed during the pause.
-#: It begins with ``EXCEPT`` so that release 0.8 does not take the entry for a pattern.
+#: It begins with ``EXCEPT``, as every entry does that is not a pattern.
 NEWCOMER = f"{EXCEPT}at first "
 #: For this long after an ``--all`` pause has expired, ``resume --all`` still refers to that pause,
 #: and so doesn't end other pauses.
@@ -104,7 +100,7 @@ def patterns_of(pause: Pause) -> list[str]:
 
 
 def key_of(patterns: Iterable[str]) -> str:
-    """Return the key of a pause of these patterns, computed as in release 0.7.
+    """Return the key of a pause of these patterns.
 
     The pause of a queue has the name of the queue's control as its key instead.
     """
@@ -123,10 +119,9 @@ def controls(*more: str) -> QuerySet[KindControl]:
 
 
 class PauseSet:
-    """All pauses, updated with the changes that earlier releases have made to the controls.
+    """All pauses, and the controls that they affect.
 
     :ivar released: the controls that a pause has stopped holding since this object was created
-    :ivar has_adopted: an earlier release has changed a control, so the stored pauses are outdated
     """
 
     def __init__(self, rows: Iterable[KindControl], pauses: Iterable[Pause]) -> None:
@@ -136,8 +131,6 @@ class PauseSet:
         self.released: set[str] = set()
         #: The time since which a resume rate has applied, for each control that has one.
         self.slowed = {row.kind: row.resumed_at for row in self.rows.values() if row.resumed_at}
-        self.has_adopted = False
-        self._adopt()
 
     @classmethod
     def read(cls) -> Self:
@@ -157,8 +150,8 @@ class PauseSet:
     def newcomers(self) -> list[tuple[Pause, str]]:
         """Return ``(pause, name)`` for each task or operation that a pause should hold but doesn't.
 
-        Those were deployed during the pause. A pause without a reason is skipped: it comes from an
-        earlier release, which didn't record what was freed from the pause.
+        Those were deployed during the pause. A pause without a reason is skipped, because such a
+        row doesn't record what was freed from the pause.
         """
         return [
             (pause, name)
@@ -226,16 +219,20 @@ class PauseSet:
         """End the ``--all`` pause.
 
         If there is no such pause, resume every task and operation that ``--all`` covers, whichever
-        pause holds it. Release 0.7 stored no patterns, so a pause without patterns is treated as an
-        ``--all`` pause too.
+        pause holds it. A pause without patterns may have been made with ``--all``, and so is
+        treated as one too.
         """
         names, own = all_kinds_for(pattern), self.pause_of_all(pattern)
         if own:
             self.release(own, own.holds)
-        for pause in self.holding(*names):
-            is_unnamed = not patterns_of(pause) and not pause.key.startswith(QUEUE_CONTROL)
-            if is_unnamed or not own:
-                self.release(pause, names)
+        holding = self.holding(*names)
+        unnamed = [
+            each
+            for each in holding
+            if not (patterns_of(each) or each.key.startswith(QUEUE_CONTROL))
+        ]
+        for pause in unnamed if own or unnamed else holding:
+            self.release(pause, names)
 
     def pause_of_all(self, pattern: str) -> Pause | None:
         """Return the pause to which ``resume --all`` refers, even if it has recently expired."""
@@ -302,34 +299,6 @@ class PauseSet:
         pause.patterns = list(patterns) or pause.patterns
         return pause
 
-    def _adopt(self) -> None:
-        rows = self.rows.values()
-        paused = {row.kind for row in rows if row.paused}
-        newly_paused = [
-            row
-            for row in rows
-            if row.paused
-            and self._sum(row.kind) != (True, row.paused_until, row.resume_rate, row.pause_name)
-        ]
-        for pause in self.pauses.values():
-            if resumed := set(pause.holds) - paused:
-                self.release(pause, pause.holds if pause.key in resumed else resumed)
-                self.has_adopted = True
-        # Don't start a resume rate for controls that an earlier release has resumed. That release
-        # has already applied the rate, and may have lifted it since.
-        self.released -= self.rows.keys() - paused
-        for row in newly_paused:
-            pause = self.hold(*_made_as(row), [row.kind])
-            pause.paused_until = row.paused_until
-            pause.resume_rate = row.resume_rate or pause.resume_rate
-            self.has_adopted = True
-        for row in rows:
-            if row.resumed_at and not self._slowest(row.kind)[0]:
-                pause = self._named(*_made_as(row))
-                pause.resume_rate = pause.resume_rate or row.resume_rate
-                self.slow(pause, [row.kind])
-                self.has_adopted = True
-
 
 def _newcomers_in(pause: Pause) -> set[str]:
     noted = {each.removeprefix(NEWCOMER) for each in pause.patterns if each.startswith(NEWCOMER)}
@@ -346,18 +315,3 @@ def _covered_by(pause: Pause) -> set[str]:
 
 def _by_end(pause: Pause) -> tuple[float, str]:
     return pause.paused_until.timestamp() if pause.paused_until else math.inf, pause.key
-
-
-def _made_as(row: KindControl) -> tuple[str, list[str]]:
-    """Infer the key and the patterns of a pause that an earlier release has put on a control.
-
-    That release stored only a digest of the patterns.
-    """
-    own = [kind_names.label(row.kind)]
-    if row.queue or row.pause_name.startswith(QUEUE_CONTROL):
-        return row.pause_name or row.kind, []
-    if row.pause_name in ("", key_of(own), key_of([row.kind])):
-        return key_of(own), own
-    if row.pause_name == key_of(all_kinds()):
-        return key_of([ALL]), [ALL]
-    return row.pause_name, []

@@ -238,14 +238,13 @@ def hold_newcomers(seen: PauseSet | None = None) -> None:
 
 
 def end_due() -> None:
-    """End expired pauses, and store those made by earlier releases. The dispatcher calls this."""
+    """End expired pauses, and extend the others to newcomers. The dispatcher calls this."""
     if not finds_any(controls):
         return
     seen = PauseSet.read()
     hold_newcomers(seen)
-    if seen.due() or seen.has_adopted:
-        reason = "The time of the pause is over." if seen.due() else "Another pause applies too."
-        with kind_controls.changing([], _SEKALI, reason) as found:
+    if seen.due():
+        with kind_controls.changing([], _SEKALI, "The time of the pause is over.") as found:
             for each in found.due():
                 found.expire(each)
 
@@ -276,7 +275,7 @@ def lift_rates() -> None:
 def name_of(pause: Pause) -> str:
     """Return a pause's name as it was created, such as ``shop.mail.*`` or ``queue mail``.
 
-    Release 0.7 stored no patterns, so its pauses are named by their tasks and operations.
+    A pause without patterns is named by its tasks and operations.
     """
     if pause.key.startswith(QUEUE_CONTROL):
         return pause.key

@@ -10,7 +10,7 @@ from sekali.pinned_model import PinnedModel
 class BrokerMark(PinnedModel):
     """A single row, whose ``confirmed_at`` says when a dispatcher last reached the broker.
 
-    Dispatchers of earlier releases use the other columns, to notice that the broker lost its data.
+    Nothing reads the other columns, but dumps have them.
     """
 
     id = models.PositiveSmallIntegerField(primary_key=True, default=1)

@@ -42,9 +42,9 @@ class KindControl(PinnedModel):
     usual_rate = models.FloatField(
         null=True, editable=False, help_text="The rate that it replaces."
     )
+    # Nothing reads ``tokens``, ``refilled_at`` and ``starts``, but dumps have these columns.
     tokens = models.FloatField(db_default=0, help_text="How many operations the rate allows now.")
     refilled_at = models.DateTimeField(db_default=Now())
-    # Only workers of earlier releases use ``starts``.
     starts = ArrayField(
         models.DateTimeField(),
         null=True,

@@ -80,7 +80,7 @@ class Notice(PinnedModel):
     ended_at = models.DateTimeField(null=True)
     told = models.BooleanField(help_text="The receiver has heard that it began.")
     taken_until = models.DateTimeField(null=True, help_text="No other process sends it until then.")
-    # Only release 0.7 uses this column.
+    # Nothing reads this column, but dumps have it.
     alert_ids = models.JSONField(null=True, help_text="What the receiver needs to close its alert.")
 
     class Meta(PinnedModel.Meta):

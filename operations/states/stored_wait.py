@@ -1,8 +1,7 @@
 """Writes and reads the column ``deferred_for``, which holds the :class:`Wait` of a deferral.
 
 The column also holds a *stamp*: the call's ``deferrals`` and ``epoch`` after that deferral. A later
-attempt or deferral changes one of them, even in release 0.14, which doesn't know the column. So a
-value with another stamp is outdated, and is ignored.
+attempt or deferral changes one of them. So a value with another stamp is outdated, and is ignored.
 """
 
 from collections.abc import Sequence
@@ -28,11 +27,8 @@ IS_CURRENT = _has_stamp("epoch")
 IS_INDEXED = "deferred_for IS NOT NULL AND finished_at IS NULL"
 #: The columns that :func:`of` reads.
 FIELDS = ("deferred_for", "deferrals", "epoch")
-#: The ``deferred_why`` of a call whose message has reached a worker that doesn't know its ``kind``.
-#: Release 0.14 stores and reads only this sentence.
-NOT_ON_WORKER = "A worker on its queue does not know its kind."
-IS_NOT_ON_WORKER = f"""CASE WHEN {IS_CURRENT} THEN deferred_for ->> 'code' = 'not_on_worker'
-    ELSE deferred_why = '{NOT_ON_WORKER}' END"""
+#: SQL for whether a call's message has reached a worker that doesn't know its ``kind``.
+IS_NOT_ON_WORKER = f"({IS_CURRENT} AND deferred_for ->> 'code' = 'not_on_worker') IS TRUE"
 
 
 def has_code(codes: Sequence[str]) -> Q:
@@ -65,9 +61,8 @@ def of(call: Any) -> Wait | None:
 
 
 def is_not_on_worker(call: Any) -> bool:
-    if wait := of(call):
-        return wait.code == "not_on_worker"
-    return call.epoch is None and call.deferred_why == NOT_ON_WORKER
+    wait = of(call)
+    return wait is not None and wait.code == "not_on_worker"
 
 
 def _read(deferred_for: dict[str, Any] | None, deferrals: int, epoch: int | None) -> Wait | None:

@@ -24,7 +24,6 @@ from operations.states.shared_sql import (
     BLOCKED_BY_DEAD,
     IS_READY,
 )
-from operations.states.stored_wait import NOT_ON_WORKER
 from operations.states.undeliverable import GivenUp
 from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
@@ -87,7 +86,7 @@ WITH deferred AS (
             deferred_since + GREATEST(interval '0', statement_timestamp() - sent_at),
             statement_timestamp()) END,
         deferred_for = {stored_wait.new_value("epoch", "epoch")},
-        deferred_why = '{NOT_ON_WORKER}'
+        deferred_why = 'A worker on its queue does not know its kind.'
     WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind)s
       AND state IS NOT DISTINCT FROM 'pending'
     RETURNING deferred_since < {_TOO_LONG_AGO} AS too_long

@@ -39,6 +39,7 @@ from operations.states import outbox, unknown_kinds, wait_reasons
 from operations.states.wait_reasons import LABELS, REASONS
 from tests.contract import feature
 from tests.contract.jobs import HOUR, change, fresh, hold
+from tests.lab.data_migrations import convert
 from tests.lab.limited_service import service
 from tests.locks.leases.holding import unavailable
 from tests.operations.erasure.erasing import ERIN, erase, tables_with
@@ -541,6 +542,7 @@ def test_no_work_is_repeated_while_an_earlier_attempt_holds_the_lease(jobs, back
         if backend == "valkey" and not personal:  # as release 0.14 leaves the row
             why = "An earlier attempt at this call still holds the lease on stock:pen."
             change(row, deferred_for=None, deferred_why=why, not_before=Now(), due_at=Now())
+            convert("0094_codes_for_sentences")
             row = jobs.attempt(row)
             assert (row.deferrals, len(runs)) == (3, 1)
         assert json.loads(command("leases", "--json", "--backend", backend))[0]["call"]

@@ -179,7 +179,6 @@ def test_a_pause_and_a_limit_take_effect_at_once_in_all_processes(
     assert not Operation.objects.filter(sent_at__isnull=False).exists()
     stack.manage("sekali", "tasks", "limit", KIND, "--rate", "0.001", "--reason", "r")
     stack.manage("sekali", "tasks", "resume", KIND, "--reason", "r")
-    KindControl.objects.update(tokens=1)
     wait_until(Effect.objects.exists)
     assert Operation.objects.filter(sent_at__isnull=False).count() == 1
     stack.manage("sekali", "tasks", "limit", KIND, "--rate", "none", "--reason", "r")

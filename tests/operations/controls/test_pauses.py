@@ -22,6 +22,7 @@ from operations.kinds import registry
 from operations.models import AuditEntry, KindControl, Node, Operation, Pause
 from operations.states import rates
 from tests.lab.accepting import operator
+from tests.lab.data_migrations import convert
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.controls.pausing import PAGE, kinds, paused, starts, time_passes
 
@@ -158,26 +159,24 @@ def test_its_rate_outlasts_another_pause(shop, is_over_first):
     assert (kind_controls.held_kinds(), Pause.objects.count()) == ({}, 0)
 
 
-def pause_as_release_0_7(patterns, minutes, rate=None):
+def migrate_pause_without_row(patterns, minutes, rate=None, freed=""):
+    """Write only the controls, as release 0.7 did, and migrate."""
     names = all_kinds() if patterns == ["--all"] else pauses.matching(patterns)
     kind_controls.create_missing_rows()
-    KindControl.objects.filter(kind__in=names).update(
+    KindControl.objects.filter(kind__in=names).exclude(kind=freed).update(
         paused=True,
         paused_until=minutes and timezone.now() + timedelta(minutes=minutes),
         resume_rate=rate,
         pause_name=key_of(names if patterns == ["--all"] else patterns),
     )
+    convert("0093_rows_for_pauses")
 
 
-@pytest.mark.in_ci("shop.mail.invoice-*")
-@pytest.mark.parametrize("has_dispatched", [True, False])
 @pytest.mark.parametrize("made_as", ["shop.mail.*", "shop.mail.invoice", "--all"])
-def test_a_pause_of_an_earlier_release_becomes_a_row(shop, made_as, has_dispatched):
+def test_a_pause_of_an_earlier_release_becomes_a_row(shop, made_as):
     kinds("pause", "shop.*", "--for=5min", "--reason=A migration")
-    pause_as_release_0_7([made_as], 60, rate=10)
-    if has_dispatched:
-        pauses.end_due()
-        assert Pause.objects.count() == 2
+    migrate_pause_without_row([made_as], 60, rate=10)
+    assert Pause.objects.count() == 2
     kinds("resume", "shop.*", "--reason=It is done")
     assert ending() == (60, 10)
     kinds("pause", "shop.m*", "--for=30min", "--reason=r")
@@ -189,21 +188,17 @@ def test_a_resume_of_an_earlier_release_is_kept(shop):
     pause_mail()
     shop[0].enqueue()
     resumed = {"paused": False, "paused_until": None, "resumed_at": Now(), "rate": 10}
-    KindControl.objects.filter(kind="shop.mail.invoice").update(**resumed)
+    KindControl.objects.filter(kind="shop.mail.invoice").update(**resumed, resume_rate=10)
+    convert("0093_rows_for_pauses")
     kinds("pause", "shop.ship", "--reason=r")
     pauses.lift_rates()
     assert (ending(), ending("shop.mail.news")) == (None, (60, 10))
     assert kind_controls.held_kinds()["shop.mail.invoice"].rate == 10
     Pause.objects.all().delete()  # as if that release had made the pause too
+    convert("0093_rows_for_pauses")
     Operation.objects.all().delete()
     pauses.lift_rates()
     assert set(kind_controls.held_kinds()) == {"shop.mail.news", "shop.ship"}
-
-
-def test_a_pause_that_an_earlier_release_makes_during_a_change_is_kept(shop):
-    with kind_controls.changing([], operator(), "r"):
-        pause_as_release_0_7(["shop.ship"], 60)
-    assert ending("shop.ship") == (60, None)
 
 
 @pytest.mark.parametrize("made_as", [["shop.ship"], ["shop.sh*", "shop.mail.news"]])
@@ -315,8 +310,7 @@ def test_it_holds_a_newly_deployed_kind_and_not_a_freed_one(shop, which):
 
 
 def test_a_kind_that_was_freed_before_the_upgrade_stays_free(shop):
-    pause_as_release_0_7(["--all"], 60)
-    KindControl.objects.filter(kind="shop.ship").update(paused=False)
+    migrate_pause_without_row(["--all"], 60, freed="shop.ship")
     pauses.end_due(), pauses.end_due()
     assert ending("shop.ship") is None
 
@@ -343,7 +337,7 @@ def test_resuming_the_names_that_it_returned_frees_a_newly_deployed_kind(shop, w
 
 
 def test_a_pause_of_all_by_release_0_7_ends_although_a_kind_was_added(shop):
-    pause_as_release_0_7(["--all"], None)
+    migrate_pause_without_row(["--all"], None)
     operation("shop.new")(lambda: None)
     kinds("pause", "shop.ship", "--reason=It has a bug")
     kinds("pause", "--all", "--reason=The deploy is repeated")

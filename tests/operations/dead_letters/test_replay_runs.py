@@ -21,6 +21,7 @@ from operations.models import (
     ReplayRun,
 )
 from tests.lab.accepting import operator, owner
+from tests.lab.data_migrations import convert
 from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import (
     KIND,
@@ -332,6 +333,7 @@ def test_a_code_says_what_a_paused_run_awaits(monkeypatch, sentence, by_earlier_
     kind_controls.change(KIND, operator(), "a test", paused=True)
     assert advance(run, 2).pause_reason == sentence.format(KIND)
     ReplayRun.objects.update(**by_earlier_release)
+    convert("0094_codes_for_sentences")
     run.refresh_from_db()
     assert holds.goes_on_by_itself(run) is resumes
     kind_controls.change(KIND, operator(), "a test", paused=False)
