@@ -15,7 +15,7 @@ import django
 from django.core.management import BaseCommand, call_command, get_commands, load_command_class
 from django.utils.module_loading import import_string
 
-from operations.management.spellings import NOUNS, WORDS
+from operations.management.nouns import NOUNS, command_for
 from sekali import env
 from sekali.conf import conf
 
@@ -176,7 +176,6 @@ def arguments(parser: argparse.ArgumentParser, explained: set[tuple[str, str]]) 
 
 
 def verbs() -> Iterator[str]:
-    command_for = import_string("operations.management.verbs.command_for")  # it imports models
     explained: set[tuple[str, str]] = set()
     for noun in NOUNS:
         yield f"## sekali {noun}"
@@ -184,21 +183,6 @@ def verbs() -> Iterator[str]:
             parser = command_for(noun, verb).create_parser("manage.py", noun)
             yield from (f"### {noun} {verb}", parser.description)
             yield from arguments(parser, explained)
-
-
-def earlier_spellings() -> Iterator[str]:
-    """The table of earlier spellings. Verbs that have kept their names share a row."""
-    rows: dict[tuple[str, str], list[str]] = {}
-    for noun, lines in NOUNS.items():
-        for verb, line in lines.items():
-            pattern = line.replace(verb, "{}")
-            rows.setdefault((pattern, noun), []).append(verb)
-    pairs = [
-        (f"`{pattern.format('/'.join(names))}`", f"`sekali {noun} {'/'.join(names)}`")
-        for (pattern, noun), names in rows.items()
-    ]
-    pairs += [(f"`--{old}`", f"`--{new}`") for old, new in WORDS.items()]
-    yield from ("## Earlier spellings", table("Earlier | Now", pairs))
 
 
 def commands(*apps: str) -> Iterator[str]:
@@ -209,10 +193,7 @@ def commands(*apps: str) -> Iterator[str]:
         if (DOCS.parent / app / "management" / "commands" / f"{name}.py").exists()
     }
     explained: set[tuple[str, str]] = set()
-    behind_nouns = {line.split()[0] for each in NOUNS.values() for line in each.values()}
-    for name in sorted(
-        found.keys() - behind_nouns, key=lambda name: (name != "sekali_worker", name)
-    ):
+    for name in sorted(found, key=lambda name: (name != "sekali_worker", name)):
         command = load_command_class(found[name], name)
         yield from (f"## {name}", command.help)
         yield from arguments(command.create_parser("manage.py", name), explained)
@@ -256,7 +237,7 @@ def main() -> None:
     pages = {
         "reference/python.md": python(),
         "reference/rest.md": rest(),
-        "reference/commands.md": [*verbs(), *commands("operations", "locks"), *earlier_spellings()],
+        "reference/commands.md": [*verbs(), *commands("operations", "locks")],
         "reference/settings.md": [own_settings],
         "reference/metrics.md": [output("exporter", "--list")],
         "example/reference.md": [shop_settings, *commands("config", "purchases")],

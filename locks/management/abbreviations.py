@@ -3,7 +3,7 @@
 from argparse import ArgumentParser
 from collections.abc import Sequence
 
-HOW_TO_SET = "To set an argument, use 'sekali dead-letters edit' or 'sekali tasks run'."
+_HOW_TO_SET = "To set an argument, use 'sekali dead-letters edit' or 'sekali tasks run'."
 _READ_EARLY = ("settings", "pythonpath")
 
 
@@ -18,10 +18,10 @@ def refuse_abbreviations(parser: ArgumentParser, words: Sequence[str]) -> None:
     parsed, unknown = parser.parse_known_args(rest := full.parse_known_args(words)[1])
     for name in _READ_EARLY:
         if getattr(parsed, name, None) is not None:
-            hint = f" {HOW_TO_SET}" * (name == "settings" and _has_set(rest))
+            hint = f" {_HOW_TO_SET}" * (name == "settings" and _has_set(rest))
             parser.error(f"Django ignores an abbreviation of --{name}, so write it in full.{hint}")
     if _has_set(unknown):
-        parser.error(f"unrecognized arguments: --set. {HOW_TO_SET}")
+        parser.error(f"unrecognized arguments: --set. {_HOW_TO_SET}")
 
 
 def _has_set(words: Sequence[str]) -> bool:

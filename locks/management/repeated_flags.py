@@ -22,10 +22,6 @@ class FlagCheckingCommand(BaseCommand):
 
     def create_parser(self, prog_name: str, subcommand: str, **options: Any) -> CommandParser:
         parser = super().create_parser(prog_name, subcommand, **options)
-        self.check_flags_of(parser)
-        return parser
-
-    def check_flags_of(self, parser: CommandParser) -> None:
         parse = parser.parse_args
 
         def parse_and_check(args: Any = None, namespace: Any = None) -> Any:
@@ -35,6 +31,7 @@ class FlagCheckingCommand(BaseCommand):
             return parsed
 
         parser.parse_args = parse_and_check  # type: ignore[method-assign]
+        return parser
 
     def execute(self, *args: Any, **options: Any) -> Any:
         stderr = options.get("stderr") or self.stderr

@@ -1,6 +1,6 @@
 """What an operator can do to calls that have not ended: run them now, cancel or signal them.
 
-Each change commits with its entry in the audit log. The admin and ``manage.py operation`` use these
+Each change commits with its entry in the audit log. The admin and ``sekali calls`` use these
 functions.
 """
 

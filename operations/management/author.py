@@ -1,6 +1,7 @@
 """Who decides at the command line, for the audit log."""
 
 import argparse
+from typing import Any
 
 from django.core.management.base import CommandError
 
@@ -9,14 +10,34 @@ from operations.controls.audit import Author
 from operations.controls.users import find_user
 
 
-def add_author_arguments(parser: argparse.ArgumentParser, *, reason_required: bool) -> None:
+def add_author_arguments(
+    parser: argparse.ArgumentParser, *, reason_required: bool, action: Any = "store"
+) -> None:
     """Add the options ``--reason`` and ``--by``, which tell the audit log why and who."""
     parser.add_argument(
-        "--reason", required=reason_required, default="", help="The reason, for the audit log."
+        "--reason",
+        action=action,
+        required=reason_required,
+        default="",
+        help="The reason, for the audit log.",
     )
     parser.add_argument(
         "--by", help="Your user name in Sekali. Default: your login on this machine."
     )
+
+
+def add_preview_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add ``--reason`` and ``--by`` to a command that changes nothing without a reason."""
+    add_author_arguments(parser, reason_required=False, action=_FilledReason)
+
+
+class _FilledReason(argparse.Action):
+    """Rejects an empty reason: an unset shell variable must not turn an action into its preview."""
+
+    def __call__(self, parser: Any, namespace: Any, value: Any, _option: Any = None) -> None:
+        if not value.strip():
+            parser.error("--reason is empty. Give a reason for the audit log.")
+        namespace.reason = value
 
 
 def author_of(username: str | None) -> Author:

@@ -2,7 +2,6 @@
 
 import json
 import uuid
-from argparse import ArgumentParser
 from collections.abc import Iterable
 from typing import Any
 
@@ -30,20 +29,11 @@ from sekali.one_line import one_line
 LIMIT = 100
 
 
-def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument(
-        "--limit", type=int, help=f"Maximum number of calls. A list has {LIMIT} by default."
-    )
-    parser.add_argument(
-        "--before", type=uuid.UUID, metavar="ID", help="Continue where a search has stopped."
-    )
-
-
 def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
     if not value or storable(value) != value:
         raise CommandError("Give the value to look for, as valid text.")
     among = Operation.objects.all()
-    if not options["operations"]:  # shell scripts that cancel the matches expect only Celery calls
+    if not options["operations"]:
         among = among.filter(kind__startswith=CELERY_PREFIX)
     found = find(value, limit=limit_of(options) or LIMIT, among=among, before=options["before"])
     calls = [Call(row) for row in Operation.objects.filter(pk__in=found.ids).order_by("-pk")]

@@ -30,7 +30,7 @@ def write_preview(
     least = "at least " if found.more else ""
     kinds = ", ".join(f"{least}{count} {kind}" for kind, count in found.kinds.items())
     command.stdout.write(one_line(f"{found.total} match: {kinds or 'none'}"))
-    command.stdout.writelines(f"{line}\n" for line in tenants(found.scopes, options))
+    command.stdout.writelines(f"{line}\n" for line in tenants(found.scopes))
     owners = ", ".join(f"{name} ({count})" for name, count in found.largest_owners.items())
     if found.examined < found.count:
         command.stdout.write(f"{found.examined} were sampled:")

@@ -18,6 +18,7 @@ from sekali.task_ids import task_id_of
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("task", help="The name of a task or an operation.")
     parser.add_argument(
         "--set", action="append", metavar="NAME=VALUE", help="An argument of the new call."
     )
@@ -26,7 +27,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(command: BaseCommand, options: dict[str, Any]) -> None:
     kinds = {kind.name: kind for kind in by_hand.runnable_kinds()}
-    if (kind := kinds.get(kind_names.resolved(whole_name(options["pattern"] or "")))) is None:
+    if (kind := kinds.get(kind_names.resolved(whole_name(options["task"])))) is None:
         raise CommandError("Give the whole name of a durable task, or of an operation.")
     form = by_hand.CallForm(kind, _typed_for(kind, options), partial(typed_values.warn, command))
     values, id = form.preview(), None

@@ -5,40 +5,52 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from django import forms
 from django.core.management.base import BaseCommand, CommandError
 
 from operations.bulk_actions.filter_fields import CallFields, InvalidFilter
 from operations.bulk_actions.run_preview import Preview
 from operations.management.single_value import SingleValue
-from operations.management.spellings import word_for
 from operations.observability.durations import local
 from sekali.one_line import one_line
 
 #: The maximum number of tenants that a preview names.
 TENANTS = 20
+#: The admin's words for some fields of a filter.
+_WORDS = {"kind": "task", "group": "cause", "dependency": "service", "scope": "tenant"}
 _ACTIONS: dict[str, dict[str, Any]] = {
     "where": {"action": "append", "metavar": "NAME=VALUE"},
     "confirm_names": {"action": "store_const", "const": "yes"},
 }
 
 
+def word_for(field: str) -> str:
+    """Return the name of the option that sets a field of a filter."""
+    return _WORDS.get(field, field).replace("_", "-")
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, field in CallFields.base_fields.items():
-        parser.add_argument(
-            f"--{name.replace('_', '-')}",
-            help=str(field.help_text),
-            **_ACTIONS.get(name, {"action": SingleValue}),
-        )
+        add_filter(parser, name, field)
+
+
+def add_filter(parser: argparse.ArgumentParser, name: str, field: forms.Field) -> None:
+    word = word_for(name)
+    parser.add_argument(
+        f"--{word}",
+        dest=name,
+        help=str(field.help_text).replace("%", "%%"),  # argparse formats a help text
+        **_ACTIONS.get(name, {"action": SingleValue, "metavar": word.upper()}),
+    )
 
 
 @contextmanager
-def naming_options(options: Mapping[str, Any]) -> Iterator[None]:
+def naming_options() -> Iterator[None]:
     """Turn ``InvalidFilter`` into a ``CommandError`` that names the invalid options."""
     try:
         yield
     except InvalidFilter as error:
-        errors = ((word_for(name, options), each) for name, each in error.errors.items())
-        texts = (f"--{name.replace('_', '-')}: {' '.join(each)}" for name, each in errors)
+        texts = (f"--{word_for(name)}: {' '.join(each)}" for name, each in error.errors.items())
         raise CommandError(" ".join(texts)) from error
 
 
@@ -50,12 +62,11 @@ def limit_of(options: Mapping[str, Any]) -> int | None:
     return limit
 
 
-def tenants(scopes: Mapping[str, int], options: Mapping[str, Any]) -> list[str]:
+def tenants(scopes: Mapping[str, int]) -> list[str]:
     """Return a list with one line that counts each tenant's calls, or an empty list."""
     named = [f"{scope or '(none)'} {count:,}" for scope, count in scopes.items()]
     more = f", and {len(named) - TENANTS:,} more" * (len(named) > TENANTS)
-    flag = word_for("scope", options)
-    line = f"By tenant: {', '.join(named[:TENANTS])}{more}. To choose one, add --{flag}."
+    line = f"By tenant: {', '.join(named[:TENANTS])}{more}. To choose one, add --tenant."
     return [one_line(line)] if named else []
 
 

@@ -3,17 +3,14 @@
 The project has only its own Celery workers.
 """
 
-import re
 import signal
 import subprocess
 
 import pytest
 from playwright.sync_api import expect
 
-from tests.host.installation import WHEEL
 from tests.incidents.operator_steps import click, comes_to_say, count, go, look, says, succeeds
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.upgrade.releases import check_out
 
 pytestmark = pytest.mark.release
 
@@ -151,25 +148,3 @@ def test_the_worker_finishes_the_run_of_a_killed_command(shop, tmp_path):
     wait_until(lambda: shop.do(f"print({run}.state, {run}.succeeded)") == "done 20", every=0.2)
     count(shop, 1, "build_report", "pending")
     assert shop.do("print(AuditEntry.objects.filter(reason='Killed').count())") == "21"
-
-
-def test_release_0_6_leaves_a_bulk_run_alone(shop, tmp_path, tmp_path_factory, monkeypatch):
-    shop.do("ship_order.apply_async([1], countdown=3600)")
-    id = shop.do(
-        "from django.test import override_settings\n"
-        "from operations.controls.audit import Author\n"
-        "from operations.bulk_actions import call_filter, runs\n"
-        "with override_settings(SEKALI_UNDO_TIME=3600):\n"
-        "    print(runs.start('cancel', call_filter.CallFilter(), Author('ada'), 'r')[0].pk)"
-    )
-    for name in WHEEL:
-        (tmp_path / name).symlink_to(check_out("e14e25d", tmp_path_factory) / name)
-    monkeypatch.setitem(shop.env, "PYTHONPATH", str(tmp_path))
-    printed = shop.shell(
-        "from django.core.management import call_command\n"
-        "from operations.dead_letters import run_progress\n"
-        "run_progress._make_step = lambda id: print('advanced')\n"
-        "run_progress.advance_runs()\n"
-        "call_command('replay_runs', 'list')"
-    )
-    assert re.match(rf"{id}\tcancel\trunning\+", printed)

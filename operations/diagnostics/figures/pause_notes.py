@@ -1,4 +1,4 @@
-"""The notes that ``manage.py kinds`` and the admin show when an operator pauses or resumes."""
+"""The notes that ``sekali tasks`` and the admin show when an operator pauses or resumes."""
 
 from collections.abc import Collection, Iterable, Iterator
 

@@ -1,17 +1,17 @@
 """``manage.py sekali [NOUN VERB | COMMAND]``: lists Sekali's commands, or runs one of them."""
 
 import argparse
+import sys
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
-from django.core.management import call_command
+from django.apps import apps
+from django.core.management import call_command, find_commands, get_commands, load_command_class
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from locks.management.repeated_flags import FlagCheckingCommand
-from operations.management.spellings import NOUNS, load, own_commands
-from sekali import lazy
-
-command_for = lazy.function("operations.management.verbs:command_for")
+from operations.management.nouns import NOUNS, command_for
 
 #: The line of each noun and each other command in the list, by purpose.
 PURPOSES = {
@@ -61,7 +61,8 @@ class Command(FlagCheckingCommand):
     def run_from_argv(self, argv: list[str]) -> None:
         if argv[2:] and (found := _find(argv[2], argv[3:])):
             command, arguments = found
-            command.run_from_argv([argv[0], argv[2], *arguments])
+            name = " ".join(argv[1 : len(argv) - len(arguments)])
+            command.run_from_argv([argv[0], name, *arguments])
         else:
             super().run_from_argv(argv)
 
@@ -98,13 +99,38 @@ def _find(name: str, words: list[str]) -> tuple[BaseCommand, list[str]] | None:
     """Return the command that a command line names, and the arguments for that command."""
     if words and words[0] in NOUNS.get(name, ()):
         return command_for(name, words[0]), words[1:]
-    return (load(name), words) if name in own_commands() else None
+    return (_load(name), words) if name in own_commands() else None
+
+
+def own_commands() -> dict[str, str]:
+    """Return the app of each of Sekali's commands, by the command's name."""
+    return {
+        name: app.name
+        for app in apps.get_app_configs()
+        if app.name in ("operations", "locks")
+        for name in find_commands(str(Path(app.path, "management")))
+        if name != "sekali"
+    }
+
+
+def _load(name: str) -> BaseCommand:
+    """Return Sekali's command, or the project's subclass that ``manage.py NAME`` would run."""
+    own, app = load_command_class(own_commands()[name], name), get_commands()[name]
+    try:
+        chosen = load_command_class(app, name)
+    except Exception as error:
+        # An unrelated command must not break Sekali's. But without a subclass, these two would
+        # report success for only a part of a user's data.
+        if name in ("erase_user", "export_user"):
+            raise
+        sys.stderr.write(f"Warning: the command {name} of {app} is ignored: {error!r}\n")
+        return own
+    return chosen if isinstance(chosen, type(own)) else own
 
 
 def _purpose(noun: str, verb: str) -> str:
     """Return the first sentence of a verb's help."""
-    description: str = command_for(noun, verb).create_parser("", "").description
-    return description.partition(". ")[0].removesuffix(".") + "."
+    return command_for(noun, verb).help.partition(". ")[0].removesuffix(".") + "."
 
 
 def _invalid_choice(word: str, choices: Iterable[str]) -> CommandError:

@@ -137,7 +137,7 @@ def test_bad_input_names_its_field_and_changes_nothing(export, ship):
         "tasks run depot.ship --set=order=1 --owner=nobody": "--owner: There is no such user",
     }.items():
         with pytest.raises(CommandError, match=problem):
-            command(*arguments.split(), "--reason=r")
+            command(*arguments.split(), *["--reason=r"] * ("calls list" not in arguments))
     with pytest.raises(CommandError, match="--reason"):
         command("tasks", "run", "shop.export", "--set=customer_id=1")
     assert states() == ["pending"]

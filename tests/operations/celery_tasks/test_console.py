@@ -146,7 +146,7 @@ def test_erased_arguments_are_called_erased(task, chief):
     assert "were erased" in page
     assert "<pre>4712</pre>" in page
     assert "&quot;args&quot;" not in page
-    assert "Arguments: (erased)" in command("sekali", "calls", "show", result.id)
+    assert "Arguments        (erased)" in command("sekali", "calls", "show", result.id)
     assert "keep_arguments=" in read(chief, f"{LIST}?q=4711")
 
 

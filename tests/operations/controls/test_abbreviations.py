@@ -3,8 +3,8 @@
 import pytest
 from django.core.management import CommandError, execute_from_command_line, load_command_class
 
-from operations.management.spellings import NOUNS, own_commands
-from operations.management.verbs import command_for
+from operations.management.commands.sekali import own_commands
+from operations.management.nouns import NOUNS, command_for
 from tests.lab.commands import command
 
 
@@ -32,10 +32,6 @@ def test_every_command_refuses_them(flag):
         "sekali calls run-again a --set link=right --settings b",
         "sekali dead-letters replay 1 --set link=right",
         "sekali --set link=right calls run-again a",
-        "sekali_tasks run-again * --set link=right --reason a",
-        "operation a --run-again --set link=right",
-        "dead_letters replay 1 --set link=right",
-        "dead_letters --set link=right edit 1 --reason a",
     ],
 )
 def test_set_points_to_the_commands_that_have_it(line):
@@ -54,8 +50,6 @@ def test_full_options_and_other_abbreviations_work():
     parsed = parse("calls", "cancel", "1", *full, "--reas", "--set c")
     assert (parsed.settings, parsed.pythonpath, parsed.reason) == ("a", "b", "--set c")
     assert parse("tasks", "run", "a", *full, "--set", "c=d").set == ["c=d"]
-    parser = load_command_class("operations", "dead_letters").create_parser("", "")
-    assert parser.parse_args([*full, "edit", "1", "--set", "c=d", "--reason=e"]).set == ["c=d"]
 
 
 def test_a_repeated_flag_gets_one_warning(db):

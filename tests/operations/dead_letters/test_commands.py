@@ -49,7 +49,7 @@ def test_the_causes_are_listed_the_largest_first() -> None:
     for _ in range(2):
         dead_letter(how=failure("a" * 64, "often"))
     header, first, second = run("sekali", "dead-letters", "causes").splitlines()
-    assert header == "SIGNATURE\tOPEN\tKINDS\tERROR\tMESSAGE"
+    assert header == "CAUSE\tOPEN\tTASKS\tERROR\tMESSAGE"
     assert first == f"{'a' * 12}\t2\t{KIND}\tRuntimeError\toften"
     assert second.endswith("\trare")
     (largest,) = read("sekali", "dead-letters", "causes", "--limit", 1)
@@ -92,7 +92,7 @@ def test_one_letter_is_shown_with_its_history() -> None:
     shown = read("sekali", "dead-letters", "show", letter.pk)
     assert (shown["payload"]["label"], shown["deaths"]) == ("x", 1)
     assert [attempt["outcome"] for attempt in shown["history"]] == ["dead"]
-    assert "payload: {" in run("sekali", "dead-letters", "show", letter.pk)
+    assert "\nArguments  " in run("sekali", "dead-letters", "show", letter.pk)
     with pytest.raises(CommandError, match="no dead letter 0"):
         run("sekali", "dead-letters", "show", 0)
 
@@ -255,7 +255,7 @@ def test_a_closed_pipe_causes_no_traceback(monkeypatch):
 )
 def test_a_mistyped_kind_is_an_error_that_suggests_the_nearest(command):
     for typo in ("scripted.locla", "scripted.Local"):
-        with pytest.raises(CommandError, match=f"no kind '{typo}'. Did you mean '{KIND}'"):
+        with pytest.raises(CommandError, match=f"no task '{typo}'. Did you mean '{KIND}'"):
             run(*command, typo)
     assert not ReplayRun.objects.exists()
 

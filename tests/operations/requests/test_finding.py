@@ -216,7 +216,7 @@ def test_the_command_operation_takes_a_request_id(locks):
     Operation.objects.filter(pk__in=ids[:2]).update(request_id="req-1")
     call_command("sekali", "calls", "show", "req-1", "--json", stdout=(out := StringIO()))
     assert [each["id"] for each in json.loads(out.getvalue())] == list(map(str, ids[:2]))
-    with pytest.raises(CommandError, match="Several operations"):
+    with pytest.raises(CommandError, match="Several calls"):
         call_command("sekali", "calls", "cancel", "req-1", "--reason=test")
     with pytest.raises(CommandError, match="There is no operation"):
         call_command("sekali", "calls", "show", "")

@@ -47,9 +47,10 @@ def test_calls_show_shows_each_request_of_a_key_beside_its_calls(locks):
     failed("k", owner="987654")
     text, _ = operation("k")
     unknown = "It is running or was lost. Its outcome is unknown."
-    assert f"{hers}\nRequest: POST /act from ann, id {killed.public_id}. {unknown}\n" in text
-    line = f"{his}\nRequest: POST /act from bob, id {paid.public_id}. It got status 201.\n"
-    assert line in text
+    _, of_hers, of_his = re.split(f"(?m)^Call id +(?:{hers}|{his})$", text)
+    assert f"\nRequest: POST /act from ann, id {killed.public_id}. {unknown}\n" in of_hers
+    line = f"\nRequest: POST /act from bob, id {paid.public_id}. It got status 201.\n"
+    assert line in of_his
     assert line in operation(his)[0]
     out, remarks = operation("k", "--json")
     assert [each["request"]["state"] for each in json.loads(out)] == ["unknown", "succeeded"]

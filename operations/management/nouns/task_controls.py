@@ -1,4 +1,4 @@
-"""``manage.py kinds list|pause|resume|limit|accept|refuse``.
+"""``manage.py sekali tasks list|pause|resume|limit|accept|refuse``.
 
 Lists Celery tasks and operations, and controls their calls. ``pause`` and ``limit`` make calls
 wait, while ``refuse`` rejects new calls.
@@ -14,7 +14,6 @@ from django import forms
 from django.core.management.base import CommandError
 from rest_framework.exceptions import ValidationError
 
-from locks.management.base import ReportCommand
 from operations.controls import kind_controls, kind_names, pauses
 from operations.controls.interval_field import IntervalField
 from operations.controls.pause_set import ALL, all_kinds
@@ -24,8 +23,8 @@ from operations.kinds.fields import IntegerField, NumberField
 from operations.management import rate_option
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name, whole_name
+from operations.management.nouns import VerbCommand
 from operations.management.single_value import SingleValue
-from operations.management.spellings import word_for
 from operations.models import KindControl, Pause
 from operations.observability.durations import duration
 from sekali.celery_kinds import QUEUE_CONTROL
@@ -36,35 +35,38 @@ _CHANGES: dict[str, dict[str, Any]] = {
     "refuse": {"accepting": False},
 }
 _OPTIONS = {
-    "kinds": "kind",
+    "kinds": "task",
     "queue": "--queue",
     "deployment": "--deployment",
     "length": "--for",
     "resume_rate": "--resume-rate",
     "reason": "--reason",
 }
-_HELP = {
-    "pause": "Stop starting calls. Running calls finish, and new ones wait.",
-    "resume": "End the pause that was made with the same names, at its --resume-rate. If there is "
-    "none, free the named tasks from every pause.",
-    "accept": "Accept new calls again.",
-    "refuse": "Reject new calls. Duplicate requests still get their response.",
-}
 
 
-class Command(ReportCommand):
-    help = "List the tasks and operations, and pause, limit or reject their calls."
+class Command(VerbCommand):
+    verbs = {
+        "list": "Show every task, its controls and its backlog.",
+        "pause": "Stop starting calls. Running calls finish, and new ones wait.",
+        "resume": "End the pause that was made with the same names, at its --resume-rate. If there "
+        "is none, free the named tasks from every pause.",
+        "limit": "Set limits; 'none' removes one.",
+        "accept": "Accept new calls again.",
+        "refuse": "Reject new calls. Duplicate requests still get their response.",
+    }
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
-        actions = parser.add_subparsers(dest="action", required=True)
-        listing = actions.add_parser("list", help="Show every task, its controls and its backlog.")
-        listing.add_argument("--json", action="store_true", help="Write JSON.")
-        pause, resume = (self._add_change(actions, n, _HELP[n]) for n in ("pause", "resume"))
-        for each in (pause, resume):
-            each.add_argument(
-                "--queue", action=SingleValue, default="", help="All that is routed to this queue."
+        add = parser.add_argument
+        if self.verb != "list":
+            add("kinds", nargs="*", metavar="TASK", help="A name, or a pattern with *.")
+            add(
+                "--all", action="store_true", help="All tasks and operations that are not critical."
             )
-            each.add_argument(
+            add_author_arguments(parser, reason_required=True)
+        add("--json", action="store_true", help="Write JSON.")
+        if self.verb in ("pause", "resume"):
+            add("--queue", action=SingleValue, default="", help="All that is routed to this queue.")
+            add(
                 "--deployment",
                 action=SingleValue,
                 nargs="?",
@@ -73,46 +75,35 @@ class Command(ReportCommand):
                 help="With --all: only the tasks of this deployment, not those of others that "
                 "share the database. The name is optional.",
             )
-        pause.add_argument(
-            "--for",
-            dest="length",
-            help="Resume after this time, such as 90min or 1h. A bare number is seconds.",
-        )
-        pause.add_argument(
-            "--resume-rate",
-            type=_or_none(_rate),
-            default=...,
-            help=f"The rate at which the backlog then starts, {rate_option.EXAMPLES}. "
-            "Pausing again keeps the rate, and 'none' removes it.",
-        )
-        for action in _CHANGES:
-            self._add_change(actions, action, _HELP[action])
-        limit = self._add_change(actions, "limit", "Set limits; 'none' removes one.")
-        limit.add_argument(
-            "--rate",
-            type=_or_none(_rate),
-            default=...,
-            help=f"The highest rate of attempts, {rate_option.EXAMPLES}.",
-        )
-        limit.add_argument(
-            "--max-running",
-            type=_or_none(IntegerField().run_validation),
-            default=...,
-            help="Run at most this many calls at once.",
-        )
-
-    def _add_change(self, actions: Any, name: str, text: str) -> argparse.ArgumentParser:
-        parser: argparse.ArgumentParser = actions.add_parser(name, help=text)
-        parser.add_argument("kinds", nargs="*", metavar="TASK", help="A name, or a pattern with *.")
-        parser.add_argument(
-            "--all", action="store_true", help="All tasks and operations that are not critical."
-        )
-        add_author_arguments(parser, reason_required=True)
-        parser.add_argument("--json", action="store_true", help="Write JSON.")
-        return parser
+        if self.verb == "pause":
+            add(
+                "--for",
+                dest="length",
+                help="Resume after this time, such as 90min or 1h. A bare number is seconds.",
+            )
+            add(
+                "--resume-rate",
+                type=_or_none(_rate),
+                default=...,
+                help=f"The rate at which the backlog then starts, {rate_option.EXAMPLES}. "
+                "Pausing again keeps the rate, and 'none' removes it.",
+            )
+        if self.verb == "limit":
+            add(
+                "--rate",
+                type=_or_none(_rate),
+                default=...,
+                help=f"The highest rate of attempts, {rate_option.EXAMPLES}.",
+            )
+            add(
+                "--max-running",
+                type=_or_none(IntegerField().run_validation),
+                default=...,
+                help="Run at most this many calls at once.",
+            )
 
     def handle(self, *_: Any, **options: Any) -> None:
-        action = options["action"]
+        action = self.verb
         options["kinds"] = [whole_name(name) for name in options.get("kinds", ())]
         names: list[str] = []
         notes: list[str] = []
@@ -121,10 +112,14 @@ class Command(ReportCommand):
             names, notes = self._pause_or_resume(options)
         elif action != "list":
             names = self._names(options)
-            self._change(names, _values(options), options)
+            self._change(names, _values(action, options), options)
         if before and before == _decisions():
             self.stderr.write("Nothing was changed.", str)
-        if action == "limit" and any(_values(options).values()) and _may_be_several(options):
+        if (
+            action == "limit"
+            and any(_values(action, options).values())
+            and _may_be_several(options)
+        ):
             self.stderr.write("Each task gets the whole limit. The tasks don't share it.", str)
         kinds = kind_status.list_kinds()
         found = [kind for kind in kinds if not names or kind.kind in names]
@@ -157,7 +152,7 @@ class Command(ReportCommand):
                 chosen["kinds"] = [pauses.all_of(options["deployment"])]
             if options["queue"]:
                 pauses.check_queue(options["queue"], queues.known())
-            if options["action"] == "resume":
+            if self.verb == "resume":
                 notes = pause_notes.before_resume(chosen["kinds"])
                 return pauses.resume(*decision, **chosen), notes
             length = IntervalField(required=False).clean(options["length"])
@@ -168,16 +163,15 @@ class Command(ReportCommand):
         except forms.ValidationError as error:
             raise CommandError(f"--for: {error.messages[0]}") from error
         except pauses.Invalid as error:
-            raise CommandError(f"{word_for(_OPTIONS[error.field], options)}: {error}") from error
+            raise CommandError(f"{_OPTIONS[error.field]}: {error}") from error
 
     def _names(self, options: dict[str, Any]) -> list[str]:
-        noun = word_for("kind", options)
         if bool(options["kinds"]) == options["all"]:
-            raise CommandError(f"Name one or more {noun}s, or use --all.")
+            raise CommandError("Name one or more tasks, or use --all.")
         for name in options["kinds"]:
             if not _is_pattern(name):
                 known = (kind.name for kind in registry.kinds())
-                check_name(noun, kind_names.resolved(name), known, "sekali tasks list")
+                check_name("task", kind_names.resolved(name), known, "sekali tasks list")
         try:
             named = pauses.matching(options["kinds"])
         except pauses.Invalid as error:
@@ -234,9 +228,9 @@ def _decisions() -> tuple[object, ...]:
     return kind_controls.held_kinds(), set(refused), list(Pause.objects.order_by("key").values())
 
 
-def _values(options: dict[str, Any]) -> dict[str, Any]:
-    if options["action"] != "limit":
-        return _CHANGES[options["action"]]
+def _values(verb: str, options: dict[str, Any]) -> dict[str, Any]:
+    if verb != "limit":
+        return _CHANGES[verb]
     values = {name: options[name] for name in ("rate", "max_running") if options[name] is not ...}
     if not values:
         raise CommandError("Use --rate, --max-running, or both.")

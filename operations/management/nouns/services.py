@@ -1,9 +1,4 @@
-"""``manage.py dependencies``: show the health of the external services that handlers call.
-
-For each declared ``Dependency``, the command prints the circuit breaker's state, the retry budget
-and the running calls. ``dependencies close NAME`` closes a breaker, and
-``dependencies release NAME VALUE`` releases a held value of ``per``.
-"""
+"""``manage.py sekali services``: the health of the external services that handlers call."""
 
 import argparse
 import json
@@ -15,47 +10,47 @@ from django.core.management.base import CommandError
 from django.core.serializers.json import DjangoJSONEncoder
 from django.template.defaultfilters import pluralize
 
-from locks.management.base import ReportCommand
 from operations import dependencies
 from operations.controls import breakers
 from operations.dependencies import DependencyStatus, SharedStateUnavailable
 from operations.diagnostics.doctor.finding import Calls
 from operations.diagnostics.figures import held_values
 from operations.management.author import add_author_arguments, author_of
-from operations.management.spellings import word_for
+from operations.management.nouns import VerbCommand
 from operations.observability.durations import duration
 
 
-class Command(ReportCommand):
-    help = "Show each service: its circuit breaker, retry budget and running calls."
+class Command(VerbCommand):
+    verbs = {
+        "list": "Show each service: its circuit breaker, retry budget and running calls.",
+        "close": "Close a circuit breaker without a trial.",
+        "release": "Release a held value, or end a Retry-After.",
+    }
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
-        parser.add_argument("--json", action="store_true", help="Write JSON.")
-        actions = parser.add_subparsers(dest="action")
-        close = actions.add_parser("close", help="Close a circuit breaker without a trial.")
-        close.add_argument("name", help="The name of the service.")
-        add_author_arguments(close, reason_required=True)
-        release = actions.add_parser("release", help="Release a held value, or end a Retry-After.")
-        release.add_argument("name", help="The name of the service.")
-        which = release.add_mutually_exclusive_group()
-        which.add_argument("value", nargs="?", default="", help="The value of per, if it has one.")
-        which.add_argument("--hold", type=int, help="The number in the list, for a hidden value.")
-        add_author_arguments(release, reason_required=True)
+        if self.verb == "list":
+            parser.add_argument("--json", action="store_true", help="Write JSON.")
+            return
+        parser.add_argument("name", help="The name of the service.")
+        if self.verb == "release":
+            add = parser.add_mutually_exclusive_group().add_argument
+            add("value", nargs="?", default="", help="The value of per, if it has one.")
+            add("--hold", type=int, help="The number in the list, for a hidden value.")
+        add_author_arguments(parser, reason_required=True)
 
     def handle(self, *_: Any, **options: Any) -> None:
-        if options.get("action"):
-            self._act(options)
-        else:
+        if self.verb == "list":
             self._list(as_json=options["json"])
+        else:
+            self._act(options)
 
     def _act(self, options: dict[str, Any]) -> None:
         name, reason = options["name"], options["reason"]
         if not (found := dependencies.registered([name])):
-            noun = word_for("dependency", options)
-            raise CommandError(f"No {noun} is named {name!r}. See manage.py sekali services list.")
+            raise CommandError(f"No service is named {name!r}. See manage.py sekali services list.")
         try:
             author = author_of(options["by"])
-            if options["action"] == "close":
+            if self.verb == "close":
                 self.stdout.write(breakers.close(found[0], author, reason))
             elif (which := options["hold"] or options["value"]) or not found[0]._declared_per:
                 self.stdout.write(breakers.release(name, which, author, reason))

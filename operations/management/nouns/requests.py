@@ -1,9 +1,4 @@
-"""``manage.py sekali_requests``: find requests to ``@idempotent`` views, and resolve them.
-
-``find`` searches by idempotency key, user or path. ``unknown`` lists the requests whose outcome is
-unknown. For such a request, ``free`` lets its key be used again, and ``checked`` records that an
-operator has checked the outcome.
-"""
+"""``manage.py sekali requests``: find requests to ``@idempotent`` views, and resolve them."""
 
 import json
 from argparse import ArgumentParser
@@ -13,13 +8,13 @@ from uuid import UUID
 
 from django.core.management.base import CommandError
 
-from locks.management.base import ReportCommand
 from operations.controls import kind_names, unknown_outcomes
 from operations.controls.interrupted_calls import as_field, marks_of
 from operations.controls.unknown_outcomes import CHECK, FREE, NeedsForce, NotSettled
 from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
 from operations.management.author import add_author_arguments, author_of
 from operations.management.finding import mention_losses
+from operations.management.nouns import VerbCommand
 from operations.management.pasted_ids import one_uuid
 from operations.management.selecting import limit_of, write_remarks
 from operations.models import Operation
@@ -30,51 +25,43 @@ from operations.search import request_search
 from sekali.one_line import one_line
 
 LIMIT = 100
-#: By subcommand: the action in the audit log, its help, and what it reports.
+#: By verb: the action in the audit log, and what the command reports.
 _DECISIONS = {
-    "free": (
-        FREE,
-        "Free the key of an unknown outcome, so that a duplicate request runs the view.",
-        "The key is free. The client's next repeat runs the view.",
-    ),
-    "checked": (
-        CHECK,
-        "Mark an unknown outcome as checked, so that it keeps its key and is not reported.",
-        "The request is marked as checked. Its repeats get outcome_unknown.",
-    ),
+    "free": (FREE, "The key is free. The client's next repeat runs the view."),
+    "checked": (CHECK, "The request is marked as checked. Its repeats get outcome_unknown."),
 }
 
 
-class Command(ReportCommand):
-    help = "Find the requests to @idempotent views, and decide on those with an unknown outcome."
+class Command(VerbCommand):
+    verbs = {
+        "find": "List the requests with a key, user or path.",
+        "unknown": "List the unknown outcomes that nobody has checked.",
+        "free": "Free the key of an unknown outcome, so that a duplicate request runs the view.",
+        "checked": "Mark an unknown outcome as checked, so that it keeps its key and is not "
+        "reported.",
+    }
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        actions = parser.add_subparsers(dest="action", required=True)
-        find = actions.add_parser("find", help="List the requests with a key, user or path.")
-        find.add_argument(
-            "value", help="A key, a user's name, mail address or id, or a path that may end in *."
-        )
-        find.add_argument(
-            "--limit", type=int, help=f"Maximum number of requests (default {LIMIT})."
-        )
-        find.add_argument(
-            "--before", type=UUID, metavar="ID", help="Continue where a search has stopped."
-        )
-        actions.add_parser("unknown", help="List the unknown outcomes that nobody has checked.")
-        for name, (_, text, _) in _DECISIONS.items():
-            decision = actions.add_parser(name, help=text)
-            decision.add_argument("id", type=one_uuid, metavar="ID", help="As the lists print it.")
-            decision.add_argument(
+        add = parser.add_argument
+        if self.verb == "find":
+            add(
+                "value",
+                help="A key, a user's name, mail address or id, or a path that may end in *.",
+            )
+            add("--limit", type=int, help=f"Maximum number of requests (default {LIMIT}).")
+            add("--before", type=UUID, metavar="ID", help="Continue where a search has stopped.")
+        elif self.verb in _DECISIONS:
+            add("id", type=one_uuid, metavar="ID", help="As the lists print it.")
+            add(
                 "--force",
                 action="store_true",
                 help="Also if it may still be running, or has been checked.",
             )
-            add_author_arguments(decision, reason_required=True)
-        for each in actions.choices.values():
-            each.add_argument("--json", action="store_true", help="Write JSON.")
+            add_author_arguments(parser, reason_required=True)
+        add("--json", action="store_true", help="Write JSON.")
 
     def handle(self, *_: Any, **options: Any) -> None:
-        match options["action"]:
+        match self.verb:
             case "find":
                 self._find(options["value"].strip(), options)
             case "unknown":
@@ -122,7 +109,7 @@ class Command(ReportCommand):
         mention_losses(self, [call.pk for call in calls])
 
     def _decide(self, options: dict[str, Any]) -> None:
-        action, _, done = _DECISIONS[options["action"]]
+        action, done = _DECISIONS[self.verb]
         id, reason = options["id"], options["reason"]
         if not reason.strip() or storable(reason) != reason:
             raise CommandError("Give a --reason for the audit log, as valid text.")

@@ -1,9 +1,4 @@
-"""``manage.py dead_letters``: inspect dead letters, and replay or discard them.
-
-A dead letter usually records a call that Sekali has given up on. ``causes``, ``list`` and ``show``
-only read. ``replay`` runs the calls again, ``edit`` runs one with another payload, and ``discard``
-cancels them. ``settle`` finishes a compensation after the effects were undone by hand.
-"""
+"""``manage.py sekali dead-letters``: inspect dead letters, and replay, edit or discard them."""
 
 import argparse
 import json
@@ -17,7 +12,6 @@ from django import forms
 from django.core.management.base import CommandError
 from rest_framework.exceptions import ValidationError
 
-from locks.management.base import ReportCommand
 from operations.bulk_actions import letter_filter
 from operations.bulk_actions.call_filter import Limits
 from operations.bulk_actions.filter_fields import CallFields, InvalidFilter
@@ -28,7 +22,7 @@ from operations.celery.operators.describing import Call
 from operations.celery.tasks import declaration
 from operations.choices import RunAction
 from operations.controls.users import find_user
-from operations.dead_letters import finished, groups, newer_calls, payload_edit
+from operations.dead_letters import groups, newer_calls, payload_edit
 from operations.dead_letters.representation import (
     GroupRepresentation,
     LetterDetails,
@@ -45,102 +39,67 @@ from operations.kinds.value_text import loaded, printed
 from operations.management import letter_runs, rate_option, selecting, summaries, typed_values
 from operations.management.author import add_author_arguments
 from operations.management.names import check_name, whole_name
-from operations.management.single_value import SingleValue
-from operations.management.spellings import is_verb, word_for
+from operations.management.nouns import VerbCommand
 from operations.models import DeadLetter, Requests
 from operations.observability.redaction import HIDDEN
 from operations.search.request_search import request_of
-from sekali.one_line import one_line, quoted
+from sekali.one_line import one_line
 from sekali.stored_call import MEMBERS, StoredCall
 
 _PACE = Pace()
 
 
-class Command(ReportCommand):
-    help = "List, replay, edit and discard dead letters."
+class Command(VerbCommand):
+    verbs = {
+        "causes": "List the causes of open dead letters, the largest first.",
+        "list": "List dead letters, newest first.",
+        "show": "Show what failed and why, and how far the call got.",
+        "replay": "Run the calls again.",
+        "discard": "Cancel the calls, and run any compensations.",
+        "edit": "Run one call again with another payload.",
+        "settle": "Finish a compensation whose effects you have undone by hand.",
+    }
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
-        actions = parser.add_subparsers(dest="action", required=True)
-        causes = actions.add_parser(
-            "causes", help="List the causes of open dead letters, the largest first."
-        )
-        causes.add_argument(
-            "--limit", type=int, default=20, help="Maximum number of rows (default 20)."
-        )
-        listing = actions.add_parser("list", help="List dead letters, newest first.")
-        _add_filter(listing)
-        listing.add_argument(
-            "--limit", type=int, default=50, help="Maximum number of rows (default 50)."
-        )
-        show = actions.add_parser(
-            "show", help="Show what failed and why, and how far the call got."
-        )
-        show.add_argument("id", type=int, help="The dead letter's number.")
-        replay = actions.add_parser("replay", help="Run the calls again.")
-        discard = actions.add_parser("discard", help="Cancel the calls, and run any compensations.")
-        for deciding in (replay, discard):
-            _add_filter(deciding)
-            deciding.add_argument("--all", action="store_true", help="All open dead letters.")
-            deciding.add_argument("--limit", type=int, help="Only so many, the oldest first.")
-            deciding.add_argument(
-                "--rate",
-                type=rate_option.per_second,
-                default=_PACE.rate,
-                help=f"The highest rate, {rate_option.EXAMPLES}.",
+        add, verb = parser.add_argument, self.verb
+        if verb in ("show", "edit", "settle"):
+            add("id", type=int, help="The dead letter's number.")
+        elif verb != "causes":
+            _add_filter(parser)
+        if rows := {"causes": 20, "list": 50}.get(verb):
+            add("--limit", type=int, default=rows, help=f"Maximum number of rows (default {rows}).")
+        if verb in ("replay", "discard"):
+            add("--all", action="store_true", help="All open dead letters.")
+            add("--limit", type=int, help="Only so many, the oldest first.")
+            _add_pace(parser)
+        if verb == "replay":
+            add("--force", action="store_true", help="Replay outdated ones, too.")
+        if verb == "edit":
+            add(
+                "--set",
+                action="append",
+                default=[],
+                metavar="NAME=VALUE",
+                help="Set a payload field, or an argument of a task.",
             )
-            deciding.add_argument(
-                "--canary",
-                type=int,
-                default=_PACE.canary,
-                help=f"Try this many before the rest (default {_PACE.canary}).",
-            )
-            deciding.add_argument(
-                "--failure-limit",
-                type=float,
-                default=_PACE.failure_limit,
-                help="Pause when more than this fraction fails again "
-                f"(default {_PACE.failure_limit}).",
-            )
-        replay.add_argument("--force", action="store_true", help="Replay outdated ones, too.")
-        edit = actions.add_parser("edit", help="Run one call again with another payload.")
-        edit.add_argument("id", type=int, help="The dead letter's number.")
-        edit.add_argument(
-            "--set",
-            action="append",
-            default=[],
-            metavar="NAME=VALUE",
-            help="Set a payload field, or an argument of a task.",
-        )
-        edit.add_argument(
-            "--unset", action="append", default=[], metavar="NAME", help="Leave one out."
-        )
-        for showing in (show, edit):
-            showing.add_argument(
-                "--sensitive", action="store_true", help="Show secrets and personal data too."
-            )
-        settle = actions.add_parser(
-            "settle", help="Finish a compensation whose effects you have undone by hand."
-        )
-        settle.add_argument("id", type=int, help="The dead letter's number.")
-        settle.add_argument(
-            "--reference", required=True, help="A reference, such as a ticket number."
-        )
-        for changing in (replay, discard, edit, settle):
-            add_author_arguments(changing, reason_required=changing is not replay)
-            changing.add_argument(
-                "--dry-run", action="store_true", help="Only show what would happen."
-            )
-            changing.add_argument(
+            add("--unset", action="append", default=[], metavar="NAME", help="Leave one out.")
+        if verb in ("show", "edit"):
+            add("--sensitive", action="store_true", help="Show secrets and personal data too.")
+        if verb == "settle":
+            add("--reference", required=True, help="A reference, such as a ticket number.")
+        if verb in ("replay", "discard", "edit", "settle"):
+            add_author_arguments(parser, reason_required=verb != "replay")
+            add("--dry-run", action="store_true", help="Only show what would happen.")
+            add(
                 "--wait",
                 action="store_true",
                 help="Show progress to the end. Exit with 3 after a pause or failures.",
             )
-        for every in (causes, listing, show, replay, discard, edit, settle):
-            every.add_argument("--json", action="store_true", help="Write JSON.")
+        add("--json", action="store_true", help="Write JSON.")
 
     def handle(self, *_: Any, **options: Any) -> None:
         try:
-            match options["action"]:
+            match self.verb:
                 case "causes":
                     self._causes(options)
                 case "list":
@@ -152,7 +111,7 @@ class Command(ReportCommand):
                 case action:
                     self._decide(RunAction(action), options)
         except InvalidFilter as error:
-            errors = {word_for(name, options): texts for name, texts in error.errors.items()}
+            errors = {selecting.word_for(name): texts for name, texts in error.errors.items()}
             raise CommandError(str(InvalidFilter(errors))) from error
         except (CannotReplay, ValueError) as error:
             raise CommandError(str(error)) from error
@@ -164,8 +123,7 @@ class Command(ReportCommand):
         if options["json"]:
             self.stdout.write(json.dumps(rows))
             return
-        heads = ("CAUSE", "OPEN", "TASKS") if is_verb(options) else ("SIGNATURE", "OPEN", "KINDS")
-        self._line(*heads, "ERROR", "MESSAGE")
+        self._line("CAUSE", "OPEN", "TASKS", "ERROR", "MESSAGE")
         still_open = groups.open_kinds()
         for row in rows:
             kinds = ", ".join(one for one in row["kinds"] if (one, row["signature"]) in still_open)
@@ -204,20 +162,11 @@ class Command(ReportCommand):
         if options["json"]:
             self.stdout.write(json.dumps(details))
             return
-        if is_verb(options):
-            for line in summaries.of_letter(letter, details, sensitive=options["sensitive"]):
-                self.stdout.write(line)
-            return
-        del details["function_finished"], details["links_sent"]
-        if warning := finished.described(letter):
-            details["warning"] = warning
-        for name, value in details.items():
-            text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-            below = "\n" in text
-            self.stdout.write(f"{name}:\n{quoted(text)}" if below else f"{name}: {one_line(text)}")
+        for line in summaries.of_letter(letter, details, sensitive=options["sensitive"]):
+            self.stdout.write(line)
 
     def _edit(self, letter: DeadLetter, options: dict[str, Any]) -> None:
-        if options["action"] == "settle":
+        if self.verb == "settle":
             payload = payload_edit.settled_by_hand(letter, options["reference"])
         else:
             members, unset = _members(options["set"]), set(options["unset"])
@@ -266,15 +215,33 @@ class Command(ReportCommand):
         letter_runs.start(self, action, letters, options, pace, payload)
 
 
+def _add_pace(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--rate",
+        type=rate_option.per_second,
+        default=_PACE.rate,
+        help=f"The highest rate, {rate_option.EXAMPLES}.",
+    )
+    parser.add_argument(
+        "--canary",
+        type=int,
+        default=_PACE.canary,
+        help=f"Try this many before the rest (default {_PACE.canary}).",
+    )
+    parser.add_argument(
+        "--failure-limit",
+        type=float,
+        default=_PACE.failure_limit,
+        help=f"Pause when more than this fraction fails again (default {_PACE.failure_limit}).",
+    )
+
+
 def _add_filter(parser: argparse.ArgumentParser) -> None:
     """Add the ids, and an option for each other value of the filter."""
     parser.add_argument("id", nargs="*", help="Only these dead letters.")
     for name, field in FilterForm.base_fields.items():
         if name != "id" and name not in CallFields.base_fields:
-            # Escape "%", because argparse treats a help text as a format string.
-            parser.add_argument(
-                f"--{name}", action=SingleValue, help=str(field.help_text).replace("%", "%%")
-            )
+            selecting.add_filter(parser, name, field)
     selecting.add_arguments(parser)
 
 
@@ -289,25 +256,23 @@ def _filter(options: dict[str, Any], *, is_bulk_action: bool = False) -> LetterF
     letters = replace(letter_filter.parse(texts, given["where"] or ()), limits=Limits())
     if letters.kind:
         kinds = [kind.name for kind in registry.kinds()]
-        _check_column("kind", letters.kind, kinds, "sekali tasks list", options)
+        _check_column("kind", letters.kind, kinds, "sekali tasks list")
     if letters.dependency:
         declared = [name for kind in registry.kinds() for name in kind.dependencies]
-        _check_column("dependency", letters.dependency, declared, "sekali services list", options)
+        _check_column("dependency", letters.dependency, declared, "sekali services list")
     if letters.owner and find_user(letters.owner) is None:
         raise CommandError(f"There is no user {letters.owner!r}.")
     return letters
 
 
-def _check_column(
-    column: str, name: str, declared: list[str], listed_by: str, options: dict[str, Any]
-) -> None:
+def _check_column(column: str, name: str, declared: list[str], listed_by: str) -> None:
     """Reject a name that is neither declared nor stored in this column of a dead letter.
 
     Stored names count, because dead letters outlive the code of their task or dependency.
     """
     if name not in declared:
         stored = DeadLetter.objects.order_by().values_list(column, flat=True).distinct()
-        check_name(word_for(column, options), name, [*declared, *stored], listed_by)
+        check_name(selecting.word_for(column), name, [*declared, *stored], listed_by)
 
 
 def _whole_signature(start: str) -> str:

@@ -1,7 +1,6 @@
-"""``manage.py operation``: show the history of a call, or act on that call.
+"""``manage.py sekali calls``: the verbs that show one call or act on it.
 
-The call is found by its id, task id, idempotency key or request id. Options such as ``--cancel``,
-``--run-now``, ``--run-again`` and ``--signal`` act on it.
+The call is found by its id, task id, idempotency key or request id.
 """
 
 import json
@@ -13,7 +12,6 @@ from django.core.management.base import CommandError
 from django.utils import timezone
 from rest_framework.exceptions import ParseError
 
-from locks.management.base import ReportCommand
 from operations.bulk_actions import interventions, repeated_steps
 from operations.bulk_actions.run_again import run_again
 from operations.celery.canvas import status_text
@@ -38,71 +36,62 @@ from operations.diagnostics.figures.request_log import STILL_RUNNING, Entry, ent
 from operations.http import json_parser
 from operations.management import pasted_ids, summaries
 from operations.management.author import add_author_arguments, author_of
+from operations.management.nouns import VerbCommand
 from operations.management.selecting import write_remarks
-from operations.management.spellings import is_verb
 from operations.models import Operation, Requests
 from operations.observability.durations import local
 from operations.search import request_search
 from sekali.one_line import one_line, quoted
 
-ACTIONS = {
-    "signal": "Send the signal that a call waits for.",
-    "run_again": "Run a refused, cancelled or expired call again, as a new one.",
-    "run_now": "Make a scheduled, retrying or sleeping call due now.",
-    "cancel": "Cancel a call, or ask it to stop at its next step.",
-    "terminate": "Cancel a call, and have its worker stop the running attempt at once.",
-}
 _ONE_CALL = (
     "This command takes the id of one call. "
     "To cancel several, use: manage.py sekali calls bulk-cancel --id FIRST --id SECOND"
 )
 
 
-class Command(ReportCommand):
-    help = "Show everything that happened to a call, or act on it."
+class Command(VerbCommand):
+    verbs = {
+        "show": "Show a call's state, history and logs.",
+        "cancel": "Cancel a call, or ask it to stop at its next step.",
+        "terminate": "Cancel a call, and have its worker stop the running attempt at once.",
+        "run-now": "Make a scheduled, retrying or sleeping call due now.",
+        "run-again": "Run a refused, cancelled or expired call again, as a new one.",
+        "signal": "Send the signal that a call waits for.",
+    }
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        if self.verb == "signal":
+            parser.add_argument("signal", metavar="NAME", help="The signal's name.")
         parser.add_argument(
             "operation", metavar="ID", help="A call's id, task id, idempotency key or X-Request-ID."
         )
         parser.add_argument("more", nargs="*", type=_refuse_more, default=SUPPRESS, help=SUPPRESS)
         parser.add_argument("--json", action="store_true", help="Write JSON.")
-        actions = parser.add_mutually_exclusive_group()
-        for name, text in ACTIONS.items():
-            how: Any = {"metavar": "NAME"} if name == "signal" else {"action": "store_true"}
-            actions.add_argument(f"--{name.replace('_', '-')}", help=text, **how)
-        parser.add_argument("--value", metavar="JSON", help="The signal's value. Default: null.")
-        add_author_arguments(parser, reason_required=False)
+        if self.verb == "signal":
+            parser.add_argument(
+                "--value", metavar="JSON", help="The signal's value. Default: null."
+            )
+        if self.verb != "show":
+            add_author_arguments(parser, reason_required=False)
 
     def handle(self, *_: Any, **options: Any) -> None:
-        text = options["operation"]
-        action = next((name for name in ACTIONS if options[name]), None)
-        acts = action or options["signal"] is not None
+        text, acts = options["operation"], self.verb != "show"
         named = find_exactly(text)
         in_canvas = [] if named else in_canvas_with(text)
         found = named or in_canvas or _with_request_id(text)
         if acts and not found and pasted_ids.names_several(text):
             raise CommandError(f"This text has several ids. {_ONE_CALL}")
-        # A script's unknown key, such as "refund <uuid>", must not select the call that it names.
-        if not found and (is_verb(options) or not (acts or options["json"])):
-            found = find(text)
-        if not found:
-            missing = f"There is no {_noun(options)} with this id or idempotency key."
+        if not (found := found or find(text)):
+            missing = "There is no call with this id or idempotency key."
             remarks = known_requests(text) or [STILL_RUNNING]
             raise CommandError(one_line(" ".join([missing, *remarks])))
-        if options["value"] is not None and options["signal"] is None:
-            raise CommandError("--value needs --signal.")
         if acts:
             if in_canvas:
                 raise CommandError(
                     f"That id is not of a stored call, but of a part of the canvas of {found[0].pk}"
                     ". Name one call, or act on the whole canvas in the admin."
                 )
-            self._act(found, action or "signal", options)
-        elif options["reason"]:
-            raise CommandError(
-                "--reason needs --signal, --run-again, --run-now, --cancel or --terminate."
-            )
+            self._act(found, options)
         else:
             self._list(found, text, options)
 
@@ -118,14 +107,14 @@ class Command(ReportCommand):
         for sentence in others:
             self.stdout.write(one_line(sentence))
         for operation in found:
-            self._show(operation, requests.get(operation.pk), with_summary=is_verb(options))
+            self._show(operation, requests.get(operation.pk))
 
-    def _act(self, found: list[Operation], action: str, options: dict[str, Any]) -> None:
-        operation, *others = found
+    def _act(self, found: list[Operation], options: dict[str, Any]) -> None:
+        (operation, *others), action = found, self.verb.replace("-", "_")
         if others:
             ids = ", ".join(str(each.pk) for each in found)
             raise CommandError(
-                f"Several {_noun(options)}s have this key or request id. Name one by its id: {ids}"
+                f"Several calls have this key or request id. Name one by its id: {ids}"
             )
         id, author, reason = operation.pk, author_of(options["by"]), options["reason"]
         if not reason.strip():
@@ -140,9 +129,7 @@ class Command(ReportCommand):
             elif action == "terminate":
                 terminating.terminate(operation, author, reason, _fail_unless_stopped)
             elif not interventions.apply(action, [id], author, reason):
-                raise CommandError(
-                    f"That does not apply to this {operation.state} {_noun(options)}."
-                )
+                raise CommandError(f"That does not apply to this {operation.state} call.")
         except (interventions.NotPossible, ValueError) as error:
             raise CommandError(str(error)) from error
         done = {
@@ -157,20 +144,14 @@ class Command(ReportCommand):
             report["task_id"] = call.task_id
         self.stdout.write(json.dumps(report) if options["json"] else done[action])
 
-    def _show(self, operation: Operation, request: Entry | None, *, with_summary: bool) -> None:
-        if with_summary:
-            for line in summaries.of_call(operation, request.request.sent_key if request else ""):
-                self.stdout.write(line)
-        else:
-            self.stdout.write(one_line(f"{operation.kind} {operation.pk}"))
+    def _show(self, operation: Operation, request: Entry | None) -> None:
+        for line in summaries.of_call(operation, request.request.sent_key if request else ""):
+            self.stdout.write(line)
         if mark := marks_of([operation]).get(operation.pk):
             self.stdout.write(f"It is done {mark}.")
         if request:
             self.stdout.write(one_line(_request_line(request)))
-        if call := Call.of(operation):
-            if not with_summary:
-                self.stdout.write(one_line(f"Task id: {call.task_id}"))
-                self.stdout.write(one_line(f"Arguments: {call.line}"))
+        if Call.of(operation):
             for line in status_text.tree(operation):
                 self.stdout.write(one_line(line))
         for name, address in links(operation).items():
@@ -201,10 +182,6 @@ def _refuse_more(text: str) -> None:
     raise ArgumentTypeError(f"{text!r} is one too many. {_ONE_CALL}")
 
 
-def _noun(options: dict[str, Any]) -> str:
-    return "call" if is_verb(options) else "operation"
-
-
 def _with_request_id(text: str) -> list[Operation]:
     return list(Operation.objects.filter(request_id=text).order_by("seq")) if text else []
 
@@ -224,7 +201,7 @@ def _request_line(entry: Entry) -> str:
 
 
 def _request_report(entry: Entry) -> dict[str, Any]:
-    """Return a request's id, status and state. ``sekali_requests find ID`` prints the rest."""
+    """Return a request's id, status and state. ``sekali requests find ID`` prints the rest."""
     row = entry.request
     return {"id": str(row.public_id), "status": row.status, "state": row.state}
 

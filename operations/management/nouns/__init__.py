@@ -1,0 +1,50 @@
+"""The commands ``manage.py sekali NOUN VERB``. The nouns are the names of the admin's pages."""
+
+from importlib import import_module
+from typing import ClassVar
+
+from locks.management.base import ReportCommand
+
+#: The module of this package that implements each verb.
+NOUNS = {
+    "calls": {
+        "list": "many_calls",
+        **dict.fromkeys(
+            ("show", "cancel", "terminate", "run-now", "run-again", "signal"), "one_call"
+        ),
+        **dict.fromkeys(
+            ("bulk-cancel", "bulk-run-again", "find", "adopt", "hand-back"), "many_calls"
+        ),
+    },
+    "tasks": {
+        **dict.fromkeys(("list", "pause", "resume", "limit", "accept", "refuse"), "task_controls"),
+        **dict.fromkeys(("describe", "run"), "tasks"),
+    },
+    "dead-letters": dict.fromkeys(
+        ("causes", "list", "show", "replay", "discard", "edit", "settle"), "dead_letters"
+    ),
+    "bulk-actions": dict.fromkeys(
+        ("list", "show", "pause", "resume", "rate", "cancel"), "bulk_actions"
+    ),
+    "services": dict.fromkeys(("list", "close", "release"), "services"),
+    "requests": dict.fromkeys(("find", "unknown", "free", "checked"), "requests"),
+}
+
+
+class VerbCommand(ReportCommand):
+    """The command for one verb.
+
+    It adds only that verb's arguments, so no option can turn a verb that reads into one that acts.
+    """
+
+    #: The help of each verb that the class implements.
+    verbs: ClassVar[dict[str, str]]
+
+    def __init__(self, verb: str) -> None:
+        super().__init__()
+        self.verb, self.help = verb, self.verbs[verb]
+
+
+def command_for(noun: str, verb: str) -> VerbCommand:
+    command: VerbCommand = import_module(f"{__name__}.{NOUNS[noun][verb]}").Command(verb)
+    return command
