@@ -1,5 +1,7 @@
 """A call is done despite a lost lease only if nobody else has held that lease meanwhile."""
 
+from functools import partial
+
 import pytest
 
 from locks import Lease, LeaseLost, leased
@@ -16,13 +18,14 @@ from tests.contract import feature
 from tests.contract.job_declarations import both
 from tests.contract.lease_features import COVERS, held
 from tests.lab.waiting import wait_until
+from tests.locks.conftest import spare
 from tests.locks.leases.conftest import pass_time, proxy
 from tests.locks.leases.holding import take_away, unavailable
 from tests.operations.idempotent.site import elsewhere
 
 pytestmark = pytest.mark.slow
 
-__all__ = ["pass_time", "proxy"]
+__all__ = ["pass_time", "proxy", "spare"]
 
 DONE, DEAD = ("done", DESPITE_LOST_LEASE), ("dead", "LeaseLost")
 
@@ -255,6 +258,33 @@ def test_a_listed_error_repeats_the_call(jobs, events, words):
 
 
 @feature(COVERS)
-def test_a_holder_without_a_record_goes_unnoticed_after_an_expiry(ending_after, events):
-    # The documented limit: a holder on 0.15.0, or a snapshot from before that holder's grant.
-    assert ending_after(*events("save expire visit restore")) == DONE
+@pytest.mark.parametrize(
+    ("has_info", "words", "ending"),
+    [
+        (True, "expire save", DONE),
+        (True, "expire save visit restart", DEAD),
+        (True, "delete save restart", DONE),
+        (False, "expire save", DONE),
+        # The documented limit, which also shows that the snapshot hides the other holder.
+        (False, "expire save visit restart", DONE),
+    ],
+)
+def test_after_an_expiry_only_the_granting_servers_record_counts(
+    ending_after, spare, settings, pass_time, has_info, words, ending
+):
+    server = spare("leases", **({} if has_info else {"rename_command": 'INFO ""'}))
+    settings.SEKALI_LOCKS_URL = server.url
+
+    def run(*command):
+        with server.client() as client:
+            client.execute_command(*command)
+
+    delete = partial(run, "DEL", keys.lease("a"))
+    known = {
+        "expire": [partial(pass_time, 700), delete],
+        "delete": [delete],
+        "save": [partial(run, "SAVE")],
+        "visit": [visit],
+        "restart": [server.kill, server.start],
+    }
+    assert ending_after(*(event for word in words.split() for event in known[word])) == ending
