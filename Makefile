@@ -23,7 +23,7 @@ test test-slow test-full coverage: PROCESSES = 3
 PARALLEL ?= --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 PYTEST = -m pytest $(PARALLEL) $(TESTS)
 
-.PHONY: help up down logs demo test test-slow test-full test-release test-celery test-old-defaults \
+.PHONY: help up down logs demo test test-slow test-full test-release test-celery \
 	coverage chaos soak bench docs schema format lint system-tools lock clean
 .DEFAULT_GOAL := up
 
@@ -56,18 +56,9 @@ test-full: $(INSTALLED_DEV) ## the quick and the slow tests
 test-celery: $(INSTALLED_DEV) ## Celery's own tests, plain and durable; CELERY_TESTS="-k chord" selects
 	$(BIN)/python -m tests.celery_suite $(CELERY_TESTS)
 
-# Of the failure lab's release suite, only these two files are repeated.
-DRILLS := tests/failure_lab/test_failure_lab.py tests/failure_lab/test_task_endpoint.py
-test-old-defaults: $(INSTALLED_DEV) ## the contract suite and the failure lab with older SEKALI_DEFAULTS
-	set -e; for defaults in 0.15 0.14 ""; do export TEST_DEFAULTS=$$defaults; \
-		$(BIN)/python $(PYTEST) $(if $(TESTS),,$(DRILLS) tests/contract); \
-		$(if $(TESTS),,$(BIN)/python $(PYTEST) tests/failure_lab --suite quick --suite slow;) \
-	done
-
 # One after another, because each of them needs the whole machine.
 test-release: $(INSTALLED_DEV) ## what is too long for CI: matrices, Celery's own tests, chaos, soak
 	$(BIN)/python $(PYTEST) --suite release
-	$(MAKE) test-old-defaults
 	$(MAKE) test-celery
 	$(MAKE) chaos
 	$(MAKE) soak

@@ -97,7 +97,6 @@ nav:
           - Browser client: reference/client.md
           - Commands: reference/commands.md
           - Settings: reference/settings.md
-          - SEKALI_DEFAULTS: reference/defaults.md
           - System checks: reference/checks.md
           - Metrics: reference/metrics.md
       - Behaviour:

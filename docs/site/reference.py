@@ -208,14 +208,7 @@ def settings() -> list[str]:
     text = output("settings", "--list")
     for spelled_out, name in TYPES.items():
         text = text.replace(f"| {spelled_out}", f"| {name}")
-    text = re.sub(r"(?<=## Turned on by SEKALI_DEFAULTS\n\n)(?:\|.*\n)+", flags_of_defaults, text)
     return re.split(r"\n+(?=## Settings\n)", text)
-
-
-def flags_of_defaults(rows: re.Match[str]) -> str:
-    """Only name these settings, because the page of defaults explains them."""
-    names = ", ".join(re.findall(r"(?m)^\| (`\w+`)", rows[0]))
-    return f"[The page of defaults](defaults.md) explains these flags: {names}.\n"
 
 
 def rest() -> Iterator[str]:

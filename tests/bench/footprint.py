@@ -77,10 +77,10 @@ def check(side):
         "BENCH_TOOL": side.tool,
         "REDIS_URL": side.broker.url,
     }
-    if "SEKALI_DEFAULTS" in side.env:
-        env["SEKALI_DEFAULTS"] = side.env["SEKALI_DEFAULTS"]
     if "PYTHONSAFEPATH" in side.env:  # it runs another commit
-        env |= {name: side.env[name] for name in ("PYTHONSAFEPATH", "PYTHONPATH")}
+        env |= {
+            name: side.env[name] for name in ("PYTHONSAFEPATH", "PYTHONPATH", "SEKALI_DEFAULTS")
+        }
     argv, times = [sys.executable, "-m", "tests.bench.small_shop"], []
     for _ in range(1 + _CHECKS):
         yield

@@ -20,7 +20,6 @@ import psycopg
 from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.ports import HOST
-from sekali.defaults import NEWEST
 from tests.bench.load import NEW, Request, requests_per_second, send, send_forms, send_orders
 from tests.bench.report import CLAIMS, CPU, RATE, STATEMENTS
 from tests.bench.shop import STEPS
@@ -127,10 +126,9 @@ class Side(ExitStack):
             "BROKER_URL": broker.url,
             **dict.fromkeys(("LOCKS_URL", "CACHE_URL"), lab.broker.url),
         }
-        if tool == "sekali" and (release := os.environ.get("SEKALI_DEFAULTS", NEWEST)):
-            self.env["SEKALI_DEFAULTS"] = release
         if source:
             self.env |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{source}{os.pathsep}{TREE}"}
+            self.env["SEKALI_DEFAULTS"] = "0.17"  # 0.17.0 needs this, and later commits ignore it
         self._template = f"{tool}_{source.name}_template" if source else f"{tool}_template"
         self._own_env = env
         self.db, self.processes = None, []

@@ -8,4 +8,3 @@ DATABASES = {
     "default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}
 }
 SEKALI_REDIS_URL = os.environ["TEST_BACKEND"]
-SEKALI_DEFAULTS = "0.17"

@@ -1,7 +1,6 @@
 """The reference is complete, shows no internals, and is not repeated elsewhere."""
 
 import re
-from ast import literal_eval
 from datetime import UTC, datetime
 
 import pytest
@@ -9,7 +8,6 @@ import pytest
 from deploy.local import TREE
 from docs.site import reference
 from operations.kinds.timetable import Timetable, timetable_problems
-from sekali.defaults import NEWEST, Defaults, defaults_of
 from tests.docs.pages import blocks, read
 
 PACKAGES = ("config", "locks", "operations", "purchases", "sekali")
@@ -22,12 +20,6 @@ def test_the_page_of_checks_lists_exactly_the_ids_in_the_code():
             ids.update(re.findall(r"\"(\w+\.[CEWI]\d{3})\"", path.read_text()))
     ids = {each for each in ids if each.startswith(PACKAGES)}  # Django's own are mentioned too
     assert set(re.findall(r"(?m)^\| `(\S+)` \|", read("reference/checks"))) == ids
-
-
-def test_the_page_of_defaults_has_the_old_and_the_new_value_of_each_default():
-    rows = re.findall(r"(?m)^\| `(\w+)`[^|]*\| `(\S+)` \| `(\S+)` \|", read("reference/defaults"))
-    assert {name: literal_eval(old) for name, old, _ in rows} == Defaults()._asdict()
-    assert {name: literal_eval(new) for name, _, new in rows} == defaults_of(NEWEST)._asdict()
 
 
 def test_the_python_reference_names_no_internals():

@@ -119,7 +119,7 @@ class HostProject:
     def __init__(self, lab, python, path, database_url, **env):
         database = urlsplit(database_url)
         self.lab, self.python, self.path, self.started = lab, python, path, []
-        kept = ("PATH", "HOME", "TMPDIR", "COVERAGE_", "SEKALI_DEFAULTS")
+        kept = ("PATH", "HOME", "TMPDIR", "COVERAGE_")
         self.env = {
             **{name: value for name, value in os.environ.items() if name.startswith(kept)},
             "PYTHONHASHSEED": "0",  # sets have the same order in every process

@@ -13,7 +13,7 @@ from tests.host.installation import HostProject, commands, from_wheel, run
 from tests.lab.services import Lab
 from tests.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.release, pytest.mark.defaults("")]
+pytestmark = pytest.mark.release
 
 #: What the project has of its own.
 _SETTINGS = """

@@ -22,7 +22,6 @@
 ``requirements``       writes the page that shows which test proves which requirement
 ``imported_tests``     the check of ``make lint`` that no module imports a test file
 ``suites``             the markers that choose between the quick, slow and release suites
-``defaults``           chooses the ``SEKALI_DEFAULTS`` of each test
 ``plugin``, ``skips``  pytest plugins: settings of the test run, and accepted skips
 =====================  ================================================================
 

@@ -81,14 +81,18 @@ def test_a_real_setting_is_not_reported(reports_of):
     assert reports_of("SEKALI_STORE_LOGS") == []
 
 
-#: Projects that have run an earlier release may still set these.
-REMOVED = """
-SHOP_COLOUR
+#: A project's own name, and those that projects of 0.17.0 may still set. No new setting may
+#: resemble one of them.
+OTHERS = """
+SHOP_COLOUR DEFAULTS SEAL_FINGERPRINTS ENCRYPT_STEPS NAMES_FROM_TEXT MERGE_LONG_BURSTS
+UNIQUE_BY_PRIORITY UNIQUE_BY_SCHEMA BREAKER_SKIP_AMBIGUOUS SENTRY_SKIP_EXPECTED CACHE_IN_TESTS
+EAGER_OPTIONS ATOMIC_RECOVERY LEASES_AS_LOCKS BREAKER_BEFORE_START STRICT_INVALIDATION
+FAIL_LOST_WRITES TOLERATE_LEASE_EXPIRY STRICT_CHECKS
 """
 
 
 def test_any_other_name_is_a_warning_that_points_to_the_changelog(reports_of):
-    for name in REMOVED.split():
+    for name in OTHERS.split():
         (warning,) = reports_of(f"SEKALI_{name}")
         assert (warning.id, warning.is_serious()) == ("operations.W018", False)
         assert "CHANGELOG.md" in warning.hint

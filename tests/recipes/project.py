@@ -35,7 +35,6 @@ import os
 RECIPES = {RECIPES}
 INSTALLED_APPS = [*INSTALLED_APPS, "operations", "locks", *RECIPES]
 MIDDLEWARE = ["operations.http.busy.BusyMiddleware", *MIDDLEWARE]
-SEKALI_DEFAULTS = "0.17"
 SEKALI_REDIS_URL = CELERY_BROKER_URL = os.environ["REDIS"]
 DATABASES["default"] = dict(ENGINE="django.db.backends.postgresql", NAME=os.environ["PGDATABASE"])
 ALLOWED_HOSTS = ["testserver"]

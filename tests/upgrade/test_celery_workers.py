@@ -8,7 +8,7 @@ from tests.own_worker.drill import Drill
 from tests.own_worker.shop import OwnWorkerShop
 from tests.upgrade.releases import previous_release
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.defaults("")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def test_each_release_runs_the_calls_of_the_other_once(

@@ -10,7 +10,7 @@ from deploy.local import TREE
 from tests.host.installation import WHEEL, HostProject
 from tests.upgrade.releases import COMMITS, check_out
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
+pytestmark = pytest.mark.slow
 
 PROJECT = Path(__file__).parent / "keyed"
 
@@ -45,34 +45,40 @@ def releases(lab, postgres, tmp_path, tmp_path_factory):
     return both
 
 
-def test_each_release_knows_the_keys_of_the_other(releases):
-    def send(release, *sent, **env):
-        return release.run(PROJECT / "send.py", *sent, **env).split()
+def send(release, *sent, **env):
+    return release.run(PROJECT / "send.py", *sent, **env).split()
 
+
+@pytest.mark.parametrize("defaults", ["0.17", pytest.param("", marks=pytest.mark.release)])
+def test_web_processes_of_0_17_and_of_this_release_know_each_others_keys(releases, defaults):
+    """Without ``SEKALI_DEFAULTS``, 0.17.0 stores plain fingerprints."""
+    old, new = releases("0.17.0")
+    old.env["SEKALI_DEFAULTS"] = defaults
+    old.run("-m", "django", "migrate")
+    assert send(old, *requests("before")) == FIRST
+
+    new.run("-m", "django", "migrate")
+    assert send(new, *requests("before"), *requests("new")) == AGAIN + FIRST
+    assert send(old, *requests("new"), *requests("old")) == AGAIN + FIRST
+    assert send(new, *requests("old")) == AGAIN
+
+
+def test_the_keys_of_0_10_are_known(releases):
     old, new = releases("0.10.0")
     old.run("-m", "django", "migrate")
     assert send(old, *requests("before")) == FIRST
 
     new.run("-m", "django", "migrate")
-    unknown = json.loads(new.run("-m", "django", "sekali_requests", "unknown", "--json"))
+    unknown = json.loads(new.run("-m", "django", "sekali", "requests", "unknown", "--json"))
     assert [each["key"] for each in unknown] == ["failed-before"]
     assert send(new, *requests("before"), *requests("new")) == AGAIN + FIRST
-    assert send(old, *requests("new"), *requests("old")) == AGAIN + FIRST
-    sealing = {"SEKALI_SEAL_FINGERPRINTS": "1"}
-    assert send(new, *requests("old"), *requests("sealed"), **sealing) == AGAIN + FIRST
-    # This is why Upgrading says to turn that setting on last.
-    assert send(old, requests("sealed")[0]) == ["422"]
 
 
 @pytest.mark.release
-@pytest.mark.defaults("0.15", "")
 def test_0_15_and_this_release_know_each_others_keys_with_and_without_a_user(releases):
     def export(release, token, *names):
         sent = (f"/export:{name * 11}:{{}}" for name in names)
         return release.run(PROJECT / "send.py", *sent, TOKEN=token).split()
-
-    def send(release, *sent):
-        return release.run(PROJECT / "send.py", *sent).split()
 
     old, new = releases("0.15.0")
     old.run("-m", "django", "migrate")

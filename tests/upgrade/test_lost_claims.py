@@ -6,7 +6,7 @@ from tests.lab.waiting import wait_until
 from tests.own_worker.shop import OwnWorkerShop
 from tests.upgrade.releases import previous_release
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(600), pytest.mark.defaults("")]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
 TASKS = """
 import time

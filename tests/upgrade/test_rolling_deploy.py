@@ -19,7 +19,7 @@ from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.upgrade.releases import APPS, COMMITS, PREVIOUS, check_out
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(600), pytest.mark.defaults("")]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
 STOPS = 20
 RESTRICT = """

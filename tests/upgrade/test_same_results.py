@@ -16,7 +16,7 @@ from tests.lab.services import ROLE
 from tests.upgrade.comparison import PROJECT, differences
 from tests.upgrade.releases import PREVIOUS, check_out
 
-pytestmark = [pytest.mark.slow, pytest.mark.defaults("")]
+pytestmark = pytest.mark.slow
 
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of

@@ -10,7 +10,7 @@ from tests.host.installation import WHEEL, HostProject
 from tests.upgrade.comparison import PROJECT, differences
 from tests.upgrade.releases import PREVIOUS, check_out
 
-pytestmark = [pytest.mark.release, pytest.mark.defaults("")]
+pytestmark = pytest.mark.release
 ACTIONS = {"cancel", "run_again", "replay", "discard"}
 
 

@@ -14,7 +14,7 @@ from tests.lab.waiting import wait_until
 from tests.sandbox.controls import SandboxControls
 from tests.upgrade.releases import APPS, BETWEEN, OLDEST, PREVIOUS, check_out
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.defaults("")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 #: For each key, the state of its operation before the upgrade and at the end.
 STATES = {

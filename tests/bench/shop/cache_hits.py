@@ -7,7 +7,6 @@ from django.core.cache import cache
 from django.test import override_settings
 
 import locks.cache
-from sekali.defaults import NEWEST
 
 
 def load(items: int, page: int):
@@ -27,7 +26,7 @@ def _reader(name):
 def measure(name, items, count, keys):
     """Return the reading process's CPU seconds for one hit, reading ``keys`` values in turn."""
     backend = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": settings.SEKALI_REDIS_URL}
-    with override_settings(CACHES={"default": backend}, SEKALI_DEFAULTS=NEWEST):
+    with override_settings(CACHES={"default": backend}):
         read = _reader(name)
         for size in (max(20, keys), count):  # the first pass warms up
             began = time.process_time()

@@ -29,7 +29,7 @@ INSTALLED_APPS = [
     *_APPS[TOOL],
     "tests.bench.shop",
 ]
-MIDDLEWARE = ["operations.http.busy.BusyMiddleware"] if "SEKALI_DEFAULTS" in os.environ else []
+MIDDLEWARE = ["operations.http.busy.BusyMiddleware"] if TOOL == "sekali" else []
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.postgresql",

@@ -91,6 +91,17 @@ def test_the_set_ups_of_the_manual_are_silent(empty, page):
     assert re.search(r"shop\.tasks\.\w+: durable", empty.manage("sekali", "tasks", "describe"))
 
 
+def test_removed_settings_stop_neither_check_nor_migrate(project):
+    project.set("SEKALI_DEFAULTS = '0.17'")
+    project.host.env |= {"SEKALI_DEFAULTS": "0.17", "SEKALI_STRICT_CHECKS": "0"}
+    assert [code for code, _ in project.warnings()] == ["W018", "W018"]
+    assert "There is no setting SEKALI_DEFAULTS." in project.manage("migrate")
+    assert project.status == 0
+    project.set("SEKALI_HIDE_TEXTS = False")
+    assert "Did you mean SEKALI_HIDE_TEXT?" in project.manage("migrate")
+    assert project.status == 1
+
+
 def test_all_reports_name_the_missing_import(project):
     project.write("mysite/__init__.py", "")
     ((code, text),) = project.warnings()

@@ -11,9 +11,8 @@ __all__ = ["_own_applications", "chief", "durable_app", "staff", "task"]
 
 
 @pytest.fixture
-def _planted(task, monkeypatch, settings):
+def _planted(task, monkeypatch):
     monkeypatch.setattr("operations.diagnostics.doctor.work.is_old", lambda _: True)
-    settings.SEKALI_HIDE_TEXT = True
     with ExitStack() as stack:
         markers.plant(task, stack)
         yield

@@ -20,7 +20,6 @@ DATABASES = {
 }
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 ROOT_URLCONF = "shop.views"
-SEKALI_DEFAULTS = "0.17"
 SEKALI_REDIS_URL = CELERY_BROKER_URL = os.environ.get("REDIS", "memory://")
 CELERY_TASK_ALWAYS_EAGER = os.environ.get("WAY") == "eager"
 PROVIDER_URL = os.environ.get("PROVIDER_URL", "https://provider.invalid")
