@@ -3,7 +3,7 @@ from django.conf import settings
 from django.contrib.admin.apps import AdminConfig
 from django.core.checks import Tags, register
 
-from config import deploy_checks, legacy, telemetry
+from config import deploy_checks, telemetry
 from locks.leases.process_identity import set_process_name
 from sekali.conf import conf
 
@@ -26,5 +26,3 @@ class ConfigApp(AppConfig):
             telemetry.start_sentry()
         if settings.OTEL_EXPORTER_OTLP_ENDPOINT:
             telemetry.start_open_telemetry()
-        legacy.declare_jobs()
-        legacy.adapt_views()

@@ -7,7 +7,6 @@ import sys
 from datetime import timedelta
 from pathlib import Path
 
-from config import shop_tasks
 from sekali import env, server_settings
 from sekali.conf import environment, short_names
 
@@ -303,19 +302,6 @@ SUPPLIER_URL = env.url(
     schemes=("http", "https"),
 )
 SUPPLIER_TIMEOUT = env.seconds("SUPPLIER_TIMEOUT", 10, "The timeout of requests to the supplier.")
-SHOP_TASKS = shop_tasks.read()
-RESTOCKING = env.flag(
-    "RESTOCKING",
-    False,
-    "Without SHOP_TASKS: serve POST /api/v1/inventory/restock. Set it for all roles, and run the "
-    "role restocking.",
-)
-if not SHOP_TASKS:
-    # The shop's tasks are imported, but operations do their work.
-    SILENCED_SYSTEM_CHECKS = ["operations.W063"]
-    if RESTOCKING:
-        # The Celery tasks of EXTRA_APPS stay on Sekali's application, without make_durable().
-        SILENCED_SYSTEM_CHECKS += ["operations.W035"]
 
 # --- Flower --------------------------------------------------------------------------
 

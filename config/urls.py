@@ -16,7 +16,6 @@ from operations.http import error_handlers
 _v1 = [
     "operations.api.urls",
     "inventory.urls",
-    *(["config.legacy.urls"] if settings.RESTOCKING and not settings.SHOP_TASKS else []),
     "purchases.urls",
     *(f"{app}.urls" for app in settings.EXTRA_APPS if find_spec(f"{app}.urls")),
 ]

@@ -19,7 +19,7 @@ SUPPLIER = Dependency(
     total_timeout=max(supplier.CONNECT_TIMEOUT, settings.SUPPLIER_TIMEOUT),
     answers=(supplier.SupplierRefused,),
     # A slow supplier must leave a part of the Celery worker to Stripe's events.
-    share=0.75 if settings.SHOP_TASKS else None,
+    share=0.75,
 )
 
 

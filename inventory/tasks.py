@@ -6,8 +6,7 @@ invalidates leave the cache at that commit. That option also allows a killed cal
 A temporary error is retried with exponential backoff and jitter. A call whose retries have run out
 waits in the dead-letter queue, where an operator can replay it.
 
-A call waits for a held lease without using a retry. With ``SEKALI_DEFAULTS``, you can leave out
-``if_held="wait"``.
+A call waits for a held lease without using a retry.
 """
 
 from celery import Task, shared_task
@@ -51,7 +50,7 @@ def verify_review(review_id: str) -> None:
         "dependencies": ["supplier"],  # calls wait while its circuit breaker is open
     },
 )
-@leased("inventory:user:{user_id}", ttl=15, if_held="wait")
+@leased("inventory:user:{user_id}", ttl=15)
 def sync_inventory(user_id: int, expected_versions: list[int] | None = None) -> dict[str, int]:
     """Fetch what the user owns at the supplier, and apply that snapshot if it is newer.
 
@@ -76,7 +75,7 @@ def sync_inventory(user_id: int, expected_versions: list[int] | None = None) -> 
     max_retries=10,
     sekali={"atomic": True, "dependencies": ["supplier"]},
 )
-@leased("restock:{sku}", ttl=15, if_held="wait")
+@leased("restock:{sku}", ttl=15)
 def restock(self: Task, sku: str, up_to: int) -> dict[str, int]:
     """Order what is missing to have ``up_to`` pieces for sale, and add it to the stock.
 

@@ -17,12 +17,10 @@ from purchases.gateway_dependency import PAYMENTS
 from purchases.models import Purchase
 from purchases.reconciliation.recheck_operation import recheck
 from purchases.reconciliation.repair_operation import repair
-from sekali.deprecated import aliases
 
 Payload = dict[str, Any]
 
-__all__ = ["compare_charge", "purchase", "recheck", "repair"]  # noqa: F822  (the first is an alias)
-__getattr__ = aliases(__name__)
+__all__ = ["purchase", "recheck", "repair"]
 
 
 class PurchaseInput(serializers.Serializer[Any]):

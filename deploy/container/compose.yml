@@ -20,7 +20,6 @@ x-platform: &platform
     CACHE_URL: redis://:${VALKEY_PASSWORD}@cache/0
     # The network between these containers does not leave the machine.
     PRIVATE_HOSTS: postgres,broker,cache,rabbitmq
-    RESTOCKING: "1"
     METRICS_TOKEN: ${METRICS_TOKEN:?see docs/example/deploy.md}
     FLOWER_BASIC_AUTH: admin:${FLOWER_PASSWORD:?see docs/example/deploy.md}
   depends_on:

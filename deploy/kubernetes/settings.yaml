@@ -6,4 +6,3 @@ data:
   ALLOWED_HOSTS: api.example.org
   BEHIND_TLS: "1"
   FLOWER_ADDRESS: 0.0.0.0
-  RESTOCKING: "1"

@@ -5,7 +5,6 @@ import secrets
 from pathlib import Path
 
 from deploy.local.private_files import write_private
-from sekali.defaults import NEWEST
 
 
 class LocalDirectory:
@@ -39,13 +38,3 @@ class LocalDirectory:
         if not file.exists():
             write_private(file, secrets.token_urlsafe(48))
         return file.read_text()
-
-    def defaults(self) -> str:
-        """``SEKALI_DEFAULTS`` as the first ``make up`` chose it. Ask before creating secrets.
-
-        The value is empty if that first run was of a release without the setting.
-        """
-        file = self.path / "defaults"
-        if not file.exists():
-            write_private(file, "" if (self.path / "secrets" / "django").exists() else NEWEST)
-        return file.read_text().strip()

@@ -92,7 +92,6 @@ def _environment(
     sandbox = f"http://{HOST}:{ports['sandbox']}"
     env = {
         "LOG_FORMAT": "text",
-        "SEKALI_DEFAULTS": local.defaults(),
         "SECRET_KEY": local.secret("django"),
         "CORS_ORIGINS": "http://localhost:3000,http://127.0.0.1:3000",
         "FLOWER_BASIC_AUTH": f"admin:{local.secret('flower')[:16]}",
@@ -102,11 +101,9 @@ def _environment(
         "SUPPLIER_URL": f"{sandbox}/supplier",
         # Stored calls stay ours when the broker gets another port in the next run.
         "SEKALI_DEPLOYMENT": "make-up",
-        "SHOP_TASKS": "all",
         **os.environ,
         **urls,
         "DJANGO_SETTINGS_MODULE": "config.settings",
-        "RESTOCKING": "1",
     }
     # A proxy cannot reach what runs here.
     no_proxy = f"{env.get('no_proxy') or env.get('NO_PROXY', '')},localhost,{HOST}".strip(",")

@@ -25,25 +25,6 @@ def api(env: Mapping[str, str], port: int, *, processes: int = 2, name: str = "a
     )
 
 
-def worker(
-    env: Mapping[str, str], name: str = "worker", *, concurrency: int = 2, queues: str = ""
-) -> Command:
-    """A Celery worker. ``queues``: names separated by commas; empty: all queues."""
-    return _command(
-        name,
-        "worker",
-        env,
-        *_module("celery", "-A", "config", "worker", "-n", f"{name}@%h"),
-        *("--concurrency", str(concurrency)),
-        # Workers do not need each other. Searching for other workers takes a second.
-        *("--without-gossip", "--without-mingle"),
-        *(("-Q", queues) if queues else ()),
-        stage=2,
-        # Longer than the soft shutdown of the worker, which releases its running operations.
-        grace_s=15,
-    )
-
-
 def sekali_worker(env: Mapping[str, str], name: str, *options: str) -> Command:
     """A worker with its own dispatcher. ``options`` are added to its own, or replace them."""
     arguments = ("manage.py", "sekali_worker", "-n", f"{name}@%h", "--concurrency", "2", *options)
@@ -51,14 +32,13 @@ def sekali_worker(env: Mapping[str, str], name: str, *options: str) -> Command:
 
 
 def restocking(env: Mapping[str, str], name: str = "restocking") -> Command:
-    """A stock Celery worker, for the shop's tasks. Without ``SHOP_TASKS`` it only restocks."""
-    app, processes = ("config", "4") if _is_on(env, "SHOP_TASKS") else ("inventory.restocking", "2")
+    """A stock Celery worker, for the shop's tasks."""
     return _command(
         name,
         "worker",
         env,
-        *_module("celery", "-A", app, "worker", "-n", f"{name}@%h"),
-        *("--concurrency", processes, "--loglevel", "INFO", "--without-gossip", "--without-mingle"),
+        *_module("celery", "-A", "config", "worker", "-n", f"{name}@%h"),
+        *("--concurrency", "4", "--loglevel", "INFO", "--without-gossip", "--without-mingle"),
         stage=2,
         grace_s=15,
     )
@@ -139,7 +119,7 @@ def celery(env: Mapping[str, str], *arguments: str) -> Command:
 
 
 def _is_on(env: Mapping[str, str], flag: str) -> bool:
-    return env.get(flag, "").lower() in {"1", "true", "yes", "all"}
+    return env.get(flag, "").lower() in {"1", "true", "yes"}
 
 
 def _module(name: str, *arguments: str) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ _DEMO = ("USER_TOKEN", "USER_TOKEN_2", "OTHER_TOKEN", "ADMIN_USER", "ADMIN_PASSW
 #: Prefixes of the variables that ``manage.py`` takes over from the shell that ran ``make up``.
 _SETTINGS = (
     *("SEKALI_", "DATABASE_", "BROKER_", "CACHE_", "LOCKS_", "STRIPE_", "SUPPLIER_", "WORKER_"),
-    *("ADMIN_SECOND_FACTOR", "EXTRA_APPS", "RESTOCKING", "SECRET_KEY", "SHOP_TASKS"),
+    *("ADMIN_SECOND_FACTOR", "EXTRA_APPS", "SECRET_KEY"),
 )
 _SCREEN = """
   API docs  {API_URL}/api/docs

@@ -27,17 +27,15 @@ from purchases.gateway.intents import (
 )
 from purchases.gateway.listing import CLOCK_MARGIN, ChargePage, list_charges, search_charges
 from purchases.gateway.refunds import Refund, list_refunds, refund
-from purchases.gateway.single_request import block_key, charge, find_charges
+from purchases.gateway.single_request import block_key
 
 __all__ = [
     # calls
     "block_key",
     "cancel",
-    "charge",
     "confirm",
     "create",
     "create_customer",
-    "find_charges",
     "list_charges",
     "list_refunds",
     "next_action",

@@ -1,37 +1,9 @@
-"""Payments that are created and confirmed in one request, as earlier releases made them."""
+"""The keys of stored purchases whose payment was created and confirmed in one request."""
 
-from collections.abc import Mapping
-from datetime import UTC, datetime, timedelta
 from typing import Literal
 
 from purchases.gateway.errors import KeyConsumed, KeyMismatch
-from purchases.gateway.intents import Charge, cancel, create
-from purchases.gateway.listing import CLOCK_MARGIN, list_charges
-
-
-def charge(
-    key: str,
-    operation_id: str,
-    amount: int,
-    currency: str,
-    payment_method: str,
-    origin: Mapping[str, str] | None = None,
-) -> Charge:
-    """Deprecated: after a 500, a new key can charge twice. Use ``create`` and ``confirm``."""
-    return create(
-        key, operation_id, amount, currency, origin, payment_method=payment_method, confirm=True
-    )
-
-
-def find_charges(operation_id: str, since: datetime, until: datetime | None = None) -> list[Charge]:
-    """Deprecated: it reads every payment of the period. Store the id and use ``retrieve``."""
-    margin = timedelta(seconds=CLOCK_MARGIN)
-    found, after = [], ""
-    while True:
-        page = list_charges(since - margin, (until or datetime.now(UTC)) + margin, after)
-        found += [each for each in page.charges if each.operation_id == operation_id]
-        if not (after := page.next_page):
-            return found
+from purchases.gateway.intents import cancel, create
 
 
 def block_key(

@@ -90,15 +90,11 @@ def test_the_command_shows_what_is_in_force_and_no_secret() -> None:
 @pytest.mark.in_ci("*serve", "*worker")
 @pytest.mark.parametrize(
     "command",
-    ["manage.py serve", "manage.py dispatch", "manage.py exporter"]
-    + [f"-m celery -A config {name}" for name in ("worker", "beat --pidfile=", "flower")],
+    [f"manage.py {name}" for name in ("serve", "dispatch", "exporter", "sekali_worker")],
 )
 @pytest.mark.slow
-def test_a_process_does_not_start_with_a_misspelt_variable(
-    command: str, lab: Lab, tmp_path: Path
-) -> None:
-    schedule = [f"--schedule={tmp_path / 'beat'}"] if " beat " in command else []
-    argv = [sys.executable, "-u", *command.split(), *schedule]
+def test_a_process_does_not_start_with_a_misspelt_variable(command: str, lab: Lab) -> None:
+    argv = [sys.executable, "-u", *command.split()]
     misspelt = {**os.environ, "SEKALI_DISPATCH_INTERVALL": "1"}
     done = lab.launcher.run(Command(name="misspelt", argv=argv, env=misspelt), timeout=240)
     assert done.returncode == 1

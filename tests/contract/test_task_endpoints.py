@@ -248,11 +248,6 @@ def test_the_check_mentions_a_serializer_that_an_operation_ignores(site):
     assert not site.check()[0].is_serious(checks.WARNING)
 
 
-@pytest.mark.quick
-def test_the_views_of_the_example_project_pass_the_check(db):
-    assert checks.run_checks(tags=[checks.Tags.urls]) == []
-
-
 class OwnKeys(SubmitView):
     def get_scope(self, _request):
         return "bulk"

@@ -94,7 +94,7 @@ def test_the_worker_role_with_threads_is_ready_alive_and_stops(
     env = {**stack.env, "PATH": path, "NOTIFY_SOCKET": address, "SEKALI_ALIVE_PATH": str(alive)}
     options = ["--hostname", "mail@%h", "--concurrency", "1", "--threads", "4"]
     argv = [str(TREE / "deploy" / "start"), "worker", *options]
-    worker = stack.process(replace(platform_commands.worker(env), argv=argv))
+    worker = stack.process(replace(platform_commands.sekali_worker(env, "worker"), argv=argv))
     stack.workers.append(worker)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(address.replace("@", "\0", 1))

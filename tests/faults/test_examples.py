@@ -80,7 +80,7 @@ def test_the_shop(lab, migrated_template, tmp_path):
     lab.postgres.start()
     database = lab.postgres.create("test_audited_shop", migrated_template)
     project = new_project(lab, tmp_path, database)
-    project.env = os.environ | {"PYTHONPATH": str(TREE), "SHOP_TASKS": "all", "EXTRA_APPS": ""}
+    project.env = os.environ | {"PYTHONPATH": str(TREE), "EXTRA_APPS": ""}
     project.env |= {"DATABASE_URL": database.replace("/test_audited", "/audited")}
     project.env |= dict.fromkeys(["BROKER_URL", "LOCKS_URL", "CACHE_URL"], "memory://")
     shutil.copy(MANUAL / "check_shop.py", project.path)

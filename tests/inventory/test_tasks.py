@@ -6,10 +6,8 @@ from inventory.models import Product
 from inventory.supplier import Snapshot
 from inventory.user_inventory import apply_snapshot
 from locks import Lease
-from operations.dead_letters import review
-from operations.models import Attempt, DeadLetter, Operation
-from tests.inventory.shop_tasks import EVENT, SYNC, Customer, add_role
-from tests.lab.accepting import operator
+from operations.models import Attempt, Operation
+from tests.inventory.shop_tasks import SYNC, Customer, add_role
 from tests.lab.crash import Crash
 from tests.lab.waiting import wait_until
 from tests.purchases.market import settle_down
@@ -100,44 +98,17 @@ for name, task in app.tasks.items():
     if name.startswith(("inventory.", "purchases.")):
         print(rerun_after_loss(task)[0])
 """
-    assert stack.manage("shell", "-v0", "-c", code).split() == ["True"] * 5
+    assert stack.manage("shell", "-v0", "-c", code).split() == ["True"] * 4
 
 
 @pytest.mark.release
-@pytest.mark.new_database
-def test_calls_dead_letters_and_keys_from_before_the_switch_still_count(platform):
-    stack = platform.stack
-    stack.env |= {"SHOP_TASKS": "", "RESTOCKING": "1", "STRIPE_WEBHOOK_SECRETS": SECRET}
+def test_the_role_restocking_also_runs_the_calls_of_the_queue_restocking(stack):
     Product.objects.create(sku="pen", price_minor=1, currency="eur")
-    stack.start(workers=0, dispatchers=0)
-    with Customer(stack, "ann", is_superuser=True) as ann:
-
-        def send_all(key):
-            event = an_event(event=key)
-            headers = {"Stripe-Signature": signed(event)}
-            ann.post("stripe/events", content=event, headers=headers).raise_for_status()
-            ann.sync(key).raise_for_status()
-            ann.restock(key, "pen", 5).raise_for_status()
-            calls = Operation.objects.filter(kind__regex="sync|event|restock")
-            return dict(calls.values_list("pk", "kind"))
-
-        worker = add_role(stack, "restocking")
-        ann.disturb_supplier({"mode": "decline", "count": 1})
-        assert ann.ended(ann.restock("dead", "pen", 5))["state"] == "dead"
-        worker.terminate()
-        before = send_all("before")
-        restock = "celery:inventory.restock"
-        assert set(before.values()) == {"inventory.sync", "purchases.event", restock}
-
-        stack.env["SHOP_TASKS"] = "true"
-        stack.add_api()
-        ann.base_url = f"{stack.api_urls[1]}/api/v1"
-        assert send_all("before") == before
-        after = send_all("after")
-        assert {after[id] for id in after.keys() - before} == {SYNC, EVENT, restock}
-
-    review.replay(DeadLetter.objects.get(), by=operator())
-    add_role(stack, "worker")
+    stack.start(apis=0, workers=0, dispatchers=0)
+    code = (
+        "from inventory.tasks import restock; restock.apply_async(['pen', 5], queue='restocking')"
+    )
+    stack.manage("shell", "-c", code)
     add_role(stack, "restocking")
-    assert settle_down(*after) == ["done"] * 7
+    assert settle_down(Operation.objects.get(queue="restocking").pk) == ["done"]
     assert Product.objects.get().available == 5

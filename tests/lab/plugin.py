@@ -54,7 +54,6 @@ os.environ.update(
         "LOG_LEVEL": "INFO",
         "SEKALI_ROLE": "manage",
         "EXTRA_APPS": "tests.lab.scripted",
-        "SHOP_TASKS": "all",
         # Files of killed processes are removed with this directory.
         "TMPDIR": str(_lab.directory),
         # Delays are shorter than in production.

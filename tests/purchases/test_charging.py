@@ -6,6 +6,7 @@ from operations.attempts import DeliveryOutcome
 from operations.models import DeadLetter
 from purchases import gateway
 from purchases.models import Purchase
+from tests.purchases import payments
 from tests.purchases.market import PRICE, Market, error_code
 
 pytestmark = pytest.mark.slow
@@ -52,7 +53,7 @@ def test_what_became_of_a_charge_whose_answer_was_lost_decides(
         payment_method="pm_card_authenticationRequired" if cancelled else "pm_card_visa"
     )
     assert market.attempt(id) == DeliveryOutcome.RETRY
-    [charge] = gateway.find_charges(str(id), market.purchase(id).created_at)
+    [charge] = payments.find_charges(str(id), market.purchase(id).created_at)
     match meanwhile:
         case "disputed":
             market.sandbox.dispute(f"{id}:1")

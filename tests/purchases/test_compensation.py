@@ -11,6 +11,7 @@ from operations.dead_letters import payload_edit, review
 from operations.models import DeadLetter, Operation
 from purchases import gateway
 from tests.lab.accepting import operator
+from tests.purchases import payments
 from tests.purchases.market import COMPENSATION, PRICE, Market
 from tests.purchases.reconciliation.runs import open_drifts, run
 
@@ -128,7 +129,7 @@ def test_a_consumed_refund_key_is_skipped(market: Market, paid: uuid.UUID) -> No
 
 def test_a_manual_refund_is_not_repeated(market: Market, paid: uuid.UUID) -> None:
     gateway.refund(
-        "by hand", gateway.find_charges(str(paid), market.purchase(paid).created_at)[0].id
+        "by hand", payments.find_charges(str(paid), market.purchase(paid).created_at)[0].id
     )
 
     compensation = market.work(market.discard(paid), COMPENSATION)
@@ -155,7 +156,7 @@ def test_a_disputed_charge_does_not_keep_the_compensation_from_ending(
 
 
 def test_the_rest_of_a_partly_refunded_charge_is_refunded(market: Market, paid: uuid.UUID) -> None:
-    [charge] = gateway.find_charges(str(paid), market.purchase(paid).created_at)
+    [charge] = payments.find_charges(str(paid), market.purchase(paid).created_at)
     market.sandbox.post("/refunds", payment_intent=charge.id, amount="100").raise_for_status()
 
     market.work(market.discard(paid), COMPENSATION)
@@ -166,7 +167,7 @@ def test_the_rest_of_a_partly_refunded_charge_is_refunded(market: Market, paid: 
 
 def test_every_charge_of_the_purchase_is_refunded(market: Market, paid: uuid.UUID) -> None:
     """Reconciliation finds an unexpected second one."""
-    gateway.charge("stray", str(paid), 2 * PRICE, "eur", "pm_card_visa")
+    payments.charge("stray", str(paid), 2 * PRICE, "eur", "pm_card_visa")
     market.sandbox.forget_keys()
 
     assert market.work(market.discard(paid), COMPENSATION).state == "done"
@@ -236,7 +237,7 @@ def refunds(market: Market, id: uuid.UUID) -> list[int]:
     """The refunded amounts of a purchase."""
     since = market.purchase(id).created_at - timedelta(minutes=1)
     found = []
-    for charge in gateway.find_charges(str(id), since):
+    for charge in payments.find_charges(str(id), since):
         answer = market.sandbox.get("/refunds", payment_intent=charge.id)
         found += [refund["amount"] for refund in answer.json()["data"]]
     return found

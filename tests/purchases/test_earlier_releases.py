@@ -16,6 +16,7 @@ from operations.models import Operation
 from purchases import gateway, states
 from purchases.models import Purchase
 from tests.operations.dead_letters.dead import die
+from tests.purchases import payments
 from tests.purchases.market import COMPENSATION, KIND, PRICE, SKU
 from tests.purchases.reconciliation.runs import open_drifts, run
 from tests.sandbox.process import sandbox_process
@@ -35,7 +36,7 @@ def reserved(market, key_number=1):
 def send(market, id, number=1, mode="ok"):
     market.sandbox.faults(gateway={"mode": mode})
     with suppress(gateway.GatewayError):
-        gateway.charge(f"{id}:{number}", str(id), PRICE, "eur", "pm_card_visa")
+        payments.charge(f"{id}:{number}", str(id), PRICE, "eur", "pm_card_visa")
     market.sandbox.faults()
 
 

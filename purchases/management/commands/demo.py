@@ -8,7 +8,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from django.conf import settings
 from django.contrib.auth.models import Permission, User
 from django.core.management.base import BaseCommand, CommandError
 from django.db import transaction
@@ -52,8 +51,7 @@ class Command(BaseCommand):
                 PRODUCT_PAGE.every_key(), *(PRODUCT.key(sku=product.sku) for product in PRODUCTS)
             )
         shown = {name: _token(name, user, kept) for name, user in CLIENTS.items()}
-        if settings.SHOP_TASKS or settings.RESTOCKING:
-            _allow_restocking(CLIENTS["USER_TOKEN"])
+        _allow_restocking(CLIENTS["USER_TOKEN"])
         shown |= {"ADMIN_USER": ADMIN, "ADMIN_PASSWORD": _admin_password(kept)}
         if tokens_file is not None and shown != kept:
             _write(tokens_file, shown)

@@ -8,7 +8,7 @@ from django.contrib.auth.models import User
 from inventory import supplier, tasks
 from inventory.models import OwnedItem, Product, Review, Source
 from operations.testing import drain, stored_calls
-from purchases.tasks import handle_stripe_event, reconcile_task
+from purchases.tasks import handle_stripe_event
 
 
 @pytest.fixture
@@ -42,12 +42,6 @@ def test_restock(user):
 
 @pytest.mark.usefixtures("user")
 def test_stripe():
-    with (
-        mock.patch("purchases.reconciliation.events.retrieve_charge", return_value=None),
-        mock.patch("purchases.gateway.list_charges") as charges,
-        mock.patch("purchases.gateway.list_refunds", create=True),
-    ):
-        charges.return_value.charges, charges.return_value.next_page = [], ""
+    with mock.patch("purchases.reconciliation.events.retrieve_charge", return_value=None):
         handle_stripe_event.delay("charge.succeeded", "pi_1")
-        reconcile_task.delay()
         drain()

@@ -119,13 +119,14 @@ def release() -> None:
 
 def _gateway_key() -> None:
     """Charge a new PaymentIntent at each attempt, and not the stored one."""
-    from purchases import gateway, payment
+    from purchases import payment
     from purchases.gateway_dependency import gateway_call
+    from tests.purchases import payments
 
     @gateway_call()
     def charge_anew(claim, purchase):
         key = f"{claim.id}:{secrets.token_hex(4)}"
-        made = gateway.charge(key, str(claim.id), purchase.amount, "eur", purchase.payment_method)
+        made = payments.charge(key, str(claim.id), purchase.amount, "eur", purchase.payment_method)
         return made.id, made.status
 
     _replace(payment, "confirm", charge_anew)

@@ -102,9 +102,9 @@ def _ask_supplier() -> Callable[[], object]:
 
 
 def _ask_gateway() -> Callable[[], object]:
-    from purchases import gateway
+    from tests.purchases import payments
 
-    return lambda: gateway.charge("k", "o", 100, "eur", "pm_card_visa")
+    return lambda: payments.charge("k", "o", 100, "eur", "pm_card_visa")
 
 
 if __name__ == "__main__":

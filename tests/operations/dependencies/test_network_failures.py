@@ -26,6 +26,7 @@ from purchases import gateway
 from tests.lab.services import ValkeyServer
 from tests.operations.dependencies import silent_name_server
 from tests.operations.dependencies.faulty_server import FAULTS, Wire, drip
+from tests.purchases import payments
 from tests.sandbox.canned import Canned, canned_server
 
 pytestmark = pytest.mark.slow
@@ -47,7 +48,7 @@ def ask_gateway(url: str, settings: Settings, timeout=0.5) -> Exception:
     settings.STRIPE_API_BASE = url
     settings.STRIPE_TIMEOUT = timeout
     with pytest.raises(gateway.GatewayUnavailable) as error:
-        gateway.charge("k", "o", 100, "eur", "pm_card_visa")
+        payments.charge("k", "o", 100, "eur", "pm_card_visa")
     return error.value
 
 

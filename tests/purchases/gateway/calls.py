@@ -3,6 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 from purchases import gateway
+from tests.purchases import payments
 from tests.sandbox.controls import SandboxControls
 
 OPERATION = "0190a2c4-0000-7000-8000-000000000001"
@@ -12,7 +13,7 @@ KEY = f"{OPERATION}:1"
 def charge(
     key: str = KEY, amount: int = 1250, payment_method: str = "pm_card_visa"
 ) -> gateway.Charge:
-    return gateway.charge(key, OPERATION, amount, "eur", payment_method)
+    return payments.charge(key, OPERATION, amount, "eur", payment_method)
 
 
 def block_key(key: str = KEY) -> str:

@@ -69,14 +69,14 @@ _FORKING = """
 import os, sys
 from django.conf import settings
 settings.configure(STRIPE_API_KEY="sk_test_fork", STRIPE_API_BASE=sys.argv[1])
-from purchases import gateway
+from tests.purchases import payments
 
 def charge(name):
     for number in range(25):
-        made = gateway.charge(f"{name}:{number}", name, 100 + number, "eur", "pm_card_visa")
+        made = payments.charge(f"{name}:{number}", name, 100 + number, "eur", "pm_card_visa")
         assert (made.key, made.amount) == (f"{name}:{number}", 100 + number), made
 
-gateway.charge("parent:first", "parent", 50, "eur", "pm_card_visa")
+payments.charge("parent:first", "parent", 50, "eur", "pm_card_visa")
 child = os.fork()
 if child == 0:
     try:

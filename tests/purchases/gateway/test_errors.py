@@ -7,6 +7,7 @@ from pytest_django import Settings
 
 from purchases import gateway
 from tests.lab.services import Lab
+from tests.purchases import payments
 from tests.purchases.gateway.calls import OPERATION, a_minute_ago, block_key, charge, error_body
 from tests.sandbox.canned import Canned, canned_server
 from tests.sandbox.controls import API_KEY
@@ -67,7 +68,7 @@ def test_an_unusable_answer_means_unavailable(settings: Settings, answer: Canned
             charge,
             block_key,
             lambda: gateway.confirm("k", "pi_1"),
-            lambda: gateway.find_charges(OPERATION, a_minute_ago()),
+            lambda: payments.find_charges(OPERATION, a_minute_ago()),
             lambda: gateway.search_charges(OPERATION),
             lambda: gateway.refund("k", "pi_1"),
             lambda: gateway.list_refunds("pi_1"),

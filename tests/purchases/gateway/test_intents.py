@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from purchases import gateway
+from tests.purchases import payments
 from tests.purchases.gateway.calls import KEY, OPERATION, a_minute_ago, block_key, charge, statuses
 from tests.sandbox.process import SandboxProcess
 
@@ -128,7 +129,7 @@ def test_a_lost_answer_is_found_under_the_same_key(sandbox: SandboxProcess) -> N
     sandbox.faults(gateway={"mode": "drop_reply"})
     with pytest.raises(gateway.GatewayUnavailable):
         charge()
-    found = gateway.find_charges(OPERATION, a_minute_ago())
+    found = payments.find_charges(OPERATION, a_minute_ago())
     assert [(each.key, each.status) for each in found] == [(KEY, "succeeded")]
     sandbox.faults()
 
@@ -145,7 +146,7 @@ def test_a_stored_failure_consumes_the_key(sandbox: SandboxProcess) -> None:
     sandbox.faults()
     with pytest.raises(gateway.KeyConsumed):
         charge()
-    assert gateway.find_charges(OPERATION, a_minute_ago()) == []
+    assert payments.find_charges(OPERATION, a_minute_ago()) == []
 
     assert charge(f"{OPERATION}:2").status == "succeeded"
     assert [row["key"] for row in sandbox.charges()] == [f"{OPERATION}:2"]
@@ -170,7 +171,7 @@ def test_a_forgotten_key_charges_again(sandbox: SandboxProcess) -> None:
     """This is why a purchase relies on its PaymentIntent, and not on a key."""
     first = charge()
     sandbox.forget_keys(KEY)
-    assert [each.id for each in gateway.find_charges(OPERATION, a_minute_ago())] == [first.id]
+    assert [each.id for each in payments.find_charges(OPERATION, a_minute_ago())] == [first.id]
     assert charge().replayed is False
     assert len(sandbox.charges()) == 2
 

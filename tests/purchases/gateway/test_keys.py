@@ -3,6 +3,7 @@
 import pytest
 
 from purchases import gateway
+from tests.purchases import payments
 from tests.purchases.gateway.calls import KEY, OPERATION, a_minute_ago, block_key, charge
 from tests.sandbox.process import SandboxProcess
 
@@ -18,7 +19,7 @@ def test_nothing_can_be_charged_under_a_blocked_key(sandbox: SandboxProcess) -> 
         charge()
 
     assert sandbox.charges() == []
-    found = gateway.find_charges(OPERATION, a_minute_ago())
+    found = payments.find_charges(OPERATION, a_minute_ago())
     assert [(each.key, each.status) for each in found] == [(KEY, "cancelled")]
 
 
@@ -41,7 +42,7 @@ def test_a_key_whose_charge_failed_is_already_used(sandbox: SandboxProcess) -> N
     with pytest.raises(gateway.GatewayUnavailable):
         charge()
     assert block_key() == "already_used"
-    assert gateway.find_charges(OPERATION, a_minute_ago()) == []
+    assert payments.find_charges(OPERATION, a_minute_ago()) == []
 
 
 @pytest.mark.parametrize("mode", ["error", "drop_reply"])
@@ -56,7 +57,7 @@ def test_a_failed_block_can_be_repeated(sandbox: SandboxProcess, mode: str) -> N
     with pytest.raises(gateway.KeyMismatch):
         charge()
     assert sandbox.charges() == []
-    assert {each.status for each in gateway.find_charges(OPERATION, a_minute_ago())} <= {
+    assert {each.status for each in payments.find_charges(OPERATION, a_minute_ago())} <= {
         "cancelled"
     }
 
@@ -67,7 +68,7 @@ def test_a_repeated_block_cancels_what_the_first_one_could_not(sandbox: SandboxP
     with pytest.raises(gateway.GatewayUnavailable):
         block_key()
     sandbox.faults()
-    found = gateway.find_charges(OPERATION, a_minute_ago())
+    found = payments.find_charges(OPERATION, a_minute_ago())
     assert [each.status for each in found] == ["requires_payment_method"]
 
     assert block_key() == "blocked"

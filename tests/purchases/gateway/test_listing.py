@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from purchases import gateway
+from tests.purchases import payments
 from tests.purchases.gateway.calls import OPERATION, a_minute_ago, charge
 from tests.sandbox.process import SandboxProcess
 
@@ -20,14 +21,14 @@ def test_the_search_reads_every_page_and_returns_one_operation(sandbox: SandboxP
     with pytest.raises(gateway.Declined):
         charge(f"{OPERATION}:2", payment_method="pm_card_chargeDeclined")
 
-    found = gateway.find_charges(OPERATION, a_minute_ago())
+    found = payments.find_charges(OPERATION, a_minute_ago())
 
     assert [(each.key, each.status) for each in found] == [
         (f"{OPERATION}:2", "declined"),
         (f"{OPERATION}:1", "succeeded"),
     ]
     assert found[1] == mine[0]
-    assert gateway.find_charges("another operation", a_minute_ago()) == []
+    assert payments.find_charges("another operation", a_minute_ago()) == []
     listed, next_page, pages = [], "", 0
     while pages == 0 or next_page:
         in_a_minute = datetime.now(UTC) + timedelta(minutes=1)
@@ -43,14 +44,14 @@ def test_the_search_is_limited_to_a_period(sandbox: SandboxProcess) -> None:
     charge()
     now = datetime.now(UTC)
     beyond = timedelta(seconds=gateway.CLOCK_MARGIN + 60)
-    assert gateway.find_charges(OPERATION, now + beyond) == []
-    assert gateway.find_charges(OPERATION, now - 2 * beyond, now - beyond) == []
-    assert len(gateway.find_charges(OPERATION, now + timedelta(seconds=60))) == 1
-    assert len(gateway.find_charges(OPERATION, now - beyond, now)) == 1
+    assert payments.find_charges(OPERATION, now + beyond) == []
+    assert payments.find_charges(OPERATION, now - 2 * beyond, now - beyond) == []
+    assert len(payments.find_charges(OPERATION, now + timedelta(seconds=60))) == 1
+    assert len(payments.find_charges(OPERATION, now - beyond, now)) == 1
 
 
 def test_the_search_never_returns_an_incomplete_list(sandbox: SandboxProcess) -> None:
     """An incomplete list could be read as "no charge"."""
     sandbox.faults(gateway={"mode": "error", "reads": True})
     with pytest.raises(gateway.GatewayUnavailable):
-        gateway.find_charges(OPERATION, a_minute_ago())
+        payments.find_charges(OPERATION, a_minute_ago())

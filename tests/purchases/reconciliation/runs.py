@@ -4,9 +4,9 @@ import uuid
 from datetime import timedelta
 
 from operations.models import DeadLetter, Operation
-from purchases import gateway
 from purchases.reconciliation import reconcile
 from purchases.reconciliation.repair_operation import REPAIR_KIND
+from tests.purchases import payments
 from tests.purchases.market import PRICE, Market
 
 
@@ -30,5 +30,5 @@ def open_drifts() -> list[str]:
 
 def charge(operation: uuid.UUID, key: str = "") -> str:
     """Charge at the gateway for an operation that does not know of it; return the charge."""
-    made = gateway.charge(key or f"{operation}:late", str(operation), PRICE, "eur", "pm_card_visa")
+    made = payments.charge(key or f"{operation}:late", str(operation), PRICE, "eur", "pm_card_visa")
     return made.id

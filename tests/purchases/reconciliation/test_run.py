@@ -15,7 +15,7 @@ from operations.dead_letters.system_user import system_user
 from operations.models import DeadLetter, Operation, Schedule
 from operations.schedules import Scheduler
 from operations.states import cancellation
-from purchases import gateway, tasks
+from purchases import gateway
 from purchases.models import Purchase, PurchaseState, ReconciliationMark
 from purchases.reconciliation import charges, reconcile, reserved_pieces
 from purchases.reconciliation.repair_operation import REPAIR_KIND
@@ -264,9 +264,3 @@ def test_a_schedule_runs_it_and_runs_do_not_pile_up_or_overlap(market: Market) -
 
     testing.drain(skip_waits=True)
     assert open_drifts() == ["HeldForNobody"]
-
-
-@pytest.mark.usefixtures("market")
-def test_the_task_of_an_old_beat_still_works() -> None:
-    Product.objects.update(reserved=3)
-    assert tasks.reconcile_task.run()["reported"] == 1

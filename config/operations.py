@@ -1,4 +1,8 @@
-"""The review, the sync and Stripe's event as operations. They share their code with the tasks."""
+"""Runs stored calls of the review, the sync and Stripe's event that are operations, not tasks.
+
+No view stores such a call, but a database may hold some, and their dead letters can be replayed. A
+new project needs no such module.
+"""
 
 from typing import Any
 from uuid import UUID

@@ -1,1 +1,0 @@
-"""Deprecated: use the engine ``django.db.backends.postgresql``."""

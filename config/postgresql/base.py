@@ -1,3 +1,0 @@
-from django.db.backends.postgresql.base import DatabaseWrapper
-
-__all__ = ["DatabaseWrapper"]

@@ -1,1 +1,0 @@
-"""Deprecated names, as in ``celery -A inventory.restocking worker``. Use ``inventory.tasks``."""
