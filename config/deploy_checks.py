@@ -119,7 +119,7 @@ def _connections() -> Iterator[tuple[str, str, str, str, str]]:
     """Yield name, scheme, host, user and password of each server."""
     for name in (*_SERVERS, *_SERVICES):
         # A URL of sentinels has several parts.
-        for url in filter(None, getattr(settings, name).split(";")):
+        for url in filter(None, getattr(conf if name in _SERVERS else settings, name).split(";")):
             parts = urlsplit(url)
             user, password = unquote(parts.username or ""), unquote(parts.password or "")
             # Leases and cache begin with "sentinels" instead.

@@ -58,7 +58,7 @@ def safe(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> Settings:
     """The settings of a safe installation, as far as the checks below read them."""
     for name, value in PRODUCTION.items():
         setattr(settings, name, value)
-    settings.DEBUG, settings.BEHIND_TLS, settings.SEKALI_PROXIES = False, True, 1
+    settings.DEBUG, settings.SEKALI_BEHIND_TLS, settings.SEKALI_PROXIES = False, True, 1
     settings.ALLOWED_HOSTS = ["sekali.example.org"]
     use_database(monkeypatch, PRODUCTION["DATABASE_URL"])
     return settings
@@ -87,13 +87,13 @@ def test_a_safe_installation_passes(safe: Settings) -> None:
         ("SECRET_KEY", "short", 2),
         ("SECRET_KEY", "a" * 60, 2),
         ("ALLOWED_HOSTS", ["*"], 3),
-        ("BEHIND_TLS", False, 4),
+        ("SEKALI_BEHIND_TLS", False, 4),
         ("SEKALI_PROXIES", 0, 12),
-        ("BROKER_URL", "redis://:f9Kq2@broker.example.org/0", 5),
-        ("BROKER_URL", "sentinel://:f9Kq2@localhost;sentinel://:f9Kq2@10.0.0.2", 5),
-        ("BROKER_URL", "amqp://guest:guest@localhost//", 6),
-        ("LOCKS_URL", "sentinels://:f9Kq2@10.0.0.1;sentinel://:f9Kq2@10.0.0.2", 5),
-        ("CACHE_URL", "rediss://cache.example.org/0", 7),
+        ("SEKALI_BROKER_URL", "redis://:f9Kq2@broker.example.org/0", 5),
+        ("SEKALI_BROKER_URL", "sentinel://:f9Kq2@localhost;sentinel://:f9Kq2@10.0.0.2", 5),
+        ("SEKALI_BROKER_URL", "amqp://guest:guest@localhost//", 6),
+        ("SEKALI_LOCKS_URL", "sentinels://:f9Kq2@10.0.0.1;sentinel://:f9Kq2@10.0.0.2", 5),
+        ("SEKALI_CACHE_URL", "rediss://cache.example.org/0", 7),
         ("DATABASE_URL", "postgresql://app:f9Kq2@db.example.org/sekali", 5),
         ("DATABASE_URL", "postgresql://app:f9Kq2@localhost,db.example.org/sekali", 5),
         ("DATABASE_URL", "postgresql://app:app@localhost/sekali", 6),
@@ -116,10 +116,10 @@ def test_a_private_host_needs_no_tls_but_a_password(
     safe: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     safe.PRIVATE_HOSTS = ["broker", "postgres"]
-    safe.BROKER_URL = "redis://:f9Kq2@broker/0"
+    safe.SEKALI_BROKER_URL = "redis://:f9Kq2@broker/0"
     use_database(monkeypatch, "postgresql://app:f9Kq2@postgres/sekali")
     assert errors() == []
-    safe.BROKER_URL = "redis://broker/0"
+    safe.SEKALI_BROKER_URL = "redis://broker/0"
     assert errors() == ["config.E007"]
 
 

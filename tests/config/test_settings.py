@@ -15,6 +15,7 @@ from django.core.management import call_command
 
 from deploy.local.command import Command
 from sekali import env
+from sekali.conf import conf
 from tests.lab.services import Lab
 
 
@@ -83,7 +84,7 @@ def test_the_command_shows_what_is_in_force_and_no_secret() -> None:
     assert "  SEKALI_BODY_LIMIT = 65536" in lines
     assert "* SECRET_KEY = [hidden]" in lines
     password = settings.DATABASES["default"]["PASSWORD"]
-    for secret in (settings.SECRET_KEY, password, settings.BROKER_URL, settings.STRIPE_API_KEY):
+    for secret in (settings.SECRET_KEY, password, conf.BROKER_URL, settings.STRIPE_API_KEY):
         assert secret not in output.getvalue()
 
 

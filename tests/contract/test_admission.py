@@ -85,7 +85,7 @@ def crm(jobs, monkeypatch, request):
 @pytest.fixture(params=["shared", "without Redis"])
 def either(request, crm, settings):
     if request.param != "shared":
-        settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+        settings.SEKALI_LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
 
 
 @pytest.mark.quick

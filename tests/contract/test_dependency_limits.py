@@ -68,7 +68,7 @@ def test_a_retry_after_holds_other_calls_for_at_most_an_hour(
     service, jobs, settings, limits, passing, has_redis
 ):
     if not has_redis:
-        settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+        settings.SEKALI_LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
     service.declare(minimum=9, **limits)
     service.responses["ann"], service.retry_after = 429, "86400"
     service.send(service.job(jobs, atomic=True), "ann")

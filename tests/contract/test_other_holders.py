@@ -69,7 +69,7 @@ def replace():
 @pytest.mark.parametrize("backend", [pytest.param("valkey", marks=pytest.mark.quick), "postgres"])
 @pytest.mark.parametrize(("key", "ending"), [("a", DEAD), ("b", DONE)])
 def test_a_holder_that_has_left_counts(ending_after, settings, locks, backend, key, ending):
-    settings.LOCKS_BACKEND = backend
+    settings.SEKALI_LOCKS_BACKEND = backend
     lose = locks.flush if backend == "valkey" else take_away
     visit()
     assert (ending_after(lose, lambda: visit(key)), held()) == (ending, [])
@@ -130,7 +130,7 @@ def test_a_loss_is_an_error_while_the_store_is_down(ending_after, locks):
 @feature(COVERS)
 @pytest.mark.parametrize(("events", "ending"), [([], DONE), ([visit], DEAD)])
 def test_replacing_a_deleted_row_counts_as_no_holder(ending_after, settings, events, ending):
-    settings.LOCKS_BACKEND = "postgres"
+    settings.SEKALI_LOCKS_BACKEND = "postgres"
     assert ending_after(LeaseRow.objects.all().delete, *events) == ending
 
 
@@ -180,7 +180,7 @@ def events(locks, pass_time, monkeypatch):
 def test_an_expired_lease_needs_the_stores_proof(
     ending_after, events, settings, backend, words, ending
 ):
-    settings.LOCKS_BACKEND = backend
+    settings.SEKALI_LOCKS_BACKEND = backend
     assert ending_after(*events(words)) == ending
     assert held() == (["a"] if "hold" in words else [])
 
@@ -190,7 +190,7 @@ def test_an_expired_lease_needs_the_stores_proof(
 def test_a_store_without_records_must_still_have_the_lease(
     ending_after, events, settings, words, ending
 ):
-    settings.LOCKS_URL = "memory://"
+    settings.SEKALI_LOCKS_URL = "memory://"
     assert ending_after(*events(words)) == ending
 
 

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
     ("backend", "atomic"), [("valkey", True), ("valkey", False), ("postgres", False)]
 )
 def test_leased_shares_the_lease_of_the_resource_and_has_a_fence(jobs, settings, backend, atomic):
-    settings.LOCKS_BACKEND = backend
+    settings.SEKALI_LOCKS_BACKEND = backend
 
     @jobs.declare(resource="stock:{sku}", atomic=atomic)
     @leased("stock:{sku}", ttl=600)

@@ -71,7 +71,7 @@ def test_a_celery_worker(idle_minute):
 
 @pytest.mark.release
 def test_with_a_declared_pooler(idle_minute, settings):
-    settings.DATABASE_POOLED = True
+    settings.SEKALI_DATABASE_POOLED = True
     assert idle_minute() == WITHOUT_PLANS
 
 
@@ -81,7 +81,7 @@ def test_behind_pgbouncer(idle_minute, pooler):
 
 
 def test_with_operations(idle_minute, settings):
-    settings.DATABASE_POOLED = True
+    settings.SEKALI_DATABASE_POOLED = True
     operation("idle.job", rate="5/s", rate_key="{account}")(lambda account: account)
     assert idle_minute(own_broker=get_broker()) == WITHOUT_PLANS
 
@@ -99,7 +99,7 @@ def joins():
 def test_a_new_duty_that_stays_out_of_the_question_changes_the_count(
     idle_minute, settings, monkeypatch, duty, more
 ):
-    settings.DATABASE_POOLED = True
+    settings.SEKALI_DATABASE_POOLED = True
     monkeypatch.setitem(duties._intervals, f"{__name__}.{duty}", 30)
     assert idle_minute() == WITHOUT_PLANS + more
 

@@ -48,7 +48,7 @@ def test_the_master_fails(
 ) -> None:
     """The replica may lack the last messages and leases. Nothing is lost, done twice or done at
     the same time on one resource, and fences go on above the last one."""
-    settings.LOCKS_URL = sentinels.url(1)
+    settings.SEKALI_LOCKS_URL = sentinels.url(1)
     with Stack(
         lab,
         database,

@@ -10,12 +10,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from django.conf import settings
 from django.db import DatabaseError, connection
 from django.db.models import Max
 
 from operations.choices import State
 from operations.models import Node, Operation
+from sekali.conf import conf
 from sekali.crashpoints import POINTS
 from tests.failure_lab.bad_jobs import fill_the_pools
 from tests.lab.crash import Crash
@@ -108,7 +108,7 @@ class Faults:
                 if process.is_running and name in (process.name, f"dispatch-{process.pid}"):
                     process.kill()
                     successors = leaders.filter(seen_at__gt=leader.seen_at).exclude(pk=leader.pk)
-                    poll(successors.exists, settings.SEKALI_CLAIM_TTL)
+                    poll(successors.exists, conf.SEKALI_CLAIM_TTL)
         _revive(self)
 
     def api_paused(self) -> None:
@@ -193,7 +193,7 @@ class Faults:
 
     def leases_silent(self) -> None:
         """For longer than a lease lasts, and than a transaction may be idle."""
-        _freeze(self.stack.lab.locks, settings.SEKALI_LEASE_TTL + 1)
+        _freeze(self.stack.lab.locks, conf.SEKALI_LEASE_TTL + 1)
 
     def leases_restored_from_a_snapshot(self) -> None:
         self.stack.lab.locks.rewind(2)
@@ -212,7 +212,7 @@ class Faults:
         _freeze(self.stack.lab.postgres)
 
     def database_hangs_past_all_claims(self) -> None:
-        _freeze(self.stack.lab.postgres, settings.SEKALI_CLAIM_TTL + 1)
+        _freeze(self.stack.lab.postgres, conf.SEKALI_CLAIM_TTL + 1)
 
     def workers_reconnect_one_by_one(self) -> None:
         """After an outage in which their claims have expired, and later than the dispatchers."""
@@ -224,7 +224,7 @@ class Faults:
             self.database_hangs_past_all_claims()
         finally:
             for worker in workers:
-                time.sleep(settings.SEKALI_CLAIM_TTL / 2 / len(workers))
+                time.sleep(conf.SEKALI_CLAIM_TTL / 2 / len(workers))
                 worker.cont()
 
     def database_sessions_cut(self) -> None:
@@ -273,7 +273,7 @@ WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()
 
 def _pause(process: Process) -> None:
     process.stop()
-    time.sleep(settings.SEKALI_CLAIM_TTL + 1)
+    time.sleep(conf.SEKALI_CLAIM_TTL + 1)
     process.cont()
 
 

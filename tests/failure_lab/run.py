@@ -10,7 +10,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from statistics import quantiles
 
-from django.conf import settings
 from django.db import connection
 from django.db.models import QuerySet
 
@@ -20,6 +19,7 @@ from operations import schedules
 from operations.choices import OPEN
 from operations.dead_letters import review
 from operations.models import Attempt, DeadLetter, Operation
+from sekali.conf import conf
 from tests.failure_lab import background_work, checker
 from tests.failure_lab.bad_jobs import CONNECTIONS, CULPRIT, BadJobs
 from tests.failure_lab.clients import Habits
@@ -321,7 +321,7 @@ def _unfinished() -> QuerySet[Operation]:
 
 def _unacknowledged(broker: ValkeyServer | RabbitServer) -> int:
     """Messages that workers hold. Redis takes those of a dead worker back after a time-out."""
-    limit = time.monotonic() + settings.SEKALI_VISIBILITY_TIMEOUT + 10
+    limit = time.monotonic() + conf.SEKALI_VISIBILITY_TIMEOUT + 10
     while (count := broker.unacknowledged()) and time.monotonic() < limit:
         time.sleep(1)
     return count

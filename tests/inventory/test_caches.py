@@ -160,7 +160,7 @@ def test_a_cached_value_has_the_fields_of_its_revision(api: Api) -> None:
 
 def test_too_many_loads_at_once_are_answered_with_503(api: Api, settings: Settings) -> None:
     """Quickly and with ``Retry-After``. Cached answers are still given."""
-    settings.CACHE_LOADS, settings.CACHE_LOAD_WAIT = 1, 0.05
+    settings.SEKALI_CACHE_LOADS, settings.SEKALI_CACHE_LOAD_WAIT = 1, 0.05
     cached = api.get("products/a").json()
     over, taken = Event(), Event()
 

@@ -16,6 +16,7 @@ from inventory.user_inventory import (
 from operations import testing
 from operations.attempts import DeliveryOutcome
 from operations.models import DeadLetter, Operation
+from sekali.conf import conf
 from tests.inventory.syncing import KIND, USER, attempt, request, sync, tell
 from tests.lab.accepting import accept, owner
 from tests.lab.crash import Crash
@@ -107,7 +108,7 @@ def test_broken_data_of_one_user_says_nothing_about_the_supplier(
     broken = Canned(body=b'{"revision": 1, "items": [{"sku": "a", "quantity": "many"}]}')
     with canned_server(broken) as server:
         settings.SUPPLIER_URL = server.url
-        ids = [request() for _ in range(settings.SEKALI_BREAKER_MINIMUM + 1)]
+        ids = [request() for _ in range(conf.SEKALI_BREAKER_MINIMUM + 1)]
         assert {attempt(id) for id in ids} == {DeliveryOutcome.DEAD}
     letter = DeadLetter.objects.filter(operation_id=ids[0]).get()
     assert (letter.category, letter.dependency) == ("data", "supplier")

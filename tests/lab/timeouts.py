@@ -34,6 +34,11 @@ MARKERS = (
 _production_brokers = {}
 
 
+def _as_setting(variable):
+    """Some of the shop's variables have no prefix."""
+    return f"SEKALI_{variable.removeprefix('SEKALI_')}"
+
+
 @pytest.fixture(autouse=True)
 def _marked_timeouts(request, monkeypatch):
     """Apply the markers to this process and to the processes that the test starts.
@@ -49,7 +54,7 @@ def _marked_timeouts(request, monkeypatch):
         settings = request.getfixturevalue("settings")
         for name, seconds in (SHORT | short.kwargs).items():
             monkeypatch.setenv(name, str(seconds))
-            setattr(settings, name, float(seconds))
+            setattr(settings, _as_setting(name), float(seconds))
 
 
 @pytest.fixture
@@ -60,8 +65,8 @@ def _production_timeouts(monkeypatch, settings):
     monkeypatch.setattr("operations.broker.selection._brokers", _production_brokers)
     for name in GENEROUS:
         monkeypatch.delenv(name)
-        setattr(settings, name, None)
-        setattr(settings, name, getattr(conf, name))
+        setattr(settings, _as_setting(name), None)
+        setattr(settings, _as_setting(name), getattr(conf, name))
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ import dj_url
 SECRET_KEY = "of another project"
 INSTALLED_APPS = ["locks", "reports"]
 DATABASES = {"default": dj_url.database(os.environ["DATABASE_URL"])}
-LOCKS_URL = os.environ["LOCKS_URL"]
+SEKALI_LOCKS_URL = os.environ["LOCKS_URL"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 USE_TZ = False
 TIME_ZONE = "Asia/Jakarta"

@@ -16,7 +16,7 @@ def test_a_lease_is_at_the_master(lab: Lab, database: str, settings: LazySetting
     """Also when the first sentinel does not run."""
     with Sentinels(lab) as sentinels:
         sentinels.sentinels[0].kill()
-        settings.LOCKS_URL = sentinels.url(1)
+        settings.SEKALI_LOCKS_URL = sentinels.url(1)
         with Lease("report", ttl=60), sentinels.master(1) as master:
             assert master.keys("*report*")
         with client_for(sentinels.url(2)) as client, sentinels.master(2) as master:

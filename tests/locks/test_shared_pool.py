@@ -24,9 +24,9 @@ LONG = 60
 
 def test_all_parts_use_one_connection(database, spare, settings):
     server = spare("for-everything")
-    settings.BROKER_URL = settings.LOCKS_URL = settings.CACHE_URL = server.url
-    settings.CACHE_ALIAS = ""
-    settings.LOCKS_TIMEOUT, settings.CACHE_TIMEOUT = 5, 6
+    settings.SEKALI_BROKER_URL = settings.SEKALI_LOCKS_URL = settings.SEKALI_CACHE_URL = server.url
+    settings.SEKALI_CACHE_ALIAS = ""
+    settings.SEKALI_LOCKS_TIMEOUT, settings.SEKALI_CACHE_TIMEOUT = 5, 6
     with server.client() as observer:
         before = observer.info()["total_connections_received"]
         get_broker().ping()
@@ -39,7 +39,7 @@ def test_all_parts_use_one_connection(database, spare, settings):
 
 def test_a_cache_read_replaces_a_kept_connection_that_the_server_has_closed(spare, settings):
     server = spare("closing")
-    settings.CACHE_ALIAS, settings.CACHE_URL = "", server.url
+    settings.SEKALI_CACHE_ALIAS, settings.SEKALI_CACHE_URL = "", server.url
     with server.client() as observer:
         for _ in range(2):
             for _ in range(2 * CONNECTIONS):

@@ -10,6 +10,7 @@ from pytest_django import DjangoDbBlocker, Settings
 from inventory.supplier_dependency import SUPPLIER
 from operations import DependencyError, NotReady
 from operations.dependencies import calling
+from sekali.conf import conf
 from tests.lab.fixtures import API_DATABASE, make_available, use_database
 from tests.lab.processes import Stack
 from tests.lab.services import Lab, ValkeyServer
@@ -49,7 +50,7 @@ def supplier_fails(locks: ValkeyServer, settings: Settings) -> Iterator[Callable
     """Opens the circuit breaker of the supplier for the rest of the test."""
 
     def fail() -> None:
-        for _ in range(settings.SEKALI_BREAKER_MINIMUM):
+        for _ in range(conf.SEKALI_BREAKER_MINIMUM):
             with (
                 suppress(DependencyError, NotReady),
                 calling(retry=False, waited=0),

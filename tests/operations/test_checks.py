@@ -18,9 +18,9 @@ def test_the_default_timeouts_are_in_order() -> None:
     [
         ("SEKALI_VISIBILITY_TIMEOUT", 1, "E001"),
         ("SEKALI_SOFT_TIME_LIMIT", 10_000, "E002"),
-        ("DATABASE_IDLE_IN_TRANSACTION_TIMEOUT", 10_000, "E003"),
-        ("DATABASE_LOCK_TIMEOUT", 10_000, "E004"),
-        ("LOCKS_TIMEOUT", 10_000, "E005"),
+        ("SEKALI_DATABASE_IDLE_IN_TRANSACTION_TIMEOUT", 10_000, "E003"),
+        ("SEKALI_DATABASE_LOCK_TIMEOUT", 10_000, "E004"),
+        ("SEKALI_LOCKS_TIMEOUT", 10_000, "E005"),
         ("SEKALI_LEASE_TTL", 0.1, "E007"),
         ("SEKALI_CONSUMER_TIMEOUT", 1, "E008"),
     ],
@@ -28,7 +28,7 @@ def test_the_default_timeouts_are_in_order() -> None:
 def test_a_timeout_that_would_interrupt_another_is_an_error(
     settings: Settings, setting: str, seconds: float, id: str
 ) -> None:
-    settings.BROKER_URL = "amqp://never-connected"
+    settings.SEKALI_BROKER_URL = "amqp://never-connected"
     setattr(settings, setting, seconds)
     assert f"operations.{id}" in [problem.id for problem in check_order_of_timeouts()]
 
@@ -36,7 +36,7 @@ def test_a_timeout_that_would_interrupt_another_is_an_error(
 def test_an_assignment_that_would_be_in_force_only_in_part_is_an_error(settings: Settings) -> None:
     settings.DATABASE_CONNECTION = {}  # as after the star import
     assert checks.check_assignments() == []
-    settings.CACHE_URL = "redis://elsewhere/1"
+    settings.SEKALI_CACHE_URL = "redis://elsewhere/1"
     settings.SEKALI_KEY_RETENTION = 1  # no other setting is made from it
     (error,) = checks.check_assignments()
     assert error.msg == "CACHE_URL was assigned."

@@ -16,6 +16,7 @@ from django.db.migrations.loader import MigrationLoader
 from django_migration_linter import MigrationLinter
 
 from sekali.concurrent_index import AddIndexConcurrently, RemoveIndexConcurrently
+from sekali.conf import conf
 from tests.lab.waiting import wait_until
 
 pytestmark = [
@@ -82,7 +83,7 @@ def test_a_migration_does_not_wait_for_a_lock_for_long() -> None:
     """Whoever waits for the lock of a table lets everybody else wait behind it."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT setting::int FROM pg_settings WHERE name = 'lock_timeout'")
-        assert cursor.fetchone() == (settings.DATABASE_LOCK_TIMEOUT * 1000,)
+        assert cursor.fetchone() == (conf.DATABASE_LOCK_TIMEOUT * 1000,)
 
 
 def changed_together() -> dict[str, set[str]]:

@@ -29,9 +29,9 @@ def test_each_server_that_refuses_is_named_with_the_reason(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert list(refusals()) == []
-    settings.BROKER_URL = with_password(broker.url, "hunter2")
-    settings.LOCKS_URL = "redis://:hunter2@127.0.0.1:1/0"
-    settings.CACHE_URL = "redis://nobody:hunter2@no-such-host.invalid/0"
+    settings.SEKALI_BROKER_URL = with_password(broker.url, "hunter2")
+    settings.SEKALI_LOCKS_URL = "redis://:hunter2@127.0.0.1:1/0"
+    settings.SEKALI_CACHE_URL = "redis://nobody:hunter2@no-such-host.invalid/0"
     connection.close()
     monkeypatch.setitem(connection.settings_dict, "PASSWORD", "hunter2")
     found = {refusal.setting: str(refusal) for refusal in refusals()}

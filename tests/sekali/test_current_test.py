@@ -65,7 +65,7 @@ def test_a_program_that_a_test_starts_is_no_test():
 
 
 def test_breakers_and_leases_in_memory_end_with_their_test(settings, monkeypatch):
-    settings.SEKALI_LOCKS_URL = settings.LOCKS_URL = "memory://"
+    settings.SEKALI_LOCKS_URL = "memory://"
     monkeypatch.setattr(dependency, "_registered", {})
     courier = Dependency("courier", connect_timeout=1, total_timeout=2, failures=[OSError])
 
@@ -89,7 +89,7 @@ def test_breakers_and_leases_in_memory_end_with_their_test(settings, monkeypatch
 
 
 def test_a_breaker_from_a_class_set_up_is_open_in_each_test_of_that_class(settings, monkeypatch):
-    settings.SEKALI_LOCKS_URL = settings.LOCKS_URL = "memory://"
+    settings.SEKALI_LOCKS_URL = "memory://"
     monkeypatch.setattr(dependency, "_registered", {})
     courier = Dependency("courier", connect_timeout=1, total_timeout=2, failures=[OSError])
     was_closed = []

@@ -87,9 +87,9 @@ def reached_by(form, lab):
 
 
 def use(values, settings):
-    settings.CACHE_ALIAS = ""
+    settings.SEKALI_CACHE_ALIAS = ""
     for name, value in values.items():
-        setattr(settings, name, value)
+        setattr(settings, f"SEKALI_{name}", value)
 
 
 @pytest.mark.in_ci("socket")

@@ -43,7 +43,7 @@ def test_the_page_lists_leases_and_their_holders(
     assert "operation-7:3" in page
     assert ", old" not in page
     assert "Release by force" not in page
-    settings.LOCKS_OLD_AFTER = 0
+    settings.SEKALI_LOCKS_OLD_AFTER = 0
     assert ", old" in client.get(URL).content.decode()
 
 
@@ -74,7 +74,7 @@ def test_a_row_cannot_be_deleted_past_the_guards(
     staff: Callable[..., Client], locks: ValkeyServer, settings: Settings
 ) -> None:
     """Not by Django's own pages, either."""
-    settings.LOCKS_BACKEND = "postgres"
+    settings.SEKALI_LOCKS_BACKEND = "postgres"
     held = Lease("inventory:user:42", ttl=60, owner="operation-7:3", backend="postgres")
     held.acquire()
     client = staff("view_leaserow", "delete_leaserow")
@@ -114,7 +114,7 @@ def test_a_lease_of_running_work_cannot_be_released(
 def test_the_page_says_that_the_server_is_down(
     staff: Callable[..., Client], settings: Settings
 ) -> None:
-    settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+    settings.SEKALI_LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
     page = staff("view_leaserow").get(URL).content.decode()
     assert "cannot be reached" in page
     assert "No lease is held" in page

@@ -21,20 +21,20 @@ class _CacheProxy(Proxy):
         self._settings = settings
 
     def drop_request(self, match: bytes = b"") -> None:
-        self._settings.CACHE_TIMEOUT = HASTY
+        self._settings.SEKALI_CACHE_TIMEOUT = HASTY
         super().drop_request(match)
 
     def drop_reply(self, match: bytes = b"") -> None:
-        self._settings.CACHE_TIMEOUT = HASTY
+        self._settings.SEKALI_CACHE_TIMEOUT = HASTY
         super().drop_reply(match)
 
     def black_hole(self) -> None:
-        self._settings.CACHE_TIMEOUT = HASTY
+        self._settings.SEKALI_CACHE_TIMEOUT = HASTY
         super().black_hole()
 
     def heal(self) -> None:
         super().heal()
-        self._settings.CACHE_TIMEOUT = PATIENT
+        self._settings.SEKALI_CACHE_TIMEOUT = PATIENT
 
 
 @contextmanager
@@ -43,7 +43,7 @@ def proxied_cache(server: ValkeyServer, settings: Settings, *, rest: float) -> I
 
     :param rest: seconds for which a process leaves a cache alone that did not answer
     """
-    settings.CACHE_REST = rest
+    settings.SEKALI_CACHE_REST = rest
     with _CacheProxy(server.url, settings) as proxy:
-        settings.CACHE_ALIAS, settings.CACHE_URL = "", proxy.url
+        settings.SEKALI_CACHE_ALIAS, settings.SEKALI_CACHE_URL = "", proxy.url
         yield proxy

@@ -117,12 +117,12 @@ def test_they_agree_on_redis(source, cache_server, monkeypatch, seed):
 @pytest.mark.in_ci("0")
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.quick), 1, 2])
 def test_they_agree_in_a_test_case(db, settings, seed):
-    settings.CACHE_URL = "memory://"
+    settings.SEKALI_CACHE_URL = "memory://"
     Run(seed).steps(30)
 
 
 def test_they_agree_in_a_test_that_commits(source, settings):
-    settings.CACHE_URL = "memory://"
+    settings.SEKALI_CACHE_URL = "memory://"
     Run(3).steps(30)
 
 

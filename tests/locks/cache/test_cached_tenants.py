@@ -72,7 +72,10 @@ def test_a_lazy_key_prefix_may_be_a_tenant_too(counter, settings):
 @pytest.fixture(params=["default", "other"])
 def _separating_alias(request, settings, cache_server):
     own = SEPARATE | {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": cache_server.url}
-    settings.CACHES, settings.CACHE_ALIAS = {"default": SHARED, request.param: own}, request.param
+    settings.CACHES, settings.SEKALI_CACHE_ALIAS = (
+        {"default": SHARED, request.param: own},
+        request.param,
+    )
 
 
 @pytest.mark.usefixtures("_separating_alias")

@@ -43,9 +43,9 @@ def test_the_settings_of_this_project_pass() -> None:
 )
 def test_an_unsuitable_cache_is_refused(settings: Settings, cache: dict[str, Any], id: str) -> None:
     settings.CACHES = {"default": {**CACHES["default"], **cache}}
-    settings.CACHE_ALIAS = ""
+    settings.SEKALI_CACHE_ALIAS = ""
     assert ids() == []
-    settings.CACHE_ALIAS = "default"
+    settings.SEKALI_CACHE_ALIAS = "default"
     assert ids() == [id]
 
 
@@ -75,7 +75,7 @@ def test_an_alias_may_use_either_protocol(counter, cache_server, settings, proto
     location = f"{cache_server.url}?protocol={protocol}"
     options = OPTIONS | {"CONNECTION_POOL_KWARGS": {}}
     settings.CACHES = {"default": CACHES["default"] | {"LOCATION": location, "OPTIONS": options}}
-    settings.CACHE_ALIAS = "default"
+    settings.SEKALI_CACHE_ALIAS = "default"
     read = declare(lambda: 1, name="one")
     for step in read, read, read.invalidate, read, CacheServer().send_counts:
         step()

@@ -9,6 +9,7 @@ from django.db import connection
 from pytest_django import DjangoAssertNumQueries, Settings
 
 from locks.cache import invalidation_records
+from sekali.conf import conf
 from tests.lab.proxy import Proxy
 from tests.lab.scripted.models import Counter
 from tests.locks.cache.cached_counter import CachedCounter
@@ -78,13 +79,13 @@ def test_caches_fails_when_invalidations_wait_too_long(
     cached: CachedCounter, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So that a script notices it. The state is printed nevertheless."""
-    settings.CACHE_REPAIR_DELAY = 600
+    settings.SEKALI_CACHE_REPAIR_DELAY = 600
     monkeypatch.setattr(invalidation_records, "LATE", 600)
     cached.put()
     cached.count_up()
-    wait_since(settings.CACHE_REPAIR_DELAY + invalidation_records.LATE - 300)
+    wait_since(conf.CACHE_REPAIR_DELAY + invalidation_records.LATE - 300)
     output_of("caches", "--state")
-    wait_since(settings.CACHE_REPAIR_DELAY + invalidation_records.LATE)
+    wait_since(conf.CACHE_REPAIR_DELAY + invalidation_records.LATE)
     out, why = refused("caches", "--state", "--json")
     assert json.loads(out)["pending"]["late"]
     assert "no dispatcher runs" in why
@@ -95,7 +96,7 @@ def test_caches_says_when_the_cache_does_not_answer(
     cached: CachedCounter, wire: Proxy, settings: Settings, rest: float
 ) -> None:
     """Also if the breaker's rest is over at once. The waiting records are counted nevertheless."""
-    settings.CACHE_REST = rest
+    settings.SEKALI_CACHE_REST = rest
     cached.put()
     cached.count_up()
     wire.black_hole()
@@ -159,7 +160,7 @@ def test_warm_cache_fails_if_the_values_are_not_stored(
 ) -> None:
     """The cache is full."""
     server = spare("full", maxmemory="1", maxmemory_policy="noeviction")
-    settings.CACHE_ALIAS, settings.CACHE_URL = "", server.url
+    settings.SEKALI_CACHE_ALIAS, settings.SEKALI_CACHE_URL = "", server.url
     cached = CachedCounter(hot=lambda: [{"name": "a"}])
     cached.put()
     out, why = refused("warm_cache", cached.entry.name)

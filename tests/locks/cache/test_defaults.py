@@ -20,7 +20,7 @@ from tests.locks.cache.cached_counter import in_thread
 @pytest.fixture(autouse=True)
 def _default_limits(cache_server, settings, monkeypatch):
     monkeypatch.delenv("CACHE_LOAD_WAIT")
-    settings.CACHE_LOAD_WAIT = None
+    settings.SEKALI_CACHE_LOAD_WAIT = None
 
 
 class Readers:
@@ -69,7 +69,7 @@ def readers():
 
 @pytest.fixture
 def outage(settings):
-    settings.CACHE_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+    settings.SEKALI_CACHE_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
 
 
 def test_a_name_a_key_a_loader_and_a_ttl_are_enough(readers):
@@ -125,7 +125,7 @@ def test_a_value_that_arrives_during_the_wait_for_a_slot_is_not_loaded_again(
 )
 def test_any_setting_makes_the_limit_strict(readers, settings, monkeypatch, name, default):
     monkeypatch.setenv(f"SEKALI_CACHE_{name}", str(default))
-    setattr(settings, f"CACHE_{name}", None)
+    setattr(settings, f"SEKALI_CACHE_{name}", None)
     readers.take_all_slots()
     assert isinstance(readers.read(4).exception(PATIENCE), Overloaded)
 

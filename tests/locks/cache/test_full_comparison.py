@@ -116,7 +116,7 @@ def test_a_cache_that_refuses_fails_the_check(cached, monkeypatch, arguments):
 )
 def test_the_key_of_a_projects_own_cache_hides_no_value(cached, wire, settings, options, failure):
     own = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": wire.url, **options}
-    settings.CACHES, settings.CACHE_ALIAS = {**settings.CACHES, "own": own}, "own"
+    settings.CACHES, settings.SEKALI_CACHE_ALIAS = {**settings.CACHES, "own": own}, "own"
     cached.put()
     cached.get()
     cached.put(value=2)

@@ -15,7 +15,7 @@ from tests.locks.cache.cached_function import CounterFunction, declare
 
 @pytest.fixture(autouse=True)
 def _in_memory(settings, own_entries):
-    settings.CACHE_URL = "memory://"
+    settings.SEKALI_CACHE_URL = "memory://"
 
 
 @pytest.mark.parametrize("number", [1, 2])

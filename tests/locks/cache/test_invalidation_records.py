@@ -93,7 +93,7 @@ def test_while_the_breaker_is_open_records_need_no_statement(
     django_assert_num_queries: DjangoAssertNumQueries,
     settings: Settings,
 ) -> None:
-    settings.CACHE_REST = 600
+    settings.SEKALI_CACHE_REST = 600
     cached.put()
     wire.black_hole()
     cached.count_up()

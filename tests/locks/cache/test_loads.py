@@ -165,8 +165,8 @@ def test_too_many_loads_are_refused_after_a_bounded_time(
     cached: CachedCounter, settings: Settings
 ) -> None:
     """This protects the database."""
-    settings.CACHE_LOADS = 2
-    settings.CACHE_LOAD_WAIT = 0.2
+    settings.SEKALI_CACHE_LOADS = 2
+    settings.SEKALI_CACHE_LOAD_WAIT = 0.2
     for name in ("a", "b", "c"):
         cached.put(name)
     held: list[Future[Any]] = [cached.held_up(partial(cached.get, name)) for name in "ab"]
@@ -181,8 +181,8 @@ def test_a_reader_with_an_expired_value_is_not_refused(
     lenient: CachedCounter, settings: Settings
 ) -> None:
     past_its_ttl(lenient)
-    settings.CACHE_LOADS = 1
-    settings.CACHE_LOAD_WAIT = 0.05
+    settings.SEKALI_CACHE_LOADS = 1
+    settings.SEKALI_CACHE_LOAD_WAIT = 0.05
     busy = CachedCounter()
     held = busy.held_up()
     assert lenient.get() == 1
@@ -192,7 +192,7 @@ def test_a_reader_with_an_expired_value_is_not_refused(
 
 def test_a_load_may_read_another_entry(source: None, wire: Proxy, settings: Settings) -> None:
     """The inner load does not wait for the slot that its thread holds."""
-    settings.CACHE_LOADS = 1
+    settings.SEKALI_CACHE_LOADS = 1
     inner = CachedCounter()
     inner.put(value=3)
 
@@ -276,8 +276,8 @@ def test_without_a_cache_the_slots_of_the_process_limit_its_loads(
     cached: CachedCounter, wire: Proxy, settings: Settings
 ) -> None:
     """This needs no server."""
-    settings.CACHE_LOADS = 3
-    settings.CACHE_REST = 60
+    settings.SEKALI_CACHE_LOADS = 3
+    settings.SEKALI_CACHE_REST = 60
     cached.put()
     wire.black_hole()
     assert cached.get() == 1

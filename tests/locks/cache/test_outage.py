@@ -10,6 +10,7 @@ from pytest_django import DjangoAssertNumQueries, Settings
 from locks.cache import budget, invalidation_records
 from locks.cache.breaker import breaker_for
 from locks.cache.server import CacheServer
+from sekali.conf import conf
 from tests.lab.proxy import Proxy
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
@@ -22,7 +23,7 @@ pytestmark = pytest.mark.slow
 def test_a_frozen_cache_costs_two_time_outs_for_any_number_of_calls(
     cached: CachedCounter, wire: Proxy, settings: Settings
 ) -> None:
-    settings.CACHE_REST = 60
+    settings.SEKALI_CACHE_REST = 60
     for name in ("a", "b"):
         cached.put(name)
         cached.get(name)
@@ -37,7 +38,7 @@ def test_a_frozen_cache_costs_two_time_outs_for_any_number_of_calls(
 
 @pytest.mark.parametrize("has_own_breaker", [True, False])
 def test_a_slow_read_delays_no_invalidation(cached, wire, settings, monkeypatch, has_own_breaker):
-    settings.CACHE_REST = 600
+    settings.SEKALI_CACHE_REST = 600
     if not has_own_breaker:
         monkeypatch.setattr(CacheServer, "deletion_breaker", breaker_for(wire.url))
     cached.put(value=1)
@@ -52,7 +53,7 @@ def test_a_slow_read_delays_no_invalidation(cached, wire, settings, monkeypatch,
 
 @pytest.mark.parametrize("has_responded", [True, False])
 def test_deletions_go_on_as_soon_as_a_read_has_succeeded(cached, wire, settings, has_responded):
-    settings.CACHE_REST = 600
+    settings.SEKALI_CACHE_REST = 600
     cached.put(value=1)
     cached.get()
     CacheServer().deletion_breaker.failed()  # as during another thread's trial
@@ -70,7 +71,7 @@ def test_answers_just_below_the_time_out_cost_a_request_a_bounded_time(
     cached.put()
     cached.get()
     # On a busy machine, a real delay of this length would sometimes reach the time-out.
-    clock = SimpleNamespace(monotonic=lambda: len(wire.requests) * 0.7 * settings.CACHE_TIMEOUT)
+    clock = SimpleNamespace(monotonic=lambda: len(wire.requests) * 0.7 * conf.CACHE_TIMEOUT)
     monkeypatch.setattr("locks.cache.server.time", clock)
 
     def request() -> int:
@@ -96,7 +97,7 @@ def test_when_the_breaker_closes_one_reader_tries_for_all(
     wire.black_hole()
     cached.get()
     wait_until(lambda: not breaker_for(wire.url).is_open)
-    settings.CACHE_REST = 600  # a reader that starts late must not get the next try
+    settings.SEKALI_CACHE_REST = 600  # a reader that starts late must not get the next try
     wire.swallowed.clear()
     readers = [in_thread(cached.get) for _ in range(8)]
     assert [reader.result(60) for reader in readers] == [1] * 8
@@ -120,7 +121,7 @@ def test_a_restart_of_the_cache_causes_no_failed_reads(
     source: None, cache_server: ValkeyServer, settings: Settings
 ) -> None:
     """Connections to the old process are replaced."""
-    settings.CACHE_REST = 0.05
+    settings.SEKALI_CACHE_REST = 0.05
     cached = CachedCounter()
     cached.put()
     assert cached.get() == 1
@@ -184,7 +185,7 @@ def test_reads_work_with_a_full_cache_that_refuses_writes(
 ) -> None:
     """It answers, so the breaker stays closed."""
     server = spare("full", maxmemory="1", maxmemory_policy="noeviction")
-    settings.CACHE_ALIAS, settings.CACHE_URL = "", server.url
+    settings.SEKALI_CACHE_ALIAS, settings.SEKALI_CACHE_URL = "", server.url
     cached = CachedCounter()
     for value in range(5):
         cached.put(value=value)

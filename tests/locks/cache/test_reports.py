@@ -49,7 +49,7 @@ def test_one_warning_says_that_json_changes_a_value(caplog, value, count):
 
 def test_a_pickled_value_may_contain_itself(caplog, settings, cache_server):
     pickling = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": cache_server.url}
-    settings.CACHES, settings.CACHE_ALIAS = {**settings.CACHES, "own": pickling}, "own"
+    settings.CACHES, settings.SEKALI_CACHE_ALIAS = {**settings.CACHES, "own": pickling}, "own"
     loop = []
     loop.append(loop)
     value = single(lambda: loop).get()

@@ -26,7 +26,7 @@ def checks_run(request, monkeypatch):
 @pytest.fixture
 def server(counter, spare, settings):
     server = spare("cache")
-    settings.CACHE_ALIAS, settings.CACHE_URL = "", server.url
+    settings.SEKALI_CACHE_ALIAS, settings.SEKALI_CACHE_URL = "", server.url
     return server
 
 
@@ -39,7 +39,7 @@ def run(server, *command):
 def test_a_snapshot_brings_no_invalidated_value_back(counter, server, settings, checks_run, way):
     if way == "alias":
         settings.CACHES = {"default": CACHES["default"] | {"LOCATION": server.url}}
-        settings.CACHE_ALIAS = "default"
+        settings.SEKALI_CACHE_ALIAS = "default"
     if way == "entry":
         counter = CachedCounter(versioned=True, ttl=500, lease=500)
     counter.get()
@@ -106,7 +106,11 @@ def test_a_replica_that_missed_invalidations_takes_over_under_load(
         return len(loads) == before
 
     with Sentinels(lab) as sentinels, sentinels.master(0) as master:
-        settings.CACHE_ALIAS, settings.CACHE_URL, settings.CACHE_REST = "", sentinels.url(), 0.1
+        settings.SEKALI_CACHE_ALIAS, settings.SEKALI_CACHE_URL, settings.SEKALI_CACHE_REST = (
+            "",
+            sentinels.url(),
+            0.1,
+        )
         wait_until(has_only_hits)
         master.set("replicated", 1)
         wait_until(lambda: master.wait(1, 100))

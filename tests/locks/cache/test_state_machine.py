@@ -201,9 +201,13 @@ class Reads(RuleBasedStateMachine):
 
 @pytest.fixture
 def machine(source: None, cache_server: ValkeyServer, settings: Settings) -> Iterator[type[Reads]]:
-    settings.CACHE_REST = 0.02
+    settings.SEKALI_CACHE_REST = 0.02
     with Proxy(cache_server.url) as wire, cache_server.client() as client:
-        settings.CACHE_ALIAS, settings.CACHE_URL, settings.CACHE_TIMEOUT = "", wire.url, 0.05
+        settings.SEKALI_CACHE_ALIAS, settings.SEKALI_CACHE_URL, settings.SEKALI_CACHE_TIMEOUT = (
+            "",
+            wire.url,
+            0.05,
+        )
         yield type("Machine", (Reads,), {"wire": wire, "client": client})
 
 
@@ -241,7 +245,7 @@ def test_no_read_is_older_than_an_acknowledged_invalidation_for_long(
 
 def test_without_the_token_the_machine_finds_an_old_value(machine, settings):
     """The negative control: a write commits between a reader's load and its fill."""
-    machine.entry, settings.CACHE_TIMEOUT = ENTRIES["plain"], 30
+    machine.entry, settings.SEKALI_CACHE_TIMEOUT = ENTRIES["plain"], 30
     with without_tokens():
         events = machine()
         events.miss_and_pause()

@@ -27,7 +27,7 @@ def test_readers_take_no_turns_after_a_load_that_stores_nothing(
     counter, raises, monkeypatch, settings
 ):
     monkeypatch.delenv("CACHE_LOAD_WAIT")  # the lab's own limit
-    settings.CACHE_LOAD_WAIT = None
+    settings.SEKALI_CACHE_LOAD_WAIT = None
     all_at_once = threading.Barrier(3)
 
     def load(name: str):
@@ -45,7 +45,7 @@ def test_readers_take_no_turns_after_a_load_that_stores_nothing(
 
 
 def test_a_failed_load_overloads_no_reader_under_the_projects_own_limit(counter, settings):
-    settings.CACHE_LOADS_TOGETHER, settings.CACHE_LOAD_WAIT = 1, 0.01
+    settings.SEKALI_CACHE_LOADS_TOGETHER, settings.SEKALI_CACHE_LOAD_WAIT = 1, 0.01
     loads = []
 
     def load(name: str):
@@ -147,7 +147,7 @@ def test_a_reader_waits_for_three_invalidated_loads_at_most(
     counter, monkeypatch, settings, is_function, most, expected
 ):
     monkeypatch.delenv("CACHE_LOAD_WAIT")  # the lab's own limit
-    settings.CACHE_LOAD_WAIT = None
+    settings.SEKALI_CACHE_LOAD_WAIT = None
     begin_loads, rivals = CacheServer.begin_loads, []
 
     def behind_a_rival(server, keys, token, *args, **kwargs):

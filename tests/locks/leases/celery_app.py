@@ -11,7 +11,7 @@ from celery import Celery
 from django.conf import settings
 
 if not settings.configured:
-    settings.configure(LOCKS_URL=os.environ["LOCKS_URL"], LOCKS_TIMEOUT=10)
+    settings.configure(SEKALI_LOCKS_URL=os.environ["LOCKS_URL"], SEKALI_LOCKS_TIMEOUT=10)
 
 from locks import Lease, LeaseHeld, LeaseUnavailable, leased
 

@@ -20,7 +20,7 @@ from tests.locks.leases.holder_process import HolderProcess
 def proxy(locks: ValkeyServer, settings: Settings) -> Iterator[Proxy]:
     """The lease server is reached through it."""
     with Proxy(locks.url) as proxy:
-        settings.LOCKS_URL = proxy.url
+        settings.SEKALI_LOCKS_URL = proxy.url
         yield proxy
 
 
@@ -45,7 +45,7 @@ def store(
 ) -> str:
     """The test runs once with each backend."""
     name: str = request.param
-    settings.LOCKS_BACKEND = name
+    settings.SEKALI_LOCKS_BACKEND = name
     return name
 
 

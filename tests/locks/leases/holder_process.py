@@ -94,7 +94,7 @@ def in_a_child(action: Callable[[], object]) -> str:
 def _serve(locks_url: str, timeout: float) -> None:
     from django.conf import settings
 
-    settings.configure(LOCKS_URL=locks_url, LOCKS_TIMEOUT=timeout)
+    settings.configure(SEKALI_LOCKS_URL=locks_url, SEKALI_LOCKS_TIMEOUT=timeout)
 
     from locks import Lease, LeaseError
 

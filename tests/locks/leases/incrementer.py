@@ -19,8 +19,8 @@ TTL = 1
 
 def main(locks_url: str, backend: str, *, fenced: bool) -> None:
     settings.configure(
-        LOCKS_URL=locks_url,
-        LOCKS_BACKEND=backend,
+        SEKALI_LOCKS_URL=locks_url,
+        SEKALI_LOCKS_BACKEND=backend,
         DATABASES={"default": env.database("DATABASE_URL", "postgresql://localhost/counter")},
     )
     from django.apps import apps

@@ -46,7 +46,7 @@ def test_a_suitable_server_passes(locks: ValkeyServer) -> None:
 def test_a_server_that_can_evict_is_refused(
     spare: Callable[..., ValkeyServer], settings: Settings, policy: str
 ) -> None:
-    settings.LOCKS_URL = spare("evicting", maxmemory_policy=policy).url
+    settings.SEKALI_LOCKS_URL = spare("evicting", maxmemory_policy=policy).url
     (message,) = run_checks(tags=["locks"])
     assert isinstance(message, Error)
     assert message.id == "locks.E004"
@@ -68,21 +68,21 @@ def test_a_cluster_is_refused(
 ) -> None:
     # By default its nodes talk at a port that an outgoing connection may have.
     port = str(lab.port())
-    settings.LOCKS_URL = spare("cluster", cluster_enabled="yes", cluster_port=port).url
+    settings.SEKALI_LOCKS_URL = spare("cluster", cluster_enabled="yes", cluster_port=port).url
     assert found() == ["locks.E006"]
 
 
 def test_commands_work_while_the_server_is_down(settings: Settings) -> None:
-    settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+    settings.SEKALI_LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
     assert found() == []
 
 
 @pytest.mark.parametrize(
     ("name", "value", "id"),
     [
-        ("LOCKS_BACKEND", "mongo", "locks.E001"),
-        ("LOCKS_URL", "", "locks.E002"),
-        ("LOCKS_TIMEOUT", 0, "locks.E003"),
+        ("SEKALI_LOCKS_BACKEND", "mongo", "locks.E001"),
+        ("SEKALI_LOCKS_URL", "", "locks.E002"),
+        ("SEKALI_LOCKS_TIMEOUT", 0, "locks.E003"),
     ],
 )
 def test_wrong_settings_are_reported(settings: Settings, name: str, value: object, id: str) -> None:
@@ -91,25 +91,25 @@ def test_wrong_settings_are_reported(settings: Settings, name: str, value: objec
 
 
 def test_the_postgres_backend_needs_no_lease_server(settings: Settings) -> None:
-    settings.LOCKS_BACKEND = "postgres"
-    settings.LOCKS_URL = ""
+    settings.SEKALI_LOCKS_BACKEND = "postgres"
+    settings.SEKALI_LOCKS_URL = ""
     assert found() == []
 
 
 def test_one_url_for_everything_is_accepted(spare, settings):
     url = spare("for-everything", maxmemory_policy="volatile-lru").url
-    settings.LOCKS_URL = settings.SEKALI_REDIS_URL = url
+    settings.SEKALI_LOCKS_URL = settings.SEKALI_REDIS_URL = url
     settings.CACHES = cache_at(url)
     assert found() == []
 
 
 def test_a_server_that_evicts_only_expiring_keys_causes_a_warning(spare, settings):
-    settings.LOCKS_URL = spare("managed", maxmemory_policy="volatile-lru").url
+    settings.SEKALI_LOCKS_URL = spare("managed", maxmemory_policy="volatile-lru").url
     assert found() == ["locks.W002"]
 
 
 @pytest.mark.parametrize(("database", "expected"), [(1, ["locks.W001"]), (2, [])])
 def test_the_databases_behind_a_socket_are_told_apart(settings, tmp_path, database, expected):
-    settings.LOCKS_URL = f"unix://{tmp_path}/s?db=1"
+    settings.SEKALI_LOCKS_URL = f"unix://{tmp_path}/s?db=1"
     settings.CACHES = cache_at(f"unix://{tmp_path}/s?db={database}")
     assert found() == expected

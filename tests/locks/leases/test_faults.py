@@ -22,7 +22,7 @@ ACQUIRE, RELEASE = b"locks:lease:a", b"locks:lease:a"
 @pytest.fixture(autouse=True)
 def _patient(settings):
     """Shorter than elsewhere, because the tests of outages wait this long."""
-    settings.LOCKS_TIMEOUT = 1
+    settings.SEKALI_LOCKS_TIMEOUT = 1
 
 
 def lease(ttl: float = 600) -> Lease:
@@ -126,7 +126,7 @@ def test_a_server_that_does_not_answer_is_noticed_in_time(proxy: Proxy) -> None:
 
 
 def test_the_timeout_is_below_a_quarter_of_the_ttl(proxy: Proxy, settings: Settings) -> None:
-    settings.LOCKS_TIMEOUT = 3600  # longer than the test may take
+    settings.SEKALI_LOCKS_TIMEOUT = 3600  # longer than the test may take
     proxy.black_hole()
     with pytest.raises(LeaseUnavailable):
         lease(ttl=1).acquire()
@@ -149,8 +149,8 @@ def test_the_ttl_counts_from_the_first_try(proxy):
 
 
 def test_a_refused_connection_is_reported_at_once(settings: Settings) -> None:
-    settings.LOCKS_TIMEOUT = 3600
-    settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+    settings.SEKALI_LOCKS_TIMEOUT = 3600
+    settings.SEKALI_LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
     with pytest.raises(LeaseUnavailable):
         lease().acquire()
 

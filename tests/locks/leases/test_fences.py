@@ -63,7 +63,7 @@ def test_fences_grow_after_a_flush(locks: ValkeyServer) -> None:
 
 def test_fences_grow_after_a_restart_without_data(spare: SpareServers, settings: Settings) -> None:
     server = spare("forgetful")
-    settings.LOCKS_URL = server.url
+    settings.SEKALI_LOCKS_URL = server.url
     fences = take(2)
     server.restart()
     with server.client() as client:
@@ -77,7 +77,7 @@ def test_fences_grow_after_a_restart_with_an_old_snapshot(
 ) -> None:
     """The server has an old counter."""
     server = spare("remembering")
-    settings.LOCKS_URL = server.url
+    settings.SEKALI_LOCKS_URL = server.url
     fences = take(2)
     with server.client() as client:
         client.save()
@@ -95,7 +95,7 @@ def test_fences_grow_after_a_failover_to_an_empty_replica(
 ) -> None:
     fences = []
     for name in ("primary", "empty"):
-        settings.LOCKS_URL = spare(name).url
+        settings.SEKALI_LOCKS_URL = spare(name).url
         fences += take(2)
     assert grows(fences)
 
@@ -106,7 +106,7 @@ def lagging(
 ) -> Iterator[tuple[ValkeyServer, ValkeyServer, list[int]]]:
     """A primary, a promoted replica that missed some fences, and the fences until now."""
     primary, replica = spare("primary"), spare("replica")
-    settings.LOCKS_URL = primary.url
+    settings.SEKALI_LOCKS_URL = primary.url
     with Proxy(primary.url) as link, replica.client() as client:
         client.replicaof("127.0.0.1", link.port)
         wait_until(lambda: client.info("replication")["master_link_status"] == "up")
@@ -124,7 +124,7 @@ def test_fences_grow_after_a_failover_to_a_lagging_replica(
     lagging: tuple[ValkeyServer, ValkeyServer, list[int]], settings: Settings
 ) -> None:
     _, replica, fences = lagging
-    settings.LOCKS_URL = replica.url
+    settings.SEKALI_LOCKS_URL = replica.url
     assert grows(fences + take(2))
 
 
@@ -139,14 +139,14 @@ def test_fences_grow_when_the_old_primary_returns_with_the_data_of_the_replica(
         wait_until(lambda: client.info("replication")["master_link_status"] == "up")
         assert int(client.hget("locks:fence", "next")) <= fences[-1]
         client.replicaof("NO", "ONE")
-    settings.LOCKS_URL = primary.url
+    settings.SEKALI_LOCKS_URL = primary.url
     assert grows(fences + take(2))
 
 
 def test_fences_grow_after_an_eviction(spare: SpareServers, settings: Settings) -> None:
     """The system check refuses such a server, but fences are safe nevertheless."""
     server = spare("evicting", maxmemory="3mb", maxmemory_policy="allkeys-random")
-    settings.LOCKS_URL = server.url
+    settings.SEKALI_LOCKS_URL = server.url
     fences = take(2)
     with server.client() as client:
         for number in range(100_000):
@@ -249,7 +249,7 @@ def test_fences_of_the_postgres_backend_grow_beyond_those_of_valkey(
     locks: ValkeyServer, settings: Settings
 ) -> None:
     fences = take(3)
-    settings.LOCKS_BACKEND = "postgres"
+    settings.SEKALI_LOCKS_BACKEND = "postgres"
     fences += take(3)
     assert grows(fences)
 
@@ -282,7 +282,7 @@ def test_an_unknown_backend_is_refused() -> None:
 
 def test_fences_grow_on_a_server_that_forbids_info(spare, settings):
     server = spare("managed")
-    settings.LOCKS_URL = server.url
+    settings.SEKALI_LOCKS_URL = server.url
     fences = take(2)
     with server.client() as client:
         client.execute_command("ACL", "SETUSER", "default", "-@dangerous", "+acl")

@@ -75,7 +75,7 @@ def test_the_command_prints_a_table_and_marks_old_leases(
     assert header.split() == ["key", "owner", "host", "pid", "process", "age", "left", "fence"]
     assert line.startswith("a ")
     assert "OLD" not in line
-    settings.LOCKS_OLD_AFTER = 0
+    settings.SEKALI_LOCKS_OLD_AFTER = 0
     assert "OLD" in output_of("leases")
     assert len(output_of("leases", "--older-than", "100").splitlines()) == 1
 
@@ -89,6 +89,6 @@ def test_the_command_prints_json(locks: ValkeyServer) -> None:
 
 
 def test_the_command_fails_when_the_server_is_down(settings: Settings) -> None:
-    settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+    settings.SEKALI_LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
     with pytest.raises(CommandError, match="cannot be reached"):
         output_of("leases")

@@ -134,6 +134,6 @@ def test_under_atomic_requests_it_lasts_until_that_transaction_ends(store, commi
 
 
 def test_a_request_without_leases_asks_no_server(fences, settings, django_assert_num_queries):
-    settings.LOCKS_URL = ""
+    settings.SEKALI_LOCKS_URL = ""
     with django_assert_num_queries(0), keyed_request() as leases:
         leases.confirm()

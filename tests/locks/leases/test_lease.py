@@ -23,10 +23,10 @@ pytestmark = pytest.mark.slow
 def store(request, fences, locks, settings, monkeypatch):
     """These tests use one process, so they also apply to ``memory://``."""
     if request.param == "memory":
-        settings.LOCKS_URL = "memory://"
+        settings.SEKALI_LOCKS_URL = "memory://"
         monkeypatch.setattr(selection, "_IN_MEMORY", MemoryBackend())
     else:
-        settings.LOCKS_BACKEND = request.param
+        settings.SEKALI_LOCKS_BACKEND = request.param
     return request.param
 
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def primary(spare, settings):
     server = spare("primary")
-    settings.LOCKS_URL = server.url
+    settings.SEKALI_LOCKS_URL = server.url
     with server.client() as client:
         yield client
 
@@ -33,7 +33,7 @@ def test_a_caller_that_may_wait_gets_its_lease(primary, locks, settings, lab, is
             wait_until(lambda: primary.info("clients")["blocked_clients"])
             demote()
         wait_for_refusals(primary)
-        settings.LOCKS_URL = locks.url
+        settings.SEKALI_LOCKS_URL = locks.url
 
     demote = partial(primary.replicaof, "127.0.0.1", lab.port())
     assert acquire(0) if is_waiting else demote()
@@ -60,7 +60,7 @@ def test_a_waiter_follows_the_sentinels(lab, settings):
         return holder.release()
 
     with Sentinels(lab) as sentinels:
-        settings.LOCKS_URL = sentinels.url(1)
+        settings.SEKALI_LOCKS_URL = sentinels.url(1)
         holder = Lease("seat", ttl=600, fenced=False)
         assert holder.acquire()
         assert together([partial(acquire, PATIENCE), switch]) == [True, True]

@@ -31,7 +31,7 @@ SESSIONS, CLIENTS, ROUNDS = 2, 16, 4
 def pooled(pooler: StartPooler, settings: Settings) -> Iterator[PoolerServer]:
     """This process uses the database, also for its leases, only through a pooler."""
     server = pooler(SESSIONS)
-    settings.LOCKS_BACKEND = "postgres"
+    settings.SEKALI_LOCKS_BACKEND = "postgres"
     connection.close()
     directly: dict[str, Any] = dict(connection.settings_dict)
     options = {name: value for name, value in directly["OPTIONS"].items() if name != "options"}

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("fences")
 
 @pytest.fixture(autouse=True)
 def _in_rows(settings: Settings) -> None:
-    settings.LOCKS_BACKEND = "postgres"
+    settings.SEKALI_LOCKS_BACKEND = "postgres"
 
 
 def test_acquire_renew_and_release_cost_one_statement_each() -> None:

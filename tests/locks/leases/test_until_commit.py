@@ -209,7 +209,7 @@ def test_a_test_case_keeps_nothing(db, django_capture_on_commit_callbacks):
 
 
 def test_a_lease_in_postgresql_works_only_in_the_transaction_of_a_key(database, settings):
-    settings.LOCKS_BACKEND = "postgres"
+    settings.SEKALI_LOCKS_BACKEND = "postgres"
     with transaction.atomic():
         with pytest.raises(LeaseError, match="inside a transaction"):
             block()

@@ -169,7 +169,7 @@ def test_an_old_lease_needs_attention_unless_finding_it_would_take_long(
     overview = f"{ADMIN}overview/"
     with Lease("account-1", ttl=600):
         assert "account-1" not in chief.get(overview).text
-        settings.LOCKS_OLD_AFTER = 0
+        settings.SEKALI_LOCKS_OLD_AFTER = 0
         (link,) = re.findall(r'href="([^"]+)">[^<]*has held account-1', chief.get(overview).text)
         assert "account-1" in chief.get(urljoin(overview, link)).text
         monkeypatch.setattr("operations.diagnostics.doctor.work.SCANNED_KEYS", 0)

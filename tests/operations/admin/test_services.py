@@ -88,7 +88,7 @@ def test_the_command_does_the_same(courier, waiting):
 
 
 def test_an_outage_of_the_lease_server_is_explained(courier, chief, settings):
-    settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+    settings.SEKALI_LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
     page = chief.post(CLOSE, {"reason": "x"}, follow=True).text
     assert "may still be open" in page
     assert "does not respond" in page

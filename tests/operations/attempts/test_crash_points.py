@@ -6,13 +6,13 @@ import uuid
 from pathlib import Path
 
 import pytest
-from django.conf import settings
 from django.db import transaction
 
 from operations.broker import get_broker
 from operations.models import Attempt, Operation
 from operations.states import steps
 from operations.states.messages import Envelope
+from sekali.conf import conf
 from sekali.crashpoints import crash_point
 from tests.lab.accepting import accept
 from tests.lab.crash import Crash
@@ -176,7 +176,7 @@ def test_a_worker_stopped_past_its_ttl_comes_back_and_changes_nothing(stack: Sta
 def test_a_long_attempt_keeps_its_claim_and_lease(stack: Stack) -> None:
     """It runs longer than the TTL of both, and is not rescued."""
     stack.start(apis=0, sandbox=False)
-    assert settings.SEKALI_CLAIM_TTL < 5
+    assert conf.SEKALI_CLAIM_TTL < 5
     id = accept(script=["sleep:5"], on="r", label="x")
     done_once(id)
     assert Attempt.objects.get(operation_id=id).outcome == "done"

@@ -114,7 +114,7 @@ def test_an_invalidation_in_another_database_is_not_lost(counter, settings):
             Counter.objects.using("other").update(value=5)
             COUNTER.invalidate(name="a")
 
-    settings.LOCKS_DATABASE = "other"
+    settings.SEKALI_LOCKS_DATABASE = "other"
     connections["other"] = connection.copy("other")
     try:
         assert attempt("scripted.elsewhere") is DeliveryOutcome.DONE
@@ -130,7 +130,7 @@ def test_an_invalidation_in_another_database_is_not_lost(counter, settings):
 def test_a_declared_invalidation_is_recorded_where_the_dispatcher_looks(
     counter, settings, postgres, migrated_template, kind, records
 ):
-    settings.LOCKS_DATABASE = "other"
+    settings.SEKALI_LOCKS_DATABASE = "other"
     postgres.create("of_locks", migrated_template)
     connections["other"] = connection.copy("other")
     connections["other"].settings_dict["NAME"] = "of_locks"

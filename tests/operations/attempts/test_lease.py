@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database",
 
 @pytest.fixture
 def work(settings):
-    settings.LOCKS_TIMEOUT = 2
+    settings.SEKALI_LOCKS_TIMEOUT = 2
     return operation("t.work", resource="r")(write)
 
 
@@ -76,7 +76,7 @@ def test_while_the_lease_server_is_away_operations_wait_uncounted(work, locks, h
 
 @pytest.mark.parametrize("backend", ["valkey", "postgres"])
 def test_the_lease_of_a_lost_attempt_does_not_hold_up_the_next(work, settings, backend):
-    settings.LOCKS_BACKEND = backend
+    settings.SEKALI_LOCKS_BACKEND = backend
     handle = work.enqueue()
     begin(handle)
     complete_rescue(*rescue.rescue_claims_of("gone"), publish_woken)
@@ -95,7 +95,7 @@ def test_with_leases_in_rows_the_heartbeat_needs_no_lease_server(settings, locks
         wait_until(lambda: sql(ends) > first)
         return [held.owner.startswith(f"{claim.id}:") for held in held_leases("postgres")]
 
-    settings.LOCKS_BACKEND, settings.SEKALI_LEASE_TTL = "postgres", 2
+    settings.SEKALI_LOCKS_BACKEND, settings.SEKALI_LEASE_TTL = "postgres", 2
     locks.kill()
     assert attempt(long.enqueue()).result == [True], failures()
 

@@ -225,7 +225,7 @@ def test_a_live_handler_may_wait_longer_than_the_idle_limit(
         write(claim)
         time.sleep(limit * 1.2)
 
-    limit = settings.DATABASE_IDLE_IN_TRANSACTION_TIMEOUT = 3 if guarded else 0.5
+    limit = settings.SEKALI_DATABASE_IDLE_IN_TRANSACTION_TIMEOUT = 3 if guarded else 0.5
     if not guarded:
         monkeypatch.setattr(Session, "keep_alive", lambda _: None)
     as_worker()

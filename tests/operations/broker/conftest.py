@@ -118,7 +118,7 @@ def platform(
         rabbit: RabbitServer = request.getfixturevalue("rabbit_server")
         empty(rabbit)
         server = rabbit
-    settings.BROKER_URL = server.url
+    settings.SEKALI_BROKER_URL = server.url
     # The end of a test's name has its parameters, and each case needs a directory of its own.
     name = request.node.name[-60:].replace("/", "_")
     with Stack(lab, database, broker_url=server.url, name=name) as stack:

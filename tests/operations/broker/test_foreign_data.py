@@ -24,7 +24,7 @@ def _message(header: bytes) -> bytes:
 
 @pytest.fixture
 def client(broker: ValkeyServer, settings: LazySettings) -> Iterator[redis.Redis]:
-    settings.BROKER_URL = broker.url
+    settings.SEKALI_BROKER_URL = broker.url
     with broker.client() as client:
         yield client
 

@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 def rabbit(rabbit_server: RabbitServer, settings: LazySettings) -> Iterator[RabbitServer]:
     """An empty RabbitMQ as the broker of this process."""
     empty(rabbit_server)
-    settings.BROKER_URL = rabbit_server.url
+    settings.SEKALI_BROKER_URL = rabbit_server.url
     yield rabbit_server
     rabbit_server.recover()
 
@@ -84,7 +84,7 @@ def _count(broker: Broker) -> int | None:
 def test_nodes_are_one_broker(rabbit: RabbitServer, settings: LazySettings, lab: Lab) -> None:
     """The next one is used at once if the first refuses connections."""
     down = f"amqp://{HOST}:{lab.port()}//"
-    settings.BROKER_URL = f"{down};{rabbit.url}"
+    settings.SEKALI_BROKER_URL = f"{down};{rabbit.url}"
     assert list(check_broker()) == []
     assert get_broker().count_ready(KIND) == 0
     with pytest.raises(BrokerUnavailable):
@@ -98,7 +98,9 @@ def test_a_publish_that_is_not_confirmed_in_time_fails(
     """A broker without memory accepts no message; a frozen one does not answer."""
     envelope = Envelope(accept(KIND), KIND)
     settings.SEKALI_PUBLISH_TIMEOUT = 1
-    settings.BROKER_URL = rabbit.url.removesuffix("/")  # another spelling, for new connections
+    settings.SEKALI_BROKER_URL = rabbit.url.removesuffix(
+        "/"
+    )  # another spelling, for new connections
     broker = get_broker()
     rabbit.evaluate("vm_memory_monitor:set_vm_memory_high_watermark(0.00001).")
     try:

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 
 
 def works(stack: Stack, url: str, settings: LazySettings, timeout: float = 20) -> None:
-    settings.BROKER_URL = url
+    settings.SEKALI_BROKER_URL = url
     id = accept()
     wait_until(lambda: Operation.objects.get(pk=id).state == "done", timeout=timeout)
 

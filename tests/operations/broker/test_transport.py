@@ -112,7 +112,7 @@ def test_a_full_server_still_takes_a_rejected_message(broker):
     ],
 )
 def test_one_redis_url_also_serves_kombu(settings, url, for_kombu, certificate):
-    settings.BROKER_URL = url
+    settings.SEKALI_BROKER_URL = url
     found = defaults(conf)
     assert found["broker_url"] == for_kombu
     assert (found["broker_use_ssl"] or {}).get("ssl_cert_reqs") == certificate

@@ -253,7 +253,7 @@ def test_the_question_does_not_wait_for_a_locked_table(
     site, database, settings, monkeypatch, caplog, is_pooled
 ):
     """It would hold its other locks meanwhile, and a migration might need one of them next."""
-    settings.SEKALI_ROLE, settings.DATABASE_POOLED = "dispatcher", is_pooled
+    settings.SEKALI_ROLE, settings.SEKALI_DATABASE_POOLED = "dispatcher", is_pooled
     monkeypatch.setitem(duties._intervals, f"{__name__}.seldom", 3600)
 
     def script():

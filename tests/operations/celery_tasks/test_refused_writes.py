@@ -38,7 +38,7 @@ def test_the_projects_broker_is_named_with_its_error(app, server, error):
 
 
 def test_sekalis_own_broker_is_checked_too(server, settings):
-    settings.BROKER_URL = server.url
+    settings.SEKALI_BROKER_URL = server.url
     with server.client() as client:
         client.execute_command(*REFUSALS["maxmemory"])
     (found,) = servers.check_broker()

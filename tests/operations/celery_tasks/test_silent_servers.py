@@ -61,9 +61,9 @@ def site(broker, settings, monkeypatch):
     with ExitStack() as stack:
         names = "backend", "celery_broker", "other_broker", "own_broker", "leases", "cache"
         site = SimpleNamespace(**{name: stack.enter_context(Proxy(broker.url)) for name in names})
-        settings.BROKER_URL, settings.SEKALI_PUBLISH_TIMEOUT = site.own_broker.url, FOR_EVER
-        settings.LOCKS_URL, settings.LOCKS_TIMEOUT = site.leases.url, FOR_EVER
-        settings.CACHE_URL, settings.CACHE_TIMEOUT = site.cache.url, FOR_EVER
+        settings.SEKALI_BROKER_URL, settings.SEKALI_PUBLISH_TIMEOUT = site.own_broker.url, FOR_EVER
+        settings.SEKALI_LOCKS_URL, settings.SEKALI_LOCKS_TIMEOUT = site.leases.url, FOR_EVER
+        settings.SEKALI_CACHE_URL, settings.SEKALI_CACHE_TIMEOUT = site.cache.url, FOR_EVER
         settings.SEKALI_DISPATCH_INTERVAL = 0.05
         monkeypatch.setattr(selection, "_brokers", {})
         site.app = application(stack, "shop", site.celery_broker.url, site.backend.url)

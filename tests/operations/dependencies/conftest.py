@@ -35,7 +35,7 @@ def make() -> Make:
 def either(request: pytest.FixtureRequest, locks: ValkeyServer, settings: Settings) -> None:
     """With the server of the shared state, and without it."""
     if request.param == "alone":
-        settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+        settings.SEKALI_LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
 
 
 @pytest.fixture(params=["before the start", pytest.param("at the request", marks=pytest.mark.slow)])

@@ -257,7 +257,7 @@ def test_a_frozen_server_does_not_delay_calls(locks, make, settings, monkeypatch
     """After one time-out it is not asked for a while."""
     monkeypatch.setattr("operations.dependencies.circuit_breaker_shared.PAUSE", 600)
     with Proxy(locks.url) as proxy:
-        settings.LOCKS_URL = proxy.url
+        settings.SEKALI_LOCKS_URL = proxy.url
         dependency = make()
         assert succeed(dependency)
         proxy.black_hole()

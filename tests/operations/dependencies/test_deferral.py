@@ -15,6 +15,7 @@ from operations.attempts import DeliveryOutcome, execute
 from operations.dependencies import calling
 from operations.models import Attempt, DeadLetter, Operation
 from operations.states import cancellation
+from sekali.conf import conf
 from tests.lab.accepting import accept, owner
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.services import ValkeyServer
@@ -62,7 +63,7 @@ def test_an_open_breaker_defers_without_an_attempt_and_then_gives_up(
 ) -> None:
     """A deferred operation that never started can still be cancelled."""
     operation, other = (Operation.objects.get(pk=accept(KIND, user=owner(n))) for n in "ab")
-    for _ in range(settings.SEKALI_BREAKER_MINIMUM):
+    for _ in range(conf.SEKALI_BREAKER_MINIMUM):
         with suppress(DependencyError), SUPPLIER.call():
             raise DependencyError(SUPPLIER.name)
     keep_open(SUPPLIER, locks)

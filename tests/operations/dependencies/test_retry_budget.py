@@ -84,7 +84,7 @@ def test_the_delay_grows_without_the_server_of_the_shared_state(
     make: Make, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Since the dispatcher does not pace the operations then."""
-    settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+    settings.SEKALI_LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
     # The cooldown must be short for the last assertion, and must not pass.
     monkeypatch.setattr(circuit_breaker_local, "time", SimpleNamespace(monotonic=lambda: 0.0))
     dependency = make(replace(QUICK, cooldown=1))

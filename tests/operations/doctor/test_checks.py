@@ -27,6 +27,7 @@ from operations.models import Attempt, DeadLetter, Operation
 from operations.observability.running_workers import Capacity, announce
 from operations.python_api.handles import Handle
 from operations.states import dead_letters
+from sekali.conf import conf
 from tests.lab.accepting import accept, operator
 from tests.operations.attempts.running import attempt
 from tests.operations.dead_letters.dead import dead_letter
@@ -132,7 +133,7 @@ def test_an_old_lease_is_found_with_its_holder(settings: LazySettings) -> None:
     """From the age on that the settings name."""
     with Lease("account-1", ttl=60):
         assert not list(work.check_leases())
-        settings.LOCKS_OLD_AFTER = 0
+        settings.SEKALI_LOCKS_OLD_AFTER = 0
         (found,) = work.check_leases()
     assert "has held account-1 for" in found.problem
 
@@ -163,11 +164,11 @@ def test_scheduled_operations_are_no_backlog():
 
 def test_one_redis_server_gets_advice_until_it_is_nearly_full(settings):
     assert not list(servers.check_layout())
-    settings.CACHE_URL = settings.BROKER_URL
+    settings.SEKALI_CACHE_URL = conf.BROKER_URL
     (found,) = servers.check_layout()
     assert found.advice
     assert "RabbitMQ" in found.action
-    with Redis.from_url(settings.BROKER_URL) as client:
+    with Redis.from_url(conf.BROKER_URL) as client:
         client.config_set("maxmemory", client.info()["used_memory"])
         try:
             assert [found.advice for found in servers.check_layout()] == [False]
@@ -177,7 +178,7 @@ def test_one_redis_server_gets_advice_until_it_is_nearly_full(settings):
 
 def test_without_a_cache_entry_only_a_full_redis_is_reported(settings, monkeypatch):
     monkeypatch.setattr(needed_servers, "definitions", {})
-    settings.CACHE_URL = settings.BROKER_URL
+    settings.SEKALI_CACHE_URL = conf.BROKER_URL
     assert not list(servers.check_layout())
     monkeypatch.setattr(servers, "_memory", lambda _: {"used_memory": 9, "maxmemory": 10})
     (found,) = servers.check_layout()
@@ -186,10 +187,10 @@ def test_without_a_cache_entry_only_a_full_redis_is_reported(settings, monkeypat
 
 
 def test_it_works_where_redis_forbids_info_and_config(settings):
-    with Redis.from_url(settings.BROKER_URL) as client:
+    with Redis.from_url(conf.BROKER_URL) as client:
         client.execute_command("ACL SETUSER managed on >secret ~* &* +@all -@dangerous")
-    url = f"redis://managed:secret@127.0.0.1:{urlsplit(settings.BROKER_URL).port}/0"
-    settings.BROKER_URL = settings.LOCKS_URL = settings.CACHE_URL = url
+    url = f"redis://managed:secret@127.0.0.1:{urlsplit(conf.BROKER_URL).port}/0"
+    settings.SEKALI_BROKER_URL = settings.SEKALI_LOCKS_URL = settings.SEKALI_CACHE_URL = url
     settings.SILENCED_SYSTEM_CHECKS = ["operations.E017"]  # about assigning these
     report = dict(examine())
     assert "does not allow INFO" in report["broker"][0].problem

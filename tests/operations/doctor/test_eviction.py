@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 @pytest.mark.parametrize("policy", ["volatile-lru", "allkeys-lru"])
 def test_only_a_policy_that_evicts_messages_is_a_problem(spare, settings, policy):  # noqa: F811
     server = spare("evicting", maxmemory_policy=policy)
-    settings.BROKER_URL = settings.LOCKS_URL = settings.CACHE_URL = server.url
+    settings.SEKALI_BROKER_URL = settings.SEKALI_LOCKS_URL = settings.SEKALI_CACHE_URL = server.url
     (found,) = servers.check_broker()
     accept()
     Lease("account-1", ttl=600).acquire()
@@ -27,6 +27,6 @@ def test_only_a_policy_that_evicts_messages_is_a_problem(spare, settings, policy
 
 
 def test_a_separate_lease_server_with_volatile_lru_gets_advice(spare, settings):  # noqa: F811
-    settings.LOCKS_URL = spare("evicting", maxmemory_policy="volatile-lru").url
+    settings.SEKALI_LOCKS_URL = spare("evicting", maxmemory_policy="volatile-lru").url
     (found,) = (each for each in servers.check_settings() if "locks." in each.problem)
     assert found.advice

@@ -68,7 +68,7 @@ def test_the_metrics_of_leases(locks: ValkeyServer) -> None:
 def test_leases_in_rows_are_counted_too(stack: Stack, settings: LazySettings) -> None:
     """The rows have no counters, so the workers send theirs."""
     lease_counters.take()  # this process would send those of earlier tests
-    stack.env["LOCKS_BACKEND"] = settings.LOCKS_BACKEND = "postgres"
+    stack.env["LOCKS_BACKEND"] = settings.SEKALI_LOCKS_BACKEND = "postgres"
     stack.start(apis=0, sandbox=False)
     accept(on="r")
     wait_until(lambda: reader(lease_metrics.leases)(metrics.ACQUIRES, "acquired") == 1, timeout=20)

@@ -60,7 +60,7 @@ def test_an_operator_releases_a_value_while_redis_is_down(service, admin_client,
     service.retry_after = "3600"
     service.held(JOBS, waiting=2, account="wilhelmina")
     service.responses.clear()
-    settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
+    settings.SEKALI_LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
     assert "Release" in read(admin_client, PAGE)
     for message in ("Released", "Nothing was changed"):
         assert message in admin_client.post(release_page(), {"reason": "Back"}, follow=True).text

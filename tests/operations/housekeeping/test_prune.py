@@ -6,7 +6,6 @@ import uuid
 from datetime import timedelta
 
 import pytest
-from django.conf import settings
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.sessions.models import Session
 from django.db import DatabaseError, connection
@@ -37,6 +36,7 @@ from operations.models import (
 from operations.states import acceptance, claims, dead_letters, settlement
 from operations.states.ending_types import Dead, Done, Failure
 from operations.states.shared_sql import EXTRA_RETENTION
+from sekali.conf import conf
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.waiting import PATIENCE
 
@@ -72,9 +72,9 @@ def age(seconds: float) -> None:
 def test_a_key_is_kept_for_its_time_counted_from_the_end() -> None:
     """The time counts from the end, since an operation may take long."""
     slow = accept(publish=False)
-    age(settings.SEKALI_KEY_RETENTION / 2)
+    age(conf.SEKALI_KEY_RETENTION / 2)
     end(slow, Done(None))
-    age(settings.SEKALI_KEY_RETENTION - 60)
+    age(conf.SEKALI_KEY_RETENTION - 60)
     assert prune.prune()["keys"] == 0
     age(120)
     assert prune.prune()["keys"] == 1
@@ -88,9 +88,9 @@ def test_the_end_of_a_quick_operation_does_not_write_the_row_of_its_key() -> Non
     before = row.values_list("place", "expires_at").get()
     end(quick, Done(None))
     assert row.values_list("place", "expires_at").get() == before
-    age(settings.SEKALI_KEY_RETENTION)
+    age(conf.SEKALI_KEY_RETENTION)
     assert prune.prune()["keys"] == 0
-    age(settings.SEKALI_KEY_RETENTION * EXTRA_RETENTION)
+    age(conf.SEKALI_KEY_RETENTION * EXTRA_RETENTION)
     assert prune.prune()["keys"] == 1
 
 
@@ -102,7 +102,7 @@ def test_open_operations_and_unsettled_letters_keep_their_keys() -> None:
         accept(publish=False),
         Dead(Failure(Category.BUG, "RuntimeError", "boom", signature="0" * 64)),
     )
-    age(10 * settings.SEKALI_OPERATION_RETENTION)
+    age(10 * conf.SEKALI_OPERATION_RETENTION)
     assert set(prune.prune().values()) == {0}
 
 
@@ -121,7 +121,7 @@ def test_an_operation_goes_with_its_children_when_its_time_is_over(
     kept = accept(publish=False)
     end(kept, Done(None))
     monkeypatch.setattr(prune, "_first_id_at", lambda _: kept)
-    age(2 * settings.SEKALI_OPERATION_RETENTION)
+    age(2 * conf.SEKALI_OPERATION_RETENTION)
     pruned = prune.prune()
     assert (pruned["keys"], pruned["operations"]) == (10, 9)
     assert [operation.id for operation in Operation.objects.all()] == [kept]
@@ -193,7 +193,7 @@ def test_a_retry_that_races_the_pruning_is_a_replay_or_a_new_operation() -> None
     for round in range(10):
         key = f"k{round}"
         end(accept(publish=False, key=key), Done(None))
-        age(2 * settings.SEKALI_KEY_RETENTION)
+        age(2 * conf.SEKALI_KEY_RETENTION)
         answers: list[object] = []
 
         def retry(key: str = key, answers: list[object] = answers) -> None:
@@ -235,7 +235,7 @@ def test_ended_replay_runs_and_empty_groups_go_with_their_time() -> None:
         ReplayItem.objects.create(run=run, letter=1, seq=1, state="waiting")
         runs.append(run)
     bulk_runs.cancel(runs[0].pk, operator())
-    long_ago = Now() - timedelta(seconds=2 * settings.SEKALI_OPERATION_RETENTION)
+    long_ago = Now() - timedelta(seconds=2 * conf.SEKALI_OPERATION_RETENTION)
     ReplayRun.objects.update(created_at=long_ago)
     ReplayRun.objects.filter(pk=runs[0].pk).update(finished_at=long_ago)
     LetterGroup.objects.update(last_seen=long_ago)

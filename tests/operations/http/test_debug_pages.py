@@ -1,10 +1,11 @@
 """Django's pages for developers."""
 
 import pytest
-from django.conf import settings as django_settings
 from django.test import RequestFactory
 from django.views.debug import get_exception_reporter_filter
 from pytest_django import Settings
+
+from sekali.conf import conf
 
 pytestmark = pytest.mark.slow
 
@@ -14,4 +15,4 @@ def test_they_show_no_password_of_a_server(settings: Settings) -> None:
     shown = get_exception_reporter_filter(RequestFactory().get("/")).get_safe_settings()
     assert "supplier.example.org" in shown["SUPPLIER_URL"]
     assert "hunter22" not in str(shown)
-    assert django_settings.CACHE_URL not in str(shown)
+    assert conf.CACHE_URL not in str(shown)

@@ -124,7 +124,7 @@ def test_every_request_passes_while_valkey_is_down(limited: Client, stack: Stack
 
 @pytest.mark.production_timeouts
 def test_a_frozen_valkey_costs_few_time_outs(cache_server, settings, caplog):
-    settings.CACHE_REST = 600
+    settings.SEKALI_CACHE_REST = 600
     with Proxy(cache_server.url) as way:
         way.black_hole()
         counters = Counters(way.url, 0.1)

@@ -8,6 +8,7 @@ import redis
 
 from operations.observability import process_counts
 from operations.observability.process_counts import send
+from sekali.conf import conf
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.operations.exporter.scrape import Scrape, count_apart
@@ -38,7 +39,7 @@ def count_in_a_child(*, sends: bool) -> None:
 @pytest.mark.release
 def test_many_processes_leave_one_series(stack, settings):
     """Each sends its own counts, and not those of its parent. A scrape is as short as before."""
-    settings.LOCKS_URL = count_apart(stack)
+    settings.SEKALI_LOCKS_URL = count_apart(stack)
     url = stack.add_exporter()
     assert stack.exporter is not None
     exporter = psutil.Process(stack.exporter.pid)
@@ -48,7 +49,7 @@ def test_many_processes_leave_one_series(stack, settings):
     for _ in range(processes):
         count_in_a_child(sends=True)
     send()
-    with redis.Redis.from_url(settings.LOCKS_URL) as client:
+    with redis.Redis.from_url(conf.LOCKS_URL) as client:
         assert client.keys() == [process_counts.KEY.encode()]
     scrape = Scrape(url)
     assert scrape.sum(*SERIES) == 5 + processes

@@ -109,7 +109,7 @@ def test_only_constants_without_content_are_written_into_the_statement():
 
 
 def test_nothing_is_prepared_behind_a_pooler(settings: Settings) -> None:
-    settings.DATABASE_POOLED = True
+    settings.SEKALI_DATABASE_POOLED = True
     before = prepared_on_server()
     for number in range(5):
         assert fetch_one("SELECT %(n)s AS pooled", {"n": number}, prepared=True) == {
