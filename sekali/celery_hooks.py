@@ -45,7 +45,7 @@ CELERY_WORKER = (
     *_names("celery.app.task:Task.", "retry _get_exec_options __trace__ request_stack"),
     *_names("celery.app.task:Task.", "apply update_state"),
     *_names("celery.app.autoretry:", "add_autoretry_behaviour"),
-    *_names("celery.app.trace:", "build_tracer(Info) TraceInfo trace_ok_t"),
+    *_names("celery.app.trace:", "build_tracer TraceInfo trace_ok_t"),
     *_names("celery.app.trace:TraceInfo.", "handle_error_state"),
     *_names("celery.backends.base:Backend.", "on_task_call mark_as_done chord_error_from_stack"),
     *_names("celery.backends.base:Backend.", "apply_chord set_chord_size on_chord_part_return"),

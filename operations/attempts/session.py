@@ -31,7 +31,7 @@ from psycopg.sql import quote
 
 from locks.transactions import close_at_once, commit_hooks, rollback_requests
 from operations.attempts import cancelled_reads, closing, session_changes, soft_time_limit, tenants
-from operations.database import AfterCommit, DatabaseUnavailable, deadline, persistently, poolers
+from operations.database import AfterCommit, DatabaseUnavailable, deadline, poolers
 from operations.database.dedicated import persistent_settings
 from operations.database.prepared import Statement
 from operations.kinds import registry
@@ -61,13 +61,12 @@ _TRACKED = (
     *("TimeZone", "DateStyle", "client_encoding", "standard_conforming_strings"),
     *("application_name", "IntervalStyle", "search_path"),
 )
-#: The timeouts for which a Celery task keeps the project's values, instead of the worker's.
-_QUERY_TIMEOUTS = ("lock_timeout", "statement_timeout")
 #: The settings that are restored before an attempt's outcome is stored. The order matters, since a
 #: change of user resets the role.
 _FOR_SETTLING = (
     *("session_authorization", "role", "search_path", "session_replication_role"),
-    *("synchronous_commit", "TimeZone", "DateStyle", "IntervalStyle", *_QUERY_TIMEOUTS),
+    *("synchronous_commit", "TimeZone", "DateStyle", "IntervalStyle"),
+    *("lock_timeout", "statement_timeout"),
 )
 _SET_IF_DIFFERENT = """
 SELECT set_config(name, value, {is_local}) FROM (VALUES {values}) AS own (name, value)
@@ -87,14 +86,8 @@ class _Statements:
     #: SQL that restores the settings needed to store an attempt's outcome (``_FOR_SETTLING``),
     #: until the transaction ends.
     for_settling: str = ""
-    #: ``limit`` sets the worker's query timeouts, and ``lift`` restores the project's.
-    limit: str = ""
-    lift: str = ""
-    is_lifted: bool = False
-    #: Behind a pooler, these statements set the timeouts for one transaction. ``begin_lifted``
-    #: leaves out the query timeouts.
+    #: Behind a pooler, these statements set the timeouts for one transaction.
     begin: str = ""
-    begin_lifted: str = ""
 
     @cached_property
     def reset_in_pipeline(self) -> list[Statement]:
@@ -141,27 +134,7 @@ def reset(raw: psycopg.Connection[Any]) -> None:
     """Reset the session, if the project's code has used it since the last reset."""
     if session_changes.of(raw).is_used:
         send(raw, reset_statement(raw))
-        _note_reset(raw)
-
-
-def _note_reset(raw: psycopg.Connection[Any]) -> None:
-    session_changes.of(raw).clear()
-    _statements[raw].is_lifted = False
-
-
-def is_lifted(raw: psycopg.Connection[Any]) -> bool:
-    return _statements[raw].is_lifted
-
-
-def set_timeouts(raw: psycopg.Connection[Any], *, lifted: bool) -> None:
-    """Set the project's query timeouts if ``lifted``, or else the worker's.
-
-    Call this outside a transaction.
-    """
-    own = _statements[raw]
-    if own.lift and own.is_lifted != lifted:
-        send(raw, own.lift if lifted else own.limit)
-        own.is_lifted = lifted
+        session_changes.of(raw).clear()
 
 
 def send(raw: psycopg.Connection[Any], sql: str) -> None:
@@ -209,20 +182,15 @@ def _adjust(connection: BaseDatabaseWrapper) -> None:
             raw.isolation_level = psycopg.IsolationLevel[isolation.upper().replace(" ", "_")]
     else:
         raw.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
-    sets = {
-        name: f"SET {'LOCAL' if pooled else 'SESSION'} {name} = {min(limit * 1000, 2**31 - 1):.0f};"
+    sets = "".join(
+        f"SET {'LOCAL' if pooled else 'SESSION'} {name} = {min(limit * 1000, 2**31 - 1):.0f};"
         for name, limit in timeouts.items()
-    }
-    limit = "".join(sets.pop(name) for name in _QUERY_TIMEOUTS)
-    others = "".join(sets.values())
+    )
     if pooled:
-        reset = _resetting_pooled(connection)
-        _remember(connection, _Statements(reset, begin=others + limit, begin_lifted=others))
+        _remember(connection, _Statements(_resetting_pooled(connection), begin=sets))
     else:
-        lift = restoring(raw, _QUERY_TIMEOUTS, is_local=False)
-        isolation_level = "SET default_transaction_isolation = 'read committed'"
-        raw.execute(others + limit + isolation_level, prepare=False)
-        _remember(connection, _Statements(_resetting(raw), settling(raw), limit, lift))
+        raw.execute(f"{sets}SET default_transaction_isolation = 'read committed'", prepare=False)
+        _remember(connection, _Statements(_resetting(raw), settling(raw)))
 
 
 def _remember(db: BaseDatabaseWrapper, statements: _Statements) -> None:
@@ -232,12 +200,9 @@ def _remember(db: BaseDatabaseWrapper, statements: _Statements) -> None:
 
 def settling(raw: psycopg.Connection[Any]) -> str:
     """Return SQL that restores the current values of ``_FOR_SETTLING`` for one transaction."""
-    return restoring(raw, _FOR_SETTLING, is_local=True)
-
-
-def restoring(raw: psycopg.Connection[Any], names: tuple[str, ...], *, is_local: bool) -> str:
     read = "SELECT name, current_setting(name) FROM unnest(%s::text[]) AS name"
-    return _setting(dict(psycopg.ClientCursor(raw).execute(read, [[*names]])), is_local=is_local)
+    rows = psycopg.ClientCursor(raw).execute(read, [[*_FOR_SETTLING]])
+    return _setting(dict(rows), is_local=True)
 
 
 def _setting(settings: dict[str, str | None], *, is_local: bool) -> str:
@@ -306,7 +271,7 @@ class Session:
         self.db: Any = connections[DEFAULT_DB_ALIAS]
         self._rollbacks: list[bool] = []
         self._pid = os.getpid()
-        self._is_lifted = self._has_middleware_state = self._may_reconnect = False
+        self._has_middleware_state = self._may_reconnect = False
         #: True if the connection has ended while it may have had settings or locks.
         self._is_lost = False
         #: The error that the handler got when it tried to continue after losing such a connection.
@@ -364,7 +329,7 @@ class Session:
         finally:
             self.db.sekali_after_commit = None
         if after_commit.has_run:
-            _note_reset(raw)
+            session_changes.of(raw).clear()
 
     def run(self, handler: Callable[[], T]) -> T:
         """Run a handler in isolation, so that it leaves no state behind for the next handler."""
@@ -388,7 +353,7 @@ class Session:
         try:
             return contextvars.copy_context().run(isolated)
         finally:
-            self._is_lifted = self._has_middleware_state = self._is_lost = False
+            self._has_middleware_state = self._is_lost = False
             self.refusal = None
             self.clean_up()
 
@@ -404,7 +369,6 @@ class Session:
             self.check_state()
             connect()
             self._hand_over()
-            self._set_timeouts()
 
         return closing.replaced(self.db, "connect", reconnect)
 
@@ -460,18 +424,6 @@ class Session:
                 self.db.close()
 
     @contextmanager
-    def without_timeouts(self) -> Iterator[None]:
-        """Give queries the project's timeouts instead of the worker's, until the attempt ends."""
-        self._is_lifted = True
-        persistently(self._set_timeouts)
-        yield
-
-    def _set_timeouts(self) -> None:
-        if (raw := self.db.connection) is not None and raw in _statements:
-            with self.db.wrap_database_errors:
-                set_timeouts(raw, lifted=self._is_lifted)
-
-    @contextmanager
     def transaction(self, step: str) -> Iterator[None]:
         """Run the block in ``transaction.atomic()``, with timeouts even behind a pooler."""
         with (
@@ -482,14 +434,10 @@ class Session:
             closing.refused(self.db),
         ):
             cancelled_reads.new_transaction(self._raw())
-            if begin := self._begin():
+            if begin := self._statements().begin:
                 self.execute(begin)
             yield
             self.before_commit(step)
-
-    def _begin(self) -> str:
-        own = self._statements()
-        return own.begin_lifted if self._is_lifted else own.begin
 
     def before_commit(self, step: str) -> None:
         """Do nothing. ``operations.testing`` overrides this method to simulate a crash."""
@@ -511,7 +459,7 @@ class Session:
             self._send(sql)
             # Behind a pooler, the session is now reset. It stays marked as used, so another reset
             # follows, because a rollback would undo this one.
-            if self._begin():
+            if self._statements().begin:
                 session_changes.of(self._raw()).has_state = False
             if tenants.has_tenant(self.db):
                 tenants.set_search_path(self.db, with_public=is_last)
@@ -526,7 +474,8 @@ class Session:
         ``on_commit`` callbacks and middleware. Behind a pooler, the session is reset fully, since
         it passes to another client at the commit.
         """
-        own, begin, raw = self._statements(), self._begin(), self._raw()
+        own, raw = self._statements(), self._raw()
+        begin = own.begin
         if not (begin or (is_last and session_changes.of(raw).is_changed)):
             return ""
         # If the handler made no query, PostgreSQL has no open transaction yet. Put BEGIN in this
@@ -555,7 +504,6 @@ class Session:
         was_used = session_changes.of(raw := self._raw()).is_used
         with self.db.wrap_database_errors:
             reset(raw)
-        self._set_timeouts()
         if was_used and tenants.has_tenant(self.db):
             tenants.set_search_path(self.db)
 

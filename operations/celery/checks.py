@@ -1,14 +1,12 @@
 """System checks of the applications that ``make_durable()`` was called for."""
 
 from collections.abc import Iterator
-from datetime import timedelta
 from typing import Any
 
 from django.core import checks
 
 from operations.celery.caller import left_out
 from operations.celery.tasks import declaration, discovery, durability, other_applications
-from operations.kinds import registry
 from sekali.discovery import import_urls
 
 
@@ -56,22 +54,6 @@ def _ignored_options(tasks: dict[str, Any]) -> Iterator[checks.CheckMessage]:
                 "options.",
                 id="operations.W034",
             )
-
-
-def check_options(**_: Any) -> list[checks.CheckMessage]:
-    """Warn of a ``keep_arguments`` that is neither a bool nor a timedelta, and so counts as True.
-
-    This is no error, because earlier releases accepted such values.
-    """
-    messages: list[checks.CheckMessage] = []
-    tasks = (declaration.tasks.get(kind.name) for kind in registry.kinds())
-    for task in dict.fromkeys(filter(None, tasks)):
-        value = durability.options_of(task).get("keep_arguments")
-        if value and not isinstance(value, bool | timedelta):
-            message = f"{task.name} has keep_arguments={value!r}, which counts as True."
-            hint = "To erase the arguments after some time, pass a timedelta."
-            messages.append(checks.Warning(message, hint=hint, id="operations.W042"))
-    return messages
 
 
 def check_keywords(**_: Any) -> list[checks.CheckMessage]:
@@ -150,6 +132,6 @@ def check_store(**_: Any) -> list[checks.CheckMessage]:
 
 def register() -> None:
     """Register the checks, for ``manage.py check`` and for the start of a Celery worker."""
-    for check in (check_selection, check_options, check_applications, check_store):
+    for check in (check_selection, check_applications, check_store):
         checks.register(check, checks.Tags.compatibility)
     checks.register(check_keywords, checks.Tags.urls)

@@ -10,21 +10,14 @@ from celery import Celery, signals
 from locks.cache import running_calls
 from operations.celery import checks
 from operations.celery.application import make_durable
-from operations.celery.caller import (
-    call_path,
-    groups,
-    hooks,
-    ignored_options,
-    left_out,
-    revoking,  # noqa: F401  (``application`` had this name in earlier releases)
-)
+from operations.celery.caller import call_path, groups, hooks, ignored_options, left_out
 from operations.celery.calls import addresses
 from operations.celery.canvas import chords
 from operations.celery.tasks import declaration, discovery, durability, other_applications
 from operations.observability import logs
 from sekali import celery_hooks, in_memory, lazy
 
-log = logs.get_logger("operations.celery.application")
+log = logs.get_logger(__name__)
 
 #: The options that ``send_task()`` also takes by position.
 _POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
@@ -96,9 +89,6 @@ def send_task(
     # after ``make_durable()`` has run.
     call = partial(patched or partial(type(app).send_task, app), name, args, kwargs)
     options |= zip(_POSITIONAL, more, strict=False)
-    if isinstance(options.get("producer"), call_path.StandIn):
-        # A ``DurableTask`` that ``make_durable()`` has not selected is already storing this call.
-        return call(**options)
     running_calls.before_call()
     own = call_path.take_own_options(options)
     call_path.strip_ticket(options)
@@ -112,7 +102,6 @@ def send_task(
         if "key" in own:
             declaration.declare_old_names(task, app.tasks)
         kind = groups.once(declaration.kind_of, task)
-        assert kind is not None
         return call_path.send(task, kind, own, options, call)
 
 
@@ -123,7 +112,7 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
         ignored_options.warn_of_loop(task)
     if task is None:
         return "this project does not define the task"
-    if not groups.once(_is_selected, task):
+    if not groups.once(durability.is_durable, task):
         return "the task is left to Celery"
     # Check ``task_always_eager`` only for a direct ``send_task()``. A call with ``task_type`` comes
     # from ``apply_async()``, which has already checked that setting.
@@ -135,10 +124,6 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
     if options.get("connection"):
         options["producer"] = app.amqp.Producer(options.pop("connection"), auto_declare=False)
     return ""
-
-
-def _is_selected(task: Any) -> bool:
-    return durability.runs_on_celery_worker(task) and durability.is_durable(task)
 
 
 def _is_other_broker(app: Any, connection: Any) -> bool:

@@ -3,8 +3,6 @@
 A Celery task is stored as ``celery:shop.tasks.ship``, but people write ``shop.tasks.ship``.
 """
 
-from fnmatch import fnmatchcase
-
 from operations.controls import worker_tasks
 from operations.controls.operation_conditions import selecting
 from operations.kinds import registry
@@ -55,8 +53,7 @@ def ending_with(name: str) -> list[str]:
     found = {
         label(kind.alias_of or kind.name)
         for kind in registry.kinds()
-        if kind.name.endswith(f".{name}")
-        and not ("@" in kind.name or kind.compensates or is_built_in(kind.name))
+        if kind.name.endswith(f".{name}") and not (kind.compensates or is_built_in(kind.name))
     }
     if not found or any(map(registry.find, whole)):
         return []
@@ -66,16 +63,6 @@ def ending_with(name: str) -> list[str]:
         or Operation.objects.filter(selecting("", whole, None, None, "")).exists()
     )
     return [] if is_stored else sorted(found)
-
-
-def fits(kind: str, pattern: str) -> bool:
-    """Return whether a pattern such as ``celery:shop.mail.*`` matches this task or operation.
-
-    A ``DurableTask`` has a name with an ``@`` suffix for each further queue. Those names match too.
-    """
-    return fnmatchcase(kind, pattern) or (
-        celery_kinds.is_task(kind) and fnmatchcase(kind, f"{pattern}@*")
-    )
 
 
 def is_built_in(kind: str) -> bool:

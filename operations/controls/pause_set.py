@@ -12,6 +12,7 @@ whose starts are counted under the pause's key.
 import math
 from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
+from fnmatch import fnmatchcase
 from typing import Self
 
 from django.db.models import Q, QuerySet
@@ -62,10 +63,7 @@ def all_kinds_for(pattern: str) -> list[str]:
 
 
 def kinds_like(pattern: str) -> list[str]:
-    """Return the tasks and operations that match a name or pattern, under all their names.
-
-    That includes earlier names, and the names for the further queues of a ``DurableTask``.
-    """
+    """Return the tasks and operations that match a name or pattern, under all their names."""
 
     def matches(kind: Kind) -> bool:
         name = kind.alias_of or kind.name
@@ -74,8 +72,8 @@ def kinds_like(pattern: str) -> list[str]:
         has_namesake = celery_kinds.is_task(kind_names.label(name))
         return (
             pattern in (kind.name, kind_names.label(kind.name))
-            or kind_names.fits(name, pattern)
-            or (not has_namesake and kind_names.fits(name, celery_kinds.of_task(pattern)))
+            or fnmatchcase(name, pattern)
+            or (not has_namesake and fnmatchcase(name, celery_kinds.of_task(pattern)))
         )
 
     return [kind.name for kind in registry.kinds() if matches(kind)]
@@ -84,14 +82,9 @@ def kinds_like(pattern: str) -> list[str]:
 def controls_of(queue: str) -> list[str]:
     """Return the names of the controls that a pause of this queue holds.
 
-    Those are the queue's own control, and one for each task or operation that ``sekali_worker``
-    runs in the queue.
+    Those are the queue's own control, and one for each operation in the queue.
     """
-    pulled = [
-        kind.name
-        for kind in registry.kinds()
-        if kind.queue == queue and not kind.runs_on_celery_worker
-    ]
+    pulled = [kind.name for kind in registry.pulled_kinds() if kind.queue == queue]
     return [QUEUE_CONTROL + queue, *pulled]
 
 

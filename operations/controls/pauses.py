@@ -10,6 +10,7 @@ import shlex
 from collections.abc import Collection, Iterable
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
+from fnmatch import fnmatchcase
 from itertools import chain
 from types import EllipsisType
 from typing import Protocol
@@ -63,7 +64,7 @@ def matching(patterns: Iterable[str]) -> list[str]:
         names = [name] if registry.find(name) else kinds_like(pattern)
         if not registry.find(name):
             of_task = celery_kinds.of_task(celery_kinds.task_name(pattern))
-            names += [each for each in worker_tasks.kinds() if kind_names.fits(each, of_task)]
+            names += [each for each in worker_tasks.kinds() if fnmatchcase(each, of_task)]
         if not names:
             labels = [kind_names.label(kind.name) for kind in registry.kinds()]
             raise Invalid("kinds", f"No task matches {pattern!r}.{_guess(pattern, labels)}")

@@ -12,13 +12,11 @@ T = TypeVar("T", bound=type[Any])
 
 #: Maps each former field of ``Kind`` to its name in ``Task`` and its value for an operation.
 _MOVED: dict[str, tuple[str, object]] = {
-    "relayed": ("runs_on_celery_worker", False),
     "reruns_lost": ("reruns_lost", True),
     "parameters": ("signature", None),
     **{name: (name, None) for name in ("by_name", "doubtful_names", "edited", "renewal")},
 }
 _BARE_TASK = Task(
-    runs_on_celery_worker=False,
     reruns_lost=True,
     has_steps=False,
     max_retries=lambda: 0,
@@ -28,7 +26,7 @@ _BARE_TASK = Task(
     by_confirmed_name=dict,
     doubtful_names=None,
     edited=dict,
-    renewal=None,
+    renewal=lambda *_: {},
 )
 
 

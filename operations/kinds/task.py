@@ -17,9 +17,6 @@ claim_of: Callable[[Any], Any]
 class Task:
     """The value of ``Kind.task``, which ``operations.celery.tasks.declaration`` creates."""
 
-    #: True if the project's ``celery worker`` runs the task, with one message for each call. False
-    #: for a ``DurableTask``, which ``sekali_worker`` runs.
-    runs_on_celery_worker: bool
     #: Whether a call runs again after its worker is lost, instead of becoming a dead letter.
     reruns_lost: bool
     has_steps: bool
@@ -51,8 +48,7 @@ class Task:
     edited: Callable[[Payload], Payload]
     #: Takes the payload and the deployment of a call that is replayed or run again, and returns the
     #: fields of Celery's request that change because the task has new time limits or a new route.
-    #: None on ``sekali_worker``, which always reads both from the ``Kind``.
-    renewal: Callable[[Payload, str | None], dict[str, Any]] | None
+    renewal: Callable[[Payload, str | None], dict[str, Any]]
     #: Takes a claim and the ``Refused`` that middleware has raised, and tells Celery of it.
     report_refusal: Callable[[Any, Exception], None] = lambda *_: None
 

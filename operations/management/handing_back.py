@@ -3,6 +3,7 @@
 import json
 import uuid
 from collections import Counter
+from fnmatch import fnmatchcase
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -11,7 +12,7 @@ from django.db import transaction
 from operations.celery.calls import publishing, refusals
 from operations.celery.dispatcher import stored_calls
 from operations.celery.tasks import declaration, durability
-from operations.controls import audit, kind_names
+from operations.controls import audit
 from operations.database import Row
 from operations.kinds import registry
 from operations.management.author import author_of
@@ -25,7 +26,7 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
     if not options["pattern"]:
         raise CommandError("Name the calls by a pattern. '*' stands for all.")
     pattern = celery_kinds.of_task(options["pattern"])
-    kinds = [kind.name for kind in registry.kinds() if kind_names.fits(kind.name, pattern)]
+    kinds = [kind.name for kind in registry.kinds() if fnmatchcase(kind.name, pattern)]
     if not kinds:
         raise CommandError(f"No task has a name like {options['pattern']!r}.")
     calls = handing_back.find(kinds, list(middleware.installed()))
@@ -48,8 +49,6 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
 
 def _why_not(call: Row) -> str:
     task = declaration.tasks[call["kind"]]
-    if not durability.runs_on_celery_worker(task):
-        return "their task runs on sekali_worker"
     if durability.is_durable(task):
         return "their task is still durable. First deploy make_durable(app, only=[])"
     if call["has_steps"]:

@@ -177,7 +177,7 @@ def _fields_naming_own_task(record: logging.LogRecord) -> tuple[str, ...]:
 
     Celery's formatter adds those fields to a record, with the value ``???`` if it knows no task.
     """
-    task = celery_kinds.task_name(current("kind")).partition("@")[0]
+    task = celery_kinds.task_name(current("kind"))
     if getattr(record, "task_name", None) in (task, "???"):
         return "task_id", "task_name"
     return ("task_id",) if getattr(record, "task_id", None) == current("job_id") else ()

@@ -396,7 +396,7 @@ def choose(
     """
     if rates.held([kind]):
         return SearchResult([], True)
-    if kind.runs_on_celery_worker:
+    if kind.task:
         paused_queues = [*paused_queues, *rates.paused_queues()]
     page, before = size, None
     ready: dict[uuid.UUID, Row] = {}

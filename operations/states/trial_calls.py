@@ -58,7 +58,7 @@ def choose(
     """Like ``next_up.choose()``, but in the order of trials."""
     if rates.held([kind]):
         return SearchResult([], True)
-    if kind.runs_on_celery_worker:
+    if kind.task:
         paused_queues = [*paused_queues, *rates.paused_queues()]
     parameters = next_up.wanted_parameters(kind, (), None, deployments, paused_queues)
     ends = trial_order.ordered(fetch_all(_ENDS, parameters, indexed=True), newest_first)

@@ -118,9 +118,7 @@ class Queues:
 
 def _count(names: set[str]) -> list[dict[str, Any]]:
     prefix = name_prefix()
-    of_tasks = {
-        kind.queue for kind in registry.kinds() if kind.runs_on_celery_worker and kind.queue
-    }
+    of_tasks = {kind.queue for kind in registry.kinds() if kind.task and kind.queue}
     of_tasks |= {name for name in names if not name.startswith(prefix)}
     own = {name.removeprefix(prefix) for name in names if name.startswith(prefix)}
     own |= {*registry.queues(), HOUSEKEEPING, DEAD_LETTER}

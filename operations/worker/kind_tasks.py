@@ -31,7 +31,6 @@ from operations.observability.stored_text import text_of
 from operations.worker import prefork, pulling, remote_control, task_events
 from operations.worker.child_watch import ExitReason, kill_child
 from operations.worker.task_events import events
-from sekali import celery_kinds
 from sekali.celery_settings import name_prefix
 from sekali.conf import conf
 
@@ -218,22 +217,19 @@ class KindTask(Task):
         started, id = time.monotonic(), str(claim.id)
         if is_reported := message.get(REPORTED):
             events.started(claim.id, self.name)
-        if celery_kinds.is_task(self.name):
-            work()  # a ``DurableTask`` runs through its own tracer, which sends the signals
-        else:
-            own = {
-                "id": id,
-                "args": [id],
-                "argsrepr": repr([id]),
-                "request_id": claim.row.request_id,
-            }
-            if is_followed := self._is_followed_by_receivers():
-                # Don't claim the next call together with this attempt's commit. The project's
-                # signal receivers run in between, and may be slow or cancel that call.
-                claim.next_claim = None
-            self._tracer(id, [id], {}, {**message, **own, _WORK: lambda: self._signalled(work())})
-            if is_followed:
-                executor.session.clean_up()
+        own = {
+            "id": id,
+            "args": [id],
+            "argsrepr": repr([id]),
+            "request_id": claim.row.request_id,
+        }
+        if is_followed := self._is_followed_by_receivers():
+            # Don't claim the next call together with this attempt's commit. The project's
+            # signal receivers run in between, and may be slow or cancel that call.
+            claim.next_claim = None
+        self._tracer(id, [id], {}, {**message, **own, _WORK: lambda: self._signalled(work())})
+        if is_followed:
+            executor.session.clean_up()
         if is_reported:
             events.ended(
                 claim.id, outcome.value if outcome else "error", time.monotonic() - started
@@ -268,7 +264,7 @@ class KindTask(Task):
 
 
 def register(app: Celery) -> None:
-    """Register a Celery task for each operation and ``DurableTask`` that ``sekali_worker`` runs."""
+    """Register a Celery task for each operation that ``sekali_worker`` runs."""
     tasks: dict[str, dict[str, Any]] = {DEFER_UNKNOWN_KIND: {}}
     for kind in registry.pulled_kinds():
         limits = {"soft_time_limit": kind.soft_time_limit, "time_limit": kind.time_limit}

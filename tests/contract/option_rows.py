@@ -45,7 +45,6 @@ def task_options(parameter):
         "dead_letter_retention": Option(HOUR, 2 * HOUR),
         "critical": Option(True, False),
         "cancellable": Option(True, False),
-        "queues": Option(["urgent"], ["slow"]),
         LEASED: Option(*template),
     }
 

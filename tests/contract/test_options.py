@@ -11,7 +11,6 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connection
 from django.db.models import F
 
-from operations.celery import checks
 from operations.celery.dispatcher import retention
 from operations.controls import pause_set
 from operations.housekeeping import prune
@@ -199,16 +198,6 @@ def test_only_a_task_erases_its_arguments(jobs):
     assert ("pencil" not in str(fresh(row).payload)) is jobs.is_task
 
 
-@feature("`keep_arguments`")
-def test_a_number_for_keep_arguments_gets_a_message(jobs):
-    if jobs.is_task:
-        jobs.declare(keep_arguments=3600)(echo)
-        (warning,) = checks.check_options()
-        assert "timedelta" in warning.hint
-    else:
-        assert_is_no_option(jobs, keep_arguments=3600)
-
-
 @feature("`dead_letter_retention`")
 def test_only_a_task_discards_its_old_dead_letters(jobs):
     if not jobs.is_task:
@@ -218,17 +207,6 @@ def test_only_a_task_discards_its_old_dead_letters(jobs):
     age(DeadLetter, 2 * HOUR, "created_at")
     retention.enforce()
     assert DeadLetter.objects.get().state == ("discarded" if jobs.is_task else "open")
-
-
-@feature("`queues`")
-def test_a_task_is_durable_in_any_queue(jobs):
-    if jobs.is_task:
-        job = jobs.declare(queues=["urgent"])(echo)
-        for queue in ("urgent", "unlisted"):
-            row = jobs.attempt(jobs.call(job, "pen", using={"queue": queue}))
-            assert (row.queue, row.state) == (queue, "done")
-    else:
-        assert_is_no_option(jobs, queues=["urgent"])
 
 
 @feature("`batch`, `cron`, `every`, `compensate` and `on_failure`")

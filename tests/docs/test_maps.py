@@ -17,7 +17,6 @@ MAPPED = [
     "operations/celery/calls",
     "operations/celery/canvas",
     "operations/celery/child",
-    "operations/celery/durable_task",
     "operations/celery/main",
     "operations/celery/tasks",
     "operations/controls",

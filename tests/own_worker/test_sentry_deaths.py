@@ -10,8 +10,6 @@ from tests.lab.waiting import wait_until
 # Sentry patches Celery before the worker is imported.
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cold_starts")]
 
-WORKERS = ["celery worker", "sekali_worker"]
-
 
 @pytest.fixture
 def sentry(lab):
@@ -19,13 +17,10 @@ def sentry(lab):
         yield sentry
 
 
-def start(new_shop, sentry, worker, tasks, **env):
-    stage = "durable" if worker == "celery worker" else "base"
-    shop = new_shop(stage, ADD_ONS="sentry", SENTRY_DSN=sentry.env["SENTRY_DSN"], **env)
+def start(new_shop, sentry, tasks, **env):
+    shop = new_shop("durable", ADD_ONS="sentry", SENTRY_DSN=sentry.env["SENTRY_DSN"], **env)
     shop.project.append("shop/tasks.py", tasks)
-    if stage == "durable":
-        return shop, shop.worker("-c 1")
-    return shop, shop.project.start("manage.py sekali_worker -c 1", ready="ready")
+    return shop, shop.worker("-c 1")
 
 
 def errors(sentry):
@@ -41,7 +36,7 @@ from celery.exceptions import Ignore, Reject
 from django.db import connection
 from operations import NotReady
 
-if "worker" in sys.argv or "sekali_worker" in sys.argv:
+if "worker" in sys.argv:
     sentry_sdk.capture_message("The main process reports before its first fork.")
     sentry_sdk.flush(30)
 
@@ -106,12 +101,10 @@ STEPS = [
 ]
 
 
-@pytest.mark.in_ci("celery worker")
-@pytest.mark.parametrize("worker", WORKERS)
-def test_each_death_is_reported_once_while_the_worker_runs(new_shop, sentry, worker):
+def test_each_death_is_reported_once_while_the_worker_runs(new_shop, sentry):
     limits = {"SEKALI_DEFER_LIMIT": "1", "MAX_LOSSES": "1", "SEKALI_MAX_BUG_RETRIES": "0"}
     # Send no traces, because later data would push out an event that a child has held back.
-    shop, process = start(new_shop, sentry, worker, DEATHS, NO_TRACES="1", **limits)
+    shop, process = start(new_shop, sentry, DEATHS, NO_TRACES="1", **limits)
     expected = Counter()
     for tasks, events in STEPS:
         shop.evaluate("shop.tasks", f"die(*{tasks})")
@@ -160,14 +153,11 @@ NEVER_READY = "from operations import NotReady" + TICKS.replace(
 ).replace("    pass", "    raise NotReady(0.5)")
 
 
-@pytest.mark.in_ci("short-celery worker")
-@pytest.mark.parametrize("worker", WORKERS)
+@pytest.mark.in_ci("short")
 @pytest.mark.parametrize("wait", ["short", "too long"])
-def test_a_wait_is_an_error_for_the_monitor_only_if_it_makes_a_dead_letter(
-    new_shop, sentry, worker, wait
-):
+def test_a_wait_is_an_error_for_the_monitor_only_if_it_makes_a_dead_letter(new_shop, sentry, wait):
     tasks, limit = (TICKS, {}) if wait == "short" else (NEVER_READY, {"SEKALI_DEFER_LIMIT": "1"})
-    shop, process = start(new_shop, sentry, worker, tasks, **limit)
+    shop, process = start(new_shop, sentry, tasks, **limit)
     until = {"deferred_since__isnull": False} if wait == "short" else {"state": "dead"}
     shop.evaluate("shop.tasks", f"tick_while_held({until})")
     shop.wait_until_settled()

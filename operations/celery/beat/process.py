@@ -82,7 +82,7 @@ _DELETE = f"DELETE FROM operations_beatentry WHERE {_IS_OURS} AND name = ANY(%(n
 
 def start(scheduler: Any) -> None:
     """Wrap the scheduler, and start the thread that records and dispatches."""
-    for task in filter(durability.runs_on_celery_worker, scheduler.app.tasks.values()):
+    for task in filter(durability.may_have_stored_calls, scheduler.app.tasks.values()):
         declaration.kind_of(task)
     tasks = partial(declaration.kinds_by_name, scheduler.app)
     diary, presence = Diary(scheduler), Presence(Node.Role.BEAT, name_for("beat"), tasks=tasks)

@@ -17,7 +17,6 @@ from operations.celery.tasks import declaration
 from operations.controls import quotas
 from operations.states import acceptance
 from operations.submission import owner_id
-from sekali.names import name_of
 
 #: For this many seconds, a loop of ``delay_on_commit()`` reuses the last check of whether the task
 #: accepts calls. The loop may therefore notice an operator's stop that much later.
@@ -59,14 +58,11 @@ def ask(task: Any, options: dict[str, Any], memory: many_calls.Memory) -> Admiss
     A loop reuses a recent admission. Return None if the check cannot be made now, which leaves the
     decision to the commit.
     """
-    queue = options.get("queue")
     try:
-        kind = declaration.kind_of(task, name_of(queue))
+        kind = declaration.kind_of(task)
         owner = owner_id(options.get("owner"))
     except (ImproperlyConfigured, ValueError):
         return None  # the same error is raised later, when the call is made
-    if kind is None:
-        return None
     now = time.monotonic()
     memory.questions += 1
     earlier: Admission | None

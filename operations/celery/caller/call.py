@@ -95,7 +95,7 @@ class OutgoingCall:
             owner=owner_id(self.own.get("owner")),
             priority=self._rank(),
             canvas=canvas_position.place_of(headers, self.options),
-            queue=self.message.queue if self.kind.runs_on_celery_worker else None,
+            queue=self.message.queue,
             variant=self._variant() if self.kind.unique else "",
             can_be_refused=self._begins_new_work(),
         )
@@ -117,7 +117,6 @@ class OutgoingCall:
 
     @property
     def queue(self) -> str | None:
-        """The call's queue in the project's broker, or None if ``sekali_worker`` runs the call."""
         return self.submission.queue
 
     @property
@@ -144,7 +143,7 @@ class OutgoingCall:
         A call that may be merged cannot wait, because its caller must get the earlier call's id.
         """
         may_join = self.has_own_key or (self.kind.unique and not self._is_awaited())
-        return self.kind.runs_on_celery_worker and not (may_join or self.kept.on_commit)
+        return not (may_join or self.kept.on_commit)
 
     def can_be_stored_by_worker(self) -> bool:
         """Return whether, in a database outage, the call may be sent for a worker to store.
@@ -155,9 +154,7 @@ class OutgoingCall:
         """
         kind, origin = self.kind, canvas_position.origin.get()
         needs_caller = kind.unique or kind.expires or kind.fifo or self._has_callers_values()
-        return bool(
-            origin and origin.calls_once and kind.runs_on_celery_worker and not needs_caller
-        )
+        return bool(origin and origin.calls_once and not needs_caller)
 
     def note_stored(self, created_at: datetime, *, is_due: bool) -> None:
         self.is_new, self.ticket = True, None
@@ -188,8 +185,7 @@ class OutgoingCall:
 
     def _needs_row(self) -> bool:
         return bool(
-            not self.kind.runs_on_celery_worker
-            or options_needing_row(self.task)
+            options_needing_row(self.task)
             or self._has_callers_values()
             or ((origin := canvas_position.origin.get()) and origin.needs_row)
         )

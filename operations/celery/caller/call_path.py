@@ -88,8 +88,7 @@ def send(
     """
     producer = StandIn(task, kind, own, options)
     task_id = str(options.get("task_id") or task_ids.task_id_of(producer.id))
-    with left_out.accounted_for():
-        result = call(**options | {"producer": producer, "task_id": task_id})
+    result = call(**options | {"producer": producer, "task_id": task_id})
     with suppress(TypeError):  # a test's ``send_task()`` may return None
         producer.result = weakref.ref(result)
     if producer.task_id in (None, task_id):
@@ -127,15 +126,11 @@ class StandIn(KeptMessages):
 
     def publish(self, body: Any, **options: Any) -> None:
         if "correlation_id" not in options:  # the event ``task-sent``, and not the task's message
-            if self.is_left or (self.kind.runs_on_celery_worker and not self.is_drained):
+            if self.is_left or not self.is_drained:
                 self.announce(body, options, self._given)
             return
         self.message = body, options
-        queue = (
-            routes.destination(self.app, options)
-            if self.kind.runs_on_celery_worker
-            else self.kind.queue
-        )
+        queue = routes.destination(self.app, options)
         if queue is None:
             left_out.refuse_key(self.task.name, self._own, "it goes to several queues")
         # Publish as plain Celery does. ``is_left`` is already set if Celery is publishing a
@@ -153,8 +148,7 @@ class StandIn(KeptMessages):
             )
             if self._is_admitted:
                 call.submission.can_be_refused = False
-            if self.kind.runs_on_celery_worker:
-                call.submission.deployment = groups.once(addresses.deployment_of, self.app)
+            call.submission.deployment = groups.once(addresses.deployment_of, self.app)
             _take(call, group, self._given, self._hold)
             return call.task_id
 
@@ -282,7 +276,7 @@ def _store_on_connection(
         db = connections[DEFAULT_DB_ALIAS]
         is_atomic, is_committed = db.in_atomic_block, database.commits_at_once(db)
         inserting.insert(calls, can_send=is_atomic or is_committed, block=block)
-        new = [call for call in calls if call.is_new and _has_work_after_commit(call)]
+        new = [call for call in calls if call.is_new]
         if is_atomic:
             _add_hooks(db, calls, new)
         return new if is_committed else []
@@ -308,12 +302,6 @@ def _store_on_connection(
         is_insert=True,
     )
     after_commit.publish(committed, producer, can_raise=not has_returned)
-
-
-def _has_work_after_commit(call: OutgoingCall) -> bool:
-    return bool(
-        call.kind.runs_on_celery_worker or call.kept.on_commit or running.has_backend(call.task)
-    )
 
 
 def _add_hooks(db: Any, calls: Sequence[OutgoingCall], new: list[OutgoingCall]) -> None:

@@ -1,9 +1,7 @@
 """Decides and reports when a durable task's call is not stored, but left to plain Celery."""
 
 import warnings
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Mapping
 from typing import Any
 
 from django.apps import apps
@@ -23,7 +21,6 @@ LOOPS = {"celery.map": "map()", "celery.starmap": "starmap() or chunks()"}
 #: The reasons for not storing a call that ``testing.stored_calls()`` removes.
 IS_EAGER, _HAS_MEMORY_BROKER = "task_always_eager is set", "its broker is memory://"
 
-is_accounted_for: ContextVar[bool] = ContextVar("is_accounted_for", default=False)
 _migrated: set[str] = set()
 #: True inside ``testing.stored_calls()``, where ``drain()`` runs the calls without a broker.
 accepts_memory_broker = False
@@ -38,11 +35,9 @@ SELECT FROM pg_attribute WHERE attname = 'canvas' AND attrelid IN (
 """
 
 
-def why_not_stored(app: Any, *, on_celery_worker: bool) -> str:
+def why_not_stored(app: Any) -> str:
     """Return why ``delay()`` stores no call in this process, including eager mode, or ""."""
-    if app.conf.task_always_eager:
-        return IS_EAGER
-    return why_without_store(app) if on_celery_worker else why_no_database()
+    return IS_EAGER if app.conf.task_always_eager else why_without_store(app)
 
 
 def why_without_store(app: Any) -> str:
@@ -128,16 +123,3 @@ def warn(event: str, text: str, **fields: str) -> None:
 
 def report(name: str, why: str) -> None:
     log.warning("task_left_to_celery", extra={"task": name, "reason": why})
-
-
-@contextmanager
-def accounted_for() -> Iterator[None]:
-    """Suppress the warning about a ``DurableTask`` message that bypasses Sekali, in this block.
-
-    The block's call is stored, or has already been reported; see ``durable_task.not_stored``.
-    """
-    token = is_accounted_for.set(True)
-    try:
-        yield
-    finally:
-        is_accounted_for.reset(token)

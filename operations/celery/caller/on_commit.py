@@ -283,7 +283,7 @@ class _CallOnCommit(PublishingHook):
         limit and an error that has broken the transaction are raised at once.
         """
         try:
-            if self._is_made() or self._is_left_to_celery():
+            if self._is_made():
                 return
             self._apply_in_transaction(held)
         except (NotAccepting, QuotaUsedUp, SoftTimeLimitExceeded):
@@ -412,12 +412,6 @@ class _CallOnCommit(PublishingHook):
         """
         return self._describe(pickle.dumps) or self._encode() or self._describe(repr) or "unknown"
 
-    def _is_left_to_celery(self) -> bool:
-        task = self._task
-        if not durability.has_base_class(task):
-            return False
-        return bool(task._publishes_at_once(*self._given, **self._options))
-
     def _encode(self) -> object:
         is_json = self._options.get("serializer", self._task.serializer) == "json"
         return self._describe(partial(serialization.dumps, serializer="json")) if is_json else None
@@ -453,8 +447,7 @@ def _withdraw(call: OutgoingCall) -> bool:
     A call without a ``ticket`` is published by the dispatcher, so its row is deleted only if it has
     not been sent yet.
     """
-    is_dispatched = call.kind.runs_on_celery_worker and not call.ticket
-    return bool(plain_calls.withdraw([call.id], if_unsent=is_dispatched))
+    return bool(plain_calls.withdraw([call.id], if_unsent=not call.ticket))
 
 
 def _can_precede_commit(task: Any, options: dict[str, Any]) -> bool:

@@ -3,7 +3,7 @@
 Usually the retry becomes the call's next attempt, which is stored when the running attempt ends.
 
 After ``retry(throw=False)``, a task may go on until its hard time limit, which ends the call for
-good on ``celery worker``. So such a retry gets a row of its own, as does a second retry in one
+good. So such a retry gets a row of its own, as does a second retry in one
 attempt. If the task then raises the ``Retry``, ``child.run_endings`` makes the retry the next
 attempt after all.
 """
@@ -35,7 +35,7 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
     eta = call.message.time("eta", call.task.app)
     has_same_id = call.task_id == str(run.request["id"])
     can_be_next = has_same_id and not run.will_run_again
-    if can_be_next and not (call.kind.runs_on_celery_worker and run.goes_on_after_retry):
+    if can_be_next and not run.goes_on_after_retry:
         run.retry_with(payload, eta)
         after_commit.publish([call], producer)  # this publishes only the event ``task-sent``
         return

@@ -32,7 +32,6 @@ _AT_ONCE = {"interval_start": 0, "interval_step": 0, "interval_max": 0}
 _DELAYED, _DELAY = "celery_delayed_27", re.compile(r"^(?:[01]\.){28}")
 _LONGEST_DELAY = 2**28 - 1
 #: The key under which Sekali's message header stores ``Ticket.route``, the queue and priority.
-#: Workers of earlier releases need this spelling.
 _ROUTE_KEY = "line"
 #: The Redis key with which :func:`check_writing` tries a write. The key is never stored.
 _PROBE = "sekali-probe"

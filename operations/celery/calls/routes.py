@@ -21,8 +21,7 @@ def route(task: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> dict
     """Apply ``task_routes``. ``queue`` becomes a name, or None for a route to an exchange."""
     conf = task.app.conf
     given = {name: value for name, value in options.items() if value is not None}
-    # Build a new router. Using the application's router would make Sekali's own application load
-    # its list of queues too early.
+    # Build a new router, because the application's router would create the queues that it names.
     router = routes.Router(routes.prepare(conf.task_routes), _Names(), app=task.app)
     routed: dict[str, Any] = router.route(dict(given), task.name, args, kwargs, task)
     queue = routed.get("queue")

@@ -186,11 +186,7 @@ def _durable_task(app: Any, request: Any) -> Any:
     if run := running.run_of(request.id):
         return run.task
     task = app.tasks.get(getattr(request, "task_name", None) or getattr(request, "task", None))
-    return (
-        task
-        if task and durability.runs_on_celery_worker(task) and durability.is_durable(task)
-        else None
-    )
+    return task if task and durability.is_durable(task) else None
 
 
 def _chord(mark: dict[str, Any], task: Any) -> chords.Chord:

@@ -10,7 +10,7 @@ from kombu import serialization
 
 from operations.celery.calls import codec, publishing, running, servers, signatures
 from operations.celery.canvas.body import Body
-from operations.celery.tasks import declaration, durability
+from operations.celery.tasks import declaration
 from operations.database import Row
 from operations.dispatch.helper_threads import with_progress
 from operations.middleware import chain
@@ -36,9 +36,7 @@ def finish() -> None:
     tasks = {
         task.name: task
         for task in list(declaration.tasks.values())
-        if running.has_backend(task)
-        and durability.runs_on_celery_worker(task)
-        and (may_unpickle or task.backend.serializer != "pickle")
+        if running.has_backend(task) and (may_unpickle or task.backend.serializer != "pickle")
     }
     rows = chords.find_overdue(list(tasks), may_unpickle=may_unpickle) if tasks else []
     work = ((tasks[row["task"]], row) for row in rows)

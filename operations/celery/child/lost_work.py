@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from typing import Any, Self
 
 from celery.exceptions import Ignore
-from django.db import transaction
 from django.db.transaction import TransactionManagementError
 
 from locks import transaction_end
@@ -45,7 +44,7 @@ class LossWatch:
         self._run, self._db = run, run.claim.session.db
         self._own_hooks = len(commit_hooks(self._db))
         self._requests: list[bool] = []
-        self._has_written = self._has_logged = False
+        self._has_written = False
         #: The error of the latest query that has reached the database.
         self._error: Exception | None = None
 
@@ -66,17 +65,17 @@ class LossWatch:
         return result
 
     def _fail_after_loss(self) -> None:
-        if error := self.judge():
+        if error := self._judge():
             autoretry.retry_if_listed(self._run.task, error)
 
-    def judge(self) -> Exception | None:
+    def _judge(self) -> Exception | None:
         """Return the error with which the call must fail, or else log a broken transaction."""
         run, db = self._run, self._db
         # Django doesn't notice an error of raw SQL.
         if not (db.needs_rollback or has_failed(db)) or self._requests[-1:] == [True]:
             return None
         # A lost connection has its own rules; see ``lost_connections``.
-        if self._has_logged or db.connection is None or db.connection.closed:
+        if db.connection is None or db.connection.closed:
             return None
         if self._has_work() and not (run.will_run_again or run.has_sent_retry):
             run.postponed.clear()  # a failed call is not replaced
@@ -84,12 +83,6 @@ class LossWatch:
             error.__cause__ = self._error or db.rollback_exc
             return error
         log.warning("task_rolled_back", extra={"reason": MESSAGE})
-        if run.savepoint and db.needs_rollback:
-            # On ``sekali_worker``, the task's links and handlers need a sound savepoint.
-            run.savepoint.close()
-            run.savepoint.enter_context(transaction.atomic())
-        else:
-            self._has_logged = True
         return None
 
     def _has_work(self) -> bool:

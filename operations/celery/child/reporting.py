@@ -200,9 +200,9 @@ def _under_way(run: Run) -> Iterator[None]:
 
 def _is_outage(run: Run, error: Exception) -> bool:
     # The soft time limit has interrupted the wait for a server that hangs. That counts as an
-    # outage, unless the task's savepoint is still open.
+    # outage.
     if isinstance(error, SoftTimeLimitExceeded):
-        return run.savepoint is None
+        return True
     return report.is_unreachable(run.task.backend, error) and not database.is_doomed()
 
 

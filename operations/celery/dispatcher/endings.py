@@ -61,12 +61,8 @@ def _announce_each(ids: list[uuid.UUID]) -> None:
 def _is_news(row: Row) -> bool:
     if row["is_forgotten"] or not StoredCall(row["payload"]).has_request:
         return False
-    if row["traced"] != "dead":
-        return True
-    # The task has failed inside Celery, which has already reported that. The exception is a
-    # ``Reject`` on ``sekali_worker``, since only a ``celery worker`` reports a ``Reject``.
-    is_rejected = AttemptNote.read(row["note"]).state == states.REJECTED
-    return is_rejected and not durability.runs_on_celery_worker(declaration.tasks[row["kind"]])
+    # Celery has already reported a task that has failed inside its tracer.
+    return bool(row["traced"] != "dead")
 
 
 def _try_to_tell(row: Row) -> bool:

@@ -16,7 +16,7 @@ workers: set[Any] = set()
 def send(task: Any, type: str, **fields: Any) -> None:
     """Send an event. Like Celery's own events, it may be lost while the broker is down."""
     app = durability.app_of(task)
-    if not (durability.runs_on_celery_worker(task) and task.send_events and _are_wanted(app)):
+    if not (task.send_events and _are_wanted(app)):
         return
     try:
         with stored_calls.Producers() as producers:

@@ -48,7 +48,7 @@ def _erase_arguments(kind: str, age: timedelta) -> None:
 def _erased(kind: str, row: Row) -> Row:
     """Return the payload without its arguments, noting where the result quotes a secret.
 
-    Those places are computed here because workers of release 0.7 have not noted them.
+    Those places are computed here, because a stored payload may lack that note.
     """
     payload = row["payload"]
     with Filter(registry.find(kind), payload).applied():

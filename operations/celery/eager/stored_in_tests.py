@@ -2,26 +2,18 @@
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
 from unittest import mock
 
 from operations.celery.caller import left_out
-from operations.celery.tasks import declaration, durability, mistakes
-from operations.kinds import registry
+from operations.celery.tasks import durability, mistakes
 from sekali.current_test import STORE_IN_TESTS
-
-
-def _applications() -> set[Any]:
-    """Return the applications with ``make_durable()``, and those with a ``DurableTask``."""
-    tasks = (task for name, task in list(declaration.tasks.items()) if registry.find(name))
-    return {*durability.applications, *map(durability.app_of, tasks)}
 
 
 @contextmanager
 def storing() -> Iterator[None]:
     with ExitStack() as stack:
         stack.enter_context(mock.patch.object(left_out, "accepts_memory_broker", True))
-        for app in _applications():
+        for app in list(durability.applications):
             if app.conf.task_always_eager:
                 names = ["task_always_eager"]
                 if app.namespace:  # this spelling of the setting takes precedence
@@ -36,8 +28,8 @@ def warn_unless_stored() -> None:
     if cause := mistakes.missing_application():
         left_out.warn("calls_not_stored", f"drain() has run nothing. {cause.msg} {cause.hint}")
         return
-    for app in _applications():
-        if why := left_out.why_not_stored(app, on_celery_worker=app in durability.applications):
+    for app in list(durability.applications):
+        if why := left_out.why_not_stored(app):
             text = f"drain() has run nothing. Celery calls are not stored, since {why}."
             left_out.warn("calls_not_stored", f"{text} {STORE_IN_TESTS}")
             return

@@ -43,9 +43,7 @@ def kind_of(task: Any) -> Kind:
             "make_durable() for its application, and don't leave the task out with only=, "
             "exclude= or sekali=False."
         )
-    kind = declaration.kind_of(task.app.tasks[task.name])
-    assert kind is not None
-    return kind
+    return declaration.kind_of(task.app.tasks[task.name])
 
 
 class TaskEndpoint:
@@ -80,8 +78,7 @@ class TaskEndpoint:
 
     def why_not_stored(self) -> str:
         """Return why the settings of this process keep it from storing the calls, if they do."""
-        on_celery_worker = durability.runs_on_celery_worker(self.task)
-        why = left_out.why_not_stored(self.task.app, on_celery_worker=on_celery_worker)
+        why = left_out.why_not_stored(self.task.app)
         return why and (
             f"The calls of {self.task.name} are not stored, since {why}. A repeated request "
             "would run the task again, so the view refuses all requests. Use PostgreSQL and a "

@@ -53,7 +53,7 @@ def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
             f"is not retried, and wait for the time limit or restart {name}."
         )
     restart = f"Cancel it, and restart {name}."
-    if kind.runs_on_celery_worker:
+    if kind.task:
         restart += " A warm shutdown waits for the task, so kill the worker if the task hangs."
     for worker in workers.running():
         is_celerys = worker.name == name and worker.role == Node.Role.CELERY_WORKER
@@ -64,11 +64,7 @@ def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
         has_control = broker.transport.driver_type not in _WITHOUT_CONTROL
     if not (has_control and app.conf.worker_enable_remote_control):
         return f"Its worker has no remote control. {restart}"
-    if not (
-        kind.runs_on_celery_worker
-        or conf.WORKER_REMOTE_CONTROL
-        or (ask_worker and _obeys(app, name))
-    ):
+    if not (kind.task or conf.WORKER_REMOTE_CONTROL or (ask_worker and _obeys(app, name))):
         return (
             "That needs SEKALI_WORKER_REMOTE_CONTROL, which is off. "
             f"Cancel it, and wait for the time limit or restart {name}."
@@ -128,7 +124,7 @@ def _ask_worker(operation: Operation, tell: Callable[[bool, str], object]) -> No
 
 def _address(operation: Operation) -> tuple[Any, str]:
     """Return the application whose worker runs the call, and the call's task id in that worker."""
-    if registry.get(operation.kind).runs_on_celery_worker:
+    if registry.get(operation.kind).task:
         return durability.app_of(declaration.tasks[operation.kind]), Call(operation).task_id
     # Import Sekali's own Celery application only now, since a project with only tasks does not need
     # it.

@@ -12,7 +12,6 @@ from weakref import WeakSet
 from celery import _state, signals
 from celery.fixups.django import DjangoFixup
 from celery.local import maybe_evaluate
-from celery.utils.imports import symbol_by_name
 from django.apps import apps
 
 from operations import housekeeping
@@ -38,34 +37,15 @@ def add(app: Any) -> None:
     housekeeping.further.add("operations.celery.dispatcher.retention.enforce")
 
 
-def declare_at_start(*, is_imported: bool) -> None:
-    """Register the durable tasks that are already known while Django starts.
-
-    :param is_imported: the project has imported ``operations.celery``
-    """
-    # Start with the current application. A shared ``DurableTask`` has a copy in each application,
-    # and callers use the current one's, so that copy must decide the task's queue.
-    _declare_current_application(is_imported=is_imported)
+def declare_at_start() -> None:
+    """Register the durable tasks that are already known while Django starts."""
     for app in list(durability.applications):
         for module in (*app.conf.imports, *app.conf.include):
             try:
                 import_module(module)
-            except Exception as error:  # noqa: BLE001  (only workers imported it until now)
+            except Exception as error:  # noqa: BLE001  (a worker's module may not load here)
                 discovery.skipped[module] = f"{type(error).__name__}: {error}"
         declaration.declare_all(create_tasks(app))
-
-
-def _declare_current_application(*, is_imported: bool) -> None:
-    """Declare the ``DurableTask`` tasks of a current application without ``make_durable()``."""
-    if not is_imported and _state.default_app is None and _state._tls.current_app is None:
-        return  # asking for the current application would create one
-    app = _state.get_current_app()
-    has_base_class = durability.has_base_class(symbol_by_name(app.task_cls))
-    if app not in durability.applications and (is_imported or has_base_class):
-        for module in (*app.conf.imports, *app.conf.include):
-            import_module(module)
-        declaration.declare_all(create_tasks(app))
-        add(app)
 
 
 def create_tasks(app: Any) -> dict[str, Any]:
@@ -196,11 +176,6 @@ def _nearest(pattern: str, names: list[str]) -> str:
 
 
 def _declare_all(app: Any) -> None:
-    if hasattr(app, "has_project_tasks"):
-        # This is Sekali's own application, so import nothing. It is about to import its modules
-        # itself, and then fixes its list of tasks and operations.
-        declaration.declare_all(app._tasks)
-    else:
-        declaration.declare_all(
-            _listed_tasks(app) if discovery.is_for_request.get() else all_tasks(app)
-        )
+    declaration.declare_all(
+        _listed_tasks(app) if discovery.is_for_request.get() else all_tasks(app)
+    )

@@ -42,7 +42,7 @@ def bypassing(task: Any) -> Any:
 
     :returns: None if there is none, or if the task would not be stored in any case
     """
-    if not (durability.runs_on_celery_worker(task) and durability.is_durable(task)):
+    if not durability.is_durable(task):
         return None
     app = _declaring(task)
     return app if app in without_make_durable() else None

@@ -1,7 +1,7 @@
 """Gives a call that is replayed or run again the time limits and the route that its task has now.
 
 Celery copies both into each message. So a call notes which of them its caller has chosen, in
-``StoredCall.chosen``, and keeps those. The calls of earlier releases have no such note.
+``StoredCall.chosen``, and keeps those.
 """
 
 from collections.abc import Mapping
@@ -48,8 +48,7 @@ def changes(
     call = StoredCall(payload)
     chosen, renewed, queue = call.chosen, [], None
     for name, old, present in zip(_LIMITS, call.time_limits, limits, strict=False):
-        # A call of an earlier release doesn't say what its caller chose, so it gets the longer of
-        # the two limits.
+        # Without the note ``chosen``, the caller's choice is unknown, so take the longer limit.
         is_longer = bool(old and present and old > present)
         is_kept = is_longer if chosen is None else name in chosen
         renewed.append(old if is_kept else getattr(task, name))

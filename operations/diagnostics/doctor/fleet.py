@@ -49,7 +49,7 @@ def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
     # purpose, until the next call.
     is_scaled_down = any(each.dispatches and not each.is_worker for each in running)
     waiting = {each.name for each in queues.delays(running) if each.role == Role.CELERY_WORKER}
-    usual = {kind.queue for kind in registry.kinds() if kind.runs_on_celery_worker}
+    usual = {kind.queue for kind in registry.kinds() if kind.task}
     needed = sorted(waiting | usual) if waiting else []
     problem = "No Celery worker is running, or none can reach the database."
     action = f"Start one: {workers.command_for(Role.CELERY_WORKER, *needed)}"

@@ -41,7 +41,7 @@ def by_queue() -> list[Row]:
 
     The broker is asked for a queue's length only if the database suggests that there are some.
     """
-    kinds = [kind.name for kind in registry.kinds() if kind.runs_on_celery_worker]
+    kinds = [kind.name for kind in registry.kinds() if kind.task]
     parameters = {"kinds": kinds, **deployments.parameters()}
     rows = fetch_all(_NOT_RECEIVED, parameters, indexed=True) if kinds else []
     with suppress(Exception):  # transports raise different errors; doctor reports the outage

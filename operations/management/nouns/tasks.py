@@ -38,9 +38,8 @@ class Command(VerbCommand):
         apps = list(durability.applications) or [None]
         registered = (task for app in apps for task in discovery.all_tasks(app).values())
         found = {task.name: task for task in registered if durability.is_of_project(task)}
-        own = [found[name] for name in sorted(found)]
         cause = mistakes.missing_application()
-        tasks = [_describe(task, lacks_application=bool(cause)) for task in own]
+        tasks = [_describe(found[name], lacks_application=bool(cause)) for name in sorted(found)]
         if as_json:
             self.stdout.write(json.dumps(tasks))
             return
@@ -55,11 +54,6 @@ class Command(VerbCommand):
         )
         if cause:
             self.stdout.write(f"{cause.msg} {cause.hint}")
-        is_preview = own and apps == [None] and not cause
-        if is_preview or any(task["worker"] == "sekali_worker" for task in tasks):
-            self.stdout.write("Tasks on sekali_worker lose these, which make_durable(app) keeps:")
-            for line in differences.lost_on_sekali_worker(own[0].app):
-                self.stdout.write(f"  - {line}")
 
 
 def _describe(task: Any, *, lacks_application: bool) -> dict[str, Any]:
@@ -70,7 +64,7 @@ def _describe(task: Any, *, lacks_application: bool) -> dict[str, Any]:
         why = mistakes.NO_APPLICATION
     if why:
         reason = f"its calls are not stored, since {why}."
-        described |= {"durable": False, "worker": "celery worker", "differences": [reason]}
+        described |= {"durable": False, "differences": [reason]}
     reruns, cause = durability.rerun_after_loss(task) if described["durable"] else (None, None)
     return described | {"rerun_lost": reruns, "rerun_lost_reason": cause}
 

@@ -53,9 +53,6 @@ class Borrower(DatabaseWrapper):
     for_handler = False
     #: Whether the thread is inside :meth:`briefly`.
     is_brief = False
-    #: Whether the handler's queries use the project's own database timeouts, instead of those that
-    #: ``sekali_worker`` sets.
-    is_lifted = False
     #: A function that is called after each borrowing, and raises if the attempt may make no more
     #: queries.
     guard: Callable[[], None] | None = None
@@ -71,10 +68,7 @@ class Borrower(DatabaseWrapper):
         self.for_handler, self.is_brief = False, True
         self._holds += 1
         try:
-            # If the worker's database timeouts are off, borrow one of the handlers' connections.
-            # The statement may then wait long for a locked row, and must not occupy the connection
-            # that is reserved for Sekali.
-            self._borrow(Use.QUERY if self.is_lifted else Use.OWN)
+            self._borrow(Use.OWN)
             yield
         finally:
             self._holds -= 1
@@ -102,7 +96,7 @@ class Borrower(DatabaseWrapper):
             use = Use.TRANSACTION
         with soft_time_limit.postponed(), soft_time_limit.timer().stopped():
             with self.wrap_database_errors:
-                checkout = self.checkout = self.lender.lend(use, lifted=self.is_lifted, kind=kind)
+                checkout = self.checkout = self.lender.lend(use, kind=kind)
             self.connection, self.autocommit = checkout.raw, True
             self.closed_in_transaction = self.needs_rollback = self.errors_occurred = False
             try:
@@ -175,7 +169,7 @@ class Borrower(DatabaseWrapper):
         try:
             yield
         finally:
-            self.for_handler = self.is_brief = self.is_lifted = False
+            self.for_handler = self.is_brief = False
             self.guard, self._holds = None, 0
             if self.in_atomic_block or not self.autocommit:
                 close_at_once(self)

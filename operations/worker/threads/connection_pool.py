@@ -175,10 +175,9 @@ class Pool:
         self._idle: list[tuple[Connection, float]] = []
         threading.Thread(target=self._tend, name="connection-pool", daemon=True).start()  # noqa: TID251
 
-    def lend(self, use: Use, *, lifted: bool = False, kind: object = None) -> Checkout:
+    def lend(self, use: Use, *, kind: object = None) -> Checkout:
         """Wait for a connection, and lend it to the calling thread.
 
-        :param lifted: the connection gets the project's timeouts, and not the worker's
         :raises NotAdmitted: only for ``Use.ADMISSION``
         """
         if self._pid != os.getpid():
@@ -191,7 +190,7 @@ class Pool:
         if not waiter.answer.get():
             raise NotAdmitted
         try:
-            raw = self._connection(lifted)
+            raw = self._connection()
         except BaseException:
             with self._lock:
                 self._free_place(queue)
@@ -345,32 +344,26 @@ class Pool:
 
     # --- Connections ------------------------------------------------------------------
 
-    def _connection(self, lifted: bool) -> Connection:
+    def _connection(self) -> Connection:
         deadline = time.monotonic() + CONNECT_PATIENCE
         while True:
             try:
-                raw = self._take_idle(lifted) or self._open()
-                session.set_timeouts(raw, lifted=lifted)
+                return self._take_idle() or self._open()
             except (psycopg.OperationalError, OperationalError):
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(0.25)
-            else:
-                return raw
 
-    def _take_idle(self, lifted: bool) -> Connection | None:
+    def _take_idle(self) -> Connection | None:
         """Remove and return a live unused connection, or None.
 
-        A connection that already has the right timeouts is preferred, which saves a query. Among
-        those the newest is taken, so that older ones stay unused and can be closed.
+        The newest is taken, so that older ones stay unused and can be closed.
         """
         while True:
             with self._lock:
                 if not self._idle:
                     return None
-                newest_first = range(len(self._idle) - 1, -1, -1)
-                fitting = (n for n in newest_first if session.is_lifted(self._idle[n][0]) == lifted)
-                raw, _ = self._idle.pop(next(fitting, -1))
+                raw, _ = self._idle.pop()
             if is_alive(raw):
                 return raw
             raw.close()

@@ -47,10 +47,6 @@ class PooledSession(Session):
             if db is not self.db and db.connection is not None:
                 close_at_once(db)
 
-    def _set_timeouts(self) -> None:
-        self.db.is_lifted = self._is_lifted
-        super()._set_timeouts()
-
     def execute(self, sql: str, parameters: Any = None) -> psycopg.Cursor[Any]:
         if self.db.connection is not None:
             return super().execute(sql, parameters)

@@ -14,9 +14,6 @@ import pytest
 
 from operations import Claim, NotReady, Refused, operation
 from operations.attempts import execute
-from tests.operations.celery_tasks.conftest import _own_applications
-
-__all__ = ["_own_applications"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "broker", "locks", "own_kinds")]
 

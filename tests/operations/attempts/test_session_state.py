@@ -6,7 +6,6 @@ from urllib.parse import urlsplit
 import pytest
 from django.contrib.auth.models import User
 from django.db import DatabaseError, connection, transaction
-from django.db.backends.signals import connection_created
 from django.db.models import Count, F, Func, Max, Value
 from django.db.models.functions import Cast, Coalesce, Lower, Now, TruncDay
 
@@ -273,27 +272,6 @@ def test_they_see_it_in_a_test_too(db, middleware):
     handle = hooked(seen := [])
     testing.drain()
     assert (row(handle).state, seen) == ("done", ["tenant", "pg_database_owner"])
-
-
-def test_without_the_workers_timeouts_those_of_the_project_apply(as_worker, request):
-    def on_connect(**_):
-        sql("SET statement_timeout = '77s'")
-
-    def show():
-        return [sql("SHOW statement_timeout"), sql("SHOW lock_timeout")]
-
-    @operation("t.task", atomic=False)
-    def task(claim):
-        with claim.session.without_timeouts():
-            before = show()
-            connection.close()
-            return [before, show()]
-
-    connection_created.connect(on_connect)
-    request.addfinalizer(lambda: connection_created.disconnect(on_connect))
-    as_worker()
-    assert attempt(task.enqueue()).result == [["77s", "0"]] * 2
-    assert show()[1] == "5s"
 
 
 LOCAL_SETTER = """

@@ -9,7 +9,7 @@ from celery.backends.redis import RedisBackend
 from django.contrib.auth.models import Group
 
 from deploy.local import TREE
-from operations.celery import DurableTask, make_durable
+from operations.celery import make_durable
 from operations.celery.calls import connections, own_connection, receipts
 from operations.celery.main import writes
 from operations.states import deployments
@@ -57,20 +57,11 @@ def durable_app(broker):
         yield app
 
 
-@pytest.fixture(params=["make_durable", "DurableTask"])
-def either_app(request, broker, db):
-    class Tenants(Celery):
-        def send_task(self, name, args=None, kwargs=None, **options):
-            options["headers"] = {**(options.get("headers") or {}), "schema": "acme"}
-            return super().send_task(name, args, kwargs, **options)
-
+@pytest.fixture
+def app_with_db(durable_app, db):
+    """For calls that stay in the test's transaction, and that ``drain()`` runs."""
     Group.objects.all().delete()  # the roles of operators
-    base = DurableTask if request.param == "DurableTask" else None
-    with closing(Tenants("shop", task_cls=base, set_as_current=False, fixups=[])) as app:
-        if base is None:
-            make_durable(app)
-        app.conf.broker_url = broker.url
-        yield app
+    return durable_app
 
 
 class ProjectWithWorkers(HostProject):

@@ -24,9 +24,9 @@ def async_task(app, decorator=lambda function: function, **options):
 
 @pytest.mark.parametrize("has_backend", [False, True])
 @pytest.mark.parametrize("is_atomic", [False, True])
-def test_it_fails_with_an_explanation_also_in_a_replay(either_app, broker, has_backend, is_atomic):
-    either_app.conf.result_backend = broker.url if has_backend else None
-    result = async_task(either_app, sekali={"atomic": is_atomic}).delay()
+def test_it_fails_with_an_explanation_also_in_a_replay(app_with_db, broker, has_backend, is_atomic):
+    app_with_db.conf.result_backend = broker.url if has_backend else None
+    result = async_task(app_with_db, sekali={"atomic": is_atomic}).delay()
     drain(raise_errors=False)
     letter = DeadLetter.objects.get()
     assert "async def" in letter.message
@@ -86,7 +86,7 @@ def test_it_succeeds_if_the_pools_own_tracer_awaits_it(db, durable_app, monkeypa
 
 
 @pytest.mark.parametrize("options", [{}, {"bind": True, "autoretry_for": (OSError,)}])
-def test_the_list_of_tasks_names_it(either_app, options):
-    plain = declare(either_app, lambda *_: None, name="plain", **options)
-    assert "async def" in str(differences.describe(async_task(either_app, **options)))
+def test_the_list_of_tasks_names_it(app_with_db, options):
+    plain = declare(app_with_db, lambda *_: None, name="plain", **options)
+    assert "async def" in str(differences.describe(async_task(app_with_db, **options)))
     assert "async def" not in str(differences.describe(plain))

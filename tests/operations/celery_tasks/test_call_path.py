@@ -101,11 +101,10 @@ def test_the_commit_itself_has_the_full_list(echo):
     assert (payload["args"], payload["kwargs"], take(echo.app)) == ([[1]], {"page": 2}, [])
 
 
-def test_a_projects_test_sees_the_full_list(either_app, django_capture_on_commit_callbacks):
+def test_a_projects_test_sees_the_full_list(app_with_db, django_capture_on_commit_callbacks):
     """Its transaction never commits."""
-    options = {} if issubclass(either_app.Task, DjangoTask) else {"base": DjangoTask}
     with django_capture_on_commit_callbacks(execute=True):
-        declare(either_app, **options).delay_on_commit(ids := [])
+        declare(app_with_db, base=DjangoTask).delay_on_commit(ids := [])
         assert stored() == [[]]
         ids.append(1)
     assert stored() == [[1]]

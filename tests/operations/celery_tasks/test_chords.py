@@ -329,12 +329,12 @@ def test_forget_may_come_before_the_ending_is_stored(tasks, options):
     assert (row["state"], "s3cret" in str(row)) == ("done", False)
 
 
-def test_forget_by_id_erases_the_copy_with_either_sort_of_worker(either_app, broker):
-    either_app.conf.result_backend = broker.url
-    id = declare(either_app, lambda: "s3cret").delay().id
+def test_forget_by_id_erases_the_copy(app_with_db, broker):
+    app_with_db.conf.result_backend = broker.url
+    id = declare(app_with_db, lambda: "s3cret").delay().id
     testing.drain()
     assert kept_results() == (0, 1)
-    either_app.AsyncResult(id).forget()
+    app_with_db.AsyncResult(id).forget()
     assert kept_results() == (0, 0)
 
 

@@ -57,9 +57,9 @@ def events(caplog, name):
 
 
 @pytest.mark.quick
-def test_an_atomic_task_rolls_back(either_app, caplog):
-    either_app.conf.task_always_eager = True
-    assert task(either_app, sekali={"atomic": True})(fail).delay().state == "FAILURE"
+def test_an_atomic_task_rolls_back(app_with_db, caplog):
+    app_with_db.conf.task_always_eager = True
+    assert task(app_with_db, sekali={"atomic": True})(fail).delay().state == "FAILURE"
     assert count() == len(events(caplog, "task_options_ignored")) == 0
 
 
@@ -244,13 +244,13 @@ def test_one_test_stores_its_calls(app, request, settings, cache_server, fixture
         app.send_task(mail.name, ["ink"], key="ink")
 
 
-def test_eager_mode_returns_after_an_error(either_app):
-    either_app.conf.task_always_eager = True
-    broken = task(either_app)(fail)
+def test_eager_mode_returns_after_an_error(app_with_db):
+    app_with_db.conf.task_always_eager = True
+    broken = task(app_with_db)(fail)
     declaration.kind_of(broken)  # as at the start of a project
     with pytest.raises(KeyError), testing.stored_calls():
         broken.delay(), testing.drain()
-    assert either_app.conf.task_always_eager
+    assert app_with_db.conf.task_always_eager
 
 
 @pytest.mark.parametrize("why", ["task_always_eager", "memory://"])

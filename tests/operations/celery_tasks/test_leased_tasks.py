@@ -11,7 +11,7 @@ from operations.testing import drain
 pytestmark = pytest.mark.slow
 
 
-def test_on_failure_follows_the_rollback_and_the_release(either_app, locks):
+def test_on_failure_follows_the_rollback_and_the_release(app_with_db, locks):
     seen = []
 
     def on_failure(*_):
@@ -19,7 +19,7 @@ def test_on_failure_follows_the_rollback_and_the_release(either_app, locks):
 
     options = {"bind": True, "autoretry_for": (LeaseHeld,), "on_failure": on_failure}
 
-    @either_app.task(shared=False, sekali={"atomic": True}, **options)
+    @app_with_db.task(shared=False, sekali={"atomic": True}, **options)
     @leased("group:{name}", ttl=600, fenced=False)
     def create(self, name):
         Group.objects.create(name=name)
@@ -30,15 +30,15 @@ def test_on_failure_follows_the_rollback_and_the_release(either_app, locks):
     assert (DeadLetter.objects.get().error_type, seen) == ("LookupError", [(0, [])])
 
 
-def test_a_chain_goes_on_after_a_skip_and_an_unstored_retry_is_not_skipped(either_app, locks):
+def test_a_chain_goes_on_after_a_skip_and_an_unstored_retry_is_not_skipped(app_with_db, locks):
     seen = []
 
-    @either_app.task(shared=False)
+    @app_with_db.task(shared=False)
     @leased("a", ttl=600, fenced=False, if_held="skip")
     def poll():
         return "polled"
 
-    @either_app.task(shared=False)
+    @app_with_db.task(shared=False)
     def report(value):
         seen.append(value)
 
@@ -49,15 +49,15 @@ def test_a_chain_goes_on_after_a_skip_and_an_unstored_retry_is_not_skipped(eithe
     assert seen == [None]
 
 
-def test_a_waiting_call_keeps_its_chain_and_calls_no_on_failure(either_app, locks):
+def test_a_waiting_call_keeps_its_chain_and_calls_no_on_failure(app_with_db, locks):
     seen = []
 
-    @either_app.task(shared=False, sekali={"atomic": True}, on_failure=lambda *_: seen.append(0))
+    @app_with_db.task(shared=False, sekali={"atomic": True}, on_failure=lambda *_: seen.append(0))
     @leased("a", ttl=600, fenced=False)
     def poll():
         return "polled"
 
-    @either_app.task(shared=False)
+    @app_with_db.task(shared=False)
     def report(value):
         seen.append(value)
 
@@ -69,10 +69,10 @@ def test_a_waiting_call_keeps_its_chain_and_calls_no_on_failure(either_app, lock
     assert (seen, held_leases()) == (["polled"], [])
 
 
-def test_a_task_that_always_loses_its_lease_ends(either_app, locks):
+def test_a_task_that_always_loses_its_lease_ends(app_with_db, locks):
     mails = []
 
-    @either_app.task(shared=False, sekali={"atomic": True})
+    @app_with_db.task(shared=False, sekali={"atomic": True})
     @leased("a", ttl=600, fenced=False)
     def report():
         mails.append("sent")

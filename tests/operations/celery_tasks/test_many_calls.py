@@ -87,8 +87,8 @@ def test_ten_calls_count_as_ten_queries_in_each_transaction(call):
     assert not any("SAVEPOINT" in query["sql"] for query in (*during, *queries))
 
 
-def test_a_test_case_runs_the_same_statement_for_each_call(either_app):
-    task = declare(either_app)
+def test_a_test_case_runs_the_same_statement_for_each_call(app_with_db):
+    task = declare(app_with_db)
     task.delay(0)
     with CaptureQueriesContext(connection) as queries:
         for row in ROWS:

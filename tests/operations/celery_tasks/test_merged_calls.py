@@ -15,8 +15,8 @@ SOON, LATE = (datetime.now(UTC) + timedelta(days=days) for days in (1, 2))
 
 
 @pytest.fixture(params=[{}, {"debounce": 60}], ids=["unique", "debounce"])
-def task(request, either_app):
-    @either_app.task(name="index", shared=False, sekali={"unique": "all", **request.param})
+def task(request, app_with_db):
+    @app_with_db.task(name="index", shared=False, sekali={"unique": "all", **request.param})
     def index(): ...
 
     return index

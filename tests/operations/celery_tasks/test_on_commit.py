@@ -130,14 +130,14 @@ def test_the_call_has_the_tenant_that_its_caller_has_left(echo, settings):
     assert Operation.objects.values_list("scope", "captured").get() == ("acme", {"Tenant": "acme"})
 
 
-def test_the_call_has_the_parent_that_has_returned(either_app):
-    options = {} if issubclass(either_app.Task, DjangoTask) else {"base": DjangoTask}
+def test_the_call_has_the_parent_that_has_returned(app_with_db):
+    options = {"base": DjangoTask}
     parents = []
     child = celery_tasks.declare(
-        either_app, lambda self, _: parents.append(self.request.parent_id), bind=True, **options
+        app_with_db, lambda self, _: parents.append(self.request.parent_id), bind=True, **options
     )
     parent = celery_tasks.declare(
-        either_app, lambda: child.delay_on_commit(1), name="parent", sekali={"atomic": True}
+        app_with_db, lambda: child.delay_on_commit(1), name="parent", sekali={"atomic": True}
     )
     result = parent.delay()
     testing.drain()

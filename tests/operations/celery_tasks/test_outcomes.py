@@ -27,8 +27,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def task(either_app):
-    return lambda **options: partial(declare, either_app, **options)
+def task(app_with_db):
+    return lambda **options: partial(declare, app_with_db, **options)
 
 
 def test_a_wait_keeps_the_arguments_of_a_retry_and_its_chain(task):

@@ -51,9 +51,9 @@ def test_the_result_errbacks_and_signal_get_the_refusal(tasks, child, how):
     assert Operation.objects.get(pk=id).state == "failed"
 
 
-def test_an_errback_runs_without_a_result_backend(either_app, settings):
+def test_an_errback_runs_without_a_result_backend(app_with_db, settings):
     settings.SEKALI_MIDDLEWARE = [f"{__name__}.Refusing"]
-    tasks = Tasks(either_app)
+    tasks = Tasks(app_with_db)
     result = tasks.part.apply_async(["before"], link_error=tasks.body.s())
     testing.drain()
     assert (result.state, tasks.bodies) == ("FAILURE", [result.id])

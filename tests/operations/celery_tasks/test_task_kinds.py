@@ -2,13 +2,12 @@
 
 import inspect
 import math
-from dataclasses import replace
 from functools import wraps
 
 import pytest
 
 from operations import operation
-from operations.celery.tasks import declaration, durability
+from operations.celery.tasks import declaration
 from operations.diagnostics.doctor.work import check_time_limits
 from operations.kinds import registry
 from operations.models import Operation
@@ -25,40 +24,16 @@ def task_of(app, **options):
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_a_kind_gives_true_answers_about_its_task(either_app, atomic):
-    kind = declaration.kind_of(task_of(either_app, sekali={"atomic": atomic}))
+def test_a_kind_gives_true_answers_about_its_task(app_with_db, atomic):
+    kind = declaration.kind_of(task_of(app_with_db, sekali={"atomic": atomic}))
     assert kind.task.signature() == inspect.signature(ship)
-    assert kind.runs_on_celery_worker == (either_app in durability.applications)
     assert (kind.atomic, kind.handler_in_transaction) == (atomic, False)
     assert kind.time_limit == kind.soft_time_limit == math.inf
 
 
 def test_an_operation_has_no_task():
     kind = operation("ship")(ship).kind
-    assert (kind.task, kind.runs_on_celery_worker, kind.handler_in_transaction) == (
-        None,
-        False,
-        True,
-    )
-
-
-def test_the_attributes_that_moved_to_the_task_can_still_be_read(durable_app):
-    of_task, other = declaration.kind_of(task_of(durable_app)), operation("ship")(ship).kind
-    expected = {"relayed": (True, False), "reruns_lost": (True, True)}
-    expected["parameters"] = of_task.task.signature, None
-    for name in ("by_name", "doubtful_names", "edited", "renewal"):
-        expected[name] = getattr(of_task.task, name), None
-    for name, values in expected.items():
-        with pytest.warns(DeprecationWarning, match=f"Kind.{name} is deprecated"):
-            assert (getattr(of_task, name), getattr(other, name)) == values
-
-
-def test_the_attributes_that_moved_to_the_task_are_still_arguments(durable_app):
-    of_task, other = declaration.kind_of(task_of(durable_app)), operation("ship")(ship).kind
-    with pytest.warns(DeprecationWarning, match="is deprecated"):  # noqa: PT031
-        assert not replace(of_task, reruns_lost=False).task.reruns_lost
-        assert replace(other, relayed=True).runs_on_celery_worker
-        assert replace(other, relayed=False, parameters=None).task is None
+    assert (kind.task, kind.handler_in_transaction) == (None, True)
 
 
 def test_doctor_copes_with_a_project_without_any_time_limit(durable_app, db, monkeypatch):

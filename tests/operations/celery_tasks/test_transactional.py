@@ -144,9 +144,9 @@ def test_a_link_stays_in_the_transaction(audit, echo):
     assert not Operation.objects.exists()
 
 
-def test_a_call_stays_in_the_transaction_of_a_test_case(either_app, caplog):
+def test_a_call_stays_in_the_transaction_of_a_test_case(app_with_db, caplog):
     with rolled_back():
-        declare(either_app, sekali={"transactional": False}).delay(1)
+        declare(app_with_db, sekali={"transactional": False}).delay(1)
         assert stored() == [1]
     assert stored() == dropped(caplog) == []
 

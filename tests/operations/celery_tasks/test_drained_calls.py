@@ -1,4 +1,4 @@
-"""What must be the same with ``make_durable()`` and with ``DurableTask``. ``drain()`` runs them."""
+"""What Celery's features do with stored calls. ``drain()`` runs them."""
 
 import asyncio
 import io
@@ -10,8 +10,7 @@ from unittest import mock
 from uuid import UUID
 
 import pytest
-from celery import chord, group
-from celery.app.task import Context
+from celery import Celery, chord, group
 from celery.exceptions import ChordError, TaskRevokedError, WorkerLostError
 from django.contrib.auth.models import Group
 from django.core.management import CommandError, call_command
@@ -22,6 +21,7 @@ from uuid_utils.compat import uuid7
 
 from operations import Enqueuer, operation, testing
 from operations.bulk_actions.run_again import run_again
+from operations.celery import make_durable
 from operations.celery.child import tracing
 from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration, differences
@@ -41,8 +41,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def task(either_app):
-    return lambda **options: partial(declare, either_app, **options)
+def task(app_with_db):
+    return lambda **options: partial(declare, app_with_db, **options)
 
 
 @pytest.fixture
@@ -51,8 +51,8 @@ def echo(task):
 
 
 @pytest.fixture
-def backend(either_app, broker):
-    either_app.conf.result_backend = broker.url
+def backend(app_with_db, broker):
+    app_with_db.conf.result_backend = broker.url
 
 
 def everything_stored():
@@ -73,10 +73,17 @@ def command(*arguments):
     return out.getvalue()
 
 
-def test_a_header_from_the_applications_send_task_arrives(task):
-    result = task(bind=True, name="t")(lambda self: self.request.headers["schema"]).delay()
-    testing.drain()
-    assert result.get() == "acme"
+def test_a_header_from_the_applications_send_task_arrives(broker, db):
+    class Tenants(Celery):
+        def send_task(self, name, args=None, kwargs=None, **options):
+            options["headers"] = {**(options.get("headers") or {}), "schema": "acme"}
+            return super().send_task(name, args, kwargs, **options)
+
+    with Tenants("shop", broker=broker.url, set_as_current=False, fixups=[]) as app:
+        make_durable(app)
+        result = declare(app, lambda self: self.request.headers["schema"], bind=True).delay()
+        testing.drain()
+        assert result.get() == "acme"
 
 
 def test_every_retry_of_a_run_is_kept_under_one_task_id(task):
@@ -239,71 +246,62 @@ def test_children_and_on_message_without_a_backend(task, echo):
 
 @pytest.mark.usefixtures("backend")
 @pytest.mark.parametrize("order", [1, -1])
-def test_with_a_backend_a_group_may_mix_durable_and_plain_tasks(either_app, task, echo, order):
+def test_with_a_backend_a_group_may_mix_durable_and_plain_tasks(app_with_db, task, echo, order):
     plain = task(name="plain", sekali=False)(lambda: 2)
     result = group([echo.s(1), plain.s()][::order]).delay()
 
     def work():
         testing.drain()
-        either_app.backend.mark_as_done(result.results[::order][1].id, 2)  # as its worker would
+        app_with_db.backend.mark_as_done(result.results[::order][1].id, 2)  # as its worker would
 
     assert result.get(timeout=PATIENCE, on_interval=work) == [1, 2][::order]
 
 
 @pytest.mark.usefixtures("backend")
-def test_with_a_backend_a_task_can_be_replaced_by_a_group(either_app, task, echo):
-    """``DurableTask`` leaves the parts of the chord to Celery, whose worker this test plays."""
+def test_with_a_backend_a_task_can_be_replaced_by_a_group(task, echo):
     result = task(name="t", bind=True)(lambda self: self.replace(group(echo.s(1)))).delay()
     testing.drain()
-    if Operation.objects.count() == 1:
-        assert result.state == "PENDING"
-        either_app.backend.mark_as_done(result.id, [1])
     assert result.get(timeout=PATIENCE) == [1]
 
 
 @pytest.mark.usefixtures("backend")
-def test_a_failing_chord_raises_what_celery_does(either_app, task, echo):
+def test_a_failing_chord_raises_what_celery_does(task, echo):
     part = task(name="broken")(lambda: 1 / 0).s()
     result = chord([part], echo.s()).delay()
     testing.drain(raise_errors=False)
-    if not Operation.objects.exists():  # ``DurableTask`` leaves the part to Celery's worker
-        with either_app.connection_for_write() as broker, broker.channel() as channel:
-            message = channel.basic_get("celery", no_ack=True)
-        request = Context(message.headers | message.payload[2])
-        either_app.backend.mark_as_failure(request.id, ZeroDivisionError(), request=request)
     with pytest.raises((ChordError, ZeroDivisionError)):
         result.get(timeout=PATIENCE)
     assert "ZeroDivisionError" in repr(result.result)
 
 
 @pytest.mark.usefixtures("backend")
-def test_with_a_backend_ignore_result_forget_and_children(either_app, task, echo):
+def test_with_a_backend_ignore_result_forget_and_children(app_with_db, task, echo):
     ignored = echo.apply_async(["value-1"], ignore_result=True)
     parent = task(name="parent")(lambda: echo.delay("x" * 300_000).id).delay()
     testing.drain()
     assert [(each.id, len(each.get())) for each in parent.children] == [(parent.get(), 300_000)]
     parent.forget()
-    assert parent.state == either_app.AsyncResult(parent.id).state == "PENDING"
+    assert parent.state == app_with_db.AsyncResult(parent.id).state == "PENDING"
     assert (ignored.result, "value-1" in everything_stored()) == (None, False)
 
 
 @pytest.mark.usefixtures("backend")
-def test_an_atomic_task_commits_once_and_only_then_tells_the_backend(either_app, task):
+def test_an_atomic_task_commits_once_and_only_then_tells_the_backend(app_with_db, task):
     @task(sekali={"atomic": True})
     def create(name):
         return Group.objects.create(name=name).name
 
-    depths, store = [], either_app.backend.store_result
+    depths, store = [], app_with_db.backend.store_result
 
     def store_result(*args, **options):
         depths.append(len(connection.atomic_blocks))
         return store(*args, **options)
 
     result = create.delay("once")
-    with mock.patch.object(either_app.backend, "store_result", store_result):
+    with mock.patch.object(app_with_db.backend, "store_result", store_result):
         testing.drain(crash=True)
     assert set(depths) == {len(connection.atomic_blocks)}
-    assert (either_app.AsyncResult(result.id).result, Group.objects.count()) == ("once", 1)
+    assert (app_with_db.AsyncResult(result.id).result, Group.objects.count()) == ("once", 1)
 
 
 @pytest.mark.usefixtures("backend")
@@ -469,8 +467,8 @@ def test_a_task_with_its_own_strategy_is_left_to_celery(task):
     assert "own strategy" in described["differences"][0]
 
 
-def test_sekali_tasks_names_a_base_class_that_takes_a_lock(either_app, task):
-    class Once(either_app.Task):
+def test_sekali_tasks_names_a_base_class_that_takes_a_lock(app_with_db, task):
+    class Once(app_with_db.Task):
         def apply_async(self, *args, **options):
             self.acquire_lock()
             return super().apply_async(*args, **options)
@@ -479,24 +477,14 @@ def test_sekali_tasks_names_a_base_class_that_takes_a_lock(either_app, task):
     assert any("Once has its own way of calling it. If that takes a lock" in each for each in lines)
 
 
-def test_a_row_of_the_last_release_runs(task):
+def test_a_row_without_sekalis_notes_runs(task):
     add = task(name="add", bind=True)(lambda self, x, y: [x + y, self.request.headers["own"]])
     route, id = {"exchange": "", "routing_key": "celery", "priority": None}, uuid7()
     request = {"id": str(id), "task": "add", "retries": 0, "own": 1, "delivery_info": route}
-    # That release stored a call through the kind's own ``enqueue()``.
     enqueuer = Enqueuer(declaration.kind_of(add), {"id": id})
     enqueuer.enqueue(args=[1], kwargs={"y": 2}, celery=request)
     testing.drain()
     assert add.AsyncResult(str(id)).get() == [3, 1]
-
-
-def test_sekali_tasks_names_what_sekali_worker_lacks(either_app):
-    either_app.steps["worker"].add("django_structlog.celery.steps:DjangoStructLogInitStep")
-    lost = list(differences.lost_on_sekali_worker(either_app))
-    assert [each for each in lost if "bootstep" in each] == [
-        "the bootstep django_structlog.celery.steps:DjangoStructLogInitStep"
-    ]
-    assert "request.properties, which is empty" in lost
 
 
 def test_waiting_calls_are_listed_and_cancelled(task, echo):
@@ -546,17 +534,17 @@ def test_a_failed_call_runs_again_with_its_retries_and_without_its_key(task):
 
 
 @pytest.mark.parametrize(("last", "category"), [(OSError, "dependency"), (KeyError, "bug")])
-def test_a_task_that_runs_out_of_retries_is_no_bug(either_app, last, category):
+def test_a_task_that_runs_out_of_retries_is_no_bug(app_with_db, last, category):
     def fetch(task):
         raise last if task.request.retries else OSError
 
-    declare(either_app, fetch, bind=True, autoretry_for=[OSError], max_retries=1).delay()
+    declare(app_with_db, fetch, bind=True, autoretry_for=[OSError], max_retries=1).delay()
     testing.drain(skip_waits=True, raise_errors=False)
     assert DeadLetter.objects.get().category == category
 
 
-def test_a_test_can_list_the_waiting_calls_of_a_task(either_app):
-    remind = declare(either_app, lambda who, at: f"{who} {at}")
+def test_a_test_can_list_the_waiting_calls_of_a_task(app_with_db):
+    remind = declare(app_with_db, lambda who, at: f"{who} {at}")
     assert testing.enqueued(remind) == []
     remind.delay("ada", at=(noon := datetime(2026, 1, 1, 12, tzinfo=UTC)))
     calls = [{"args": ["ada"], "kwargs": {"at": noon}}]

@@ -1,4 +1,4 @@
-"""What a durable task gains, and which calls stay with Celery."""
+"""What a durable task gains in a project without a result backend."""
 
 import asyncio
 import copy
@@ -7,7 +7,7 @@ from datetime import timedelta
 from unittest import mock
 
 import pytest
-from celery import Celery, beat
+from celery import beat
 from celery.app.control import Control
 from celery.exceptions import Reject, TaskRevokedError
 from celery.result import EagerResult
@@ -17,23 +17,18 @@ from django.db import connection, transaction
 from django.utils import translation
 
 from operations import KeyReused, NotAccepting, operation, testing
-from operations.celery import DurableTask
 from operations.celery.tasks import declaration, differences
 from operations.controls.load_shedding import LoadShedding
 from operations.diagnostics.figures import kind_history
 from operations.diagnostics.figures.history import progress_text
-from operations.kinds.kind import NO_LIMIT
 from operations.models import DeadLetter, Operation
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 
 @pytest.fixture
-def app():
-    Group.objects.all().delete()  # the roles of operators
-    with Celery("shop", task_cls=DurableTask, set_as_current=False, fixups=[]) as app:
-        app.conf.broker_url = "memory://"
-        yield app
+def app(app_with_db):
+    return app_with_db
 
 
 @pytest.fixture
@@ -47,15 +42,6 @@ def task(app):
 @pytest.fixture
 def add(task):
     return task(name="add")(plus)
-
-
-@pytest.fixture
-def left_to_celery():
-    """The task and the reason of each such log line."""
-    lines = []
-    with mock.patch("operations.celery.caller.left_out.log") as log:
-        log.warning.side_effect = lambda _, extra: lines.append((extra["task"], extra["reason"]))
-        yield lines
 
 
 def plus(x, y=1):
@@ -150,7 +136,7 @@ def test_a_retry_counts_as_an_error_only_with_an_exception(task, options, errors
 def test_reject(task, requeue, state):
     errors = [Reject("busy", requeue=requeue)]
 
-    @task()
+    @task(acks_late=True)
     def once():
         if errors:
             raise errors.pop()
@@ -215,12 +201,13 @@ def test_revoke(add):
         result.get()
 
 
-def test_control_revoke_cancels_operations_and_broadcasts_the_rest(app, add):
+def test_control_revoke_cancels_stored_calls_and_broadcasts_all_ids(app, add):
     one, two, spared = (add.delay(number) for number in range(3))
     with mock.patch.object(Control, "broadcast") as broadcast:
         app.control.revoke(one.id, terminate=True)
         app.control.revoke([two.id, "on Celery"])
-    assert [each.kwargs["arguments"]["task_id"] for each in broadcast.mock_calls] == [["on Celery"]]
+    sent = [each.kwargs["arguments"]["task_id"] for each in broadcast.mock_calls]
+    assert sent == [one.id, [two.id, "on Celery"]]
     testing.drain()
     assert [each.state for each in (one, two, spared)] == ["REVOKED", "REVOKED", "SUCCESS"]
 
@@ -282,50 +269,13 @@ def test_middleware_covers_hooks_retries_and_chains(settings, task):
     assert seen == ["de"] * 6
 
 
-@pytest.mark.parametrize(("broker", "priority"), [("redis://", -3), ("amqp://", 3)])
-def test_options_of_a_call(app, task, broker, priority):
-    app.conf.broker_url = broker  # never connected to
-    add = task(rate_limit="10/m", sekali={"queues": ["urgent"]})(plus)
+@pytest.mark.parametrize(("url", "priority"), [("redis://", -3), ("amqp://", 3)])
+def test_options_of_a_call(app, add, url, priority):
+    app.conf.broker_url = url  # never connected to, since the test doesn't commit
     add.apply_async([1], countdown=60, expires=120, priority=3, queue="urgent")
-    row, kind = Operation.objects.get(), declaration.kind_of(add, "urgent")
-    assert (row.kind, row.priority) == (kind.name, priority)
+    row = Operation.objects.get()
+    assert (row.kind, row.queue, row.priority) == ("celery:add", "urgent", priority)
     assert row.expires_at - row.run_after == timedelta(seconds=60)
-    assert (kind.queue, kind.rate, kind.time_limit) == ("urgent", "10/m", NO_LIMIT)
-
-
-@pytest.mark.parametrize(
-    "options", [{"chord": {"task": "x"}}, {"queue": "other"}, {"time_limit": 5}, {"exchange": "x"}]
-)
-def test_what_cannot_be_durable_is_left_to_celery_and_logged(app, add, options, left_to_celery):
-    with mock.patch.object(app, "send_task", wraps=app.send_task) as send:
-        add.apply_async([1], **options)
-        with pytest.raises(ValueError, match="cannot have a key"):
-            add.apply_async([1], key="k", **options)
-    assert send.call_count == len(left_to_celery) == 1
-    assert options.items() <= send.call_args.kwargs.items()
-    assert not Operation.objects.exists()
-
-
-@pytest.mark.parametrize("protocol", [1, 2])
-def test_calls_that_go_around_the_task_are_logged(app, task, add, left_to_celery, protocol):
-    app.conf.task_protocol = protocol
-    for each in (add, task(name="plain", sekali=False)(plus)):
-        each.delay(1)
-        app.send_task(each.name, [1])
-        each.map([1]).delay()
-        each.starmap([[1, 2]]).delay()
-        each.chunks([[1, 2]], 1).apply_async()
-    ways = "send_task()", "map()", *["starmap() or chunks()"] * 2
-    assert left_to_celery == [("add", f"it is called through {way}") for way in ways]
-
-
-def test_a_librarys_task_that_needs_pickle_is_left_to_celery(task, left_to_celery):
-    approx = task(serializer="pickle")(pytest.approx)
-    approx.delay(1)
-    assert left_to_celery == [(approx.name, "its library serializes it with pickle")]
-    described = differences.describe(approx)
-    assert not described["durable"]
-    assert "stays with Celery" in described["differences"][0]
 
 
 def test_eager_mode_and_direct_calls_need_no_database(app, add, django_assert_num_queries):
@@ -340,7 +290,8 @@ def test_eager_mode_and_direct_calls_need_no_database(app, add, django_assert_nu
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"serializer": "pickle"}, "sekali=False"),
+        ({"sekali": {"queues": ["urgent"]}}, "no option 'queues'"),
+        ({"sekali": {"keep_arguments": 3600}}, "keep_arguments takes a timedelta"),
         ({"sekali": {"max_retries": 1}}, "no option 'max_retries'"),
         ({"sekali": {"resource": "{z}"}}, "names 'z'"),
         ({"sekali": {"unique": True}}, "unique takes a string"),
@@ -355,8 +306,8 @@ def test_what_cannot_work_is_refused(task, options, message):
     assert message in differences.describe(add)["differences"][0]
 
 
-def test_a_task_can_stay_on_celery(app, task):
-    add = task(sekali=False, serializer="pickle")(plus)
-    with mock.patch.object(app, "send_task") as send:
-        assert add.delay(1) is send.return_value
+def test_a_task_can_stay_on_celery(task):
+    add = task(sekali=False)(plus)
+    add.delay(1)
+    assert not Operation.objects.exists()
     assert not differences.describe(add)["durable"]
