@@ -17,8 +17,8 @@ from django.db import connections, models, transaction
 from operations.errors import BadPayload
 from operations.housekeeping.own_structure import data_in_column
 from operations.housekeeping.personal_text import PersonalText
-from operations.kinds import step_secrets
-from operations.models import Operation, Step
+from operations.kinds import encrypted_responses, step_secrets
+from operations.models import Operation, Step, StoredResponse
 from sekali.routing import home_of
 
 Table = type[models.Model]
@@ -88,6 +88,8 @@ def _search_table(table: Table, text: PersonalText) -> Iterator[Hit]:
     columns = ", ".join(f'"{field.column}"' for field in fields)
     patterns = [[f"%{part}%" for part in parts] for parts in text.plain_parts]
     conditions = ["content ILIKE ALL(%s::text[])"] * len(patterns)
+    if table is StoredResponse:
+        conditions.append("encrypted IS NOT NULL")
     sql = f"""
     SELECT "{table._meta.pk.column}", {call}, {columns} FROM (
         SELECT *, concat_ws(' ', {", ".join(map(_as_text, fields))}) COLLATE "C" AS content
@@ -100,6 +102,8 @@ def _search_table(table: Table, text: PersonalText) -> Iterator[Hit]:
             row = dict(zip(names, values, strict=True))
             if table is Step:
                 row["result"] = _readable(row["result"])
+            if table is StoredResponse and (encrypted := row.pop("encrypted")):
+                row["body"] = encrypted_responses.users_data(encrypted, row["body"])
             data = {name: data_in_column(model, name, value) for name, value in row.items()}
             distinct = frozenset(name for name in row if text.is_distinctly_in(row[name]))
             if distinct or text.is_part_of(list(data.values())):

@@ -19,12 +19,11 @@ from typing import Any, NamedTuple
 from django.db import Error, connection
 
 from locks.transactions import commit_hooks, is_in_test_case
-from operations.idempotency import form_messages, request_end, responses
+from operations.idempotency import request_end, responses
 from operations.idempotency.form_identity import SentForm
 from operations.idempotency.form_protection import Ending, Unprotected
 from operations.idempotency.form_result import Before, FormResult
-from operations.idempotency.responses import Encrypted, TakenKey
-from operations.models.stored_response import RECEIVED_PAGE
+from operations.idempotency.responses import TakenKey
 
 
 class Form(NamedTuple):
@@ -60,10 +59,8 @@ class FirstClick:
             # Let the request count as running during its ``on_commit`` callbacks, so that
             # JavaScript still gets 422 if it sends other content with the same key.
             is_busy = True
-        encrypted = self._encrypted(response, result)
-        for_script = response.get("Content-Type", ""), None
-        plain = ("text/html; charset=utf-8", RECEIVED_PAGE) if form.is_navigation else for_script
-        taken.store_form(encrypted, *plain, is_page=is_page, is_busy=is_busy, has_ended=has_ended)
+        encrypted = result.encrypted(response.status_code, form.sent.secret)
+        taken.store(encrypted, response, is_page=is_page, is_busy=is_busy, has_ended=has_ended)
         if result.body is None:
             response.add_post_render_callback(partial(self._store_page, result))
         if is_busy:
@@ -72,10 +69,6 @@ class FirstClick:
                 connection.on_commit(self._note_hooks)
         elif not has_ended:
             connection.on_commit(taken.store_end, robust=True)
-
-    def _encrypted(self, response: Any, result: FormResult) -> Encrypted:
-        data = self._form.sent.cipher.encrypt(result.to_bytes())
-        return Encrypted(response.status_code, data, form_messages.without_texts(result.messages))
 
     def _note_hooks(self) -> None:
         self._has_run_hooks = True
@@ -93,7 +86,7 @@ class FirstClick:
                 # Store only the names that the view put into the template's context. Middleware
                 # adds its own again for a duplicate request.
                 result.context = unrendered.context
-                encrypted = self._encrypted(response, result)
+                encrypted = result.encrypted(response.status_code, form.sent.secret)
                 self._taken.store_page(encrypted, is_page=form.is_page(response))
             else:
                 self._taken.free()

@@ -8,18 +8,16 @@ A key in the view's ``field`` takes the place of the token.
 import hashlib
 import uuid
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from django.http import HttpRequest
 
 from operations.idempotency import form_tokens
 from operations.idempotency.content import CSRF_FIELD, BodyTooLarge, Content
+from operations.idempotency.form_result import secret_of
 from operations.idempotency.identity import Identity
 from operations.kinds import seals
 from operations.models import StoredResponse
-
-if TYPE_CHECKING:
-    from operations.kinds.encryption import Cipher
 
 
 class Visitor(NamedTuple):
@@ -51,12 +49,15 @@ class SentForm(NamedTuple):
     key: str
     token: str
     fingerprint: str
-    cipher: "Cipher"
     visitor: Visitor
     #: How many decorated views the request has already called. Each call gets a row of its own.
     earlier_views: int
     #: Makes an identity from a key and further strings, and adds the request's user and scope.
     identify: Callable[[str, list[str]], Identity]
+
+    @property
+    def secret(self) -> str:
+        return secret_of(self.key or self.token, self.fingerprint)
 
     def identity(self) -> Identity:
         """Return an identity that includes the content, since an edited form is a new action."""

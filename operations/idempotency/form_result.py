@@ -1,39 +1,32 @@
 """The result of a form's first click: its response, cookies, messages and session changes.
 
-A duplicate request gets that result instead of running the view.
+A duplicate request gets that result instead of running the view. The response to an API request is
+stored in the same format, with only its headers and body.
 """
 
 import json
 from collections import defaultdict
-from dataclasses import dataclass
-from functools import cache
+from dataclasses import dataclass, field
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from django.http import HttpRequest, HttpResponse
 from django.template.response import SimpleTemplateResponse
 
 from operations.idempotency import form_messages, form_tokens, responses
 from operations.idempotency.form_session import SessionWatch
+from operations.idempotency.responses import Encrypted
+from operations.kinds import encrypted_responses
 from operations.models import StoredResponse
 from sekali import lazy
-
-if TYPE_CHECKING:
-    from operations.kinds.encryption import Cipher
 
 #: The JSON form of django-csp's ``NONCE`` constant, which a response's policy may contain.
 _CSP_NONCE = {"django-csp": "nonce"}
 
 
-def cipher_for(key: str, fingerprint: str) -> "Cipher":
-    """Return the cipher for the result of a form with this key or token, and this content."""
-    return _cipher_class()(f"form result {key} {fingerprint}")
-
-
-@cache
-def _cipher_class() -> type["Cipher"]:
-    """Import ``Cipher`` on first use, so that only forms load the large ``cryptography``."""
-    return resolve_name("operations.kinds.encryption:Cipher")  # type: ignore[no-any-return]
+def secret_of(key: str, fingerprint: str) -> str:
+    """Return what encrypts the response to a request with this key or token, and this content."""
+    return f"{key} {fingerprint}"
 
 
 class Before:
@@ -57,25 +50,25 @@ class FormResult:
     body: bytes | None
     headers: list[tuple[str, str]]
     #: The attributes with which a view's decorators tell middleware how to treat the response.
-    marks: dict[str, Any]
+    marks: dict[str, Any] = field(default_factory=dict)
     #: The name of a ``TemplateResponse``'s template, or None for another response.
-    template: Any
+    template: Any = None
     #: The nonce of the content security policy, which the page's scripts have.
-    nonce: str | None
+    nonce: str | None = None
     #: For each cookie of the response: its name, the browser's old value, the new value, the
     #: encoded new value and its attributes.
-    cookies: list[Any]
-    session_changes: str | None
-    session_key: str | None
-    messages: list[dict[str, Any]]
-    has_shown_messages: bool
+    cookies: list[Any] = field(default_factory=list)
+    session_changes: str | None = None
+    session_key: str | None = None
+    messages: list[dict[str, Any]] = field(default_factory=list)
+    has_shown_messages: bool = False
     #: The browser's CSRF secret before the view and after it.
-    csrf_secrets: list[str]
+    csrf_secrets: list[str] = field(default_factory=list)
     #: The CSRF token of the page that has sent the form.
-    token: str
+    token: str = ""
     #: The names in a ``TemplateResponse``'s context, each with whether its value was None. This is
     #: None without a context, and "unknown" in a row of 0.12.0.
-    context: dict[str, bool] | str | None
+    context: dict[str, bool] | str | None = None
 
     @classmethod
     def of(cls, before: Before, response: Any, token: str) -> Self:
@@ -109,17 +102,17 @@ class FormResult:
     def changes_browser(self) -> bool:
         return bool(self.cookies or self.session_changes)
 
-    def to_bytes(self) -> bytes:
+    def encrypted(self, status: int, secret: str) -> Encrypted:
         head = json.dumps(vars(self) | {"body": self.body is not None}, default=_as_json)
-        return b"\n".join([head.encode(), self.body or b""])
+        data, body = encrypted_responses.encrypt(head, self.body or b"", secret)
+        return Encrypted(status, data, body, form_messages.without_texts(self.messages))
 
     @classmethod
-    def stored_in(cls, first: StoredResponse, cipher: "Cipher") -> Self | None:
-        """Return the row's result, or None if there is none or this cipher can't decrypt it."""
-        data = first.encrypted and cipher.decrypt(bytes(first.encrypted))
-        if not data:
+    def stored_in(cls, first: StoredResponse, secret: str) -> Self | None:
+        """Return the row's result, or None if there is none or it can't be decrypted."""
+        if not (parts := encrypted_responses.decrypt(first.encrypted, first.body, secret)):
             return None
-        head, _, body = data.partition(b"\n")
+        head, body = parts
         values = {"context": "unknown"} | json.loads(head, object_hook=_from_json)
         values["body"] = body if values["body"] else None
         return cls(**{name: values[name] for name in cls.__dataclass_fields__})

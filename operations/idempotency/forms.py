@@ -30,7 +30,7 @@ from operations.idempotency import (
 from operations.idempotency.first_click import FirstClick, Form
 from operations.idempotency.form_identity import SentForm, Visitor
 from operations.idempotency.form_protection import Ending, Unprotected
-from operations.idempotency.form_result import Before, FormResult, cipher_for
+from operations.idempotency.form_result import Before, FormResult
 from operations.idempotency.identity import Identity
 from operations.idempotency.plain import PlainRequest
 from operations.idempotency.responses import Incoming, StillRunning, TakenKey
@@ -105,13 +105,11 @@ class FormRequest(PlainRequest):
         if not (key or (token and self._is_navigation)):
             return None
         content = self._fingerprint
-        # Make the cipher now, so that a missing library raises before the view does any work.
-        cipher = cipher_for(key or token, content)
         visitor = Visitor.guest(self._before.csrf_secret, key, token) if is_guest else Visitor()
         # An ordinary submission gets a row for each decorated view that it calls. A form from
         # JavaScript gets one row in all, because a second row would look like an edited form.
         earlier = self._call.number if self._is_navigation else 0
-        self._sent = SentForm(key, token, content, cipher, visitor, earlier, self._identity_of)
+        self._sent = SentForm(key, token, content, visitor, earlier, self._identity_of)
         if self._starts_with_key_alone:
             return self._sent.identity_of_key()
         return self._sent.identity()
@@ -134,7 +132,7 @@ class FormRequest(PlainRequest):
     def _store_response(self, taken: TakenKey, response: Any) -> None:
         self._has_stored = True
         if responses.is_too_large(response):
-            taken.store(response)
+            super()._store_response(taken, response)
         else:
             form = Form(self._before, self._sent, self._is_navigation, self._decide, self._is_page)
             FirstClick(form, taken).store(response)
@@ -178,7 +176,7 @@ class FormRequest(PlainRequest):
     # Row 3: a duplicate request that arrives soon enough gets the first click's stored result.
 
     def _decrypt(self, first: StoredResponse, _key: str) -> None:
-        result = FormResult.stored_in(first, self._sent.cipher)
+        result = FormResult.stored_in(first, self._sent.secret)
         has_response = result is not None and result.body is not None
         if not has_response and responses.is_busy(first):
             raise StillRunning
@@ -265,7 +263,7 @@ class FormRequest(PlainRequest):
 
     def _comes_from_response(self, first: StoredResponse) -> bool:
         """Whether the form has another CSRF token, which shows that it was rendered again."""
-        result = FormResult.stored_in(first, self._sent.cipher)
+        result = FormResult.stored_in(first, self._sent.secret)
         return result is not None and result.token != self._sent.token
 
     # Row 7: a form that is resubmitted with other content runs the view again. ``script_forms`` has

@@ -34,7 +34,7 @@ from operations.http.problem import ApiProblem
 from operations.http.view_writes import KEY_IS_USED, is_marked_non_atomic
 from operations.idempotency import responses, sent_key
 from operations.idempotency.content import Content, fingerprint
-from operations.idempotency.form_result import FormResult, cipher_for
+from operations.idempotency.form_result import FormResult, secret_of
 from operations.idempotency.identity import Identity, identify
 from operations.idempotency.options import NEEDS_MARK, Options
 from operations.idempotency.responses import Incoming, TakenKey
@@ -274,13 +274,11 @@ class KeyedRequest(ABC):
         return responses.take(incoming)
 
     def _decrypt(self, first: StoredResponse, key: str) -> None:
-        """Put the decrypted headers and body of a form's stored response on ``first``.
-
-        This serves a repeat that is not handled as a form, as when its key is in a header.
+        """Put the decrypted headers and body of the stored response on ``first``.
 
         :raises ApiProblem: the response is missing or can't be decrypted
         """
-        result = FormResult.stored_in(first, cipher_for(key, self._fingerprint))
+        result = FormResult.stored_in(first, secret_of(key, self._fingerprint))
         if result is None or result.body is None:
             raise responses.not_stored(first)
         first.headers, first.body = responses.without_cookies(result.headers), result.body
@@ -352,7 +350,12 @@ class KeyedRequest(ABC):
             db.on_commit(store_later_calls, robust=True)
 
     def _store_response(self, taken: TakenKey, response: Any) -> None:
-        taken.store(response)
+        if responses.is_too_large(response):
+            taken.store_too_large(response.status_code)
+            return
+        result = FormResult(response.content, responses.without_cookies(response.items()))
+        secret = secret_of(taken.identity.key, self._fingerprint)
+        taken.store(result.encrypted(response.status_code, secret), response)
 
     def _count(self, metric: str, label: str) -> None:
         match = self._request.resolver_match

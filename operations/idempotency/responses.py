@@ -71,22 +71,21 @@ WHERE id = %s AND created_at = %s AND pg_try_advisory_xact_lock(%s)
 # Matches only this request's row. The id is not enough: after an operator has freed the key, a
 # later request can have the same id.
 _OWN_ROW = "id = %s AND created_at = %s::timestamptz"
-_STORE = f"""
+_STORE_STATUS = f"""
 UPDATE operations_storedresponse
-SET status = %s, headers = %s, body = %b, calls = %s,
-    fingerprint = COALESCE(%s, fingerprint), ended_at = clock_timestamp()
+SET status = %s, calls = %s, fingerprint = COALESCE(%s, fingerprint), ended_at = clock_timestamp()
 WHERE {_OWN_ROW}
 """  # noqa: S608
-_STORE_FORM = f"""
+_STORE = f"""
 UPDATE operations_storedresponse
-SET status = %s, encrypted = %b, messages = %s, headers = %s, body = %b, calls = %s,
+SET status = %s, encrypted = %b, body = %b, messages = %s, headers = %s, calls = %s,
     fingerprint = COALESCE(%s, fingerprint), ended_at = CASE WHEN %s THEN clock_timestamp() END,
     is_page = %s, content_expires_at = clock_timestamp() + %s::interval,
     busy_until = clock_timestamp() + %s::interval
 WHERE {_OWN_ROW}
 """  # noqa: S608
 _STORE_PAGE = f"""
-UPDATE operations_storedresponse SET status = %s, encrypted = %b, messages = %s,
+UPDATE operations_storedresponse SET status = %s, encrypted = %b, body = %b, messages = %s,
     is_page = %s, content_expires_at = clock_timestamp() + %s::interval
 WHERE {_OWN_ROW} AND encrypted IS NOT NULL
 """  # noqa: S608
@@ -151,14 +150,16 @@ class StillRunning(ApiProblem):
 
 
 class Encrypted(NamedTuple):
-    """A form's encrypted result, with the status and the messages' levels that the admin shows."""
+    """An encrypted response, with the status and the messages' levels that the admin shows."""
 
     status: int
     data: bytes
+    secret: bytes
     messages: list[dict[str, Any]]
 
-    def values(self) -> tuple[int, bytes, str | None]:
-        return self.status, self.data, json.dumps(self.messages) if self.messages else None
+    def values(self) -> tuple[int, bytes, bytes, str | None]:
+        messages = json.dumps(self.messages) if self.messages else None
+        return self.status, self.data, self.secret, messages
 
 
 def uses_key(response: Any) -> bool:
@@ -266,38 +267,30 @@ class TakenKey:
         #: The ids of the request's calls. Some of them may never get a row.
         self.calls: set[UUID] = set() if incoming.is_atomic else _StoredAtOnce(self.store_calls)
 
-    def store(self, response: Any) -> None:
-        """Store a rendered response, without its cookies."""
-        if is_too_large(response):
-            log_not_stored("It is streamed or larger than 1 MiB, so a repeat gets 409.")
-            self.store_status(response.status_code, self._final_fingerprint())
-            return
-        headers = json.dumps(without_cookies(response.items()))
-        content = response.status_code, headers, response.content
-        self._write(_STORE, *content, array(self.calls), self._final_fingerprint())
-
-    def store_form(
+    def store(
         self,
         result: Encrypted,
-        content_type: str,
-        body: bytes | None,
+        response: Any,
         *,
-        is_page: bool,
-        is_busy: bool,
-        has_ended: bool,
+        is_page: bool = False,
+        is_busy: bool = False,
+        has_ended: bool = True,
     ) -> None:
-        """Store a form's encrypted result.
+        """Store an encrypted response. Only its ``Content-Type`` stays readable.
 
-        :param body: a fixed text or None, which is not encrypted. Release 0.11.0 reads only this
         :param has_ended: whether to set ``ended_at`` now. Otherwise :meth:`store_end` follows
         """
         self._write(
-            _STORE_FORM,
+            _STORE,
             *result.values(),
-            *(json.dumps([("Content-Type", content_type)]), body),
+            json.dumps([("Content-Type", response.get("Content-Type", ""))]),
             *(array(self.calls), self._final_fingerprint(), has_ended),
             *(is_page, _PAGE_RETENTION if is_page else None, _BUSY_FOR if is_busy else None),
         )
+
+    def store_too_large(self, status: int) -> None:
+        log_not_stored("It is streamed or larger than 1 MiB, so a repeat gets 409.")
+        self.store_status(status, self._final_fingerprint())
 
     def store_page(self, result: Encrypted, *, is_page: bool) -> None:
         """Replace a form's result, once its template has been rendered."""
@@ -310,7 +303,7 @@ class TakenKey:
     def _write(self, sql: str, *values: Any) -> None:
         """Run a statement on this request's row, through psycopg's own cursor.
 
-        Django's cursor would show the response to query logs and toolbars, and send it as text.
+        Django's cursor would copy the whole response to query logs, and send it as text.
         """
         with connection.wrap_database_errors, sql_cursor() as wrapper:
             wrapper.db.validate_no_broken_transaction()
@@ -319,7 +312,7 @@ class TakenKey:
 
     def store_status(self, status: int, fingerprint: str | None = None) -> None:
         """Store the status code without headers or body, for a response that can't be reused."""
-        _execute(_STORE, status, None, None, array(self.calls), fingerprint, *self._own_row)
+        _execute(_STORE_STATUS, status, array(self.calls), fingerprint, *self._own_row)
 
     def store_end(self, *, has_ended: bool = True) -> None:
         """Mark a form's row as no longer busy, and set its ``ended_at``.

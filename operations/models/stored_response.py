@@ -16,8 +16,7 @@ PUBLIC_ID = """encode(
     substr(uuid_send(id), 1, 8) || int8send((extract(epoch FROM created_at) * 1000000)::bigint),
     'hex'
 )::uuid"""
-#: The placeholder in ``body`` for a form, whose real response is encrypted. A process of 0.11.0
-#: can't decrypt that response, and sends this page instead.
+#: A form's row may have this fixed page in ``body``, beside its encrypted response.
 RECEIVED_PAGE = b"<!DOCTYPE html><title>Received</title><h1>Your form has been received</h1>"
 
 
@@ -34,6 +33,8 @@ class StoredResponse(PinnedModel):
     owner = models.TextField(blank=True, help_text="The primary key of the user.")
     fingerprint = models.TextField(help_text="SHA-256 of the method, the URL and the content.")
     status = models.SmallIntegerField(null=True, help_text="Empty until the view has ended.")
+    #: A row without ``encrypted`` may have its response in plain text in ``headers`` and ``body``.
+    #: :mod:`operations.kinds.encrypted_responses` has the format of the other rows.
     headers = models.JSONField(null=True)
     body = models.BinaryField(null=True, help_text="Empty if the response cannot be repeated.")
     calls = ArrayField(models.UUIDField(), null=True, help_text="The operations of the request.")
@@ -57,7 +58,6 @@ class StoredResponse(PinnedModel):
     non_atomic = models.BooleanField(db_default=False, help_text="The key has committed first.")
     checked_at = models.DateTimeField(null=True, help_text="An operator has checked the outcome.")
 
-    # The following columns are set only for forms, and not in rows that release 0.11.0 has written.
     encrypted = models.BinaryField(null=True, help_text="The result of a form.")
     is_page = models.BooleanField(db_default=False, help_text="That result may list errors.")
     content_expires_at = models.DateTimeField(null=True, help_text="When a page may be deleted.")

@@ -317,11 +317,12 @@ def test_requests_calls_a_page_a_page(browser):
     assert Requests.objects.get().has_response
 
 
-def test_erasing_by_text_takes_neither_the_fixed_page_nor_the_result_for_data(browser):
+@pytest.mark.parametrize(("text", "is_erased"), [("Row", True), ("csrf_secrets", False)])
+def test_erasing_by_text_searches_the_page_and_not_its_format(browser, text, is_erased):
     browser.serve(idempotent(thanks))
     browser.submit()
-    call_command("erase_user", "--text", "Received", "--reason", "Asked", stdout=StringIO())
-    assert is_replay(browser.submit())
+    call_command("erase_user", "--text", text, "--reason", "Asked", stdout=StringIO())
+    assert (is_replay(browser.submit()), saved()) == (not is_erased, 1)
 
 
 def test_the_fixture_resends_a_template_response_once_it_is_rendered(browser, client):

@@ -66,7 +66,9 @@ def test_a_new_secret_refuses_no_repeat(site, rows, settings, caplog):
     assert outcomes(site, 4711, 1234) == ["repeat", 4]
     assert "fingerprint_not_compared" not in caplog.text
     settings.SECRET_KEY_FALLBACKS = []
-    assert outcomes(site, 4711, 1234) == ["repeat", "repeat"]
+    # A view's response is encrypted with the lost secret, so its duplicates get 409.
+    assert outcomes(site, 4711, 1234) == [4 if rows.model is StoredResponse else "repeat"] * 2
+    assert rows.count() == 1
     assert "fingerprint_not_compared" in caplog.text
 
 
