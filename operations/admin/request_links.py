@@ -27,6 +27,7 @@ _BADGES = {
     RequestState.SUCCEEDED: ("done", ""),
     RequestState.REDIRECT: ("cancelled", "redirect"),
     RequestState.PAGE: ("cancelled", "page"),
+    RequestState.REJECTED: ("failed", "rejected"),
     RequestState.NO_STATUS: ("running", "no status yet"),
     RequestState.UNKNOWN: ("dead", "unknown outcome"),
     RequestState.CHECKED: ("cancelled", "checked"),

@@ -15,8 +15,14 @@ from operations.idempotency.options import Options
 from operations.idempotency.request import KeyedRequest
 from operations.models import StoredResponse
 
-#: Django turns these into a 4xx response, once they have left the view.
-_REFUSALS = (Http404, PermissionDenied, BadRequest, SuspiciousOperation, MultiPartParserError)
+#: Django turns these into a response with this status, once they have left the view.
+_REFUSALS = {
+    Http404: 404,
+    PermissionDenied: 403,
+    BadRequest: 400,
+    SuspiciousOperation: 400,
+    MultiPartParserError: 400,
+}
 
 
 class PlainRequest(KeyedRequest):
@@ -38,16 +44,18 @@ class PlainRequest(KeyedRequest):
     def respond(self, dispatch: Callable[[], Any]) -> Any:
         """Call the view, and treat ``Http404`` and the like as a 4xx response in the transaction.
 
-        So such an exception frees the key without a rollback. It is raised again afterwards.
+        So such an exception causes no rollback. It is raised again afterwards, and Django then
+        makes its page, so a stored response has only the status.
         """
         refusals: list[Exception] = []
 
         def dispatch_or_refuse() -> Any:
             try:
                 return dispatch()
-            except _REFUSALS as refusal:
+            except tuple(_REFUSALS) as refusal:
                 refusals.append(refusal)
-                return HttpResponse(status=400)
+                statuses = (code for cls, code in _REFUSALS.items() if isinstance(refusal, cls))
+                return HttpResponse(status=next(statuses))
 
         response = super().respond(dispatch_or_refuse)
         if refusals:

@@ -28,7 +28,7 @@ from rest_framework.exceptions import APIException
 
 from locks.leases.requests import keyed_request
 from locks.transactions import commit_hooks, is_in_own_block, is_in_test_case
-from operations.http import idempotency_key
+from operations.http import idempotency_key, template_middleware
 from operations.http.middleware import add_log_fields
 from operations.http.problem import ApiProblem
 from operations.http.view_writes import KEY_IS_USED, is_marked_non_atomic
@@ -140,6 +140,7 @@ class KeyedRequest(ABC):
                 with self._committing():
                     response = dispatch()
                     if self._taken:
+                        response = self._rendered(response)
                         self._record(self._taken, response)
                     if leases and transaction.is_pending:
                         leases.confirm()
@@ -151,7 +152,9 @@ class KeyedRequest(ABC):
                 return self._handle_late(error)
             if self._first:
                 responses.count_repeat(self._first)
-                return self._replay(self._first)
+                response = self._replay(self._first)
+                if self._renders_in_transaction:
+                    template_middleware.skip(response)
         return response
 
     @contextmanager
@@ -301,21 +304,36 @@ class KeyedRequest(ABC):
 
     def _is_to_repeat(self, response: Any) -> bool:
         """Whether to store this response for duplicate requests, rather than free the key."""
-        return responses.uses_key(response)
+        is_error = responses.is_final_error(response)
+        return responses.uses_key(response) or (is_error and self._has_written)
+
+    @cached_property
+    def _has_written(self) -> bool:
+        return self._is_atomic and self._transaction.has_written()
+
+    @property
+    def _has_row(self) -> bool:
+        """Whether the key's row has committed, or still can."""
+        transaction = self._transaction
+        return not self._is_atomic or (transaction.is_pending and not transaction.is_doomed)
+
+    def _rendered(self, response: Any) -> Any:
+        """Render a ``TemplateResponse`` that is to be stored, and return any other unchanged."""
+        is_ours = isinstance(response, SimpleTemplateResponse) and self._renders_in_transaction
+        if is_ours and self._has_row and self._is_to_repeat(response):
+            return template_middleware.render(self._request, response)
+        return response
 
     def _record(self, taken: TakenKey, response: Any) -> None:
         """Store the response or free the key. In a transaction, this is its last statement."""
         transaction, status = self._transaction, response.status_code
-        is_template = isinstance(response, SimpleTemplateResponse)
-        if is_template and self._renders_in_transaction and responses.uses_key(response):
-            response.render()
         if status < 500 and (self._was_broken or transaction.is_broken):
             log.warning("view_rolled_back", extra={"reason": _BROKEN})
             if status < 400:
                 raise TransactionManagementError(_BROKEN)
         if status >= 500 or transaction.is_doomed:
             self._record_failure(taken, status)
-        elif transaction.is_pending or not self._is_atomic:
+        elif self._has_row:
             try:
                 if self._is_to_repeat(response):
                     self._store(taken, response)

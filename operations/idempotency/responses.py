@@ -163,11 +163,14 @@ class Encrypted(NamedTuple):
 
 
 def uses_key(response: Any) -> bool:
-    """Whether the response uses up its idempotency key: any status below 400 but 307 and 308.
-
-    Duplicate requests get such a response. After any other, the same key runs the view again.
-    """
+    """Whether the response always uses up its key: any status below 400 but 307 and 308."""
     return bool(response.status_code < 400 and response.status_code not in _RESENT)
+
+
+def is_final_error(response: Any) -> bool:
+    """Whether the response is a 4xx that doesn't ask the client to send the same request again."""
+    status = response.status_code
+    return bool(400 <= status < 500 and status != 401 and "Retry-After" not in response)
 
 
 def is_too_large(response: Any) -> bool:
@@ -248,7 +251,7 @@ def _without_response(first: StoredResponse) -> ApiProblem:
 
 def not_stored(first: StoredResponse) -> ApiProblem:
     detail = (
-        f"The first request with this key succeeded with status {first.status}, but its response "
+        f"The first request with this key ended with status {first.status}, but its response "
         "was streamed, too large to store, or erased."
     )
     return ApiProblem(409, "response_not_stored", detail)

@@ -12,6 +12,7 @@ the handler only if the view has really opened its own.
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
+import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from locks.leases.errors import LeaseLost
@@ -19,12 +20,24 @@ from locks.transactions import (
     commit_hooks,
     has_failed,
     is_in_own_block,
+    is_in_test_case,
     open_blocks,
     own_blocks,
     rollback_requests,
     run_last_hook_first,
 )
-from sekali.database import refuses_commit
+from sekali.database import refuses_commit, sql_cursor
+
+# Counts the tables that the transaction has written, and the rows that it has changed in them. A
+# table has this lock after any statement that may write to it, also in a function or a trigger. The
+# rollback of a savepoint releases the lock, and ``FOR UPDATE`` takes another one.
+_WRITTEN = """
+SELECT count(*), COALESCE(sum(pg_stat_get_xact_tuples_inserted(oid)
+    + pg_stat_get_xact_tuples_updated(oid) + pg_stat_get_xact_tuples_deleted(oid)), 0)
+FROM pg_locks JOIN pg_class ON oid = relation
+WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relkind IN ('r', 'p', 'f')
+    AND relname <> 'operations_storedresponse'
+"""
 
 
 class ViewTransaction:
@@ -41,6 +54,8 @@ class ViewTransaction:
         self._rollback_requests: list[bool] = []
         self._is_nested = False
         self._has_committed = False
+        self._earlier_writes: object = (0, 0)
+        self._earlier_hooks = 0
         #: Whether the key and the handler's writes still await :meth:`commit` or :meth:`roll_back`.
         self.is_pending = False
 
@@ -60,6 +75,22 @@ class ViewTransaction:
         block.enter_context(transaction.atomic())
         self._rollback_requests = block.enter_context(rollback_requests(self.db))
         self._handlers, self.is_pending = block, True
+        self._earlier_hooks = len(commit_hooks(self.db))
+        if is_in_test_case(self.db):  # whose transaction has the locks of the test's own rows
+            # Use psycopg's cursor, so that ``assertNumQueries()`` doesn't count the query.
+            with self.db.wrap_database_errors, psycopg.Cursor(self.db.connection) as cursor:
+                self._earlier_writes = cursor.execute(_WRITTEN, prepare=False).fetchone()
+
+    def has_written(self) -> bool:
+        """Whether the commit will have an effect besides the key's row.
+
+        An ``on_commit`` callback counts, since ``delay_on_commit()`` inserts its row only then.
+        """
+        if len(commit_hooks(self.db)) > self._earlier_hooks:
+            return True
+        with sql_cursor() as cursor:
+            cursor.execute(_WRITTEN)
+            return bool(cursor.fetchone() != self._earlier_writes)
 
     def leave_handler(self) -> None:
         """Release the handler's savepoint if the view has opened its own ``atomic()`` around it.

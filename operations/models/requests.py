@@ -30,6 +30,8 @@ class RequestState(StrEnum):
     REDIRECT = "redirect"
     #: A form has got an HTML response, which may show a success or a list of errors.
     PAGE = "page"
+    #: The view has responded with a 4xx, and its writes have committed.
+    REJECTED = "rejected"
     #: The view is still running, or its process was killed, which leaves no trace.
     NO_STATUS = "no_status"
     UNKNOWN = "unknown"
@@ -62,8 +64,10 @@ class Requests(StoredResponse):
     def state(self) -> RequestState:
         if self.is_page:
             return RequestState.PAGE
+        if self.status is not None and self.status < 400:
+            return RequestState.REDIRECT if self.status >= 300 else RequestState.SUCCEEDED
         if self.status is not None and self.status < 500:
-            return RequestState.REDIRECT if 300 <= self.status < 400 else RequestState.SUCCEEDED
+            return RequestState.REJECTED
         if self.checked_at:
             return RequestState.CHECKED
         if self.status is None and timezone.now() - self.created_at < LONGEST_REQUEST:
@@ -73,7 +77,7 @@ class Requests(StoredResponse):
     @property
     def has_response(self) -> bool:
         """Whether the view has ended without a server error, so no operator needs to decide."""
-        return self.state in (RequestState.SUCCEEDED, RequestState.REDIRECT, RequestState.PAGE)
+        return self.is_page or (self.status is not None and self.status < 500)
 
     @property
     def sent_key(self) -> str:

@@ -87,10 +87,10 @@ def test_it_runs_once_for_each_caller_and_key(site, serve, either_mode, around):
 @pytest.mark.parametrize(
     ("outcome", "status", "rows"), [("refused", 402, 1), ("broken", 500, 0), ("wrong key", 409, 0)]
 )
-def test_a_failure_leaves_the_key_unused(site, serve, outcome, status, rows):
+def test_a_failure_uses_the_key_only_if_its_writes_commit(site, serve, outcome, status, rows):
     serve()
     assert (send(site, outcome).status_code, saved()) == (status, rows)
-    assert not StoredResponse.objects.exists()
+    assert StoredResponse.objects.count() == rows
 
 
 def test_a_token_that_is_no_model_is_not_stored_and_shares_no_response(site, serve):

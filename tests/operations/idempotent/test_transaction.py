@@ -86,8 +86,9 @@ def test_a_refusal_has_the_effects_that_it_has_without_a_key(site, either_mode, 
         for mark in (lambda view: view), transaction.non_atomic_requests:
             view = site.serve(ending_with(outcome), base=base, attributes=COUNTING, atomic=True)
             site.route(mark(view))
-            assert effects(site) == effects(site, key=None), (outcome, mark)
-            assert not StoredResponse.objects.exists()
+            status, rows, _ = found = effects(site)
+            assert found == effects(site, key=None), (outcome, mark)
+            assert StoredResponse.objects.all().delete()[0] == (rows if status >= 400 else 0)
 
 
 @pytest.mark.parametrize("base", BASES)
