@@ -121,5 +121,8 @@ def missing(*, in_header: bool, field: str | None = None) -> ApiProblem:
 
 
 def reused(**extra: Any) -> ApiProblem:
-    detail = "This key was used for another request. Send a new request with a new key."
+    detail = (
+        "This key was used for a request with other content, which may have had its effect. "
+        "Send that request again unchanged to get its response."
+    )
     return ApiProblem(422, "idempotency_key_reused", detail, **extra)

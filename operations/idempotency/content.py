@@ -124,6 +124,8 @@ class Content:
         self._request, self._ignored = request, {CSRF_FIELD, *ignore}
         #: Whether :meth:`digest` has met a form with a file.
         self.has_file = False
+        #: Why :meth:`values_of` could not parse the body.
+        self.parse_error: Exception | None = None
         #: Set if :meth:`digest` has hashed only the raw bytes of a large body. This function parses
         #: the body, and returns the hash to store once the view has succeeded.
         self.final_fingerprint: Callable[[], str] | None = None
@@ -186,18 +188,23 @@ class Content:
             return []
         if is_form(request) and request.method == "POST" and hasattr(request, "_files"):
             return list(request.POST.getlist(name))  # middleware has parsed the form
-        with self._from_start(drf_request) as (file, size), suppress(*_UNPARSABLE):
-            if file is None:
+        with self._from_start(drf_request) as (file, size):
+            try:
+                return self._values_in(file, size, name) if file and size else []
+            except _UNPARSABLE as error:
+                self.parse_error = error
                 return []
-            if request.content_type == _MULTIPART:
-                return list(_parse_multipart(request, file)[0].getlist(name))
-            if _is_above_limit(size):
-                raise BodyTooLarge
-            if request.content_type == _URLENCODED:
-                return list(QueryDict(file.read(), encoding=request.encoding).getlist(name))
-            data = json.loads(file.read())
-            return [data[name]] if isinstance(data, dict) and name in data else []
-        return []
+
+    def _values_in(self, file: IO[bytes], size: int, name: str) -> list[Any]:
+        request = self._request
+        if request.content_type == _MULTIPART:
+            return list(_parse_multipart(request, file)[0].getlist(name))
+        if _is_above_limit(size):
+            raise BodyTooLarge
+        if request.content_type == _URLENCODED:
+            return list(QueryDict(file.read(), encoding=request.encoding).getlist(name))
+        data = json.loads(file.read())
+        return [data[name]] if isinstance(data, dict) and name in data else []
 
     @contextmanager
     def _from_start(self, drf_request: object) -> Iterator[tuple[IO[bytes] | None, int]]:

@@ -226,6 +226,10 @@ class KeyedRequest(ABC):
         with self._content.left_unread():
             identity = self._identify()
         if identity is None and self._options.required:
+            if error := self._content.parse_error:
+                # Let DRF's parser raise its own error, which the client gets without ``field``.
+                getattr(self._handlers_request, "data", None)
+                raise ApiProblem(400, "malformed_body", f"The body cannot be parsed: {error}")
             in_header = self._options.key is None
             raise idempotency_key.missing(in_header=in_header, field=self._options.field)
         if identity is None or (not is_postgres() and sender_of(request) is not Sender.OTHER):

@@ -15,7 +15,7 @@ from rest_framework.exceptions import ErrorDetail
 from rest_framework.response import Response
 from rest_framework.views import APIView
 
-from operations.http.problem import ApiProblem
+from operations.http.problem import MEDIA_TYPE, ApiProblem
 from operations.idempotency import responses
 from operations.idempotency.options import Options
 from operations.idempotency.request import KeyedRequest
@@ -37,7 +37,7 @@ class RestRequest(KeyedRequest):
         with self._transaction.handling_exception():
             response = handle(exc)
         if self._problem is not None and exc is self._problem:
-            _complete(response, self._problem)
+            _complete(response, self._problem, self._view.request)
         self._roll_back_if_failed(response)
         return response
 
@@ -74,8 +74,8 @@ class RestRequest(KeyedRequest):
         return response
 
 
-def _complete(response: Any, problem: ApiProblem) -> None:
-    """Add the problem's headers and fields, which DRF's exception handler leaves out.
+def _complete(response: Any, problem: ApiProblem, request: Any) -> None:
+    """Add the problem's headers, fields and media type, which DRF's exception handler leaves out.
 
     A body in the project's own error format stays unchanged.
     """
@@ -84,3 +84,5 @@ def _complete(response: Any, problem: ApiProblem) -> None:
     data = getattr(response, "data", None)
     if isinstance(data, dict) and data.get("detail") == problem.detail:
         response.data = problem.problem | data
+        if request.accepted_renderer.media_type == "application/json":
+            response.content_type = MEDIA_TYPE

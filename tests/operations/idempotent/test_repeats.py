@@ -15,8 +15,9 @@ from django.http import HttpResponse, StreamingHttpResponse
 from django.test.utils import CaptureQueriesContext
 from rest_framework.decorators import action
 from rest_framework.permissions import IsAuthenticated
-from rest_framework.renderers import BrowsableAPIRenderer
+from rest_framework.renderers import BrowsableAPIRenderer, JSONRenderer
 from rest_framework.response import Response
+from rest_framework.views import exception_handler
 
 from operations.api import idempotent
 from operations.http.problem import ApiProblem
@@ -239,7 +240,20 @@ def test_errors_have_the_projects_format(site, code):
 
     site.serve(attributes={"get_exception_handler": lambda _: handle})
     site.send()
-    assert site.send("[]").json() == {"errors": ["idempotency_key_reused"]}
+    response = site.send("[]")
+    assert response.json() == {"errors": ["idempotency_key_reused"]}
+    assert response["Content-Type"] == "application/json"
+
+
+def test_with_drfs_handler_an_error_is_a_problem_that_advises_no_new_key(site):
+    renderers = [JSONRenderer, BrowsableAPIRenderer]
+    own = {"get_exception_handler": lambda _: exception_handler, "renderer_classes": renderers}
+    site.serve(attributes=own)
+    site.send()
+    response = site.send("[]")
+    assert (code_of(response), response["Content-Type"]) == (REUSED, "application/problem+json")
+    assert "again unchanged" in response.json()["detail"]
+    assert site.send("[]", HTTP_ACCEPT="text/html")["Content-Type"].startswith("text/html")
 
 
 def test_the_browsable_api_is_repeated(site):

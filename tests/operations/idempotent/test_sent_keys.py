@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 from django.contrib.auth.models import AnonymousUser, User
 from django.core.files.uploadedfile import SimpleUploadedFile
+from django.http import HttpResponse
 from django.test.client import BOUNDARY, MULTIPART_CONTENT, encode_multipart
 from django.utils.functional import SimpleLazyObject
 from rest_framework.response import Response
@@ -88,6 +89,15 @@ def test_a_key_is_never_overlooked_in_a_large_body(site, settings):
     site.serve(field="once")
     assert code_of(site.send('{"once": "abcdef"}', key=None)) == (413, "body_too_large")
     assert (site.statuses(body='{"once": "abcdef"}', key="abcdef"), saved()) == ([201, 201], 1)
+
+
+def test_a_malformed_body_gets_its_parse_error_and_not_a_missing_key(site):
+    site.serve(required=True, field="once")
+    assert "JSON parse error" in site.send('{"once": "a",', key=None).json()["detail"]
+    for body in ("{}", ""):
+        assert code_of(site.send(body, key=None)) == (400, "idempotency_key_missing")
+    site.route(idempotent(required=True, field="once")(lambda _: HttpResponse()))
+    assert code_of(site.send('{"once": "a",', key=None)) == (400, "malformed_body")
 
 
 @pytest.mark.quick
