@@ -43,10 +43,6 @@ class Unprotected(Enum):
         "Put {% csrf_token %} into the form, and don't cache the page for guests.",
     )
     DATABASE = ("Its database is not PostgreSQL", "Use PostgreSQL wherever forms must count once.")
-    NEW_SESSION = (
-        "It creates or changes the session's key, as a login does",
-        "Do whatever must count once in a view of its own.",
-    )
     TOO_LARGE = (
         "Its response is streamed or larger than 1 MiB",
         "Redirect to a URL that serves that response.",
@@ -68,7 +64,6 @@ def decide(
     response: Any,
     *,
     has_key: bool,
-    has_new_session_key: bool = False,
     has_reached_handler: bool = True,
 ) -> Ending | Unprotected:
     """Return whether a request's response is stored, or else why not.
@@ -89,12 +84,9 @@ def decide(
         return Unprotected.DRF if isinstance(view, APIView) else Unprotected.NO_TOKEN
     if not is_postgres():
         return Unprotected.DATABASE
-    # After a login or a download, only a form from JavaScript stays protected. An ordinary
-    # submission must run again: the browser drops the first click's response, so the user would
-    # otherwise lack the new session or the file.
+    # After a download, only a form from JavaScript stays protected. An ordinary submission must run
+    # again: the browser drops the first click's response, so the user would lack the file.
     is_script = sender is Sender.SCRIPT
-    if has_new_session_key and not is_script:
-        return Unprotected.NEW_SESSION
     if responses.is_too_large(response):
         return Ending.ONLY_STATUS if is_script or is_redirect else Unprotected.TOO_LARGE
     return Ending.STORED

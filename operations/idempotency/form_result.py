@@ -60,6 +60,8 @@ class FormResult:
     cookies: list[Any] = field(default_factory=list)
     session_changes: str | None = None
     session_key: str | None = None
+    #: The key of a session that the view has started, as a login does, or "" after a logout.
+    new_session: str | None = None
     messages: list[dict[str, Any]] = field(default_factory=list)
     has_shown_messages: bool = False
     #: The browser's CSRF secret before the view and after it.
@@ -75,7 +77,7 @@ class FormResult:
         request, secret = before.request, before.csrf_secret
         nonce = getattr(request, "_csp_nonce", None)  # where Django and django-csp store the nonce
         is_template = isinstance(response, SimpleTemplateResponse)
-        result = cls(
+        return cls(
             body=response.content if getattr(response, "is_rendered", True) else None,
             headers=list(response.items()),
             marks={name: value for name, value in vars(response).items() if _is_mark(name)},
@@ -87,20 +89,17 @@ class FormResult:
             ],
             session_changes=before.session.changes(),
             session_key=before.session.key_for_guest if secret else None,
+            new_session=before.session.save_new(),
             messages=form_messages.added_since(request, before.messages),
             has_shown_messages=form_messages.were_shown(request),
             csrf_secrets=[secret, request.META.get("CSRF_COOKIE", secret)],
             token=token,
             context=_names_in(response.context_data) if is_template else None,
         )
-        # Store no cookies after a login through JavaScript, because they are credentials.
-        if before.session.has_new_key:
-            result.cookies, result.csrf_secrets = [], [secret, secret]
-        return result
 
     @property
     def changes_browser(self) -> bool:
-        return bool(self.cookies or self.session_changes)
+        return bool(self.cookies or self.session_changes) or self.new_session is not None
 
     def encrypted(self, status: int, secret: str) -> Encrypted:
         head = json.dumps(vars(self) | {"body": self.body is not None}, default=_as_json)
@@ -115,7 +114,7 @@ class FormResult:
         head, body = parts
         values = {"context": "unknown"} | json.loads(head, object_hook=_from_json)
         values["body"] = body if values["body"] else None
-        return cls(**{name: values[name] for name in cls.__dataclass_fields__})
+        return cls(**{name: values[name] for name in values.keys() & cls.__dataclass_fields__})
 
     def response(self, request: HttpRequest, status: int) -> HttpResponse:
         """Return the stored response without its cookies, and give the request its CSP nonce."""
@@ -128,19 +127,32 @@ class FormResult:
             vars(request)["_csp_nonce"] = self.nonce
         return response
 
-    def restore(self, before: Before, response: HttpResponse, *, is_late: bool) -> None:
+    def restore(self, before: Before, token: str, response: HttpResponse, *, is_late: bool) -> None:
         """Make the first click's changes to the session and the cookies, for the same browser.
 
+        :param token: the CSRF token in the duplicate's form
         :param is_late: the user has gone on since, so her session and cookies stay as they are.
             Otherwise an old checkout would empty her new cart
         """
-        if is_late or before.csrf_secret not in self.csrf_secrets:
+        if is_late or not self._is_for(before.csrf_secret, token):
             before.session.restore()
             return
-        before.session.restore(self.session_changes, self.session_key)
+        if self.new_session is None:
+            before.session.restore(self.session_changes, self.session_key)
+        else:
+            before.session.take_over(self.new_session)
         self._set_cookies(before, response)
         if self.has_shown_messages and self.body is not None:
             form_messages.use_up(before.request)
+
+    def _is_for(self, secret: str, token: str) -> bool:
+        """Whether a duplicate with this CSRF secret and token comes from the first click's browser.
+
+        A new session may log the browser in, so it needs the very cookie and page of that click.
+        """
+        if self.new_session is None:
+            return secret in self.csrf_secrets
+        return bool(secret) and (secret, token) == (self.csrf_secrets[0], self.token)
 
     def _set_cookies(self, before: Before, response: HttpResponse) -> None:
         """Set the first response's cookies, except those that have changed in the browser since."""

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from django.conf import settings
-from django.contrib.auth import SESSION_KEY
+from django.contrib.auth import SESSION_KEY, get_user
 from django.contrib.sessions.backends import cache
 from django.contrib.sessions.backends.base import SessionBase
 from django.http import HttpRequest
@@ -73,13 +73,14 @@ class SessionWatch:
         """Whether Django's middleware is going to save the whole session, after the view."""
         if self._session is None:
             return False
-        is_needed = self._session.modified or form_messages.go_into_session(self._request)
+        is_needed = self.has_new_key or self._session.modified
+        is_needed = is_needed or form_messages.go_into_session(self._request)
         return bool(is_needed or settings.SESSION_SAVE_EVERY_REQUEST)
 
     def changes(self) -> str | None:
         """Return the old and the new values of what the view has changed, for :meth:`restore`.
 
-        After a login there are none, because they would log in whoever knows the old key.
+        A new session has none, because they would log in whoever knows the old key.
         """
         if self._session is None or not self.will_be_saved or self.has_new_key:
             return None
@@ -91,6 +92,30 @@ class SessionWatch:
             dumps = _serializer_of(self._session).dumps
             return base64.b64encode(dumps(both)).decode() if names else None
         return None
+
+    def save_new(self) -> str | None:
+        """Save a session that the handler has started, and return its key for :meth:`take_over`.
+
+        The key is "" after a logout, and None if the session is still the same.
+        """
+        session = _session_of(self._request)
+        if session is None or not self.has_new_key:
+            return None
+        if not session.is_empty():
+            session.save()
+        return session.session_key or ""
+
+    def take_over(self, key: str) -> None:
+        """Give a click that has not run the view the first click's new session, and its user.
+
+        If the user has logged out meanwhile, the session is empty.
+        """
+        if (session := self._session) is None:
+            return
+        session._session_key = key or None
+        _replace_values(session, session.load() if key else {})
+        if hasattr(self._request, "user"):
+            self._request.user = get_user(self._request)
 
     def _is_same(self, name: str, one: dict[str, Any], other: dict[str, Any]) -> bool:
         """Whether both dictionaries have the same value for the name, or both lack the name.
@@ -135,13 +160,18 @@ class SessionWatch:
             if self._is_same(name, values, old):
                 values.pop(name, None)
                 values |= {name: new[name]} if name in new else {}
-        # Not update(): django-user-sessions notes the session's owner only in ``__setitem__``.
-        for name, value in values.items():
-            session[name] = value
+        _replace_values(session, values)
         # Have Django send the session cookie even if the first click has saved the changes, because
         # they may include a new expiry.
         has_other_key = key != self._request.COOKIES.get(settings.SESSION_COOKIE_NAME)
         session.modified = self._was_modified or bool(changes) or bool(key and has_other_key)
+
+
+def _replace_values(session: SessionBase, values: dict[str, Any]) -> None:
+    session.clear()
+    # Not update(): django-user-sessions notes the session's owner only in ``__setitem__``.
+    for name, value in values.items():
+        session[name] = value
 
 
 def copy_of_values(session: SessionBase) -> dict[str, Any]:

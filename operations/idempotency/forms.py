@@ -219,12 +219,12 @@ class FormRequest(PlainRequest):
         The time counts from the latest repeat instead if the first click has never responded. It
         also does after a redirect without a key: the user keeps clicking while the next page loads.
         """
-        if self._click is None or self._unanswered == _WAITING:
+        if self._click is None:
             return False
         arrived = first.read_at - timedelta(seconds=time.monotonic() - self._click.arrived)
         answered = first.ended_at or first.repeated_at
-        if answered is None:
-            return bool(arrived > first.created_at + _UNANSWERED_FOR)
+        if answered is None or self._unanswered == _WAITING:
+            return bool(arrived > (first.ended_at or first.created_at) + _UNANSWERED_FOR)
         if first.repeated_at and not (first.is_page or self._sent.key):
             answered = max(answered, first.repeated_at)
         if not self._content.has_file:
@@ -247,7 +247,7 @@ class FormRequest(PlainRequest):
     def _restore(self, first: StoredResponse, result: FormResult, response: HttpResponse) -> None:
         """Give a repeat the first click's messages, and its other changes unless it is late."""
         is_late = self._is_late(first)
-        result.restore(self._before, response, is_late=is_late)
+        result.restore(self._before, self._sent.token, response, is_late=is_late)
         # A late repeat from JavaScript gets no messages, since it loads no page to show them.
         if self._is_navigation or not is_late:
             form_messages.add_again(self._request, result.messages)
@@ -301,11 +301,7 @@ class FormRequest(PlainRequest):
 
     def _decide(self, response: Any) -> Ending | Unprotected:
         ending = form_protection.decide(
-            self._view,
-            self._request,
-            response,
-            has_key=self._sent.visitor.is_known,
-            has_new_session_key=self._before.session.has_new_key,
+            self._view, self._request, response, has_key=self._sent.visitor.is_known
         )
         form_protection.report(self._view, self._request, ending)
         return ending

@@ -145,7 +145,7 @@ def _send_twice(resent: list[str], view: _View, request: Any) -> Any:
     added = _what_client_adds(view, request)
     if not added:
         first = view.first(request)
-        _after_rendering(first, partial(_warn_if_unprotected, request, is_resent=False))
+        _after_rendering(first, lambda _: _warn_if_unprotected(request))
         return first
     second_request = _copy_of_request(request)
     second_request.META.update(added)
@@ -156,7 +156,7 @@ def _send_twice(resent: list[str], view: _View, request: Any) -> Any:
     misses_session = _is_session_modified(request) and not was_modified and not is_form
 
     def send_again(first: Any) -> None:
-        _warn_if_unprotected(request, first, is_resent=is_form)
+        _warn_if_unprotected(request)
         if first.status_code >= 400 or not ids or transaction.get_connection().needs_rollback:
             return
         if not StoredResponse.objects.filter(pk=ids[0]).exists():
@@ -193,15 +193,10 @@ def _after_rendering(response: Any, function: Callable[[Any], None]) -> None:
         function(response)
 
 
-def _warn_if_unprotected(request: Any, response: Any, *, is_resent: bool) -> None:
-    """Warn if the request's form was reported as not protected.
-
-    Without ``review=True``, warn only of a form that would have been resent, but changes the
-    session key and redirects, as a login does.
-    """
+def _warn_if_unprotected(request: Any) -> None:
+    """With ``review=True``, warn if the request's form was reported as not protected."""
     ending = request.META.pop(form_protection.REPORT, None)
-    is_login = is_resent and ending is Unprotected.NEW_SESSION and "Location" in response
-    if ending and (is_reviewing() or is_login):
+    if ending and is_reviewing():
         _warn(f"{request.method} {request.path} is not protected. {ending.text}")
 
 

@@ -1,6 +1,5 @@
 """Views of forms: one for each way in which a request can end, and a checkout with a session."""
 
-from django.contrib.auth import logout
 from django.db import transaction
 from django.http import HttpResponse, StreamingHttpResponse
 from django.shortcuts import redirect
@@ -35,10 +34,6 @@ def streamed(_request):
     return StreamingHttpResponse([b"a"])
 
 
-def logging_out(request):
-    return logout(request) or redirect("/page")
-
-
 #: The view, the request's headers and fields, the exit of the decision, and the runs of two clicks.
 EXITS = {
     "redirect": (status(302), NAVIGATION, {}, Ending.STORED, 1),
@@ -62,7 +57,6 @@ EXITS = {
         function(lambda request: TemplateResponse(request, "large")),
         *(NAVIGATION, {}, Unprotected.TOO_LARGE, 2),
     ),
-    "logout": (function(logging_out), NAVIGATION, {}, Unprotected.NEW_SESSION, 2),
     "no handler": (
         lambda: idempotent(type("Act", (View,), {"dispatch": lambda _, each: add(each)})).as_view(),
         *(NAVIGATION, {}, Unprotected.IN_DISPATCH, 2),

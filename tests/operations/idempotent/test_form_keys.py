@@ -4,7 +4,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from django.contrib.auth import login
 from django.db import transaction
 from django.http import HttpResponse, JsonResponse, StreamingHttpResponse
 from django.shortcuts import redirect, render
@@ -226,14 +225,6 @@ def test_a_scripts_form_that_streams_counts_once(browser):
     browser.serve(keyed(lambda _: save() and StreamingHttpResponse([b"a"])))
     assert send(browser).status_code == 200
     assert (code_of(send(browser)), saved()) == ((409, "response_not_stored"), 1)
-
-
-def test_a_scripts_login_counts_once_and_its_repeat_logs_nobody_in(browser):
-    guest = Browser(browser.site, is_guest=True)
-    guest.serve(keyed(lambda request: login(request, browser.site.user) or add(request)))
-    send(guest.dropping_responses())
-    assert (is_replay(send(guest)), saved()) == (True, 1)
-    assert "_auth_user_id" not in guest.client.session
 
 
 def test_a_scripts_refusal_stays_json(browser, monkeypatch):

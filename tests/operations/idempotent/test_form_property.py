@@ -192,7 +192,7 @@ def check(site, settings, caplog, seed):
     caplog.clear()
     found = live_through(site, story, twice(story, f"{seed:032}"))
     if any(each.msg == "form_not_protected" for each in caplog.records):
-        assert story.ending == "stream" or "new key" in story.actions, story
+        assert story.ending == "stream", story
         return
     clicks = 2 if story.ending in ERRORS else 1
     assert found == live_through(site, story, plainly(story, clicks)), (seed, story)

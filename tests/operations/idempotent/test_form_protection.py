@@ -4,12 +4,10 @@ import warnings
 
 import pytest
 from django.contrib import admin
-from django.contrib.auth import login
 from django.contrib.auth.decorators import login_required
 from django.contrib.auth.mixins import LoginRequiredMixin
 from django.contrib.auth.models import Group
 from django.http import HttpResponse
-from django.shortcuts import redirect
 from django.utils.decorators import method_decorator
 from django.views import View
 from django.views.decorators.csrf import csrf_exempt
@@ -23,12 +21,9 @@ from operations.testing import resend_requests
 from tests.lab.connecting import on_sqlite
 from tests.operations.idempotent.browser import (
     HTMX,
-    MIDDLEWARE,
     NAVIGATION,
-    SESSION_ENGINES,
     Browser,
     add,
-    use_sessions,
     use_templates,
 )
 from tests.operations.idempotent.form_views import (
@@ -40,7 +35,7 @@ from tests.operations.idempotent.form_views import (
     status,
     streamed,
 )
-from tests.operations.idempotent.site import Open, is_replay, save, saved
+from tests.operations.idempotent.site import Open, is_replay, saved
 
 pytestmark = pytest.mark.slow
 
@@ -111,25 +106,6 @@ def test_each_action_of_a_viewset_is_reported(browser, caplog):
         browser.submit(HTMX)
     names = [each.view for each in caplog.records if each.msg == "form_not_protected"]
     assert [name.rpartition("Likes.")[2] for name in names] == ["like", "share"]
-
-
-@pytest.mark.parametrize("engine", SESSION_ENGINES)
-@pytest.mark.parametrize("does", ["login", "create", "cycle_key"])
-def test_a_view_that_makes_a_session_key_runs_again(site, settings, caplog, engine, does):
-    def view(request):
-        request.session["guest"] = save().pk
-        if does == "login":
-            login(request, site.user, "django.contrib.auth.backends.ModelBackend")
-        else:
-            request.session.save() if does == "create" else request.session.cycle_key()
-        return redirect("/page")
-
-    settings.MIDDLEWARE = MIDDLEWARE
-    use_sessions(settings, engine)
-    guest = Browser(site, is_guest=True)
-    guest.serve(idempotent(view))
-    guest.dropping_responses().submit()
-    assert (is_replay(guest.submit()), saved(), len(reports(caplog))) == (False, 2, 1)
 
 
 def test_a_session_that_has_expired_is_not_blamed_on_the_view(browser, caplog):

@@ -145,11 +145,7 @@ def is_another_guests(browser):
 
 
 def cannot_be_stored(browser):
-    def with_new_session(request):
-        request.session["seen"] = True
-        return request.session.cycle_key() or HttpResponse()
-
-    for key, respond in enumerate([with_new_session, streamed, lambda _: HttpResponse(LARGE)]):
+    for key, respond in enumerate([streamed, lambda _: HttpResponse(LARGE)]):
         browser.serve(keyed(lambda request, respond=respond: save() and respond(request)))
         for headers, runs in (NAVIGATION, 2), (HTMX, 1):
             before = saved()
@@ -183,7 +179,7 @@ ROWS = {
     "8": (got_an_error, 0),
     "9": (lost_its_response, 0),
     "10": (is_another_guests, 0),
-    "11": (cannot_be_stored, 3),
+    "11": (cannot_be_stored, 2),
     "12": (cannot_be_recognized, 4),
 }
 

@@ -8,7 +8,6 @@ from urllib.parse import urlencode
 
 import pytest
 from django.contrib import messages
-from django.contrib.auth import login
 from django.core.exceptions import PermissionDenied
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import DEFAULT_DB_ALIAS, connection, connections, transaction
@@ -303,12 +302,6 @@ def test_the_fixture_sends_a_tests_form_as_a_browser_would(browser, client):
         browser.submit({"HX-Request": "true"}, file=SimpleUploadedFile("a.txt", b"1"))
     assert (resent, saved()) == (["POST /act"] * 3, 4)
     assert len(client.get("/page").json()["messages"]) == 2
-
-
-def test_the_fixture_names_a_form_that_is_not_protected(browser, client):
-    browser.serve(idempotent(lambda request: login(request, browser.site.user) or add(request)))
-    with resend_requests(), pytest.warns(RuntimeWarning, match="a second click runs it again"):
-        client.post("/act")
 
 
 def with_hook(hook):
