@@ -3,6 +3,7 @@
 from contextlib import suppress
 
 import pytest
+from celery.contrib.django.task import DjangoTask
 from django.contrib.auth.models import Group, User
 from django.core.exceptions import PermissionDenied
 from django.db import IntegrityError, connection, transaction
@@ -80,7 +81,7 @@ def test_a_write_in_a_function_counts(site):
 
 @pytest.mark.parametrize("method", ["delay", "delay_on_commit"])
 def test_a_call_counts(site, durable_app, method):
-    @durable_app.task(shared=False, base="celery.contrib.django.task:DjangoTask")
+    @durable_app.task(shared=False, base=DjangoTask)
     def charge(): ...
 
     site.serve(refusing_after(getattr(charge, method)))

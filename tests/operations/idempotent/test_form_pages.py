@@ -317,9 +317,9 @@ def test_requests_calls_a_page_a_page(browser):
     assert Requests.objects.get().has_response
 
 
-@pytest.mark.parametrize(("text", "is_erased"), [("Row", True), ("csrf_secrets", False)])
+@pytest.mark.parametrize(("text", "is_erased"), [(SECRET, True), ("csrf_secrets", False)])
 def test_erasing_by_text_searches_the_page_and_not_its_format(browser, text, is_erased):
-    browser.serve(idempotent(thanks))
+    browser.serve(idempotent(showing_secret))
     browser.submit()
     call_command("erase_user", "--text", text, "--reason", "Asked", stdout=StringIO())
     assert (is_replay(browser.submit()), saved()) == (not is_erased, 1)
