@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from importlib.util import find_spec
 from types import FunctionType
 from typing import Any
 
@@ -55,15 +54,6 @@ def check(callbacks: Iterable[Any]) -> Iterator[checks.CheckMessage]:
                 obj=name,
                 id="operations.W051",
             )
-
-
-def check_encryption(**_: Any) -> list[checks.CheckMessage]:
-    """Warn if ``cryptography`` is not installed. The check doesn't import that large package."""
-    with suppress(ImportError):
-        if find_spec("cryptography"):
-            return []
-    message = "The package cryptography is missing, so each form of an @idempotent view fails."
-    return [checks.Warning(message, hint="Install cryptography.", id="operations.W053")]
 
 
 def _unsafe_actions(callback: Any, cls: Any) -> list[str]:

@@ -29,7 +29,6 @@ from django.views.decorators.clickjacking import xframe_options_exempt
 
 from operations.api import idempotent
 from operations.housekeeping.prune import prune
-from operations.idempotency.checks import check_encryption
 from operations.models import Requests, StoredResponse
 from operations.testing import resend_requests
 from tests.lab.waiting import PATIENCE
@@ -330,12 +329,6 @@ def test_the_fixture_resends_a_template_response_once_it_is_rendered(browser, cl
     with resend_requests() as resent:
         assert client.post("/act").context["row"]
     assert (resent, saved(), StoredResponse.objects.get().repeats) == (["POST /act"], 1, 1)
-
-
-def test_a_check_says_if_the_library_is_missing(monkeypatch):
-    assert check_encryption() == []
-    monkeypatch.setitem(sys.modules, "cryptography", None)
-    assert [each.id for each in check_encryption()] == ["operations.W053"]
 
 
 IMPORTS = """
