@@ -17,7 +17,6 @@ from tests.lab.commands import command, read
 pytestmark = pytest.mark.slow
 
 DEBOUNCE = "`unique`, `debounce` and `max_delay`"
-#: With older defaults, a debounced call takes no more merges once it has been claimed.
 
 
 def debounced(jobs, by=None):

@@ -46,14 +46,14 @@ def outage(service, new_shop):
     return start
 
 
-def damage(shop, service, most_writes=COUNT * ATTEMPTS):
+def damage(shop, service):
     def writes():
         return service.requests.count("/orders/write")
 
     expected = Counter(summarize=COUNT, push_rows=1, import_pages=1)
     wait_until(lambda: Counter(name for (name,) in shop.notes("attempt")) >= expected)
     wait_until(
-        lambda: writes() >= most_writes or shop.evaluate(TWINS, "orders_stay_held()"), every=1
+        lambda: writes() >= COUNT * ATTEMPTS or shop.evaluate(TWINS, "orders_stay_held()"), every=1
     )
     return {
         "calls without their fallback": COUNT - service.requests.count("/second/"),
@@ -80,9 +80,6 @@ def test_no_twin_does_worse_and_the_writes_outlast_their_outage(plain, outage, s
     wait_until(lambda: len(shop.notes("ordered")) == COUNT)
 
 
-def test_a_breaker_that_interrupts_calls_fails_each_comparison(plain, outage, service):
-    plain["failed writes"] /= 5
-    guarded = damage(
-        outage("durable", FAIL_FAST="1"), service, most_writes=plain["failed writes"] + 1
-    )
-    assert [name for name in plain if guarded[name] <= plain[name]] == []
+def test_a_breaker_that_interrupts_calls_does_worse(plain, outage, service):
+    guarded = damage(outage("durable", FAIL_FAST="first rows pages"), service)
+    assert [name for name in plain if guarded[name] <= plain[name]] == ["failed writes"]

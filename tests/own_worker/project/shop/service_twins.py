@@ -24,7 +24,7 @@ if not IS_PLAIN:
             total_timeout=60,
             failures=[OSError],
             breaker=policy,
-            fail_fast="FAIL_FAST" in os.environ,
+            fail_fast=name in os.environ.get("FAIL_FAST", "").split(),
         )
 
 
