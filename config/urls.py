@@ -9,7 +9,6 @@ from django.urls import include, path, re_path
 from django.views.decorators.csrf import csrf_exempt
 from django.views.generic import RedirectView
 
-from operations.admin.live_numbers import live_numbers
 from operations.api import openapi_views
 from operations.http import error_handlers
 
@@ -33,7 +32,6 @@ urlpatterns = [
     path(
         openapi_views.PAGE.removeprefix("/"), openapi_views.SwaggerView.as_view(url_name="schema")
     ),
-    path("admin/live-numbers", live_numbers, name="live-numbers"),
     path("admin/", admin.site.urls),
     # Also with DEBUG, a client gets a problem and no page.
     re_path("", csrf_exempt(error_handlers.handler404)),

@@ -1,9 +1,8 @@
 """Typed readers for environment variables.
 
 Each reader takes the variable's name, its default and a help text, which ``manage.py settings``
-shows. The parameter ``change`` is accepted for callers written for earlier releases. Instead of
-``NAME``, the variable ``NAME_FILE`` may name a file with the value, as is usual for a container's
-secrets.
+shows. Instead of ``NAME``, the variable ``NAME_FILE`` may name a file with the value, as is usual
+for a container's secrets.
 
 For an invalid value, a reader raises :class:`django.core.exceptions.ImproperlyConfigured` with the
 variable's name and the expected form. So a typo stops the process when it starts.
@@ -46,7 +45,6 @@ class Variable(NamedTuple):
     type: str
     default: Any
     help: str
-    change: str
     #: The value in force.
     value: Any
     #: Parses a text into a value. The second argument names the source, for the error message.
@@ -82,11 +80,11 @@ class _Reader(Generic[T]):
     #: How an error message describes a valid value, if ``form`` is not precise enough.
     expected: str = ""
 
-    def __call__(self, name: str, default: T, help: str = "", change: str = "") -> T:
+    def __call__(self, name: str, default: T, help: str = "") -> T:
         raw = _raw(name)
         value = self.convert(raw, f"Environment variable {name}") if raw else default
         VARIABLES[name] = Variable(
-            current_topic(), name, self.form, default, help, change, value, self.convert, bool(raw)
+            current_topic(), name, self.form, default, help, value, self.convert, bool(raw)
         )
         return value
 
@@ -122,19 +120,17 @@ addresses = _Reader(
 )
 
 
-def text(name: str, default: str = "", help: str = "", change: str = "") -> str:
+def text(name: str, default: str = "", help: str = "") -> str:
     """Read a variable as plain text. An empty variable counts as not set."""
-    return _Reader(str, "text")(name, default, help, change)
+    return _Reader(str, "text")(name, default, help)
 
 
-def secret(name: str, help: str = "", change: str = "", *, default: str = "") -> str:
+def secret(name: str, help: str = "", *, default: str = "") -> str:
     """Read a variable whose value must be hidden in logs and on admin pages."""
-    return _Reader(str, SECRET)(name, default, help, change)
+    return _Reader(str, SECRET)(name, default, help)
 
 
-def url(
-    name: str, default: str, help: str = "", change: str = "", *, schemes: tuple[str, ...] = ()
-) -> str:
+def url(name: str, default: str, help: str = "", *, schemes: tuple[str, ...] = ()) -> str:
     """Read a server's URL, or several separated by semicolons. The URLs may contain passwords.
 
     :param schemes: the allowed schemes, such as ``https``; if empty, any scheme is allowed
@@ -153,30 +149,28 @@ def url(
     beginning = " or ".join(f"{scheme}://" for scheme in schemes) or "its scheme, such as redis://"
     hint = "Encode special characters of its password, such as / as %2F"
     expected = f"a URL that begins with {beginning}. {hint}"
-    return _Reader(parse, URL, expected=expected)(name, default, help, change)
+    return _Reader(parse, URL, expected=expected)(name, default, help)
 
 
-def choice(
-    name: str, default: str, values: tuple[str, ...], help: str = "", change: str = ""
-) -> str:
+def choice(name: str, default: str, values: tuple[str, ...], help: str = "") -> str:
     """Read a variable that must be one of ``values``."""
     form = " or ".join(values)
-    return _Reader(str, form, lambda word: word in values)(name, default, help, change)
+    return _Reader(str, form, lambda word: word in values)(name, default, help)
 
 
-def whole(name: str, default: int, help: str = "", change: str = "", *, least: int = 0) -> int:
+def whole(name: str, default: int, help: str = "", *, least: int = 0) -> int:
     """Read an integer that must be at least ``least``."""
     form = f"a whole number >= {least}"
-    return _Reader(int, form, lambda value: value >= least)(name, default, help, change)
+    return _Reader(int, form, lambda value: value >= least)(name, default, help)
 
 
-def database(name: str, default: str, help: str = "", change: str = "") -> dict[str, Any]:
+def database(name: str, default: str, help: str = "") -> dict[str, Any]:
     """Read ``postgresql://user:password@host:port/name?option=value`` as a ``DATABASES`` entry.
 
     The ``host`` option may name a socket directory, as libpq allows. Several servers may be given,
     as ``host:port,host:port``. Then the one that accepts writes is used.
     """
-    return _database(_Reader(str, DATABASE, accepts=_database)(name, default, help, change))
+    return _database(_Reader(str, DATABASE, accepts=_database)(name, default, help))
 
 
 def is_service_link(name: str) -> bool:

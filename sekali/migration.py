@@ -104,8 +104,8 @@ def _giving_up(schema_editor: Any) -> Iterator[None]:
 def _granting_what_is_new(database: Any, app_label: str) -> Iterator[None]:
     """Grant the tables and sequences that the block creates to the roles that run Sekali.
 
-    A new trigger may use those tables in the previous release's statements, before an administrator
-    could grant access.
+    A new trigger may use those tables in the statements of running processes, before an
+    administrator could grant access.
     """
 
     def read(query: str, parameter: str) -> set[Any]:

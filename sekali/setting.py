@@ -56,14 +56,11 @@ class Setting(Generic[T]):
     Args:
         reader: The function of ``sekali.env`` that parses its environment variable.
         default: A value, or a function that derives one from the other settings.
-        formerly: A deprecated name that is still accepted.
     """
 
-    def __init__(
-        self, reader: Callable[..., T], default: Any, help: str, formerly: str = "", **limits: Any
-    ) -> None:
+    def __init__(self, reader: Callable[..., T], default: Any, help: str, **limits: Any) -> None:
         self.reader, self.default, self.help = reader, default, help
-        self.formerly, self.limits = formerly, limits
+        self.limits = limits
         self.topic = env.current_topic()
 
     def __set_name__(self, _: type, attribute: str) -> None:
@@ -76,9 +73,7 @@ class Setting(Generic[T]):
 
     def read(self, source: Source) -> env.Variable:
         short = self.attribute if source.has_short_names else ""
-        # The deprecated name takes precedence, since `sekali.settings` always assigns the current
-        # one.
-        names = [name for name in (self.formerly, self.name, short) if name]
+        names = [name for name in (self.name, short) if name]
         default = self.default(source) if callable(self.default) else self.default
         in_environment = next(filter(env.is_set, names), self.name)
         self.reader(in_environment, default=default, help=self.help, **self.limits)

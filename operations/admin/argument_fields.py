@@ -48,7 +48,7 @@ class ArgumentFields:
             for name, one in arguments.parameters(self.task).parameters.items()
         }
         for name in {**declared, **self.old}:
-            reader = arguments.reader(self.task, name).or_like(loaded(self.shown.get(name)))
+            reader = arguments.reader(self.task, name).or_like(loaded(self.old.get(name)))
             text = reader.help_text
             if name not in declared and _FURTHER not in declared:
                 text = "The task has no such parameter. Clear this field to remove the argument."
@@ -63,7 +63,7 @@ class ArgumentFields:
             if isinstance(field, drf.serializers.CharField | drf.serializers.ChoiceField):
                 self._texts |= {name} & self.old.keys()
             if not isinstance(field, drf.serializers.HiddenField):
-                self._add(name, partial(read_for, field, old=self.shown.get(name)), help_for(field))
+                self._add(name, partial(read_for, field, old=self.old.get(name)), help_for(field))
 
     def _add(self, name: str, read: Callable[[str], Any], text: str) -> None:
         label = "Further keyword arguments" if name == _FURTHER else name

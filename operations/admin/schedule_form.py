@@ -31,7 +31,7 @@ from operations.models import StoredSchedule
 from operations.observability.durations import local
 from operations.schedules import stored
 from operations.submission import Submission, check_scope
-from sekali.stored_call import MEMBERS, StoredCall
+from sekali.stored_call import StoredCall
 
 PREVIEWED = 5
 
@@ -166,16 +166,13 @@ class ScheduleForm(LateForm, forms.Form):
         return restored(typed, None, None)
 
     def _call_of(self, task: Any, kind: Kind, named: dict[str, Any]) -> dict[str, Any]:
-        """Build a Celery call's payload from arguments by name.
-
-        ``named`` may also be a whole payload, which was the only input that release 0.5 accepted.
-        """
+        """Build a Celery call's payload from arguments by name."""
         old = StoredCall.payload_of([], {}, {"task": task.name, "delivery_info": {}})
         if not codec.is_json(task.serializer):
             StoredCall(old).note(format=list(codec.format_of("json")))
         if self.row and self.row.kind == kind.name:
             old = self.row.payload
-        new = named if named.keys() >= set(MEMBERS) else task_arguments.replaced(task, old, named)
+        new = task_arguments.replaced(task, old, named)
         if problem := StoredCall(old).problem_with_edit(new):
             raise TypeError(problem)
         return kind.task.edited(new) if kind.task else new

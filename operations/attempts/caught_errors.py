@@ -4,8 +4,8 @@ A handler runs again from its first line after each wait or retry, and must take
 
 Sekali learns that an error was caught only when the handler goes on to another step, wait or
 ``fenced()`` block. The error is stored then, before the new step has any effect. Each error gets a
-row of its own, because a loop may try one step several times, and an earlier release ignores such a
-row. With ``retry_failed_steps``, no error is stored.
+row of its own, because a loop may try one step several times. With ``retry_failed_steps``, no
+error is stored.
 """
 
 import hashlib

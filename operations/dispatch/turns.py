@@ -88,9 +88,6 @@ def _abilities(presence: Presence, broker: Broker | None) -> Iterator[str]:
 
     Another node can dispatch for this one only if it has all of these.
     """
-    # Processes of releases before 0.7 lack this ability, so they never dispatch in place of this
-    # one. They would end calls for waiting too long, and know no bulk actions on calls.
-    yield "rules of 0.7"
     yield "kinds " + _digest_of_kinds(tuple(map(_DEFINITION, registry.kinds())))
     yield "duties " + _digest(sorted(duties.names()))
     yield from (f"deployment {name}" for name in deployments.served())

@@ -17,13 +17,12 @@ from django.utils import timezone
 from operations.database import fetch_one
 from operations.models import ApiToken
 from operations.models.api_token import digest
-from sekali.conf import conf
 
 M = TypeVar("M", bound=models.Model)
 
 PREFIX = "sk_"
 _RANDOM_BYTES = 32
-#: The format of a token. The checksum is optional, since tokens from version 0.1 have none.
+#: The format of a token. A stored digest may be that of a token without a checksum.
 _FORM = re.compile(r"(?P<secret>sk_[A-Za-z0-9_-]{43})(?P<checksum>[A-Za-z0-9_-]{6})?", re.ASCII)
 
 
@@ -65,11 +64,7 @@ def find(token: str) -> ApiToken | None:
 
 def _is_well_formed(token: str) -> bool:
     match = _FORM.fullmatch(token)
-    if match is None:
-        return False
-    if match["checksum"] is None:
-        return bool(conf.SEKALI_OLD_TOKENS)
-    return match["checksum"] == _checksum(match["secret"])
+    return match is not None and match["checksum"] in (None, _checksum(match["secret"]))
 
 
 def _checksum(secret: str) -> str:

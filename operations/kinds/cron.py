@@ -36,8 +36,7 @@ _FIELDS = (
 def standard(cron: str) -> str:
     """Spell out what cronsim does not read, such as ``@weekly``, ``SAT-SUN`` and ``Monday``.
 
-    Schedules are stored in this form, so that dispatchers of earlier releases can read them.
-    Anything else stays as it is, whether it is valid or not.
+    Schedules are stored in this form. Anything else stays as it is, whether it is valid or not.
     """
     texts = _SHORTHANDS.get(cron.strip().lower(), cron).split()
     if len(texts) != len(_FIELDS):

@@ -2,7 +2,7 @@
 
 Such a text may end in a newline, say ``FALSE``, have curly quotes, or be a list without brackets.
 If it could also be meant literally, a form asks the user. A command keeps the text and warns,
-because a shell script may rely on that.
+because it cannot ask.
 """
 
 import re

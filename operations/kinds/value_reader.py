@@ -124,10 +124,10 @@ class Reader:
             return Reader()
         if self == Reader.like(0) and isinstance(old, Decimal):
             return self.like(old)  # keep a Decimal, even with a default such as amount=0
-        if self.types or old == HIDDEN:
+        if self.types:
             return self
-        if isinstance(old, str):  # don't insist on text, since the edit may be to correct "7" to 7
-            return Reader(str | bool if parsed(old) is old else Any, is_strict=False)
+        if isinstance(old, str):  # digits stay text, but True, None and int("7") mean what they say
+            return Reader(str | bool, is_strict=False)
         return self.like(old)
 
     @cached_property

@@ -61,12 +61,6 @@ class Handle(Generic[R]):
         #: ``id``.
         self._identity = self.id
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        # Initialize all attributes first. A cache may hold a pickle from release 0.9.0, which has
-        # only ``id`` and ``_row``.
-        Handle.__init__(self, state["id"], state["_row"])
-        vars(self).update(state)
-
     def _locate(self) -> bool:
         """Find the call's row and set ``id`` to its primary key. Return whether the row exists."""
         if (sought := self._sought) is not None:

@@ -2,8 +2,8 @@
 
 Until that transaction ends, PostgreSQL keeps the index entries of all calls that have started
 since, and each scan would read them again. So a trigger on the claim now and then counts such
-entries, and stores a bookmark past them. Normally a resource has no bookmark. The trigger (see the
-migration ``bookmark_trigger``) also serves the workers of earlier releases.
+entries, and stores a bookmark past them. Normally a resource has no bookmark. The trigger is in
+the migration ``bookmark_trigger``.
 
 Two SQL expressions read the bookmark for the resource of the call ``o``:
 

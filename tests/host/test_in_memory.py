@@ -102,7 +102,7 @@ def test_http_rate_limits(settings):
 def test_commands(transactional_db, capsys):
     with Lease("held-here", ttl=300):
         for line in (
-            "leases", "dependencies", "warm_cache", "caches --state", "caches --compare",
+            "leases", "sekali services list", "warm_cache", "caches --state", "caches --compare",
             "caches --compare --all",
         ):
             call_command(*line.split())

@@ -160,7 +160,7 @@ class Node:
             stack.enter_context(self.acting("dispatcher"))
             stack.enter_context(mock.patch.object(dispatching, "_memory", self._memory))
             if knows_task:
-                steps += [lambda: outbox.wake_sleepers(9), dispatching.step, overdue.finish]
+                steps += [lambda: outbox.end_delays(9), dispatching.step, overdue.finish]
             else:
                 stack.enter_context(mock.patch.object(registry, "kinds", list))
             for step in steps:

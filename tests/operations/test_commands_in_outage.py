@@ -16,7 +16,7 @@ def _no_database(database):
 
 
 @pytest.mark.parametrize(
-    "command", ["sekali calls list", "operation export-1", "sekali tasks list"]
+    "command", ["sekali calls list", "sekali calls show export-1", "sekali tasks list"]
 )
 def test_a_command_says_so_in_one_line(command, capsys):
     with pytest.raises(SystemExit, match="1"):

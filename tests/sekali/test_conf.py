@@ -46,13 +46,6 @@ def test_every_setting_follows_override_settings():
         assert getattr(conf, setting.attribute) == before
 
 
-def test_former_names_are_accepted(environ):
-    environ["SEKALI_EVIDENCE_AGE"] = "7"
-    found = project(SEKALI_EVIDENCE_INTERVAL=2)
-    assert (found.SEKALI_LOST_MESSAGE_AGE, found.SEKALI_LOST_MESSAGE_INTERVAL) == (7, 2)
-    assert env.unknown("SEKALI_") == []
-
-
 def test_a_duration_is_seconds_or_a_timedelta(environ):
     assert project(SEKALI_TIME_LIMIT=timedelta(minutes=2)).SEKALI_TIME_LIMIT == 120
     with pytest.raises(ImproperlyConfigured, match="SEKALI_TIME_LIMIT must be seconds"):
@@ -83,7 +76,7 @@ def test_every_setting_accepts_the_text_form_of_its_variable(environ):
 
 @pytest.mark.parametrize(
     ("name", "text"),
-    [("SEKALI_RETRY_BACKOFF", "1;2"), ("SEKALI_BODY_LIMIT", "1"), ("SEKALI_OLD_TOKENS", "maybe")],
+    [("SEKALI_RETRY_BACKOFF", "1;2"), ("SEKALI_BODY_LIMIT", "1"), ("SEKALI_STORE_LOGS", "maybe")],
 )
 def test_a_text_that_the_variable_refuses_is_refused_as_a_setting(environ, name, text):
     with pytest.raises(ImproperlyConfigured, match=f"The setting {name} must be"):

@@ -219,7 +219,7 @@ def check_setting_names(**_: Any) -> list[CheckMessage]:
     """Report each Django setting or environment variable ``SEKALI_…`` that Sekali doesn't read."""
     known = {each.name for each in conf.variables() if each.name.startswith(PREFIX)}
     assigned = {name for name in dir(settings) if name.startswith(PREFIX)}
-    assigned -= known | {each.formerly for each in conf.declared()}
+    assigned -= known
     return [_no_such_setting(name, known) for name in sorted({*assigned, *env.unknown(PREFIX)})]
 
 
@@ -249,10 +249,7 @@ def check_retention(**_: Any) -> list[CheckMessage]:
 
 
 def check_cron(**_: Any) -> list[CheckMessage]:
-    """Warn about ambiguous cron expressions.
-
-    They are no error, since earlier releases took them.
-    """
+    """Warn about ambiguous cron expressions."""
     return [
         checks.Warning(f"Operation kind {kind.name!r}: {doubt}", id="operations.W031")
         for kind in registry.kinds()

@@ -34,7 +34,7 @@ from operations.kinds.hidden import Filter
 from operations.kinds.pasted_values import PastedValues
 from operations.kinds.serializer_fields import fields_of, shape_of
 from operations.kinds.value_fields import accepts, read_for, with_type
-from operations.kinds.value_reader import FROM_TEXT, Reader
+from operations.kinds.value_reader import Reader
 from operations.kinds.value_text import loaded, printed
 from operations.management import letter_runs, rate_option, selecting, summaries, typed_values
 from operations.management.author import add_author_arguments
@@ -330,16 +330,15 @@ def _changed(
             try:
                 if of_call := declaration.tasks.get(letter.kind):
                     reader = arguments.reader(task, name) if task else Reader()
-                    # Parse the text like the old value, if the parameter is annotated or the old
-                    # type is in FROM_TEXT. In other cases, shell scripts rely on --set to=7 giving
-                    # a number.
-                    if type(value := loaded(old.get(name))) in FROM_TEXT or reader.types:
-                        reader = reader.or_like(value)
+                    reader = reader.or_like(loaded(old.get(name)))
                     pasted = PastedValues(reader.read, warn=partial(warn, name))
                     new[name] = arguments.as_stored(of_call, payload, pasted.read(text))
                 else:
                     field = fields.get(name)
-                    read, fits = partial(read_for, field), partial(accepts, field)
+                    read, fits = (
+                        partial(read_for, field, old=old.get(name)),
+                        partial(accepts, field),
+                    )
                     new[name] = PastedValues(read, fits, partial(warn, name)).read(text)
             except forms.ValidationError as error:
                 raise CommandError(f"--set {name}: {' '.join(error.messages)}") from error

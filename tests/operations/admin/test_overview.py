@@ -1,19 +1,16 @@
 """The overview, workers and the runbook, and how our pages behave in a stock admin."""
 
-import json
 import re
 from datetime import timedelta
 from html import unescape
 from urllib.parse import urljoin
 
 import pytest
-from django.contrib.auth.models import AnonymousUser, User
-from django.core.exceptions import PermissionDenied
+from django.contrib.auth.models import User
 from django.db import connection, transaction
 from django.db.models.functions import Now
 
 from locks import Lease
-from operations.admin.live_numbers import live_numbers
 from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.http import tokens
 from operations.kinds import registry
@@ -148,19 +145,6 @@ def test_our_rows_do_not_prevent_deleting_a_user(chief):
     assert chief.post(token, {"post": "yes"}).status_code == 403
     assert chief.post(f"/admin/auth/user/{user.pk}/delete/", {"post": "yes"}).status_code == 302
     assert Operation.objects.get().owner is None
-
-
-def test_the_deprecated_live_numbers_view_still_works(rf):
-    backlog(7)
-    dead_letter()
-    request = rf.get("/")
-    request.user = User.objects.create_superuser("root")
-    numbers = json.loads(live_numbers(request).content)
-    assert sum(kind["pending"] for kind in numbers["kinds"]) == 7
-    assert numbers["groups"] == [{"cause": "RuntimeError", "kinds": [KIND], "count": 1}]
-    request.user = AnonymousUser()
-    with pytest.raises(PermissionDenied):
-        live_numbers(request)
 
 
 def test_an_old_lease_needs_attention_unless_finding_it_would_take_long(

@@ -97,13 +97,6 @@ def test_an_outage_of_the_lease_server_is_explained(courier, chief, settings):
     assert not AuditEntry.objects.exists()
 
 
-def test_no_time_is_shown_for_a_breaker_that_an_earlier_release_has_opened(courier, locks):
-    assert courier.close_breaker()
-    with locks.client() as client:
-        client.hset(f"sekali:dependency:{NAME}", "open_until", 1)
-    assert courier.status().changed_ago is None
-
-
 def test_the_page_that_closes_a_breaker_is_guarded_like_the_others(courier, chief):
     assert "Content-Security-Policy" in chief.get(CLOSE)
     assert chief.get(f"{CLOSE}%00").status_code == 400

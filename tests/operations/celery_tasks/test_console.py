@@ -41,7 +41,10 @@ def all_that_viewers_see(staff, letter):
         "sekali dead-letters causes",
         f"sekali dead-letters show {letter.pk}",
     ]
-    lines += [f"operation {letter.operation_id}", f"operation {letter.operation_id} --json"]
+    lines += [
+        f"sekali calls show {letter.operation_id}",
+        f"sekali calls show {letter.operation_id} --json",
+    ]
     assert found(viewer, q=SECRET, kind=letter.kind, period="day") == set()
     texts = [read(viewer, page) for page in pages] + [command(*line.split()) for line in lines]
     return "".join([*texts, str(LetterDetails(letter).data), letter.message, letter.traceback])

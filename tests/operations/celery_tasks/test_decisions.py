@@ -127,15 +127,6 @@ def test_the_json_of_waiting_stays_valid_with_a_nan(task):
     assert call["arguments"] == {"score": "NaN"}
 
 
-@pytest.mark.parametrize("canary", ["--ca", "--can"])
-def test_newer_flags_leave_the_abbreviations_of_older_ones_working(export, canary):
-    export.delay(1)
-    cancel_all()
-    command("calls", "bulk-run-again", "*", canary, "3", "--re", "Mended")
-    run = ReplayRun.objects.get(action="run_again")
-    assert (run.canary, run.reason) == (3, "Mended")
-
-
 def test_the_entry_of_a_cancel_names_its_task_and_no_argument(export):
     export.delay("ann-lee")
     cancel_all()

@@ -54,7 +54,7 @@ def test_each_step_leaves_the_calls_of_others_alone(app, echo, settings, deploym
     echo.apply_async(countdown=600)
     rows.update(deployment=deployment, not_before=earlier, due_at=earlier)
     assert [each.waiting for each in deployments.foreign()] == [1] * (1 - count)
-    assert outbox.wake_sleepers(10) == count
+    assert len(outbox.end_delays(10)) == count
     rows.update(asleep=False)
     dispatching.step()
     assert len(take(app)) == count

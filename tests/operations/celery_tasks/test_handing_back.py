@@ -52,7 +52,7 @@ def test_a_delayed_call_becomes_a_plain_message_with_its_time(app, echo, broker)
         ([], "Name the calls by a pattern"),
         (["misspelt.*"], "No task has a name like"),
         (["*", "--reason="], "--reason is empty"),
-        (["*", "--queue=mail"], "--queue needs"),
+        (["*", "--queue=mail"], "unrecognized arguments: --queue"),
         (["*", "--limit=0"], "--limit must be"),
     ],
 )

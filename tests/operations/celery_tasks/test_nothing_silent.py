@@ -142,8 +142,8 @@ def test_separators_alone_select_nothing(push):
 
 def test_a_filter_rejects_a_second_value(push):
     for command, filters in {
-        "sekali calls bulk-run-again": "queue scope state since until cancelled-by",
-        "sekali dead-letters replay": "queue kind group",
+        "sekali calls bulk-run-again": "queue tenant state since until cancelled-by",
+        "sekali dead-letters replay": "queue task cause",
         "sekali tasks pause": "queue deployment",
     }.items():
         for name in filters.split():

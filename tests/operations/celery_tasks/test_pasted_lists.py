@@ -291,11 +291,8 @@ def test_a_uuid_in_another_id_selects_nothing(push):
 
 
 @stored
-def test_a_scripts_key_or_request_id_does_not_act_on_the_uuid_in_it(push):
+def test_a_request_id_does_not_act_on_the_uuid_in_it(push):
     spared, meant = push.delay(1, 1).id, push.delay(1, 1).id
-    for flags in ("--cancel", "--reason=r"), ("--json",):
-        with pytest.raises(CommandError, match="There is no operation"):
-            manage("sekali", "calls", "show", f"refund {spared}", *flags)
     Operation.objects.filter(pk=meant).update(request_id=f"task[{spared}]")
     manage("sekali", "calls", "cancel", f"task[{spared}]", "--reason=r")
     assert Operation.objects.get(state="pending").task_id == spared

@@ -172,7 +172,7 @@ def displays(staff, chief, api):
         lines = [
             "sekali dead-letters list",
             f"sekali dead-letters show {letter.pk}",
-            f"operation {id}",
+            f"sekali calls show {id}",
         ]
         lines.append("sekali dead-letters causes")
         lines += [f"{line} --json" for line in lines]

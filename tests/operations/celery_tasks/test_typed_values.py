@@ -319,6 +319,39 @@ def test_an_edit_keeps_a_number_whose_default_is_text(task):
 
 
 @stored
+@pytest.mark.parametrize("sort", ["task", "operation"])
+@pytest.mark.parametrize(
+    ("old", "typed", "new"),
+    [
+        ("19,90", "19.90", "19.90"),
+        ("19.00", "19.90", "19.90"),
+        ("1234", "4321", "4321"),
+        ("7", 'int("7")', 7),
+        (19.5, "19.90", 19.9),
+    ],
+)
+@pytest.mark.parametrize("name", ["amount", "password"])
+@pytest.mark.parametrize("way", ["command", "form"])
+def test_an_edit_keeps_the_type_of_an_argument_without_annotation(
+    task, chief, way, name, old, typed, new, sort
+):
+    def book(amount=None, password=None):
+        raise ValueError
+
+    if sort == "task":
+        task()(book).delay(**{name: old})
+    else:
+        operation("shop.book", max_retries=0)(book).enqueue(**{name: old})
+    if way == "form":
+        edited(chief, **{name: typed})
+    else:
+        command("sekali", "dead-letters", "edit", dead().pk, f"--set={name}={typed}", "--reason=r")
+    payload = ReplayRun.objects.get().payload
+    named = codec.decode(payload, "json")["kwargs"] if sort == "task" else payload
+    assert repr(named[name]) == repr(new)
+
+
+@stored
 def test_a_confirmation_hides_what_the_page_of_the_call_would_hide(task, capsys):
     @task(sekali={"personal": ["email"]})
     def mail(text, email="", **more): ...

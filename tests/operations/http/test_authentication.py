@@ -160,8 +160,8 @@ def test_an_invented_token_costs_no_statement(
     with django_assert_num_queries(2):
         assert tokens.find(token)
         assert tokens.find(old)
-    settings.SEKALI_OLD_TOKENS = False
+    assert tokens.find("sk_" + "x" * 43) is None
     with django_assert_num_queries(0):
         mistyped = token[:-1] + ("A" if token[-1] != "A" else "Q")
-        for invented in (old, mistyped, "sk_" + "x" * 49, token[:-1], ""):
+        for invented in (mistyped, "sk_" + "x" * 49, token[:-1], ""):
             assert tokens.find(invented) is None

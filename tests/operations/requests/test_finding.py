@@ -211,12 +211,12 @@ def test_only_those_who_may_see_all_calls_see_requests(staff, chief, monkeypatch
     assert page_of(row) not in read(viewer, f"{CALLS}{call}/change/")
 
 
-def test_the_command_operation_takes_a_request_id(locks):
+def test_calls_show_takes_a_request_id(locks):
     ids = [accept(publish=False) for _ in range(3)]
     Operation.objects.filter(pk__in=ids[:2]).update(request_id="req-1")
     call_command("sekali", "calls", "show", "req-1", "--json", stdout=(out := StringIO()))
     assert [each["id"] for each in json.loads(out.getvalue())] == list(map(str, ids[:2]))
     with pytest.raises(CommandError, match="Several calls"):
         call_command("sekali", "calls", "cancel", "req-1", "--reason=test")
-    with pytest.raises(CommandError, match="There is no operation"):
+    with pytest.raises(CommandError, match="There is no call"):
         call_command("sekali", "calls", "show", "")

@@ -47,7 +47,7 @@ def test_calls_show_shows_each_request_of_a_key_beside_its_calls(locks):
     failed("k", owner="987654")
     text, _ = operation("k")
     unknown = "It is running or was lost. Its outcome is unknown."
-    _, of_hers, of_his = re.split(f"(?m)^Call id +(?:{hers}|{his})$", text)
+    _, of_hers, of_his = re.split(f"(?m)^Call +(?:{hers}|{his})$", text)
     assert f"\nRequest: POST /act from ann, id {killed.public_id}. {unknown}\n" in of_hers
     line = f"\nRequest: POST /act from bob, id {paid.public_id}. It got status 201.\n"
     assert line in of_his
