@@ -21,6 +21,10 @@ class ApiToken(PinnedModel):
         settings.AUTH_USER_MODEL, on_delete=models.CASCADE, related_name="sekali_api_tokens"
     )
     name = models.CharField(max_length=100)
+    #: NULL means that the tenant is unknown.
+    tenant = models.TextField(  # noqa: DJ001
+        null=True, help_text="Where it was issued. Empty: outside a tenant."
+    )
     digest = models.CharField(max_length=64, unique=True)
     created_at = models.DateTimeField()
     expires_at = models.DateTimeField()

@@ -6,6 +6,7 @@ from django.conf import settings
 from django.db import models
 from django.db.models import Q
 
+from operations.models.array_field import ArrayField
 from operations.models.operation import Operation
 from sekali.pinned_model import PinnedModel
 
@@ -26,6 +27,10 @@ class IdempotencyRecord(PinnedModel):
     #: If an idempotency key has a scope or has no owner, this column holds ``<owner>:<scope>``, and
     #: the column ``owner`` is NULL.
     scope = models.TextField(blank=True, db_default="")
+    #: Each element is ``<owner>:<scope>``. If this column is NULL, ``scope`` may lack the tenant.
+    former_scopes = ArrayField(
+        models.TextField(), null=True, help_text="Where 0.17.0 would store this key."
+    )
     kind = models.CharField(max_length=100)
     key = models.CharField(max_length=255)
     fingerprint = models.CharField(max_length=64, help_text="SHA-256 of the canonical input.")

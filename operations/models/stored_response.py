@@ -63,7 +63,12 @@ class StoredResponse(PinnedModel):
     content_expires_at = models.DateTimeField(null=True, help_text="When a page may be deleted.")
     busy_until = models.DateTimeField(null=True, help_text="A repeat waits for the first click.")
 
-    #: NULL lets any client have the response. Releases up to 0.15.0 leave this column NULL.
+    #: See ``operations.http.clients``. If this is NULL, ``id`` may lack the tenant, and only
+    #: ``caller`` and ``credentials`` tell clients apart.
+    client = models.TextField(  # noqa: DJ001
+        null=True, help_text="Who may have the response. Empty: not compared."
+    )
+    former_id = models.UUIDField(null=True, help_text="The id without the tenant, if that differs.")
     credentials = models.TextField(  # noqa: DJ001
         null=True, help_text="A keyed hash, for a client without a user."
     )

@@ -50,6 +50,7 @@ class ClaimedRow:
     parent_step: int | None
     captured: dict[str, Any] | None = None
     unique_key: str | None = None
+    client: str | None = ""
     counted: list[int] = field(default_factory=list)
     #: True if an operator has set a rate or ``max_running`` for the call's task or operation.
     is_limited: bool = False

@@ -10,6 +10,7 @@ NOW = "statement_timestamp()"
 #: Each statement that stores a submission takes all of them, through :func:`copied`.
 COPIED = {
     "scope": "text",
+    "client": "text",
     "priority": "smallint",
     "request_id": "text",
     "traceparent": "text",

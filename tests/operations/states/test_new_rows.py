@@ -25,6 +25,7 @@ SET_LATER = {
 #: A value for each of ``new_rows.COPIED`` that is not its default.
 EXAMPLES = {
     "scope": "acme",
+    "client": "user:7:",
     "priority": -(2**15),
     "request_id": "request-7",
     "traceparent": "trace-7",
