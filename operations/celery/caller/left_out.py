@@ -15,8 +15,8 @@ from sekali.current_test import STORE_IN_TESTS, current_test
 
 log = logs.get_logger(__name__)
 
-#: Celery's built-in tasks that call another task in a loop, and the methods that send them.
-LOOPS = {"celery.map": "map()", "celery.starmap": "starmap() or chunks()"}
+#: Celery's built-in tasks that call another task in a loop.
+LOOPS = ("celery.map", "celery.starmap")
 
 #: The reasons for not storing a call that ``testing.stored_calls()`` removes.
 IS_EAGER, _HAS_MEMORY_BROKER = "task_always_eager is set", "its broker is memory://"
