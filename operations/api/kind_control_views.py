@@ -72,7 +72,6 @@ class KindRepresentation(serializers.Serializer[Any]):
     declared_rate = serializers.CharField(
         allow_blank=True, help_text="The rate in the code, in words. `rate` applies in addition."
     )
-    behind_dead = serializers.IntegerField(help_text="Deprecated name of `blocked`.")
     blocked = serializers.IntegerField(
         help_text="Pending operations that wait for a decision about a dead one before them."
     )

@@ -1,8 +1,8 @@
 """Lists the running workers, for the admin, ``doctor`` and the metrics.
 
 The list comes from the table of *nodes*, which has a row for each worker, dispatcher and beat.
-Workers of release 0.5 have no row, so two more sources are used. A ``sekali_worker`` of any release
-announces its queues on the lease server, and any worker is named in the calls that it has claimed.
+A ``sekali_worker`` announces its queues on the lease server, and any worker is named in the calls
+that it has claimed.
 """
 
 import re
@@ -205,23 +205,6 @@ def running_deployments() -> set[str]:
     """Return the deployments that have a live node, even if their workers are scaled to zero."""
     names = {row["deployment"] for row in fetch_all(_NODES, {}) if row["is_live"]}
     return deployments.with_synonyms(names)
-
-
-#: Finds a row if a dispatcher without a node is running. Every dispatcher records its rounds in
-#: ``operations_brokermark``, but one of release 0.5 has no row in ``operations_node``.
-_UNLISTED_DISPATCHER = f"""
-SELECT FROM operations_brokermark
-WHERE confirmed_at > statement_timestamp() - interval '{running_workers.EXPIRY} seconds'
-  AND NOT EXISTS (SELECT FROM operations_node WHERE seen_at > confirmed_at - interval '5 seconds')
-"""
-
-
-def only_earlier_release_runs() -> bool:
-    """Return whether a dispatcher of release 0.5 is running, and no newer process.
-
-    The rounds of its dispatcher are the only sign of an idle Celery worker of that release.
-    """
-    return bool(fetch_all(_UNLISTED_DISPATCHER, {}))
 
 
 def _of_node(row: Row) -> Worker:

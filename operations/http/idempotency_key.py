@@ -13,9 +13,8 @@ from operations.observability import logs
 from operations.submission import check_key, check_scope
 from sekali import tenants
 
-# The logger isn't named after this module, because a project's ``LOGGING`` may refer to this name
 # or to ``operations.api``.
-log = logs.get_logger("operations.api.idempotency_key")
+log = logs.get_logger(__name__)
 
 HEADER = "HTTP_IDEMPOTENCY_KEY"
 MISSING = "Send the header Idempotency-Key, with a new key for each new request."

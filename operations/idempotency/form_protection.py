@@ -13,8 +13,7 @@ from operations.idempotency.senders import Sender, sender_of
 from operations.observability import logs
 from sekali.database import is_postgres
 
-# The logger keeps its earlier name, because a project's ``LOGGING`` may refer to that name.
-log = logs.get_logger("operations.api.keyed.forms")
+log = logs.get_logger(__name__)
 
 #: The entry of ``request.META`` in which ``resend_requests()`` finds the :class:`Unprotected`.
 REPORT = "sekali.form_not_protected"

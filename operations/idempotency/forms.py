@@ -39,8 +39,7 @@ from operations.idempotency.view_calls import ViewCall
 from operations.models import StoredResponse
 from operations.observability import logs
 
-# The logger keeps its earlier name, because a project's ``LOGGING`` may refer to that name.
-log = logs.get_logger("operations.api.keyed.forms")
+log = logs.get_logger(__name__)
 
 #: For this long after a form's response, submitting the same form from the same page counts as a
 #: duplicate request.

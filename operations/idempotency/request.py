@@ -46,8 +46,7 @@ from operations.observability import logs, metrics, process_counts
 from operations.submission import calls_of_request
 from sekali.database import is_postgres
 
-# The logger keeps its earlier name, because a project's ``LOGGING`` may refer to that name.
-log = logs.get_logger("operations.api.keyed.request")
+log = logs.get_logger(__name__)
 
 #: This is in ``request.META`` while the view runs under its key.
 IS_RUNNING = "sekali.keyed_request"

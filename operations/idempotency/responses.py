@@ -32,8 +32,7 @@ from operations.observability import logs
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
-# The logger keeps its earlier name, because a project's ``LOGGING`` may refer to that name.
-log = logs.get_logger("operations.api.keyed.responses")
+log = logs.get_logger(__name__)
 
 #: The maximum size of a response body that is stored, in bytes.
 BODY_LIMIT = 2**20

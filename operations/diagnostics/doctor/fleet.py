@@ -43,8 +43,6 @@ def check_workers() -> Iterator[Finding]:
 def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
     if any(each.role == Role.CELERY_WORKER and each.queues for each in running):
         return
-    if queues.unlisted_workers() or workers.only_earlier_release_runs():
-        return
     # If beat or a separate dispatcher is running, an autoscaler may have stopped all workers on
     # purpose, until the next call.
     is_scaled_down = any(each.dispatches and not each.is_worker for each in running)

@@ -227,9 +227,9 @@ def test_staff_with_the_permission_control_kinds_over_http(stack: Stack, client:
     assert (entry.author_id, entry.reason) == (client.user, "overload")
 
 
-def test_the_list_still_has_the_deprecated_name_of_blocked(db):
+def test_the_list_counts_blocked_calls(db):
     backlog(1, "scripted.strict", resource="r", state="dead")
     backlog(2, "scripted.strict", resource="r")
     call_command("sekali", "tasks", "list", "--json", stdout=(output := StringIO()))
     (shown,) = [kind for kind in json.loads(output.getvalue()) if kind["pending"]]
-    assert (shown["blocked"], shown["behind_dead"], shown["ready"]) == (2, 2, 0)
+    assert (shown["blocked"], shown["ready"]) == (2, 0)

@@ -22,7 +22,7 @@ from operations.controls import workers
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.exporter import fleet_metrics, operation_metrics
 from operations.diagnostics.figures import queues
-from operations.models import Attempt, BrokerMark, Node, Operation, StoredSchedule
+from operations.models import Attempt, Node, Operation, StoredSchedule
 from operations.models.node import BeatEntry
 from operations.states import settlement
 from operations.states.ending_types import Done
@@ -147,18 +147,14 @@ def test_a_worker_that_was_killed_and_restarted_counts_once(mail_task):
     assert [each.capacity for each in workers.running()] == [2]
 
 
-def test_a_worker_of_the_last_release_shows_in_its_work(mail_task):
+def test_a_worker_without_a_node_shows_in_its_work(mail_task):
     mail_task.delay()
-    BrokerMark.objects.create(number=0, confirmed_at=Now())
-    assert not found("workers")
     held = started(mail_task, "old@host")
     assert [(each.name, each.is_lost) for each in workers.running()] == [("old@host", False)]
     assert not found("unserved queues")
     expire(held.id)
     assert workers.running()[0].is_lost
     assert found("unserved queues")
-    finished(mail_task, worker="older@host")
-    assert not found("unserved queues")
 
 
 @pytest.mark.parametrize(

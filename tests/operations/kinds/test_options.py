@@ -21,7 +21,6 @@ ODD = [
 ]
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("option", sorted(registry.Options.__optional_keys__ | {"serializer"}))
 def test_a_value_is_accepted_or_its_option_is_named(option):
     for n, value in enumerate([*ODD, Input(), Input(many=True), pydantic.BaseModel]):

@@ -46,18 +46,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
         ({"cron": "* * * * *", "every": timedelta(1)}, "either"),
         ({"every": 30}, "timedelta"),
         ({"every": timedelta(1)}, "'name' needs a default"),
-        ({"behind_dead": "no"}, "neither 'pass'"),
     ],
 )
 def test_an_option_that_cannot_work_raises_at_once(options: dict[str, Any], said: str) -> None:
     with pytest.raises(ImproperlyConfigured, match=said):
         declare(**options)
-
-
-def test_behind_dead_is_the_old_spelling_of_on_dead():
-    with pytest.deprecated_call():
-        kind = declare(order="fifo", resource="r", behind_dead="wait")
-    assert kind.name in registry.blockable()
 
 
 @pytest.mark.parametrize(
