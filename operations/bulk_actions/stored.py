@@ -100,7 +100,7 @@ def range_of(calls: CallFilter, extent: dict[str, tuple[UUID, UUID]]) -> dict[st
 
 
 def can_be_collected(selection: Selection) -> bool:
-    """Return whether a dispatcher of any release can find the items from the stored filter."""
+    """Return whether the dispatcher can find the items from the stored filter."""
     if selection.letters is None:
         calls = selection.calls
         return selection.counted is None and not (calls.confirm_names or calls.cancelled_by)

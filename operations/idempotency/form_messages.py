@@ -34,7 +34,7 @@ def _as_data(message: Message) -> dict[str, Any]:
 def without_texts(messages: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the messages with empty texts and tags, for the column that is not encrypted.
 
-    Release 0.11.0 reads that column too, and shows nothing, since Django ignores an empty message.
+    The admin shows their levels. Django ignores an empty message, so no repeat shows one.
     """
     return [each | {"text": "", "tags": ""} for each in messages]
 

@@ -194,8 +194,8 @@ def from_serializer(kind: Kind, serializer: Any, sent: Payload, url: Mapping[str
 def _mark(payload: Payload) -> str:
     """Return a short digest of the payload, to be stored in the column ``validated``.
 
-    A later mismatch shows that ``validated`` is out of date. That happens when an earlier release
-    edits a call, since that release changes only the column ``payload``.
+    A later mismatch shows that ``validated`` is out of date. That happens when only the column
+    ``payload`` has been edited.
     """
     return digest(payload)[:12]
 

@@ -36,8 +36,10 @@ from operations.states import outbox, unknown_kinds
 #: Release 0.6 has other modules and threads in its main process.
 IS_RELEASED = hasattr(upkeep.Upkeep, "_renew_claims")
 if IS_RELEASED:
-    from operations.celery.calls import own_connection, running
     from operations.celery.main import bookkeeping
+    from operations.celery.tasks import own_connection, running
+
+    outbox.end_delays = outbox.wake_sleepers
 else:
     from operations.celery.calls import own_connection, running
     from operations.celery.child import executor

@@ -59,7 +59,7 @@ def test_ticks_in_new_york_by_their_time_in_utc(cron, start, expected):
         ("0  9-17 L * mon-7", "0  9-17 L * mon-7"),
     ],
 )
-def test_cron_with_one_meaning_is_stored_as_earlier_releases_read_it(written, stored):
+def test_cron_with_one_meaning_is_stored_spelled_out(written, stored):
     assert list(timetable_problems(None, written, "")) == []
     assert Timetable.of(None, written, "").cron == stored
 

@@ -60,7 +60,6 @@ def test_two_cancels_are_undone_separately_and_once(export, ship, admin_client, 
     for run in cancels:
         command("calls", "bulk-run-again", f"--cancelled-by={run}", *FAST)
     undoing = ReplayRun.objects.filter(action="run_again")
-    # An earlier release rejects an unknown key in a selection, and would collect other calls.
     assert [(each.selection, each.collected, each.total) for each in undoing] == [({}, True, 1)] * 2
     page = read(admin_client, f"{ADMIN}/replayrun/{undoing[0].pk}/change/")
     assert re.search(r"Scheduled</span>\s+It has not started", page)

@@ -368,7 +368,7 @@ def test_doctor_names_the_projects_broker_when_it_is_down(app):
     connections.ping_all()  # such a project needs no broker
 
 
-def test_a_message_names_its_route_as_workers_of_earlier_releases_read_it(app, echo):
+def test_a_message_names_its_queue_and_priority(app, echo):
     echo.apply_async(priority=3)
     (message,) = take(app)
     assert message.headers["sekali"]["line"] == "celery 3"
