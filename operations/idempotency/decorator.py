@@ -50,8 +50,7 @@ def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
     :param atomic: with False, no transaction is opened, and the view runs at most once unless it
         responds with 4xx, or a form counts as a new submission. False is the default for a view
         marked ``non_atomic_requests``
-    :raises TypeError: the view is a method, async or a ``SubmitView``, or the decorator is
-        misplaced
+    :raises TypeError: the view is async or a ``SubmitView``, or the decorator is misplaced
     """
     if unknown := options.keys() - _Given.__optional_keys__:
         known = ", ".join(_Given.__annotations__)
@@ -83,7 +82,12 @@ def _class_of(function: Any) -> Any:
 def _protect_function(view: Callable[..., Any], options: Options) -> Callable[..., Any]:
     misuse.check_function(view)
     misuse.check_options_without_drf(options)
-    function, handle = dispatching.Function(view, options), partial(dispatching.handle, view)
+    function = dispatching.Function(view, options)
+    if misuse.is_method(view):
+        return ninja.protect_controller_method(function)
+
+    def handle(request: HttpRequest, /, *args: Any, **kwargs: Any) -> Any:
+        return dispatching.handle(view, request, partial(view, request, *args, **kwargs))
 
     @wraps(view)
     def protected(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:

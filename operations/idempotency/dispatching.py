@@ -97,8 +97,8 @@ def is_pending(view: Callable[..., Any], request: HttpRequest) -> bool:
     return _PENDING in vars(request) and vars(request)[_PENDING][0] is view
 
 
-def handle(view: Callable[..., Any], /, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-    call = partial(view, request, *args, **kwargs)
+def handle(view: Callable[..., Any], request: HttpRequest, call: Callable[[], Any]) -> Any:
+    """Make this call of the view, under the key if :func:`run` is handling the request."""
     if not is_pending(view, request):
         return call()
     _, keyed = vars(request).pop(_PENDING)

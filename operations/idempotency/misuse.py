@@ -6,15 +6,22 @@ from functools import partial
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction
+from django.apps import apps
 from django.views import View
 from rest_framework.views import APIView
 
 from operations.idempotency.options import INSIDE_DRF, ON_DISPATCH, Options
+from sekali import lazy
 
 IS_ASYNC = (
     "@idempotent cannot protect the async view {}, because Django has no async transactions. "
     "Write it with def, which works under ASGI too."
 )
+_ON_METHOD = (
+    '@idempotent cannot decorate the method {0}(). Put @idempotent(actions=["{0}"]) above its '
+    "class. In a ModelAdmin, write @method_decorator(idempotent)."
+)
+_BELOW_ROUTE = "In a Ninja Extra controller, put @idempotent on a method, below @route.post()."
 
 
 def refuse_async(view: Any) -> None:
@@ -33,7 +40,7 @@ def check_class(view: Any, cls: Any) -> None:
         raise TypeError(
             f"@idempotent needs a view, and {_name_of(view)} is none. Put it above a view function "
             "or a subclass of APIView or of View. For a ModelAdmin, write "
-            '@method_decorator(idempotent, name="changeform_view").'
+            '@method_decorator(idempotent, name="changeform_view"). ' + _BELOW_ROUTE
         )
     if is_submit_view(cls):
         raise TypeError("A SubmitView takes an Idempotency-Key by itself. Remove @idempotent.")
@@ -59,12 +66,8 @@ def check_function(view: Callable[..., Any]) -> None:
         raise TypeError(INSIDE_DRF)
     if isinstance(instance, View) and name == "dispatch":
         raise TypeError(ON_DISPATCH)
-    if instance is None and list(inspect.signature(view).parameters)[:1] == ["self"]:
-        raise TypeError(
-            f"@idempotent cannot decorate the method {name}(). "
-            f'Put @idempotent(actions=["{name}"]) above its class. '
-            "In a ModelAdmin, write @method_decorator(idempotent)."
-        )
+    if is_method(view) and not apps.is_installed("ninja_extra"):
+        raise TypeError(_ON_METHOD.format(name))
     if hasattr(view, "login_url"):  # ``@login_required`` and the like set this attribute
         raise TypeError(
             f"@idempotent would give a repeat of {name} its response before the access check. "
@@ -72,6 +75,19 @@ def check_function(view: Callable[..., Any]) -> None:
         )
     if hasattr(view, "_ninja_operation"):
         raise TypeError(f"Ninja has registered {name} already. Put @idempotent below @api.post().")
+    if hasattr(view, "OPERATION_ENDPOINT_KEY"):
+        raise TypeError(f"Ninja Extra has registered {name} already. {_BELOW_ROUTE}")
+
+
+def is_method(view: Callable[..., Any]) -> bool:
+    """Whether this is a function in the body of a class, and not yet bound to an object."""
+    return instance_of(view) is None and list(inspect.signature(view).parameters)[:1] == ["self"]
+
+
+def check_controller(method: Callable[..., Any], instance: object) -> None:
+    """Reject the method of another class. The decorator runs before that class exists."""
+    if not lazy.is_instance(instance, "ninja_extra.controllers.base:ControllerBase"):
+        raise TypeError(_ON_METHOD.format(_name_of(method)))
 
 
 def check_options_without_drf(options: Options) -> None:

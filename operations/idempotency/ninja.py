@@ -1,4 +1,4 @@
-"""Lets an ``@idempotent`` function serve as an endpoint of Django Ninja.
+"""Lets an ``@idempotent`` function serve as an endpoint of Django Ninja or of Ninja Extra.
 
 Ninja authenticates before it calls the function, and serializes the result afterwards. So Sekali
 wraps Ninja's whole ``Operation.run()`` to get the response, but takes the idempotency key only when
@@ -8,14 +8,31 @@ Ninja calls the function.
 import inspect
 import sys
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from importlib import import_module
 from typing import Any
 
 from django.http import HttpRequest
 from django.utils.encoding import force_bytes
 
-from operations.idempotency import dispatching
+from operations.idempotency import dispatching, misuse
+from operations.idempotency.options import ATTRIBUTE
+
+
+def protect_controller_method(function: dispatching.Function) -> Callable[..., Any]:
+    """Wrap the method of a Ninja Extra controller, whose request is in ``self.context``."""
+    view = function.view
+
+    @wraps(view)
+    def protected(controller: Any, /, *args: Any, **kwargs: Any) -> Any:
+        misuse.check_controller(view, controller)
+        call = partial(view, controller, *args, **kwargs)
+        context = controller.context  # a test may call the method without one
+        return dispatching.handle(view, context.request, call) if context else call()
+
+    setattr(protected, ATTRIBUTE, function.options)
+    prepare(protected, function)
+    return protected
 
 
 def prepare(wrapper: Any, function: dispatching.Function) -> None:
