@@ -22,6 +22,7 @@ COMMITS = {
     "0.14.0": "230ea81d",
     "0.15.0": "1560829b",
     "0.16.0": "b84e9cdf",
+    "0.17.0": "f46fc2ce",
 }
 OLDEST, *BETWEEN, PREVIOUS = COMMITS.values()
 #: Apps that were written for them.

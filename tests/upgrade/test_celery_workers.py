@@ -1,4 +1,7 @@
-"""A project's own Celery workers of the previous release run beside those of this one."""
+"""A project's Celery tasks across an upgrade from the previous release."""
+
+import os
+import signal
 
 import pytest
 
@@ -11,39 +14,38 @@ from tests.upgrade.releases import previous_release
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-def test_each_release_runs_the_calls_of_the_other_once(
+def test_each_call_of_an_old_or_a_new_web_process_runs_once(
     lab, postgres, broker, locks, tmp_path, tmp_path_factory
 ):
-    old = previous_release(tmp_path, tmp_path_factory)
+    old = previous_release(tmp_path, tmp_path_factory) | {"SEKALI_DEFAULTS": "0.17"}
     with OwnWorkerShop(
         lab, tmp_path / "shop", postgres.create("celery_deploy"), SEKALI="durable"
     ) as shop:
         shop.callback(lambda: print(shop.logs()))  # noqa: T201  (shown if the test fails)
         drill = Drill(shop)
 
-        def run_calls_of_both(stage):
-            drill.send(f"mixed('{stage}-old', seconds=0.05)", **old)
-            drill.send(f"mixed('{stage}-new', seconds=0.05)")
-            drill.wait_for_ends()
+        def send(stage, **release):
+            """Send new calls, and repeat each call with a key that has been sent so far."""
+            drill.expected.add(f"key-{stage}")
+            keys = [name for name in sorted(drill.expected) if name.startswith("key-")]
+            keyed = f"[work.apply_async([key], key=key) for key in {keys}]"
+            drill.send(f"{keyed} and mixed('{stage}', seconds=0.05)", **release)
 
         shop.python("manage.py", "migrate", **old)
         old_worker = shop.worker("-c 3", name="old", **old)
-        drill.send("held_canvas('migrated')", **old)
+        drill.send("held_canvas('stopping')", **old)
         drill.wait_for_start("held-link", "held-part")
+        send("before", **old)
+        os.kill(old_worker.pid, signal.SIGTERM)
+        shop.open("stopping")
+        wait_until(lambda: not old_worker.is_running)
+        send("stopped", **old)
+
         shop.python("manage.py", "migrate")
-        shop.open("migrated")
-        run_calls_of_both("old-worker")
-
-        new_worker = shop.worker("-c 2", name="new")
-        run_calls_of_both("both")
-        assert old_worker.terminate(timeout=100) == 0
-        run_calls_of_both("new-worker")
-        drill.check()
-
-        # A rollback of the code, which keeps the new schema.
-        assert new_worker.terminate(timeout=100) == 0
-        drill.send("mixed('left-behind')")
-        shop.worker("-c 2", name="back", **old)
+        send("migrated", **old)
+        shop.worker("-c 2", name="new")
+        send("new-web")
+        send("old-web", **old)
         drill.check()
 
 
@@ -70,7 +72,7 @@ def test_what_the_previous_release_left_behind_can_be_acted_on(
     lab, postgres, broker, locks, tmp_path, tmp_path_factory
 ):
     """A key, a chord with a dead part, and two delayed calls."""
-    old = previous_release(tmp_path, tmp_path_factory)
+    old = previous_release(tmp_path, tmp_path_factory) | {"SEKALI_DEFAULTS": "0.17"}
     database = postgres.create("celery_left_behind")
     with OwnWorkerShop(
         lab, tmp_path / "shop", database, SEKALI="durable", SEKALI_UNDO_TIME="0.1"

@@ -1,4 +1,4 @@
-"""Each side of a rolling deploy rescues the calls that the other side's worker has lost."""
+"""A new worker rescues the calls of an old one that was killed for the upgrade."""
 
 import pytest
 
@@ -27,24 +27,24 @@ def unsafe():
 """
 
 
-@pytest.mark.parametrize("loser", ["old", "new"])
-def test_the_other_release_rescues(lab, postgres, broker, locks, tmp_path, tmp_path_factory, loser):
-    old = previous_release(tmp_path, tmp_path_factory)
-    first, second = (old, {}) if loser == "old" else ({}, old)
+def test_a_new_worker_rescues_them(lab, postgres, broker, locks, tmp_path, tmp_path_factory):
+    old = previous_release(tmp_path, tmp_path_factory) | {"SEKALI_DEFAULTS": "0.17"}
     # The resource's lease outlasts the test, unless the rescuer releases it by the claim's name.
     env = {"SEKALI": "durable", "SEKALI_CLAIM_TTL": "16", "SEKALI_LEASE_TTL": "3600"}
-    with OwnWorkerShop(lab, tmp_path / "shop", postgres.create(f"lost_{loser}"), **env) as shop:
+    with OwnWorkerShop(lab, tmp_path / "shop", postgres.create("lost_claims"), **env) as shop:
         shop.callback(lambda: print(shop.logs()))  # noqa: T201  (shown if the test fails)
         shop.project.append("shop/tasks.py", TASKS)
-        shop.python("manage.py", "migrate")
-        worker = shop.worker("-c 2", name="first", **first)
-        ids = shop.evaluate("shop.tasks", "[safe.delay().id, unsafe.delay().id]")
+        shop.python("manage.py", "migrate", **old)
+        worker = shop.worker("-c 2", name="first", **old)
+        ids = shop.evaluate("shop.tasks", "[safe.delay().id, unsafe.delay().id]", **old)
         wait_until(lambda: len(list(shop.path.glob("*.began"))) == 2)
-        shown = shop.python("manage.py", "sekali", "calls", "show", ids[0], **second)
-        assert f"first@test (main process {worker.pid})" in shown
+        pid = worker.pid
         worker.kill()
 
-        shop.worker("-c 1", name="second", **second)
+        shop.python("manage.py", "migrate")
+        shown = shop.python("manage.py", "sekali", "calls", "show", ids[0])
+        assert f"first@test (main process {pid})" in shown
+        shop.worker("-c 1", name="second")
         shop.wait_until_settled()
         ends = {("shop.tasks.safe", "done"): 1, ("shop.tasks.unsafe", "dead"): 1}
         assert shop.stored_calls() == ends

@@ -1,4 +1,4 @@
-"""The processes of the previous release survive the migration, and share work with new ones.
+"""The web processes of the previous release survive the migration, and new workers take over.
 
 They connect as the role that ``doctor`` advises, which is granted nothing after the migration.
 """
@@ -143,42 +143,40 @@ def effects_in(database, start=""):
     return [name.split()[:2] for (name,) in rows]
 
 
-@pytest.mark.parametrize("commit", [PREVIOUS, COMMITS["0.3.0"]])
-def test_each_release_continues_the_work_of_the_other(
-    lab, postgres, broker, locks, cache_server, tmp_path_factory, commit
+def test_an_old_web_process_stores_calls_throughout_the_upgrade(
+    lab, postgres, broker, locks, cache_server, tmp_path_factory
 ):
-    with deployed(lab, commit, "journeys", tmp_path_factory) as (_, database, old, new), old, new:
+    with deployed(lab, PREVIOUS, "journeys", tmp_path_factory) as (_, database, old, new), old:
         effects = partial(effects_in, database)
+
+        def send_stops(release, count):
+            """Send the first ``count`` stops, of which the earlier ones are resends."""
+            for n in range(count):
+                release.evaluate(f"stop.using(key='{n}').enqueue('stop-{n}').id")
+
         old_worker = old.start_worker()
         before = old.travel("before")
+        send_stops(old, 8)
         wait_until(lambda: effects("before"))
+        assert old_worker.terminate() == 0
+        waiting = old.travel("waiting")
 
         new.migrate()
-        # An old worker alone: it prepared its statements before the migration.
-        assert new.finish(before) == ["old", "old", "5.00"]
-        forward = new.travel("forward")
-        wait_until(lambda: effects("forward"))
-
-        new_worker = new.start_worker()
-        both = [old.travel("mixed-old"), new.travel("mixed-new")]
-        for n in range(STOPS):
-            (old, new)[n % 2].evaluate(f"stop.enqueue('stop-{n}').id")
-        assert [new.finish(both[0])[2], old.finish(both[1])[2]] == ["5.00", "5.00"]
+        # The old process has prepared its statements before the migration.
+        migrated = old.travel("migrated")
+        send_stops(old, 12)
+        new.start_worker()
+        assert old.finish(before) == ["old", "new", "5.00"]
+        with new:
+            send_stops(new, 16)
+            send_stops(old, STOPS)
+            results = [new.finish(waiting), new.finish(migrated), old.finish(new.travel("last"))]
+        assert results == [["new", "new", "5.00"]] * 3
         wait_until(lambda: len(effects("stop")) == STOPS)
         assert [name for name, _ in effects("stop")] == [f"stop-{n}" for n in range(STOPS)]
 
-        assert old_worker.terminate() == 0
-        assert old.finish(forward) == ["old", "new", "5.00"]
-        back = old.travel("back")
-        wait_until(lambda: effects("back"))
-
-        # A rollback of the code, which keeps the new schema.
-        old.start_worker()
-        assert new_worker.terminate() == 0
-        assert old.finish(back) == ["new", "old", "5.00"]
-
         names = [name for name, _ in effects()]
-        assert len(names) == len(set(names)) == 5 * 4 + STOPS
+        assert len(names) == len(set(names)) == 4 * 4 + STOPS
         ours = "SELECT DISTINCT state FROM operations_operation WHERE kind LIKE 'journeys.%'"
         assert database.execute(ours).fetchall() == [("done",)]
 

@@ -20,14 +20,8 @@ pytestmark = pytest.mark.slow
 
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of
-#: ``docs/upgrading.md``. What differs is written as "step: path", and matched as a pattern.
-DIFFERENCES = [
-    (
-        "sekali tasks list --json",
-        r"^doctor --json: json\.dispatcher\.action$",
-        "`doctor` says that a silent dispatcher, worker or beat may lack the database",
-    ),
-]
+#: ``CHANGELOG.md``. What differs is written as "step: path", and matched as a pattern.
+DIFFERENCES = []
 
 
 def test_a_changed_or_missing_member_is_a_difference_and_a_new_one_is_not():
@@ -36,8 +30,8 @@ def test_a_changed_or_missing_member_is_a_difference_and_a_new_one_is_not():
     assert {path for path, *_ in differences(old, new, "")} == {"ready", "rows.state", "gone"}
 
 
-def test_upgrading_gives_the_reason_of_each_difference():
-    page = " ".join((TREE / "docs/upgrading.md").read_text().split())
+def test_the_changelog_gives_the_reason_of_each_difference():
+    page = " ".join((TREE / "CHANGELOG.md").read_text().split())
     assert [reason for *_, reason in DIFFERENCES if reason not in page] == []
 
 
@@ -66,6 +60,7 @@ def test_only_the_listed_results_differ(lab, postgres, broker, tmp_path, tmp_pat
         return [json.loads(line) for line in (project.path / "results").read_text().splitlines()]
 
     old = project("old", check_out(PREVIOUS, tmp_path_factory), postgres.url_of("old"), 3)
+    old.env["SEKALI_DEFAULTS"] = "0.17"
     ids = old.run("-c", "import django; django.setup(); import fill").splitlines()[-1]
     new = project("new", TREE, postgres.create("new", "old"), 4)
     with ThreadPoolExecutor() as threads:

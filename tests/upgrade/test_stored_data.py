@@ -1,18 +1,29 @@
 """What an earlier release stored, with its own code, opens whole and runs to its end."""
 
+import json
 import sys
 from contextlib import closing
 from types import SimpleNamespace
+from uuid import UUID
 
 import httpx
 import psycopg
 import pytest
 
-from tests.host.installation import run
+from deploy.local import TREE
+from tests.host.installation import HostProject, run
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.sandbox.controls import SandboxControls
-from tests.upgrade.releases import APPS, BETWEEN, OLDEST, PREVIOUS, check_out
+from tests.upgrade.releases import (
+    APPS,
+    BETWEEN,
+    COMMITS,
+    OLDEST,
+    PREVIOUS,
+    check_out,
+    previous_release,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -95,7 +106,13 @@ def upgraded(request, lab, tmp_path_factory):
                     client.expire(key, 2)
         stack.start()
         yield SimpleNamespace(
-            stack=stack, database=database, sandbox=sandbox, token=token, before=before, after=after
+            release=release,
+            stack=stack,
+            database=database,
+            sandbox=sandbox,
+            token=token,
+            before=before,
+            after=after,
         )
 
 
@@ -142,3 +159,83 @@ def test_each_purchase_is_charged_once(upgraded):
     wait_until(lambda: set(purchases(upgraded.database).values()) == {"done"})
     charged = [charge["key"].partition(":")[0] for charge in upgraded.sandbox.charges()]
     assert sorted(charged) == sorted(purchases(upgraded.database))
+
+
+def test_a_pause_lasts_until_it_is_resumed(upgraded):
+    def paused_after(verb, *arguments):
+        upgraded.stack.manage("sekali", "tasks", verb, "parcels.hold", *arguments, "--reason=r")
+        query = "SELECT kind FROM operations_kindcontrol WHERE paused"
+        return upgraded.database.execute(query).fetchall()
+
+    has_pauses = upgraded.release != OLDEST
+    assert paused_after("limit", "--rate=5") == [("parcels.hold",)] * has_pauses
+    assert paused_after("resume") == []
+
+
+def evaluate(project, *expressions, **env):
+    """Return the values of expressions among the names of ``depot.client``."""
+    code = f"""
+import django, json
+django.setup()
+from django.core.management import call_command
+call_command("migrate", verbosity=0)
+from depot.client import *
+print(json.dumps([{", ".join(expressions)}], default=str))
+"""
+    return json.loads(project.run("-c", code, **env).splitlines()[-1])
+
+
+@pytest.mark.in_ci("0.17.0-*")
+@pytest.mark.parametrize(
+    ("release", "defaults"), [*((each, "none") for each in [*COMMITS][2:]), ("0.17.0", "0.17")]
+)
+def test_a_projects_tasks_steps_and_responses_go_on(
+    lab, postgres, broker, tmp_path, tmp_path_factory, release, defaults
+):
+    minor, url = int(release.split(".")[1]), postgres.create("depot")
+    old = previous_release(tmp_path, tmp_path_factory, COMMITS[release])
+    old = {"PYTHONPATH": f"{old['PYTHONPATH']}:{APPS}", "BEFORE_UPGRADE": "1"}
+    if defaults != "none":
+        old["SEKALI_DEFAULTS"] = defaults
+    env = {
+        "PYTHONPATH": f"{TREE}:{APPS}",
+        "DJANGO_SETTINGS_MODULE": "depot.settings",
+        "REDIS_URL": broker.url,
+        "MINOR": str(minor),
+        "C_FORCE_ROOT": "1",
+    }
+    with (
+        HostProject(lab, sys.executable, tmp_path, url, **env) as project,
+        psycopg.connect(url, autocommit=True) as database,
+    ):
+        expected = ["leg Decimal('1.25')", "travel depot.leg sk_test_depot Decimal('0.50')"]
+        expected += ["order"] * (minor >= 10)
+        operator = "User.objects.create_superuser('operator')"
+        *_, response = evaluate(project, operator, "begin_journey()", "order(1)", **old)
+        callers = ["base"] * (minor >= 4) + ["durable"] * (minor >= 5)
+        if "base" in callers:
+            evaluate(project, "call_tasks('base')", "leave_dead_letter()", BASE_CLASS="1", **old)
+            expected += ["dead urgent 3"]
+        if "durable" in callers:
+            evaluate(project, "call_tasks('durable')", **old)
+        for each in callers:
+            expected += [f"{each}-usual celery {UUID(int=7)!r}"]
+            expected += [f"{each}-urgent urgent 1", f"{each}-long urgent 2"]
+        encrypted = "SELECT FROM operations_step WHERE result ~ 'encrypted_result'"
+        assert database.execute(encrypted).rowcount == (defaults == "0.17")
+
+        resends = [f"call_tasks({each!r})" for each in callers]
+        same, other, *_ = evaluate(project, "order(1)", "order(2)", "end_journey()", *resends)
+        if minor >= 10:
+            assert (response, same, other[0]) == ([201, {"pieces": 1}], response, 422)
+        project.start("-m django sekali_worker -c 1", ready="ready.")
+        if callers:
+            project.start("-m celery -A depot.celery worker -l INFO -c 1 -Q celery,urgent")
+            replay = "sekali dead-letters replay --task=depot.ship --by=operator --reason=fixed"
+            project.run("-m", "django", *replay.split())
+        states = "SELECT DISTINCT state FROM operations_operation WHERE kind ~ 'depot'"
+        wait_until(lambda: database.execute(states).fetchall() == [("done",)])
+        effects = database.execute(
+            "SELECT split_part(name, '#', 1) FROM auth_group WHERE name ~ '#'"
+        )
+        assert sorted(name for (name,) in effects) == sorted(expected)

@@ -18,7 +18,7 @@ owned = charge.using(owner=User.objects.create_user("customer"))
 ids = {"done": owned.enqueue(1).id, "failed": owned.enqueue(2, -1).id}
 ids |= {"dead": owned.enqueue(100).id, "done_task": send.delay(1).id}
 ids |= {"dead_task": send.delay(100).id, "other_dead_task": send.delay(101, "Bye").id}
-testing.drain()
+testing.drain(raise_errors=False)
 assert Operation.objects.filter(state="dead").count() == 3
 
 ids |= {"pending": owned.enqueue(3).id, "pending_task": send.delay(3).id}

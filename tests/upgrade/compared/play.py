@@ -67,7 +67,7 @@ def work():
             assert time.monotonic() < deadline, "a run does not end"
             runs = command("sekali bulk-actions list --json")["json"]
             is_over = all(run["state"] in ("done", "cancelled") for run in runs)
-            testing.drain()
+            testing.drain(raise_errors=False)
     finally:
         dispatcher.kill()
     return {}

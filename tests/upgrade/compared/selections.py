@@ -60,7 +60,7 @@ def fill():
 
     os.environ["BROKEN"] = "1"
     call(16)
-    testing.drain()
+    testing.drain(raise_errors=False)
     command(f"sekali calls bulk-run-again mail.* --state=done --limit=2 --reason=r {PACE}")
     finish()
     call(6)
@@ -137,7 +137,7 @@ def begin():
 def finish():
     for _ in range(8):
         advance(2)
-        testing.drain()
+        testing.drain(raise_errors=False)
     return runs()
 
 

@@ -1,4 +1,4 @@
-"""Run by an earlier release: store an operation in every state, and print the owner's token."""
+"""Run by an earlier release: store an operation in every state and a pause, and print a token."""
 
 import sys
 from datetime import timedelta
@@ -17,11 +17,13 @@ if find_spec("operations.executor"):
     author = user.pk
 else:
     from operations.attempts import executor
+    from operations.controls import kind_controls
     from operations.controls.audit import Author
     from operations.dead_letters import review
     from operations.http import tokens
 
     author = Author(user.username, user.pk)
+    kind_controls.change("parcels.hold", author, "before the upgrade", paused=True)
 
 token = tokens.issue(user, "upgrade", timedelta(days=1))
 sys.stdout.write(token)

@@ -52,3 +52,8 @@ def send(claim, parcel):
     with claim.fenced():
         Group.objects.create(name=f"{state} {uuid4()}")
         claim.finish({"sent": state})
+
+
+@operation("parcels.hold", serializer=Parcel)
+def hold(claim, parcel):
+    """Is paused before the upgrade."""
