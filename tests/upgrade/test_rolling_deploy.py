@@ -126,6 +126,8 @@ def deployed(lab, commit, apps, tmp_path_factory):
         try:
             with Stack(lab, url, env=env, name=f"rolling-{commit}-{apps}") as stack:
                 old = Release(stack, "old", check_out(commit, tmp_path_factory))
+                if commit == PREVIOUS:
+                    old.env["SEKALI_DEFAULTS"] = "0.17"
                 old.migrate()
                 (tables,) = database.execute(TABLES).fetchone()
                 database.execute(RESTRICT.format(role="restricted", tables=tables))

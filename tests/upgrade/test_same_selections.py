@@ -27,6 +27,8 @@ def test_selections_and_runs_are_those_of_the_previous_release(
     def run(release, *steps):
         packages = tmp_path / release
         env = {"PYTHONPATH": f"{packages}:{PROJECT}", "DJANGO_SETTINGS_MODULE": "settings"}
+        if release == "old":
+            env["SEKALI_DEFAULTS"] = "0.17"
         project = HostProject(lab, sys.executable, packages, database, REDIS_URL=broker.url, **env)
         return json.loads(project.run(PROJECT / "selections.py", *steps).splitlines()[-1])
 
