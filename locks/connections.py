@@ -7,9 +7,6 @@ import redis
 from redis.exceptions import NoScriptError, ReadOnlyError, RedisError
 
 from locks.lua_script import with_text
-from sekali.deprecated import aliases
-
-__getattr__ = aliases(__name__)
 
 Argument = str | bytes | int | float
 Command = tuple[Argument, ...]

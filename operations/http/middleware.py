@@ -9,7 +9,6 @@ from collections.abc import Callable
 
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
-from django.utils.deprecation import MiddlewareMixin
 from django.utils.functional import SimpleLazyObject
 from rest_framework.request import Request
 
@@ -87,7 +86,3 @@ class RequestLogMiddleware:
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         return observe(request, self.get_response)
-
-
-class PrivateResponseMiddleware(MiddlewareMixin):
-    """Deprecated, and does nothing: API views set their own cache headers."""

@@ -1,9 +1,6 @@
 """Builds the operation that runs ``compensate=``, to undo the effects of a discarded call."""
 
 from operations.kinds.kind import Handler, Kind
-from sekali.deprecated import aliases
-
-__getattr__ = aliases(__name__)
 
 COMPENSATION_SUFFIX = ".compensate"
 

@@ -22,9 +22,6 @@ from django.db.models import Model
 from operations.kinds import conversion, drf, encoding, records
 from operations.observability import logs
 from sekali.annotations import resolve, signature_of, type_hints
-from sekali.deprecated import aliases
-
-__getattr__ = aliases(__name__)
 
 log = logs.get_logger(__name__)
 

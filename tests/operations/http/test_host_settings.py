@@ -149,10 +149,9 @@ def test_pages_of_the_host_get_none_of_our_headers(client):
     assert set(client.get("/api/v2/jobs/page").headers) == {"Content-Type"}
 
 
-def test_the_middleware_of_an_old_install_logs_a_request_once(db, settings, caplog):
+def test_middleware_that_the_project_lists_too_logs_a_request_once(db, settings, caplog):
     settings.MIDDLEWARE = [
         "operations.http.middleware.RequestLogMiddleware",
-        "operations.http.middleware.PrivateResponseMiddleware",
         "operations.http.content_policy.ContentPolicyMiddleware",
         *settings.MIDDLEWARE,
     ]
