@@ -4,6 +4,8 @@ import django
 
 django.setup()
 
+from config import celery_app  # noqa: E402
 from operations.worker import flower  # noqa: E402  (it needs Django's apps)
 
 basic_auth = flower.prepare()
+flower.watch_all_workers(celery_app)

@@ -5,6 +5,7 @@ from django.core.checks import Tags, register
 
 from config import deploy_checks, telemetry
 from locks.leases.process_identity import set_process_name
+from operations import housekeeping
 from sekali.conf import conf
 
 
@@ -22,6 +23,7 @@ class ConfigApp(AppConfig):
             register(check, Tags.security, deploy=True)
         # As operators read it in the list of leases; a worker gives its node name instead.
         set_process_name(conf.SEKALI_ROLE)
+        housekeeping.further.add("config.pruning.prune")
         if settings.SENTRY_DSN:
             telemetry.start_sentry()
         if settings.OTEL_EXPORTER_OTLP_ENDPOINT:

@@ -1,7 +1,6 @@
 """The configuration of the shop's Celery application, derived from the shop's settings.
 
-Most projects write ``CELERY_*`` settings instead. In this project, those would also apply to
-``sekali_worker``.
+Most projects write ``CELERY_*`` settings instead, which also override these values.
 """
 
 from typing import Any

@@ -7,11 +7,11 @@ import sys
 from datetime import timedelta
 from pathlib import Path
 
-from sekali import env, server_settings
-from sekali.conf import environment, short_names
+from config import server_settings
+from config.variables import UNPREFIXED, environment
+from sekali import env
 
-# This project's variables need no prefix: BROKER_URL is SEKALI_BROKER_URL.
-globals().update(short_names())
+globals().update(UNPREFIXED)
 
 BASE_DIR = Path(__file__).resolve().parent.parent
 
@@ -176,7 +176,6 @@ DATABASES = {
 
 # For EXTRA_APPS. Sekali has connections of its own.
 CACHES = server_settings.CACHES
-CACHE_ALIAS = ""
 
 # --- API -----------------------------------------------------------------------------
 

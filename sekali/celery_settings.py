@@ -4,34 +4,14 @@ import ssl
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
-from django.conf import settings
-
-from sekali.conf import Conf, conf
+from sekali.conf import Conf
 from sekali.redis_urls import completed, uses_tls
 
-
-def name_prefix() -> str:
-    """Return the prefix that separates Sekali's queues, keys and channels from the project's.
-
-    The prefix is empty if the project runs its own tasks in Sekali's Celery application. The same
-    holds if the project once did, because the broker may hold messages under the plain names.
-    """
-    return "" if hasattr(settings, "WORKER_BUILTIN_TASKS") else "sekali."
+#: Separates Sekali's queues, keys and channels from the project's.
+PREFIX = "sekali."
 
 
-def configuration() -> dict[str, Any]:
-    """Return the configuration of Sekali's Celery application.
-
-    ``CELERY_*`` settings apply only in a project that runs its own tasks in that application.
-    """
-    if prefix := name_prefix():
-        return defaults(conf, prefix)
-    names = [name for name in dir(settings) if name.startswith("CELERY_")]
-    chosen = {name.removeprefix("CELERY_").lower(): getattr(settings, name) for name in names}
-    return defaults(conf) | chosen
-
-
-def defaults(conf: Conf, prefix: str = "") -> dict[str, Any]:
+def defaults(conf: Conf, prefix: str = PREFIX) -> dict[str, Any]:
     return {
         **(_rabbitmq(conf) if conf.BROKER_URL.startswith("amqp") else _redis(conf, prefix)),
         "broker_connection_timeout": 2,

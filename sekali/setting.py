@@ -27,15 +27,6 @@ class Source:
     def __init__(self, assigned: object) -> None:
         self.assigned = assigned
 
-    @property
-    def has_short_names(self) -> bool:
-        """Whether names without the prefix, such as ``BROKER_URL``, are meant for Sekali.
-
-        In most projects, such names are the project's own settings. A project that uses them for
-        Sekali always sets ``LOCKS_URL`` or ``LOCKS_BACKEND``.
-        """
-        return hasattr(self.assigned, "LOCKS_URL") or hasattr(self.assigned, "LOCKS_BACKEND")
-
     def is_given(self, attribute: str) -> bool:
         """Whether the project has set this setting, even if only to its default."""
         key = f"{attribute} is given"
@@ -72,35 +63,20 @@ class Setting(Generic[T]):
         return cast("T", value)
 
     def read(self, source: Source) -> env.Variable:
-        short = self.attribute if source.has_short_names else ""
-        names = [name for name in (self.name, short) if name]
         default = self.default(source) if callable(self.default) else self.default
-        in_environment = next(filter(env.is_set, names), self.name)
-        self.reader(in_environment, default=default, help=self.help, **self.limits)
-        variable = env.VARIABLES[in_environment]._replace(topic=self.topic, name=self.name)
+        self.reader(self.name, default=default, help=self.help, **self.limits)
+        variable = env.VARIABLES[self.name]._replace(topic=self.topic)
         if callable(self.default):
             # Don't show a derived default, which may hold the password of the URL that it comes
             # from.
             variable = variable._replace(default=None)
-        for name in names:
-            value = getattr(source.assigned, name, None)
-            if isinstance(value, str) and not isinstance(variable.value, str):
-                if value:  # an empty text counts as not set, as in the environment
-                    converted = variable.convert(value, f"The setting {name}")
-                    return _assigned(variable, converted, source)
-            elif value is not None:
-                return _assigned(variable, _checked(name, value, variable), source)
-        return variable
-
-
-def _assigned(variable: env.Variable, value: Any, source: Source) -> env.Variable:
-    """Return the variable with the value from Django's settings, marked as given by the project.
-
-    ``conf.short_names()`` copies every setting into Django's settings. In a project that uses it,
-    the assignment counts as given only if the value differs from that copy.
-    """
-    is_copy = hasattr(source.assigned, "WORKER_BUILTIN_TASKS") and value == variable.value
-    return variable._replace(value=value, is_given=variable.is_given or not is_copy)
+        value = getattr(source.assigned, self.name, None)
+        if isinstance(value, str) and not isinstance(variable.value, str):
+            # An empty text counts as not set, as in the environment.
+            value = variable.convert(value, f"The setting {self.name}") if value else None
+        elif value is not None:
+            value = _checked(self.name, value, variable)
+        return variable if value is None else variable._replace(value=value, is_given=True)
 
 
 def _checked(name: str, value: Any, variable: env.Variable) -> Any:

@@ -16,7 +16,7 @@ from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import PUBLISHED
 from operations.states.messages import Envelope
-from sekali.celery_settings import name_prefix
+from sekali.celery_settings import PREFIX
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -47,10 +47,11 @@ class DeadMessage:
 class Broker(DeprecatedMethods, ABC):
     """Publishes messages, and inspects queues so that the dispatcher can detect lost messages."""
 
+    #: The prefix of each queue's name on the server. The methods take names without it.
+    prefix = PREFIX
+
     def __init__(self, url: str) -> None:
         self.url = url
-        #: The prefix of each queue's name on the server. The methods take names without it.
-        self.prefix = name_prefix()
         self.wake_ups = WakeUps(self.count_ready)
 
     def arguments(self, queue: str) -> dict[str, Any]:  # noqa: ARG002

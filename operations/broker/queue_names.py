@@ -2,5 +2,5 @@
 
 #: Receives every message that no worker can handle, until it is recorded as a dead letter.
 DEAD_LETTER = "dead_letter"
-#: The queue for Celery tasks that are not operations.
+#: The default queue of Sekali's Celery application, which Celery requires.
 HOUSEKEEPING = "housekeeping"

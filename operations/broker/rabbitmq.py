@@ -16,7 +16,7 @@ from operations.broker.errors import BrokerUnavailable
 from operations.broker.interface import Broker, DeadMessage
 from operations.broker.messages import Outgoing
 from operations.broker.queue_names import DEAD_LETTER
-from sekali.celery_settings import configuration
+from sekali.celery_settings import defaults
 from sekali.conf import conf
 
 T = TypeVar("T")
@@ -75,7 +75,7 @@ class RabbitBroker(Broker):
         self._pool = _Connection(
             url,
             connect_timeout=min(timeout, 2),
-            ssl=configuration()["broker_use_ssl"],
+            ssl=defaults(conf)["broker_use_ssl"],
             transport_options={"read_timeout": timeout, "write_timeout": timeout},
         ).Pool(limit=32)
 

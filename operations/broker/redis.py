@@ -19,7 +19,7 @@ from operations.broker.interface import Broker, DeadMessage
 from operations.broker.messages import Outgoing
 from operations.broker.queue_names import DEAD_LETTER
 from operations.observability import logs
-from sekali.celery_settings import name_prefix
+from sekali.celery_settings import PREFIX
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -119,7 +119,7 @@ def push_dead_letter(client: Redis, queue: str, item: bytes, why: str) -> None:
     """Add an entry to the dead letter queue: a JSON object, a line feed and the unchanged item."""
     head = json.dumps({"id": f"{uuid4().hex}:0", "queue": queue, "why": why[:500]}).encode()
     try:
-        client.eval(_PUSH_WHEN_FULL, 1, name_prefix() + DEAD_LETTER, head + b"\n" + item)
+        client.eval(_PUSH_WHEN_FULL, 1, PREFIX + DEAD_LETTER, head + b"\n" + item)
     except ResponseError as error:
         # Log and drop the message, since putting it back would stall its queue.
         log.error("message_dropped", extra={"item": repr(item[:1000]), "reason": str(error)})

@@ -43,8 +43,8 @@ class QoS(redis.QoS):
     """Moves a rejected message to the dead letter queue, where kombu would drop it.
 
     The message of an operation is held in memory only, as with kombu's ``ack_emulation=False``.
-    PostgreSQL recovers it if the worker dies, and no visibility timeout limits its attempt. The
-    project's own tasks have no row, so kombu records them as usual.
+    PostgreSQL recovers it if the worker dies, and no visibility timeout limits its attempt. Any
+    other message has no row, so kombu records it as usual.
     """
 
     def __init__(self, channel: Any) -> None:

@@ -36,7 +36,7 @@ def complete(app: Any) -> None:
 def on_worker_init(sender: Any, **_: Any) -> None:
     """Check a starting worker of any application, before Celery creates its bootsteps."""
     app = sender.app
-    if hasattr(app, "has_project_tasks") and app not in durability.applications:
+    if hasattr(app, "is_of_sekali"):
         return  # Sekali's own worker checks itself
     is_durable = app in durability.applications
     is_reached = not left_out.why_without_store(app) and other_applications.shares_broker(app)

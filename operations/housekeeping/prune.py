@@ -17,7 +17,6 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from django.apps import apps
 from django.utils.module_loading import import_string
 
 from locks.leases.backends import postgres as leases
@@ -201,12 +200,6 @@ _OTHERS = {
             LIMIT %(batch)s
         )
     """,
-    "sessions": """
-        DELETE FROM django_session WHERE session_key IN (
-            SELECT session_key FROM django_session
-            WHERE expire_date < statement_timestamp() LIMIT %(batch)s
-        )
-    """,
     "audit": """
         DELETE FROM operations_auditentry WHERE id IN (
             SELECT id FROM operations_auditentry
@@ -214,18 +207,7 @@ _OTHERS = {
             ORDER BY id LIMIT %(batch)s
         )
     """,
-    # Deletes old entries of the Django admin's change history (``LogEntry``).
-    "admin_log": """
-        DELETE FROM django_admin_log WHERE id IN (
-            SELECT id FROM django_admin_log
-            WHERE action_time < statement_timestamp() - %(audit_retention)s * interval '1 second'
-            ORDER BY id LIMIT %(batch)s
-        )
-    """,
 }
-#: The entries of ``_OTHERS`` for Django's own tables, with their apps. These tables are pruned only
-#: in a project that is built around Sekali, which shows in unprefixed settings like ``LOCKS_URL``.
-_APPS = {"sessions": "django.contrib.sessions", "admin_log": "django.contrib.admin"}
 
 
 def prune() -> dict[str, int]:
@@ -252,11 +234,7 @@ def prune() -> dict[str, int]:
         "operations": operations,
         "runs": runs,
         "leases": _repeat(lambda: leases.prune(BATCH)),
-        **{
-            name: _repeat(partial(_delete, sql))
-            for name, sql in _OTHERS.items()
-            if name not in _APPS or (conf.has_short_names and apps.is_installed(_APPS[name]))
-        },
+        **{name: _repeat(partial(_delete, sql)) for name, sql in _OTHERS.items()},
     }
 
 

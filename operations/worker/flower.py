@@ -29,7 +29,7 @@ from operations.models import DeadLetter
 from operations.states import deployments
 from sekali import discovery, env
 from sekali.celery import app as sekali_app
-from sekali.celery_settings import name_prefix
+from sekali.celery_settings import PREFIX
 
 #: The host names that are always allowed, for a tunnel such as ``kubectl port-forward``. No website
 #: can have one of these names.
@@ -68,13 +68,15 @@ def _after_checks(prepare: Callable[[Any], None]) -> Callable[[Any], None]:
     return checked
 
 
-def watch_all_workers() -> Celery:
+def watch_all_workers(*given: Celery) -> Celery:
     """Let Flower see the workers of Sekali and of each durable application.
 
     Flower takes a single application, which this returns. The events of the others are added to
     that application's, and its commands are sent to the others too.
+
+    :param given: the application with which Flower is already starting, if any
     """
-    first, *others = _applications()
+    first, *others = _applications(*given)
     start = Flower.start
     broadcasts = [app.control.broadcast for app in (first, *others)]
 
@@ -93,12 +95,12 @@ def watch_all_workers() -> Celery:
     return first
 
 
-def _applications() -> list[Celery]:
+def _applications(*given: Celery) -> list[Celery]:
     """Return one application for each set of workers, so that no worker gets a command twice."""
     discovery.finish()
     own = [sekali_app] if needs_own_broker() else []
     by_channel: dict[tuple[str, str], Celery] = {}
-    for app in (*own, *deployments.applications):
+    for app in (*given, *own, *deployments.applications):
         by_channel.setdefault((addresses.address_of(app), app.conf.control_exchange), app)
     return list(by_channel.values())
 
@@ -117,14 +119,10 @@ class Queues:
 
 
 def _count(names: set[str]) -> list[dict[str, Any]]:
-    prefix = name_prefix()
     of_tasks = {kind.queue for kind in registry.kinds() if kind.task and kind.queue}
-    of_tasks |= {name for name in names if not name.startswith(prefix)}
-    own = {name.removeprefix(prefix) for name in names if name.startswith(prefix)}
+    of_tasks |= {name for name in names if not name.startswith(PREFIX)}
+    own = {name.removeprefix(PREFIX) for name in names if name.startswith(PREFIX)}
     own |= {*registry.queues(), HOUSEKEEPING, DEAD_LETTER}
-    # Without a prefix, the project and Sekali share their queues, so count each only once.
-    if not prefix:
-        of_tasks -= own
     try:
         counts = _count_task_queues(of_tasks)
         if needs_own_broker():

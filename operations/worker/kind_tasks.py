@@ -14,7 +14,7 @@ from typing import Any
 
 from billiard import current_process
 from celery import Celery, Task
-from celery.exceptions import Ignore, Reject, Retry
+from celery.exceptions import Reject
 from celery.result import allow_join_result
 from celery.signals import task_failure, task_postrun, task_received, task_retry, task_success
 from celery.worker import state
@@ -31,7 +31,7 @@ from operations.observability.stored_text import text_of
 from operations.worker import prefork, pulling, remote_control, task_events
 from operations.worker.child_watch import ExitReason, kill_child
 from operations.worker.task_events import events
-from sekali.celery_settings import name_prefix
+from sekali.celery_settings import PREFIX
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -57,16 +57,13 @@ _DEADLY = (
 )
 
 
-class PlainRequest(Request):
+class OperationRequest(Request):
     """A request that ignores the callbacks, chains and groups in its message.
 
     Celery would never acknowledge a message that has one which it cannot run.
     """
 
-    known_headers: tuple[str, ...] = (
-        *("task", "id", "root_id", "parent_id", "origin", "lang", "shadow", "argsrepr"),
-        *("kwargsrepr", "retries", "eta", "expires", "timelimit", "ignore_result", "request_id"),
-    )
+    known_headers = ("task", "id", "argsrepr", "request_id", SENT_AT, UNKNOWN_TASK)
 
     def __init__(
         self, message: Any, *, headers: dict[str, Any], body: Any, decoded: bool, **options: Any
@@ -74,13 +71,6 @@ class PlainRequest(Request):
         args, kwargs, _ = body if decoded else message.payload
         known = {name: headers[name] for name in self.known_headers if name in headers}
         super().__init__(message, headers=known, body=(args, kwargs, {}), decoded=True, **options)
-
-
-class OperationRequest(PlainRequest):
-    known_headers = ("task", "id", "argsrepr", "request_id", SENT_AT, UNKNOWN_TASK)
-
-    def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
         self.request_dict[REPORTED] = task_events.are_wanted(self.eventer)
 
     def revoked(self) -> bool:
@@ -109,10 +99,6 @@ class OperationRequest(PlainRequest):
         super().on_timeout(soft, timeout)
 
 
-class OperationFailed(Exception):
-    """What receivers of ``task_failure`` get for a call that is refused or dead."""
-
-
 def _executor(node: str) -> Executor:
     return Executor(prefork.name_of(current_process(), node), Session())
 
@@ -136,7 +122,6 @@ class KindTask(Task):
     Request = OperationRequest
     is_operation = acks_late = acks_on_failure = ignore_result = True
     reject_on_worker_lost = send_events = False
-    throws = (OperationFailed,)
     #: How many threads share each database connection; zero in a child of the prefork pool.
     threads_per_connection = 0.0
     executor: Any = staticmethod(_executor)
@@ -227,7 +212,7 @@ class KindTask(Task):
             # Don't claim the next call together with this attempt's commit. The project's
             # signal receivers run in between, and may be slow or cancel that call.
             claim.next_claim = None
-        self._tracer(id, [id], {}, {**message, **own, _WORK: lambda: self._signalled(work())})
+        self._tracer(id, [id], {}, {**message, **own, _WORK: work})
         if is_followed:
             executor.session.clean_up()
         if is_reported:
@@ -245,17 +230,6 @@ class KindTask(Task):
             for receiver in signal._live_receivers(self)
         )
 
-    def _signalled(self, outcome: str) -> str:
-        """Return the outcome, or raise the exception that makes Celery send the matching signal.
-
-        A project that shares this application may watch operations through Celery's signals.
-        """
-        is_watched = task_failure.receivers or task_retry.receivers or task_success.receivers
-        if is_watched and self.app.has_project_tasks and outcome != DeliveryOutcome.DONE.value:
-            errors = {"task-retried": Retry, "task-failed": OperationFailed}
-            raise errors.get(task_events.EVENTS.get(outcome, ""), Ignore)(outcome)
-        return outcome
-
     def _reject(self, task_id: str, message: dict[str, Any], why: str) -> Any:
         def work() -> None:
             raise Reject(why)
@@ -268,7 +242,7 @@ def register(app: Celery) -> None:
     tasks: dict[str, dict[str, Any]] = {DEFER_UNKNOWN_KIND: {}}
     for kind in registry.pulled_kinds():
         limits = {"soft_time_limit": kind.soft_time_limit, "time_limit": kind.time_limit}
-        tasks[kind.name] = {"queue": name_prefix() + kind.queue, **limits}
+        tasks[kind.name] = {"queue": PREFIX + kind.queue, **limits}
     for name, options in tasks.items():
         app.tasks.pop(name, None)  # an operation replaces a project's task of the same name
         app.register_task(type("KindTask", (KindTask,), {"name": name, **options}))
@@ -279,9 +253,6 @@ def remove_other_tasks(app: Celery) -> None:
 
     Celery adds its built-in tasks and every ``shared_task`` to every application.
     """
-    if not conf.WORKER_BUILTIN_TASKS:
-        app.Task.Request = PlainRequest
     for name, task in list(app.tasks.items()):
-        is_allowed = conf.WORKER_BUILTIN_TASKS or not name.startswith("celery.")
-        if not (isinstance(task, KindTask) or (is_allowed and app.runs_project_tasks)):
+        if not isinstance(task, KindTask):
             app.tasks.unregister(name)

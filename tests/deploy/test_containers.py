@@ -16,7 +16,7 @@ from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.django_checks import PRODUCTION
 from operations.worker.child_watch import RECOVERY_PATIENCE
-from sekali import env
+from sekali.conf import Conf
 from tests.deploy.container_image import FILE, Image, read_image
 from tests.lab.process import Process
 from tests.lab.services import Lab, PostgresServer, ValkeyServer
@@ -73,7 +73,7 @@ def test_servers_start_before_the_platform_and_end_after_it() -> None:
 
 
 def test_the_time_to_stop_is_longer_than_that_of_the_processes() -> None:
-    grace = env.VARIABLES["SEKALI_SHUTDOWN_GRACE"].default
+    grace = vars(Conf)["SEKALI_SHUTDOWN_GRACE"].default
     assert seconds(SERVICES["api"]["stop_grace_period"]) > grace + 1
     assert seconds(SERVICES["worker"]["stop_grace_period"]) > grace + RECOVERY_PATIENCE + 1
 

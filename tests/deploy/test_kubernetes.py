@@ -15,7 +15,7 @@ from operations.kinds import registry
 from operations.observability.metrics import METRICS
 from operations.worker.child_watch import RECOVERY_PATIENCE
 from sekali import env
-from sekali.conf import short_names
+from sekali.conf import Conf, conf
 
 FOLDER = TREE / "deploy" / "kubernetes"
 #: The version whose published schemas the manifests must match.
@@ -106,7 +106,8 @@ def test_a_worker_may_end_its_attempts() -> None:
     (given,) = pod["containers"][0]["env"]
     assert given["name"] == "SEKALI_SHUTDOWN_GRACE"
     longest = max(
-        env.VARIABLES["SEKALI_TIME_LIMIT"].default, *(kind.time_limit for kind in registry.kinds())
+        vars(Conf)["SEKALI_TIME_LIMIT"].default,
+        *(kind.time_limit for kind in registry.pulled_kinds()),
     )
     assert longest < float(given["value"])
     assert float(given["value"]) + RECOVERY_PATIENCE < pod["terminationGracePeriodSeconds"]
@@ -115,7 +116,7 @@ def test_a_worker_may_end_its_attempts() -> None:
 def test_an_api_may_answer_its_requests() -> None:
     pod = PODS["api"]
     sleep = float(pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][1])
-    grace = env.VARIABLES["SEKALI_SHUTDOWN_GRACE"].default
+    grace = vars(Conf)["SEKALI_SHUTDOWN_GRACE"].default
     assert sleep + grace + 1 < pod["terminationGracePeriodSeconds"]
 
 
@@ -131,7 +132,8 @@ def test_selectors_settings_and_metrics_exist() -> None:
             assert selector.get("matchLabels", selector) in labels
         if kind == "HorizontalPodAutoscaler":
             assert ("Deployment", manifest["spec"]["scaleTargetRef"]["name"]) in ALL
-    assert set(ALL["ConfigMap", "sekali-settings"]["data"]) <= {*env.VARIABLES, *short_names()}
+    known = {*env.VARIABLES, *(setting.attribute for setting in conf.declared())}
+    assert set(ALL["ConfigMap", "sekali-settings"]["data"]) <= known
     text = "".join(path.read_text() for path in FOLDER.iterdir())
     named = set(re.findall(r"\bsekali_\w+", text))
     assert named

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 def test_each_program_has_the_settings_of_its_environment(lab: Lab) -> None:
     """Also if another one has loaded the platform before."""
-    code = "from sekali.settings import SEKALI_CLAIM_TTL; print(SEKALI_CLAIM_TTL)"
+    code = "from sekali.conf import conf; print(conf.SEKALI_CLAIM_TTL)"
     for ttl, told in (("3", "3.0"), ("7", "7.0"), ("none", "SEKALI_CLAIM_TTL"), ("3", "3.0")):
         command = platform_commands.manage({"SEKALI_CLAIM_TTL": ttl}, "shell", "-v0", "-c", code)
         done = lab.launcher.run(command, timeout=60)

@@ -22,7 +22,7 @@ from deploy.local.ports import HOST
 from deploy.local.private_files import private_directory
 from deploy.local.server_account import server_account
 from operations.worker.child_watch import RECOVERY_PATIENCE
-from sekali import env
+from sekali.conf import Conf
 from tests.lab.certificates import readable_certificate
 from tests.lab.process import Process
 from tests.lab.processes import Stack
@@ -39,7 +39,7 @@ def option(unit: str, name: str) -> str:
 
 
 def test_the_time_to_stop_is_longer_than_that_of_the_processes() -> None:
-    grace = env.VARIABLES["SEKALI_SHUTDOWN_GRACE"].default
+    grace = vars(Conf)["SEKALI_SHUTDOWN_GRACE"].default
     assert float(option("sekali-api.service", "TimeoutStopSec")) > grace + 1
     worker = float(option("sekali-worker@.service", "TimeoutStopSec"))
     assert worker > grace + RECOVERY_PATIENCE + 1

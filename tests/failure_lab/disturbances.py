@@ -26,7 +26,7 @@ from tests.lab.accepting import backlog, operator
 from tests.lab.proxy import Proxy
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.services import ValkeyServer
-from tests.operations.broker.bad_messages import KIND, Bad
+from tests.operations.broker.bad_messages import KIND, QUEUE, Bad
 from tests.purchases.market import SKU
 from tests.sandbox.controls import SandboxControls
 
@@ -102,10 +102,10 @@ class Disturbances:
         with suppress(OSError, AMQPError, RedisError):  # the broker may be down
             if isinstance(self.broker, RabbitServer):
                 with self.broker.connect() as connection:
-                    bad.publish(connection.channel(), KIND)
+                    bad.publish(connection.channel(), QUEUE)
             else:
                 with self.broker.client() as client:
-                    client.lpush(KIND, bad.as_item)
+                    client.lpush(QUEUE, bad.as_item)
 
     def product_renamed(self) -> None:
         """The pages that clients have open are outdated."""

@@ -54,7 +54,7 @@ def test_every_crash_point_is_reached(stack: Stack) -> None:
     runs.start(RunAction.REPLAY, LetterFilter(kind=KIND), operator(), "")
     market.discard(given_up)
     with stack.lab.broker.client() as client:
-        client.lpush(KIND, b"unreadable")
+        client.lpush(f"sekali.{KIND}", b"unreadable")
         for point in POINTS:
             if point not in {"woken.chosen", "broker.forgotten"}:
                 crash.wait(point, timeout=30)

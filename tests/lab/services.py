@@ -191,7 +191,7 @@ class ValkeyServer(Server):
     def unacknowledged(self) -> int:
         """Messages that workers have taken and not acknowledged."""
         with self.client() as client:
-            return int(client.hlen("unacked"))
+            return int(client.hlen("sekali.unacked"))
 
     def flush(self) -> None:
         """Delete all keys."""

@@ -33,17 +33,6 @@ def test_a_timeout_that_would_interrupt_another_is_an_error(
     assert f"operations.{id}" in [problem.id for problem in check_order_of_timeouts()]
 
 
-def test_an_assignment_that_would_be_in_force_only_in_part_is_an_error(settings: Settings) -> None:
-    settings.DATABASE_CONNECTION = {}  # as after the star import
-    assert checks.check_assignments() == []
-    settings.SEKALI_CACHE_URL = "redis://elsewhere/1"
-    settings.SEKALI_KEY_RETENTION = 1  # no other setting is made from it
-    (error,) = checks.check_assignments()
-    assert error.msg == "CACHE_URL was assigned."
-    del settings.DATABASE_CONNECTION
-    assert checks.check_assignments() == []
-
-
 def test_a_database_that_is_not_postgresql_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
     monkeypatch.setattr(checks, "connections", ConnectionHandler({"default": sqlite}))

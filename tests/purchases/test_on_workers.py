@@ -241,7 +241,7 @@ def revive(process: Process) -> None:
 
 def broker_is_empty(stack: Stack) -> bool:
     with stack.lab.broker.client() as client:
-        return not client.llen(KIND) and not client.hlen("unacked")
+        return not client.llen(f"sekali.{KIND}") and not client.hlen("sekali.unacked")
 
 
 @pytest.mark.release

@@ -33,7 +33,7 @@ def test_names_without_the_prefix_belong_to_the_project(environ):
     environ.update(BROKER_URL="amqp://theirs", CACHE_URL="locmemcache://")
     assert servers(project()) == {"redis://localhost:6379/0"}
     assert project(CACHE_TIMEOUT=3600).CACHE_TIMEOUT == 0.25
-    assert project(LOCKS_URL="redis://a").BROKER_URL == "amqp://theirs"
+    assert servers(project(LOCKS_URL="redis://a")) == {"redis://localhost:6379/0"}
 
 
 def test_every_setting_follows_override_settings():
@@ -108,12 +108,6 @@ def test_the_variables_of_a_kubernetes_service_are_ignored(environ, service):
 def test_a_setting_is_given_even_with_its_default(environ):
     assert not project().is_given("SEKALI_CHILD_MEMORY")
     assert project(SEKALI_CHILD_MEMORY=400).is_given("SEKALI_CHILD_MEMORY")
-    # Such a project assigns every setting, also those that nobody has chosen.
-    copied = {"LOCKS_URL": "redis://localhost:6379/1", "WORKER_BUILTIN_TASKS": False}
-    assert not project(**copied).is_given("LOCKS_URL")
-    assert project(**copied, SEKALI_CHILD_MEMORY=99).is_given("SEKALI_CHILD_MEMORY")
-    environ["LOCKS_URL"] = copied["LOCKS_URL"]
-    assert project(**copied).is_given("LOCKS_URL")
 
 
 @pytest.mark.parametrize("name", ["SEKALI_REDIS_URL", "SEKALI_LOCKS_URL", "REDIS_URL"])

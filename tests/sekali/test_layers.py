@@ -21,8 +21,6 @@ ALLOWED = {
     "sekali.celery_settings": "operations.worker.",
     # Pytest loads this module in every run, and it loads the audit only for the flag.
     "sekali.pytest_plugin": "operations.faults.",
-    # This is a value in ``CACHES``, which django-redis imports.
-    "sekali.server_settings": "locks.sentinel",
 }
 
 

@@ -26,7 +26,7 @@ def _is_of_project(app: Any) -> bool:
     # A starting worker replaces ``default_app``, so also recognize the fallback by its arguments.
     is_bare = not (app.fixups or app.set_as_current)
     is_fallback = app.main == "default" and (app is _state.default_app or is_bare)
-    return not is_fallback and getattr(app, "has_project_tasks", True)
+    return not is_fallback and not hasattr(app, "is_of_sekali")
 
 
 def shares_broker(app: Any) -> bool:

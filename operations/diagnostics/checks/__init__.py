@@ -25,7 +25,7 @@ from operations.kinds.cron import ambiguity
 from operations.kinds.kind import NO_LIMIT
 from operations.observability import logs
 from sekali import discovery, env, in_memory, lazy
-from sekali.conf import conf, environment
+from sekali.conf import conf
 from sekali.database import require_postgres
 from sekali.middleware import installed
 from sekali.setting import PREFIX
@@ -157,23 +157,6 @@ def check_middleware(**_: Any) -> list[CheckMessage]:
     return []
 
 
-def check_isolation(**_: Any) -> list[CheckMessage]:
-    """Report an unknown isolation level, or one above READ COMMITTED outside an API process."""
-    levels = ("read committed", "repeatable read", "serializable")
-    if conf.DATABASE_ISOLATION not in levels:
-        message = f"SEKALI_DATABASE_ISOLATION is not one of {', '.join(levels)}."
-        return [Error(message, id="operations.E011")]
-    if levels[0] != conf.DATABASE_ISOLATION and conf.SEKALI_ROLE != "api":
-        return [
-            Error(
-                "SEKALI_DATABASE_ISOLATION may be stricter than 'read committed' for the API only.",
-                hint="Workers and dispatchers must see each other's commits at once.",
-                id="operations.E012",
-            )
-        ]
-    return []
-
-
 def check_database(**_: Any) -> list[CheckMessage]:
     """Warn if the database isn't PostgreSQL. This is no error, since tests may use another one."""
     return [checks.Warning(error.msg, id="operations.W015") for error in check_deployed_database()]
@@ -185,34 +168,6 @@ def check_deployed_database(**_: Any) -> list[CheckMessage]:
     except ImproperlyConfigured as error:
         return [Error(str(error), id="operations.E015")]
     return []
-
-
-#: Settings from which ``sekali.settings`` makes others, such as ``CACHES``.
-SOURCES = (
-    *("BEHIND_TLS", "BROKER_CA_CERTS", "BROKER_SENTINEL_MASTER", "BROKER_SENTINEL_TLS"),
-    *("BROKER_URL", "CACHE_AUDIT_INTERVAL", "CACHE_TIMEOUT", "CACHE_URL", "DATABASE_ISOLATION"),
-    *("DATABASE_IDLE_IN_TRANSACTION_TIMEOUT", "DATABASE_LOCK_TIMEOUT", "DATABASE_POOLED"),
-    *("DATABASE_STATEMENT_TIMEOUT", "SEKALI_CHILD_MEMORY", "SEKALI_PRUNE_INTERVAL", "SEKALI_ROLE"),
-    *("SEKALI_SOFT_TIME_LIMIT", "SEKALI_TIME_LIMIT", "SEKALI_VISIBILITY_TIMEOUT", "WORKER_EVENTS"),
-)
-
-
-def check_assignments(**_: Any) -> list[CheckMessage]:
-    """Report an error if the project's settings change one of ``SOURCES`` by assignment.
-
-    The settings derived from it would still have the value from the environment.
-    """
-    if not hasattr(settings, "DATABASE_CONNECTION"):
-        return []  # the project does not import sekali.settings
-    hint = (
-        "Other settings are derived from it. Set the environment variable instead, or os.environ "
-        "above the line that imports sekali.settings."
-    )
-    return [
-        Error(f"{name} was assigned.", hint=hint, id="operations.E017")
-        for name in SOURCES
-        if getattr(conf, name) != getattr(environment, name)
-    ]
 
 
 def check_setting_names(**_: Any) -> list[CheckMessage]:
@@ -345,9 +300,7 @@ ALL = (
     check_order_of_timeouts,
     check_broker,
     check_middleware,
-    check_isolation,
     check_database,
-    check_assignments,
     check_setting_names,
     check_retention,
     check_cron,

@@ -238,8 +238,8 @@ def check_queues() -> Iterator[Finding]:
         if fault := get_broker().fault_of(queue):
             yield Finding(
                 f"The queue {queue} cannot be used. {fault}",
-                f"Delete {queue} in the broker if it exists, and restart the workers. They declare "
-                "it, and the dispatcher sends its messages again.",
+                f"Delete {get_broker().prefix}{queue} in the broker if it exists, and restart the "
+                "workers. They declare it, and the dispatcher sends its messages again.",
             )
 
 

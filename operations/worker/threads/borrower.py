@@ -158,7 +158,7 @@ class Borrower(DatabaseWrapper):
         checkout.is_used = not (text.startswith("SET search_path") and tenants.has_tenant(self))
 
     @contextmanager
-    def handling(self, guard: Callable[[], None] | None = None) -> Iterator[None]:
+    def handling(self, guard: Callable[[], None]) -> Iterator[None]:
         """Run the project's code in this block.
 
         Afterwards, end any open transaction and return the connection.

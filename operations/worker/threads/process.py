@@ -11,8 +11,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import cache, partial
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import kombu
@@ -29,10 +29,9 @@ from operations.kinds import registry
 from operations.observability import logs
 from operations.states.claimed_row import ClaimedRow
 from operations.worker import consumer, kind_tasks, prefork, startup
-from operations.worker.kind_tasks import KindTask
 from operations.worker.threads import programs
 from operations.worker.threads.attempts import Alone, AmongOthers
-from operations.worker.threads.borrower import Borrower, join
+from operations.worker.threads.borrower import join
 from operations.worker.threads.channel import Channel, News
 from operations.worker.threads.connection_pool import Pool
 from operations.worker.threads.watchdog import Watchdog
@@ -62,13 +61,12 @@ class TaskPool(thread.TaskPool):
     def on_apply(self, target: Callable[..., Any], *args: Any, **options: Any) -> Any:
         return super().on_apply(partial(self._run, target), *args, **options)
 
-    def _run(self, target: Callable[..., Any], name: str, *args: Any, **kwargs: Any) -> Any:
+    def _run(self, target: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with left_loop.hidden():
             db: Any = connections[DEFAULT_DB_ALIAS]
         self._busy.add(threading.get_ident())
         try:
-            with nullcontext() if isinstance(app.tasks[name], KindTask) else _plain_task(name, db):
-                return target(name, *args, **kwargs)
+            return target(*args, **kwargs)
         finally:
             with left_loop.hidden():
                 db.give_back()
@@ -141,20 +139,6 @@ def run_alone(name: str, row: ClaimedRow, node: str) -> None:
         signals.worker_process_init.send(sender=None)
         with prefork.attempt(), left_loop.hidden():
             Alone(name, row).execute(row.id, registry.get(row.kind), None)
-
-
-def _plain_task(name: str, db: Borrower) -> AbstractContextManager[None]:
-    """Return the context for a plain Celery task, which a project with ``make_app()`` may have.
-
-    The watchdog enforces no time limit for such a task, so a warning is logged once.
-    """
-    _warn_once(name)
-    return db.handling()
-
-
-@cache
-def _warn_once(name: str) -> None:
-    log.warning("task_has_no_time_limit", extra={"task": name})
 
 
 def _stop() -> None:

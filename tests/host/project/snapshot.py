@@ -33,8 +33,7 @@ found |= {
     **{f"drf {name}": getattr(api_settings, name) for name in DEFAULTS},
     **current_app.conf.table(with_defaults=True, censored=False),
     "celery": (current_app.main, Task.Request, current_app.Task.Request, dict(current_app.steps)),
-    # These two are there for the beat schedules of earlier releases.
-    "tasks": sorted(current_app.tasks.keys() - {"operations.prune", "locks.audit_caches"}),
+    "tasks": sorted(current_app.tasks),
     "kombu": TRANSPORT_ALIASES,
     "psycopg": (connection.connection.prepare_threshold, connection.connection.cursor_factory),
     "logging": (

@@ -7,10 +7,10 @@ import pytest
 from django.core.checks import run_checks
 from pytest_django import Settings
 
+from config.server_settings import CACHES
 from locks.cache.checks import check_cache
 from locks.cache.metrics import shared_totals
 from locks.cache.server import CacheServer
-from sekali.settings import CACHES
 from tests.locks.cache.cached_function import declare
 
 OPTIONS = cast("dict[str, Any]", CACHES["default"]["OPTIONS"])

@@ -4,9 +4,9 @@ import threading
 
 import pytest
 
+from config.server_settings import CACHES
 from locks.cache import server as cache_server_module
 from locks.cache.server import CacheServer
-from sekali.settings import CACHES
 from tests.lab.sentinels import Sentinels
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.cache.cached_counter import CachedCounter, in_thread

@@ -11,6 +11,8 @@ import amqp
 from operations.broker.messages import Outgoing
 
 KIND = "scripted.local"
+#: The names on the server of that operation's queue, and of the dead letter queue.
+QUEUE, DEAD_QUEUE = f"sekali.{KIND}", "sekali.dead_letter"
 UNKNOWN = "elsewhere.send_mail"
 
 
@@ -42,7 +44,7 @@ class Bad:
                 "content-encoding": "utf-8",
                 "properties": {
                     "body_encoding": "base64",
-                    "delivery_info": {"exchange": "", "routing_key": KIND},
+                    "delivery_info": {"exchange": "", "routing_key": QUEUE},
                     "delivery_tag": str(uuid.uuid4()),
                     "delivery_mode": 2,
                     "priority": 0,

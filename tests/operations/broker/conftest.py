@@ -15,6 +15,7 @@ from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
 from operations.broker.rabbitmq import RabbitBroker
 from operations.kinds import registry
 from operations.models import Operation
+from sekali.celery_settings import PREFIX
 from tests.lab.accepting import accept
 from tests.lab.fixtures import make_available
 from tests.lab.processes import Stack
@@ -44,10 +45,10 @@ class Platform:
         """Put a message into a queue, unchanged."""
         if isinstance(self.server, ValkeyServer):
             with self.server.client() as client:
-                client.lpush(queue, bad.as_item)
+                client.lpush(PREFIX + queue, bad.as_item)
             return
         with self.server.connect() as connection:
-            bad.publish(connection.channel(), queue)
+            bad.publish(connection.channel(), PREFIX + queue)
 
     def count_ready(self, queue: str) -> int:
         """Messages that wait in a queue."""
@@ -79,7 +80,7 @@ def rabbit_server(request: pytest.FixtureRequest, lab: Lab) -> RabbitServer:
     """
     server = _the_rabbit(lab, request.session)
     server.recover()
-    server.delete_queues(keep=[*task_queues(), DEAD_LETTER])
+    server.delete_queues(keep=[PREFIX + name for name in (*task_queues(), DEAD_LETTER)])
     return server
 
 
@@ -90,15 +91,16 @@ def empty(server: RabbitServer) -> None:
     if used := selection._brokers.pop((os.getpid(), server.url), None):
         used._pool.force_close_all()
     queues = [*task_queues(), DEAD_LETTER]
+    on_server = [PREFIX + name for name in queues]
     try:
-        server.flush(queues)
+        server.flush(on_server)
     except NotFound:
         with server.connect() as connection:
             channel = connection.channel()
             for name in queues:
                 RabbitBroker(server.url).declare(channel, name)
         server.settle()
-        server.flush(queues)
+        server.flush(on_server)
 
 
 @pytest.fixture(params=["redis", pytest.param("rabbitmq", marks=pytest.mark.slow)])

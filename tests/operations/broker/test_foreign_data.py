@@ -12,7 +12,7 @@ from operations.dispatch.dispatcher import Dispatcher
 from operations.models import DeadLetter, Operation
 from tests.lab.accepting import accept
 from tests.lab.services import ValkeyServer
-from tests.operations.broker.bad_messages import KIND
+from tests.operations.broker.bad_messages import DEAD_QUEUE, KIND
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
@@ -46,9 +46,9 @@ def client(broker: ValkeyServer, settings: LazySettings) -> Iterator[redis.Redis
 )  # fmt: skip
 def test_any_item_in_the_dead_letter_queue_is_recorded(client: redis.Redis, item: bytes) -> None:
     """Otherwise the messages after it could not be recorded."""
-    client.lpush("dead_letter", item, b"the next one")
+    client.lpush(DEAD_QUEUE, item, b"the next one")
     assert Recorder(get_broker()).record_if_due() == 2
-    assert client.llen("dead_letter") == 0
+    assert client.llen(DEAD_QUEUE) == 0
     assert DeadLetter.objects.count() == 2
 
 
@@ -57,6 +57,7 @@ def test_an_unreadable_queue_does_not_hide_losses_of_others(client, broken, othe
     accept(broken)
     accept(other)
     Operation.objects.update(sent_at="2020-01-01T00:00:00Z", due_at="2020-01-01T00:00:00Z")
+    broken, other = f"sekali.{broken}", f"sekali.{other}"
     client.delete(broken, other)
     client.hset(broken, "not", "a list")
     assert Dispatcher(get_broker()).round() == 1
@@ -66,16 +67,16 @@ def test_an_unreadable_queue_does_not_hide_losses_of_others(client, broken, othe
 def test_dead_letters_are_removed_from_a_full_broker(client: redis.Redis) -> None:
     """It accepts no message, but dead letters are still recorded."""
     for n in range(10):
-        client.lpush("dead_letter", b"%d" % n * 50_000)
+        client.lpush(DEAD_QUEUE, b"%d" % n * 50_000)
     client.config_set("maxmemory", 1)
     rounds = iter(range(20))
     try:
         with pytest.raises(BrokerUnavailable):
             accept(KIND)
         Dispatcher(get_broker()).run(
-            lambda _: not client.exists("dead_letter") or next(rounds, None) is None
+            lambda _: not client.exists(DEAD_QUEUE) or next(rounds, None) is None
         )
     finally:
         client.config_set("maxmemory", 0)
-    assert client.llen("dead_letter") == 0
+    assert client.llen(DEAD_QUEUE) == 0
     assert DeadLetter.objects.count() == 10

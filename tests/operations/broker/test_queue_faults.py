@@ -10,7 +10,7 @@ from operations.broker.queue_names import DEAD_LETTER
 from operations.diagnostics.doctor.servers import check_queues
 from operations.states.messages import Envelope
 from tests.lab.rabbitmq import RabbitServer
-from tests.operations.broker.bad_messages import KIND
+from tests.operations.broker.bad_messages import DEAD_QUEUE, KIND, QUEUE
 from tests.operations.broker.conftest import Platform
 
 pytestmark = pytest.mark.slow
@@ -22,23 +22,23 @@ def test_a_wrong_queue_is_found_and_the_advice_mends_it(platform: Platform) -> N
     if isinstance(platform.server, RabbitServer):
         with platform.server.connect() as connection:
             channel = connection.channel()
-            for name in (KIND, DEAD_LETTER):
+            for name in (QUEUE, DEAD_QUEUE):
                 channel.queue_delete(name)
-            channel.queue_declare(KIND, durable=True, auto_delete=False)
+            channel.queue_declare(QUEUE, durable=True, auto_delete=False)
             wrong, missing = sorted(check_queues(), key=lambda found: KIND not in found.problem)
             assert "inequivalent arg" in wrong.problem
             assert "does not exist" in missing.problem
-            channel.queue_delete(KIND)
+            channel.queue_delete(QUEUE)
             for name in (KIND, DEAD_LETTER):
                 get_broker().declare(channel, name)
         platform.server.settle()
     else:
         with redis.Redis.from_url(platform.server.url) as client:
-            client.hset(KIND, "a", "b")
+            client.hset(QUEUE, "a", "b")
             (wrong,) = check_queues()
             assert "holds a hash" in wrong.problem
-            client.delete(KIND)
-    assert f"Delete {KIND}" in wrong.action
+            client.delete(QUEUE)
+    assert f"Delete {QUEUE}" in wrong.action
     assert not list(check_queues())
     assert get_broker().count_ready(KIND) == 0
 
@@ -50,10 +50,10 @@ def test_a_queue_that_cannot_be_used_holds_up_no_other_kind(platform: Platform) 
     assert isinstance(platform.server, RabbitServer)
     with platform.server.connect() as connection:
         channel = connection.channel()
-        channel.queue_delete("scripted.fifo")
-        channel.queue_declare("scripted.fifo", durable=True, auto_delete=False)
+        channel.queue_delete("sekali.scripted.fifo")
+        channel.queue_declare("sekali.scripted.fifo", durable=True, auto_delete=False)
         due = [Envelope(uuid.uuid4(), kind) for kind in ("scripted.fifo", KIND, KIND)]
         with pytest.raises(BrokerUnavailable, match="inequivalent arg"):
             get_broker().publish(due)
         assert get_broker().count_ready(KIND) == 2
-        channel.queue_delete("scripted.fifo")
+        channel.queue_delete("sekali.scripted.fifo")

@@ -27,7 +27,7 @@ from tests.lab.rabbitmq import RabbitServer
 from tests.lab.services import Lab, ValkeyServer
 from tests.lab.threads import together
 from tests.lab.waiting import wait_until
-from tests.operations.broker.bad_messages import KIND
+from tests.operations.broker.bad_messages import DEAD_QUEUE, KIND, QUEUE
 from tests.operations.broker.conftest import empty
 
 pytestmark = [pytest.mark.slow, pytest.mark.new_database]
@@ -128,7 +128,7 @@ def test_a_deleted_queue_is_declared_again(rabbit: RabbitServer, broker: Broker)
     """The broker reports the missing queue, and the next publish declares it."""
     envelope = Envelope(accept(KIND), KIND)
     with rabbit.connect() as connection:
-        connection.channel().queue_delete(KIND)
+        connection.channel().queue_delete(QUEUE)
     assert broker.count_ready(KIND) == 0
     assert not _publishes(broker, envelope)
     assert _publishes(broker, envelope)
@@ -150,10 +150,10 @@ def test_a_deleted_dead_letter_exchange_or_queue_is_declared_again(
         if what == "exchange":
             channel.exchange_delete(DEAD_LETTER_EXCHANGE)
         else:
-            channel.queue_delete(DEAD_LETTER)
+            channel.queue_delete(DEAD_QUEUE)
         _looked(recorder)
-        channel.basic_publish(amqp.Message(b"garbage", delivery_mode=2), routing_key=KIND)
-        message = wait_until(lambda: channel.basic_get(KIND))
+        channel.basic_publish(amqp.Message(b"garbage", delivery_mode=2), routing_key=QUEUE)
+        message = wait_until(lambda: channel.basic_get(QUEUE))
         channel.basic_reject(message.delivery_tag, requeue=False)
     wait_until(lambda: _looked(recorder) and DeadLetter.objects.exists(), timeout=20)
     rabbit.settle()
@@ -171,10 +171,10 @@ def test_headers_of_any_depth_can_be_recorded(rabbit: RabbitServer, broker: Brok
         sys.setrecursionlimit(200_000)
         try:
             message = amqp.Message(b"{}", application_headers={"deep": deep}, delivery_mode=2)
-            channel.basic_publish(message, routing_key=DEAD_LETTER)
+            channel.basic_publish(message, routing_key=DEAD_QUEUE)
         finally:
             sys.setrecursionlimit(usual)
-        channel.basic_publish(amqp.Message(b"next", delivery_mode=2), routing_key=DEAD_LETTER)
+        channel.basic_publish(amqp.Message(b"next", delivery_mode=2), routing_key=DEAD_QUEUE)
     recorder = Recorder(broker)
     wait_until(lambda: _looked(recorder) and DeadLetter.objects.count() == 2, timeout=10)
     assert broker.count_ready(DEAD_LETTER) == 0

@@ -8,7 +8,7 @@ from tests.lab.crash import Crash
 from tests.lab.process import Process
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
-from tests.operations.broker.bad_messages import KIND, Bad, everywhere, in_lists
+from tests.operations.broker.bad_messages import DEAD_QUEUE, KIND, QUEUE, Bad, everywhere, in_lists
 
 pytestmark = pytest.mark.release
 
@@ -26,7 +26,7 @@ def named(name: str) -> Bad:
 def test_control_an_unreadable_message_ends_a_stock_worker(stack: Stack, name: str) -> None:
     worker = start_stock(stack)
     with stack.lab.broker.client() as client:
-        client.lpush(KIND, named(name).as_item)
+        client.lpush(QUEUE, named(name).as_item)
         wait_until(lambda: not worker.is_running, timeout=15)
     assert worker.returncode == 1
 
@@ -35,11 +35,13 @@ def test_control_a_stock_worker_loses_unreadable_messages(stack: Stack) -> None:
     """No dead letter is left."""
     start_stock(stack)
     with stack.lab.broker.client() as client:
-        client.lpush(KIND, named("bytes for a body").as_item, named("unknown task").as_item)
-        wait_until(lambda: client.llen(KIND) == 0 and client.hlen("unacked") == 0, timeout=15)
+        client.lpush(QUEUE, named("bytes for a body").as_item, named("unknown task").as_item)
+        wait_until(
+            lambda: client.llen(QUEUE) == 0 and client.hlen("sekali.unacked") == 0, timeout=15
+        )
         id = accept(KIND)
         wait_until(lambda: Operation.objects.get(pk=id).state == "done")
-        assert client.llen("dead_letter") == 0
+        assert client.llen(DEAD_QUEUE) == 0
     assert not DeadLetter.objects.exists()
 
 
@@ -51,7 +53,7 @@ def test_a_message_is_not_lost_with_a_worker_of_the_platform(stack: Stack) -> No
     id = accept(KIND)
     wait_until(lambda: not stack.workers[0].is_running)
     with stack.lab.broker.client() as client:
-        assert not client.exists(KIND, "unacked")
+        assert not client.exists(QUEUE, "sekali.unacked")
     stack.add_worker()
     stack.add_dispatcher()
     wait_until(lambda: Operation.objects.get(pk=id).state == "done")

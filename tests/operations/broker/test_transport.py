@@ -24,12 +24,12 @@ from tests.lab.outcome import expect_done_once
 from tests.lab.proxy import Proxy
 from tests.lab.sentinels import server
 from tests.lab.waiting import wait_until
-from tests.operations.broker.bad_messages import KIND, Bad, message_of
+from tests.operations.broker.bad_messages import DEAD_QUEUE, QUEUE, Bad, message_of
 
 
 def receive(connection, count):
     received = []
-    kombu.Queue(KIND, channel=connection.default_channel).consume(callback=received.append)
+    kombu.Queue(QUEUE, channel=connection.default_channel).consume(callback=received.append)
     while len(received) < count:
         connection.drain_events(timeout=60)
     return received
@@ -43,7 +43,7 @@ def test_closing_puts_messages_back_and_a_late_reply_changes_nothing(broker):
     """Only a task without a row is recorded on the server. Copies count separately."""
     operation, task = message_of(uuid.uuid4()).as_item, Bad("task", "", b"[]").as_item
     with broker.client() as client:
-        client.lpush(KIND, operation, operation, operation, task)
+        client.lpush(QUEUE, operation, operation, operation, task)
         with Connection(broker.url) as connection:
             first, second, third, fourth = receive(connection, 4)
             first.ack()
@@ -51,12 +51,12 @@ def test_closing_puts_messages_back_and_a_late_reply_changes_nothing(broker):
         second.ack()
         third.reject()
         fourth.ack()
-        assert (client.llen(KIND), client.exists("unacked", "dead_letter")) == (3, 0)
+        assert (client.llen(QUEUE), client.exists("unacked", DEAD_QUEUE)) == (3, 0)
 
 
 def test_a_channel_closes_although_its_server_died_during_a_read(broker):
     with broker.client() as client:
-        client.lpush(KIND, Bad("task", "", b"[]").as_item)
+        client.lpush(QUEUE, Bad("task", "", b"[]").as_item)
     with Proxy(broker.url) as way:
         connection = Connection(way.url, transport_options={"polling_interval": 600})
         (task,) = receive(connection, 1)
@@ -72,7 +72,7 @@ def test_a_closed_channel_raises_the_errors_that_celery_expects(broker):
     with Proxy(broker.url) as way, Connection(way.url) as connection:
         channel = connection.channel()
     with pytest.raises(stock.Transport.connection_errors):
-        channel.queue_purge(KIND)
+        channel.queue_purge(QUEUE)
 
 
 def test_a_heartbeat_event_does_not_wait_for_a_broker_for_ever(broker):
@@ -88,14 +88,14 @@ def test_a_heartbeat_event_does_not_wait_for_a_broker_for_ever(broker):
 def test_a_full_server_still_takes_a_rejected_message(broker):
     sent = message_of(uuid.uuid4())
     with broker.client() as client, Connection(broker.url) as connection:
-        client.lpush(KIND, sent.as_item)
+        client.lpush(QUEUE, sent.as_item)
         client.config_set("maxmemory", 1)
         try:
             receive(connection, 1)[0].reject()
         finally:
             client.config_set("maxmemory", 0)
     with get_broker().dead_messages(5) as (dead,):
-        assert (dead.queue, dead.body, dead.headers) == (KIND, sent.body, sent.headers)
+        assert (dead.queue, dead.body, dead.headers) == (QUEUE, sent.body, sent.headers)
 
 
 @pytest.mark.parametrize(
@@ -165,8 +165,8 @@ def test_sentinels_with_a_password_and_sockets(stack, program, scheme):
 def test_a_key_of_another_type_stops_only_its_own_queue(stack):
     stack.start(apis=0, dispatchers=0, sandbox=False)
     with stack.lab.broker.client() as client:
-        client.set("scripted.fifo", "of another program")
+        client.set("sekali.scripted.fifo", "of another program")
         wait_until(lambda: stack.workers[0].events("queue_unusable"))
         expect_done_once([accept(label="x")])
-        client.delete("scripted.fifo")
+        client.delete("sekali.scripted.fifo")
     expect_done_once([accept("scripted.fifo", on="r", label="x")])

@@ -70,10 +70,6 @@ def test_messages_without_an_operation_do_not_fill_the_worker(platform: Platform
     platform.stack.start(apis=0, sandbox=False, dispatchers=0)
     for embed, headers in strange():
         platform.send(message(uuid.uuid4(), embed, headers))
-    for embed in EMBEDDED:
-        # A housekeeping task with wrong arguments.
-        made = message_of(uuid.uuid4()).headers | {"task": "operations.prune"}
-        platform.send(Bad("fails", "", json.dumps([[1, 2, 3], {}, embed]).encode(), made))
     platform.works(timeout=20)
     platform.stack.add_dispatcher()
     wait_until(lambda: DeadLetter.objects.count() == len(strange()), timeout=20)

@@ -56,5 +56,5 @@ def test_each_becomes_a_dead_letter_and_none_ends_a_worker(platform: Platform) -
     assert {message.name: names_of(message, letters) for message in bad} == {
         message.name: [message.error] for message in bad
     }
-    assert {letter.queue for letter in letters} == {KIND}
+    assert {letter.queue for letter in letters} == {f"sekali.{KIND}"}
     assert {(letter.category, letter.state) for letter in letters} == {("unroutable", "open")}

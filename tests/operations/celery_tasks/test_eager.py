@@ -106,7 +106,7 @@ def test_a_link_reads_no_stale_value(app, database, reds, atomic):
 
 
 def test_a_task_that_enters_a_tenant_invalidates_for_that_tenant(app, db, settings, request):
-    settings.CACHES, settings.CACHE_URL = {"default": SEPARATE}, "memory://"
+    settings.CACHES, settings.SEKALI_CACHE_URL = {"default": SEPARATE}, "memory://"
     total = declare(count, name="total")
     request.addfinalizer(lambda: definitions.pop("total"))
     add = task(app, sekali={"invalidates": [total.on()]})(tenant("red")(create))

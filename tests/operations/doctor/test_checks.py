@@ -191,7 +191,6 @@ def test_it_works_where_redis_forbids_info_and_config(settings):
         client.execute_command("ACL SETUSER managed on >secret ~* &* +@all -@dangerous")
     url = f"redis://managed:secret@127.0.0.1:{urlsplit(conf.BROKER_URL).port}/0"
     settings.SEKALI_BROKER_URL = settings.SEKALI_LOCKS_URL = settings.SEKALI_CACHE_URL = url
-    settings.SILENCED_SYSTEM_CHECKS = ["operations.E017"]  # about assigning these
     report = dict(examine())
     assert "does not allow INFO" in report["broker"][0].problem
     problems = {name for name, found in report.items() if any(not one.advice for one in found)}

@@ -8,11 +8,11 @@ import re
 import pytest
 
 from deploy.local import TREE
-from operations.broker.queue_names import DEAD_LETTER
 from operations.dead_letters import drift
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
+from tests.operations.broker.bad_messages import DEAD_QUEUE
 from tests.operations.exporter.scrape import Scrape, count_apart
 
 pytestmark = pytest.mark.release
@@ -64,7 +64,7 @@ def test_no_series_of_an_alert_begins_with_its_first_events(stack: Stack) -> Non
     accept(SPLIT, script=["payload"])
     drift.report(LOCAL, "Differs", "a subject", "a message")
     with stack.lab.broker.client() as client:
-        client.lpush(DEAD_LETTER, *(b"no message %d" % number for number in range(3)))
+        client.lpush(DEAD_QUEUE, *(b"no message %d" % number for number in range(3)))
 
     def events() -> list[float]:
         scrape = Scrape(url)

@@ -148,6 +148,7 @@ def test_rows_of_leases_long_over_go_too(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_everything_else_that_grows_is_pruned(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tokens, sessions, audit entries, settled letters without an operation, the admin's notes."""
     monkeypatch.setattr(prune, "BATCH", 2)
+    monkeypatch.setattr("config.pruning.BATCH", 2)
     user = owner()
     for old in (True, True, True, False):
         moment = timezone.now() - timedelta(days=11 * 366 if old else 1)
@@ -171,9 +172,10 @@ def test_everything_else_that_grows_is_pruned(monkeypatch: pytest.MonkeyPatch) -
         category=Category.UNROUTABLE, state="open", created_at=timezone.now() - timedelta(days=999)
     )
     pruned = prune.prune()
-    for name in ("tokens", "sessions", "audit", "letters", "admin_log"):
+    for name in ("tokens", "audit", "letters"):
         assert pruned[name] == 3, name
     assert DeadLetter.objects.count() == 2
+    assert (Session.objects.count(), LogEntry.objects.count()) == (1, 1)  # the shop prunes these
 
 
 def test_a_young_audit_entry_cannot_be_deleted() -> None:

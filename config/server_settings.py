@@ -1,16 +1,34 @@
-"""Optional ``DATABASES`` and ``CACHES`` entries, for a project that runs nothing but Sekali."""
+"""The options of the shop's connections, for ``DATABASES`` and ``CACHES``."""
 
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from sekali.conf import environment
+from config.variables import environment
+from sekali import env
 from sekali.in_memory import is_in_memory
 from sekali.redis_urls import completed
 
+env.topic("Transactions")
+
+_isolation = env.choice(
+    "SEKALI_DATABASE_ISOLATION"
+    if env.is_set("SEKALI_DATABASE_ISOLATION")
+    else "DATABASE_ISOLATION",
+    "read committed",
+    ("read committed", "repeatable read", "serializable"),
+    "The isolation level of transactions. Only the role api may raise it.",
+)
+if _isolation != "read committed" and environment.SEKALI_ROLE != "api":
+    raise ImproperlyConfigured(
+        "DATABASE_ISOLATION may be stricter than 'read committed' only for the role api, because "
+        "workers and dispatchers must see each other's commits at once."
+    )
+
 _server_settings = {
-    "default_transaction_isolation": environment.DATABASE_ISOLATION.replace(" ", r"\ "),
+    "default_transaction_isolation": _isolation.replace(" ", r"\ "),
     "lock_timeout": f"{environment.DATABASE_LOCK_TIMEOUT * 1000:.0f}",
     "idle_in_transaction_session_timeout": round(
         environment.DATABASE_IDLE_IN_TRANSACTION_TIMEOUT * 1000

@@ -1,0 +1,24 @@
+"""Reads the shop's environment variables that stand for a setting of Sekali without its prefix.
+
+For example, ``BROKER_URL`` sets ``SEKALI_BROKER_URL``. A new project uses the full names, and needs
+no such module.
+"""
+
+from types import SimpleNamespace
+from typing import Any
+
+from sekali import env
+from sekali.conf import Conf, conf
+
+#: The Django settings that these variables give. A variable with the full name wins.
+UNPREFIXED: dict[str, Any] = {
+    each.name: each.reader(each.attribute, default=None, **each.limits)
+    for each in conf.declared()
+    if env.is_set(each.attribute) and not env.is_set(each.name)
+}
+if not env.is_set("SEKALI_REDIS_URL"):
+    # Ignore $REDIS_URL. The broker, leases and the cache then default to separate local databases.
+    UNPREFIXED["SEKALI_REDIS_URL"] = ""
+
+#: Sekali's settings from the environment alone, since Django's settings are still being loaded.
+environment = Conf(SimpleNamespace(**UNPREFIXED))
