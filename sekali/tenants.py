@@ -43,9 +43,18 @@ def entered_scope() -> Any:
 
 def schema() -> str:
     """Return the schema of the current tenant of django-tenants, or "" outside a tenant."""
-    db = connections[getattr(settings, "TENANT_DB_ALIAS", DEFAULT_DB_ALIAS)]
-    name = getattr(db, "schema_name", "")
+    name = getattr(_connection(), "schema_name", "")
     return name if name and name != getattr(settings, "PUBLIC_SCHEMA_NAME", "public") else ""
+
+
+def has_scopes() -> bool:
+    """Return whether the project has a middleware with ``scope()``."""
+    return bool(_scoping())
+
+
+def has_schemas() -> bool:
+    """Return whether the project uses django-tenants."""
+    return hasattr(_connection(), "schema_name")
 
 
 def as_scope(tenant: Any) -> Any:
@@ -62,6 +71,10 @@ def inheriting(stored_scope: str) -> Iterator[None]:
         yield
     finally:
         _inherited.reset(token)
+
+
+def _connection() -> object:
+    return connections[getattr(settings, "TENANT_DB_ALIAS", DEFAULT_DB_ALIAS)]
 
 
 def _scoping() -> list[Any]:

@@ -169,11 +169,6 @@ class EntryDefinition(Generic[T]):
         return max(self.ttl, self.negative)
 
     @property
-    def version_ttl(self) -> float:
-        """The TTL of the entry's version key in seconds, which is longer than any value's."""
-        return 2 * (self.ttl + self.stale + self.negative + self.lease)
-
-    @property
     def _oldest_served(self) -> float:
         return max(self.ttl + self.stale, self.negative)
 

@@ -11,6 +11,7 @@ from typing import Any
 from django.db import connections
 
 from locks import transaction_end
+from locks.cache import groups
 from locks.cache.definition import EntryDefinition, definitions
 from locks.cache.keys import name_of, prefix_of
 from locks.database import database_alias
@@ -46,7 +47,7 @@ def store(key: str, body: bytes, ttl: float) -> None:
 def delete(keys: Collection[str]) -> None:
     values = _values.get()
     for key in list(values):
-        if key in keys or prefix_of(key) in keys:
+        if any(each in keys for each in (key, prefix_of(key), *groups.of(key))):
             values.pop(key, None)
 
 

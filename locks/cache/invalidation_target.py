@@ -51,17 +51,9 @@ class Target:
             texts = {name: template.format(**fields) for name, template in self._templates.items()}
             return self._keys.rendered(self._keys.converted(texts))
 
-    def current_tenant(self) -> str | None:
-        # Return the caller's tenant, if the key depends on it.
-        return None
-
-    def key_for(self, _tenant: str | None, fields: Mapping[str, Any], /) -> str:
-        # Return the key for a result of ``current_tenant()``, or for all tenants if it is None.
-        return self.key(fields)
-
-    def keys_for_task(self, tenant: str | None, fields: dict[str, Any], /) -> list[str]:
+    def keys_for_task(self, fields: dict[str, Any], /) -> list[str]:
         # Return the keys for a task's arguments, which are JSON data with kombu's markers.
-        return [self.key_for(tenant, without_markers(fields))]
+        return [self.key(without_markers(fields))]
 
     @contextmanager
     def _explaining(self, fields: Mapping[str, Any]) -> Iterator[None]:

@@ -11,6 +11,7 @@ from urllib.parse import quote, unquote
 
 from django.core.exceptions import ImproperlyConfigured
 
+from locks.cache.groups import without_variant
 from sekali.annotations import type_hints
 
 #: Values with longer keys are not cached: such a key comes from an unusual request, which
@@ -100,6 +101,7 @@ class Keys:
 
     def parsed(self, key: str) -> dict[str, Any] | None:
         """Return the dimensions of a key, or None if the key does not belong to this entry."""
+        key = without_variant(key)
         prefix, *values = key.split(":")
         if prefix != self.prefix or len(values) != len(self._types):
             return None
@@ -138,7 +140,7 @@ def lease_of(key: str) -> str:
 
 def prefix_of(key: str) -> str:
     """Return the entry's name and revision, such as ``product@1``, with which a key begins."""
-    return key.partition(":")[0]
+    return key.partition(":")[0].partition("!")[0]
 
 
 def name_of(key: str) -> str:

@@ -77,7 +77,7 @@ def drop_unrecorded(keys: Collection[str]) -> bool:
         CacheServer().delete(list(keys))
     except EntryDefinition.never_hides:
         raise
-    except Exception as error:  # noqa: BLE001  (the project's ``KEY_FUNCTION`` may raise anything)
+    except Exception as error:  # noqa: BLE001
         log.warning("invalidation_failed", extra={"keys": len(keys), "reason": str(error)})
         return False
     return True

@@ -1,7 +1,8 @@
 """The form of a value in the cache: a line that says how long it is fresh, then the value.
 
-``<end of freshness, ms since 1970 by the server's clock> <version of the entry, or ->\\n<value>``
+``<end of freshness, ms since 1970 by the server's clock> <version>\\n<value>``
 
+The version is those of the entry and of the value's groups, joined by dots, or ``-`` for none.
 The scripts in ``lua/`` write and read the same form. Any other content comes from other code
 and counts as no value.
 """
@@ -39,8 +40,7 @@ class StoredValue(NamedTuple):
 def parse(raw: bytes | None, version: bytes | None) -> StoredValue | None:
     """The value in ``raw``. None if there is none, or if it has another version.
 
-    :param version: the current version of the entry, or ``b"-"`` for an entry without
-        versions. None means that the version is missing: then no value is valid
+    :param version: the current version. None means that a part is missing: then no value is valid
     """
     if raw is None or version is None:
         return None

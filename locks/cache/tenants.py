@@ -1,39 +1,60 @@
-"""Separates the tenants of ``@cached`` as the project's default Django cache does.
+"""Says whose copy of a cached value the caller gets.
 
-A tenant is represented by the key that this cache makes from a fixed text. If the cache of
-``SEKALI_CACHE_ALIAS`` may separate tenants too, its key is added.
+Two callers share a value only if they agree in the middleware's scope, in the connection's schema,
+and in the key that the project's Django cache makes from a fixed text.
 """
 
-from functools import cache
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import cache, lru_cache, partial
 
 from django.core.cache import DEFAULT_CACHE_ALIAS, BaseCache, caches
 from django.core.cache.backends.base import default_key_func
 from django.core.signals import setting_changed
-from django.db import connection
-from django.utils.module_loading import import_string
 
+from locks.cache import groups
+from sekali import tenants
 from sekali.conf import conf
-from sekali.reporting import GuardedLogger
 
-log = GuardedLogger(__name__)
+#: Whether the project's code is naming the tenant. That code may read a cached value itself.
+_is_asking = ContextVar("locks_cache_asks_for_tenant", default=False)
 
 
 def current() -> str:
-    """Return the caller's tenant. Raises whatever the project's ``KEY_FUNCTION`` raises."""
-    return "\n".join([str(backend.make_key("sekali")) for backend in _backends()])
+    """Return a hash of the caller's tenant, or "" outside a tenant.
 
-
-def current_if_any() -> str | None:
-    """Return the caller's tenant, or None if the project's ``KEY_FUNCTION`` fails without one."""
+    Raises whatever the project's ``scope()`` or ``KEY_FUNCTION`` raises.
+    """
+    if not (sources := _sources()):
+        return ""
+    if _is_asking.get():
+        return _digest(tenants.schema())
+    token = _is_asking.set(True)
     try:
-        return current()
-    except Exception:  # noqa: BLE001
-        return None
+        return _digest(*[source() for source in sources])
+    finally:
+        _is_asking.reset(token)
 
 
-def only_one() -> str | None:
-    """Return the tenant of all callers, or None if the project may have several."""
-    return None if any(map(may_separate, _backends())) else current()
+def _scope() -> str:
+    if not isinstance(scope := tenants.entered_scope(), str):
+        raise TypeError(f"scope() must return a string, not {type(scope).__name__}.")
+    return scope
+
+
+def _key_in(backend: BaseCache) -> str:
+    return str(backend.make_key("sekali"))
+
+
+@lru_cache(1024)
+def _digest(*parts: str) -> str:
+    return groups.digest(parts) if any(parts) else ""
+
+
+@cache
+def common_prefix() -> str:
+    """Return the default cache's key for a fixed text, or "" if that may depend on the caller."""
+    return "" if _separating_caches() else _key_in(caches[DEFAULT_CACHE_ALIAS])
 
 
 def may_separate(backend: BaseCache) -> bool:
@@ -44,26 +65,24 @@ def may_separate(backend: BaseCache) -> bool:
 
 
 @cache
-def _backends() -> list[BaseCache]:
-    """Return the same backends to all threads, since ``caches[...]`` would slow every hit down."""
-    backends, alias = [caches[DEFAULT_CACHE_ALIAS]], conf.CACHE_ALIAS
-    if alias != DEFAULT_CACHE_ALIAS and alias in caches.settings and may_separate(caches[alias]):
-        backends.append(caches[alias])
-    has_scopes = any(hasattr(import_string(path), "scope") for path in conf.SEKALI_MIDDLEWARE)
-    has_schemas = hasattr(connection, "schema_name")  # django-tenants
-    if (has_scopes or has_schemas) and not any(map(may_separate, backends)):
-        reason = (
-            "The project has tenants, but the default cache has no KEY_FUNCTION, so "
-            "tenants share @cached values, except those of functions that take the tenant as an "
-            "argument. Check each function, or set KEY_FUNCTION."
-        )
-        log.warning("tenants_share_cached_values", extra={"reason": reason})
-    return backends
+def _sources() -> list[Callable[[], str]]:
+    """Return the functions that name the tenant in this project. A hit spends time on no other."""
+    sources: list[Callable[[], str]] = [partial(_key_in, each) for each in _separating_caches()]
+    if tenants.has_schemas():
+        sources.append(tenants.schema)
+    if tenants.has_scopes():
+        sources.append(_scope)
+    return sources
 
 
-def _forget(setting: str, **_: object) -> None:
-    if setting in ("CACHES", "CACHE_ALIAS", "SEKALI_CACHE_ALIAS", "SEKALI_MIDDLEWARE"):
-        _backends.cache_clear()
+def _separating_caches() -> list[BaseCache]:
+    aliases = sorted({DEFAULT_CACHE_ALIAS, conf.CACHE_ALIAS} & caches.settings.keys())
+    return [caches[alias] for alias in aliases if may_separate(caches[alias])]
+
+
+def _forget(**_: object) -> None:
+    common_prefix.cache_clear()
+    _sources.cache_clear()
 
 
 setting_changed.connect(_forget)

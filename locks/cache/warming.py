@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from locks.cache import groups, tenants
 from locks.cache.entry import CacheEntry
 from locks.cache.read_through import read_fresh
 from locks.cache.server import CacheServer
@@ -38,13 +39,14 @@ class Warmed:
 
 
 def warm(entry: CacheEntry[Any]) -> Warmed:
-    """Load the hot values of an entry that are not cached.
+    """Load the hot values of an entry that are not cached for the current tenant.
 
     :raises CacheUnavailable: the cache does not answer, so nothing was loaded
     :raises Overloaded: too many loads are running
     """
     assert entry.hot is not None
-    hot = {entry.key(**dimensions): dimensions for dimensions in entry.hot()}
+    tenant = tenants.current()
+    hot = {groups.variant(entry.key(**each), tenant): each for each in entry.hot()}
     if CacheServer().stores_nothing:
         entry.get_many(hot.values())  # a test should still see a loader's error
         return Warmed(hot=len(hot), nothing=len(hot))

@@ -75,7 +75,7 @@ def _as_claim(kind: Kind, row: Any) -> SimpleNamespace:
     # instance among them, and the JSON still has its primary key.
     with suppress(Exception):
         item.payload = invocation.load(kind, row)
-    return SimpleNamespace(**vars(item), items=[item], skipped_entries=set(), cache_tenant=None)
+    return SimpleNamespace(**vars(item), items=[item], skipped_entries=set())
 
 
 def _log_skipped(kind: Kind, error: Exception) -> None:

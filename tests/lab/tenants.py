@@ -10,6 +10,16 @@ SHARED = {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}
 SEPARATE = SHARED | {"KEY_FUNCTION": lambda key, *_: f"{TENANT.get()}:{key}"}
 
 
+class Middleware:
+    def scope(self):
+        return TENANT.get()
+
+    capture = scope
+
+    def around(self, _claim, captured):
+        return tenant(captured)
+
+
 @contextmanager
 def tenant(name):
     token = TENANT.set(name)

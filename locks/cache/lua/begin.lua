@@ -7,16 +7,15 @@
 --          a waiting reader creates it empty, so that other loads leave no key behind
 -- KEYS[4]  the value (string, see locks/cache/stored_value.py)
 -- KEYS[5]  the token of the reader that is loading it (string)
--- KEYS[6]  the version of the entry (string); absent for an entry without versions
+-- KEYS[6…] the versions of the entry and of the value's groups (strings), if there are any
 -- ARGV[1]  the random token of the caller
 -- ARGV[2]  how long the load may take, ms
 -- ARGV[3]  the longest time for which a value of the entry can be fresh, ms
 -- ARGV[4]  for how long a value may be served after that, ms
--- ARGV[5]  a random version, in case the entry has none at present
--- ARGV[6]  for how long an unused version is kept, ms
--- ARGV[7]  the name and revision of the entry
--- ARGV[8]  '1' if KEYS[2] may lengthen ARGV[2]
--- ARGV[9]  '1' to replace a version that doesn't begin with run_id(). Such a version may come from
+-- ARGV[5]  a random version, in case one is missing
+-- ARGV[6]  the name and revision of the entry
+-- ARGV[7]  '1' if KEYS[2] may lengthen ARGV[2]
+-- ARGV[8]  '1' to replace a version that doesn't begin with run_id(). Such a version may come from
 --          a snapshot or a replica, which has missed invalidations
 --
 -- Returns  {'fresh', value}     another reader has loaded it meanwhile
@@ -36,17 +35,23 @@ end
 local clock = redis.call('TIME')
 local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
 
-local version = '-'
-if KEYS[6] then
-  version = text(KEYS[6])
-  local run = ARGV[9] == '1' and run_id() or ''
-  if version and string.match(version, '^' .. run .. '%x+$') then
-    redis.call('PEXPIRE', KEYS[6], ARGV[6])
+local needed = ARGV[7] == '1' and tonumber(redis.pcall('ZSCORE', KEYS[2], 'ms')) or 0
+local lease = math.max(ARGV[2], needed)
+
+-- A version outlasts this load. fill.lua makes it outlast the value.
+local run = KEYS[6] and ARGV[8] == '1' and run_id() or ''
+local parts = {}
+for at = 6, #KEYS do
+  local part = text(KEYS[at])
+  if part and string.match(part, '^' .. run .. '%x+$') then
+    redis.call('PEXPIRE', KEYS[at], lease, 'GT')
   else
-    version = run .. ARGV[5]
-    redis.call('SET', KEYS[6], version, 'PX', ARGV[6])
+    part = run .. ARGV[5]
+    redis.call('SET', KEYS[at], part, 'PX', lease)
   end
+  table.insert(parts, part)
 end
+local version = KEYS[6] and table.concat(parts, '.') or '-'
 
 local value = text(KEYS[4])
 local left -- for how long it is still fresh, ms
@@ -71,8 +76,6 @@ if token and token ~= ARGV[1] then
   local has_ended = at == '0' or (noted == token and tonumber(at) <= now)
   return {'taken', may_be_served and value or '', token, has_ended and noted or ''}
 end
-local needed = ARGV[8] == '1' and tonumber(redis.pcall('ZSCORE', KEYS[2], 'ms')) or 0
-local lease = math.max(ARGV[2], needed)
 redis.call('SET', KEYS[5], ARGV[1], 'PX', lease)
 
 -- From now on, the invalidations of other revisions find this one.
@@ -80,6 +83,6 @@ if type(redis.pcall('ZREMRANGEBYSCORE', KEYS[1], '-inf', now)) ~= 'number' then
   redis.call('DEL', KEYS[1])
 end
 local life = lease + ARGV[3] + ARGV[4]
-redis.call('ZADD', KEYS[1], 'GT', now + life, ARGV[7])
+redis.call('ZADD', KEYS[1], 'GT', now + life, ARGV[6])
 redis.call('PEXPIRE', KEYS[1], math.max(life, redis.call('PTTL', KEYS[1])))
 return {'mine', version}

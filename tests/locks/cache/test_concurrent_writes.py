@@ -11,6 +11,7 @@ from django.db import transaction
 
 from locks.cache import CacheEntry, invalidation_records
 from tests.lab.scripted.models import Counter
+from tests.lab.tenants import SHARED
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.cache.cached_counter import in_thread, make_due
 from tests.locks.cache.without_tokens import without_tokens
@@ -91,9 +92,13 @@ def _counter(source: None, cache_server) -> None:
     Counter.objects.create(name="a", value=0)
 
 
-@pytest.mark.in_ci("plain")
+@pytest.mark.in_ci("plain-*")
+@pytest.mark.parametrize("has_tenants", [False, True])
 @pytest.mark.parametrize("name", ENTRIES)
-def test_no_read_returns_a_value_that_was_invalidated_before_it(name: str) -> None:
+def test_no_read_returns_a_value_that_was_invalidated_before_it(name, has_tenants, settings):
+    if has_tenants:  # two readers each
+        by_thread = lambda key, *_: f"{threading.get_native_id() % 3}:{key}"  # noqa: E731
+        settings.CACHES = {"default": SHARED | {"KEY_FUNCTION": by_thread}}
     running = ReadersAndWriter(ENTRIES[name])
 
     def write_and_see_reads() -> bool:

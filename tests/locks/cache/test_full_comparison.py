@@ -108,19 +108,15 @@ def test_a_cache_that_refuses_fails_the_check(cached, monkeypatch, arguments):
 
 
 @pytest.mark.parametrize(
-    ("options", "failure"),
-    [
-        ({"KEY_PREFIX": "shop[eu]*"}, "Wrong values were deleted."),
-        ({"KEY_FUNCTION": lambda key, *_: key[::-1]}, "its keys can't be listed"),
-    ],
+    "options", [{"KEY_PREFIX": "shop[eu]*"}, {"KEY_FUNCTION": lambda key, *_: key[::-1]}]
 )
-def test_the_key_of_a_projects_own_cache_hides_no_value(cached, wire, settings, options, failure):
+def test_the_key_of_a_projects_own_cache_hides_no_value(cached, wire, settings, options):
     own = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": wire.url, **options}
     settings.CACHES, settings.SEKALI_CACHE_ALIAS = {**settings.CACHES, "own": own}, "own"
     cached.put()
     cached.get()
     cached.put(value=2)
-    assert failure in caches(cached.entry.name, "--compare", "--all").failure
+    assert "Wrong values were deleted." in caches(cached.entry.name, "--compare", "--all").failure
 
 
 def test_all_needs_compare():

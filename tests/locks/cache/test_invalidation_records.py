@@ -69,7 +69,7 @@ def test_records_of_a_key_are_applied_together(cached: CachedCounter, wire: Prox
     wire.requests.clear()
     assert invalidation_records.apply_due() == 20
     (request,) = wire.requests
-    assert request.count(cached.entry.key(name="a").encode()) == 2, "the value and the token"
+    assert request.count(cached.entry.key(name="a").encode()) == 3, "value, token and version"
 
 
 def test_the_age_of_the_oldest_record_is_known(cached: CachedCounter) -> None:
