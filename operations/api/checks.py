@@ -23,7 +23,6 @@ from operations.idempotency import checks as keyed_checks
 from operations.kinds import drf
 from operations.kinds.serializer_fields import declared_fields
 from sekali import lazy
-from sekali.conf import conf
 
 _COMPUTED = (property, cached_property, functional.cached_property)
 _mismatches = lazy.function("operations.celery.endpoint.parameters:mismatches")
@@ -64,7 +63,7 @@ def check_views(**_: Any) -> list[checks.CheckMessage]:
     urls = list(_urls(get_resolver(), "", set()))
     routes, messages = list(_routes(urls)), list(keyed_checks.check(url.callback for url in urls))
     for route in routes:
-        found = [*_check_permissions(route), *_check_scope(route), *_check_former_kinds(route)]
+        found = [*_check_permissions(route), *_check_former_kinds(route)]
         if view := route.fixed_view():
             with suppress(DatabaseError):  # checks also run before ``migrate``
                 found += _check(view, route.in_url)
@@ -108,14 +107,9 @@ def _has_fixed_kind(view: "api.SubmitView") -> bool:
     """Return whether the view's ``kind`` and serializer are known without a request."""
     cls = type(view)
     declared: list[object] = [cls.kind, cls.serializer_class]
-    if _overrides(view, "get_kind") or any(isinstance(each, _COMPUTED) for each in declared):
+    if view._overrides("get_kind") or any(isinstance(each, _COMPUTED) for each in declared):
         return False
     return cls is api.SubmitView or view.kind != ""
-
-
-def _overrides(view: "api.SubmitView", method: str) -> bool:
-    own = vars(view).get(method, getattr(type(view), method))  # ``as_view()`` can override too
-    return own is not getattr(api.SubmitView, method)
 
 
 def _check(view: "api.SubmitView", in_url: set[str]) -> Iterator[checks.CheckMessage]:
@@ -131,7 +125,7 @@ def _check(view: "api.SubmitView", in_url: set[str]) -> Iterator[checks.CheckMes
         return
     if endpoint is None:
         is_ignored = view.serializer_class not in (None, view.get_kind().serializer)
-        if is_ignored and not _overrides(view, "get_serializer"):
+        if is_ignored and not view._overrides("get_serializer"):
             # This is only an Info, because a working view must pass ``check --fail-level WARNING``.
             yield checks.Info(
                 "serializer_class has no effect for an operation.",
@@ -139,7 +133,7 @@ def _check(view: "api.SubmitView", in_url: set[str]) -> Iterator[checks.CheckMes
                 id="operations.I041",
             )
         return
-    if not _overrides(view, "get_serializer"):
+    if not view._overrides("get_serializer"):
         supplied = in_url | endpoint.supplied
         yield from map(_error, _mismatches(endpoint.task, endpoint.serializer, supplied))
     if why := endpoint.why_not_stored():
@@ -160,22 +154,6 @@ def _check_permissions(route: _Route) -> Iterator[checks.CheckMessage]:
             hint="Override check(), load the row there, and pass it to "
             "self.check_object_permissions(request, row).",
             id="operations.W043",
-        )
-
-
-def _check_scope(route: _Route) -> Iterator[checks.CheckMessage]:
-    """Warn of a custom ``get_scope()`` under ``SEKALI_STATUS_BY_SCOPE``.
-
-    The status URL of the view's calls may then respond with 404.
-    """
-    get_scope = route.attributes.get("get_scope", route.cls.get_scope)
-    if conf.SEKALI_STATUS_BY_SCOPE and get_scope is not api.SubmitView.get_scope:
-        yield checks.Warning(
-            "The view has its own get_scope(). With SEKALI_STATUS_BY_SCOPE, its Location gives "
-            "404 unless that scope is within the one of SEKALI_MIDDLEWARE.",
-            hint='Begin it with the middleware\'s scope and a slash, as in f"{tenant}/bulk", and '
-            "then silence this check.",
-            id="operations.W045",
         )
 
 
@@ -216,7 +194,7 @@ def _check_shared_keys(routes: list[_Route]) -> Iterator[checks.CheckMessage]:
     tasks: dict[str, dict[str, Any]] = defaultdict(dict)
     for route in routes:
         view = route.fixed_view()
-        if view is None or _overrides(view, "get_scope") or _overrides(view, "get_idempotency_key"):
+        if view is None or view._overrides("get_scope") or view._overrides("get_idempotency_key"):
             continue
         with suppress(UnknownKind, ImproperlyConfigured, DatabaseError):
             if endpoint := view.task_endpoint():

@@ -24,7 +24,7 @@ from operations.broker.after_commit import publish_on_commit
 from operations.choices import OPEN, State
 from operations.database import persistently
 from operations.database.stale_reads import confirming_absence
-from operations.http import idempotency_key, rate_limits, schema
+from operations.http import clients, rate_limits, schema
 from operations.http.api_view import ApiView
 from operations.http.authentication import owner_of
 from operations.http.etags import etag, respond
@@ -35,7 +35,6 @@ from operations.kinds import registry
 from operations.states import cancellation, reading
 from operations.states.cancellation import request_cancel
 from sekali import celery_kinds, discovery, task_ids
-from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
 #: The most tries to cancel a call. Trying again is needed if the call changes between a failed try
@@ -75,7 +74,7 @@ class OperationList(ApiView):
             reverse=bool(cursor and cursor.reverse),
             # One extra row shows whether there is a next page.
             limit=pages.get_page_size(request) + 1,
-            scope=_visible_scope(),
+            viewer=_viewer(request),
         )
         found = operations.values(*OperationRepresentation.NAMES, "seq").order_by()
         page: list[dict[str, Any]] | None = persistently(
@@ -168,15 +167,8 @@ class OperationCancel(ApiView):
         return precondition_of(request, member)
 
 
-def _visible_scope() -> str | None:
-    """Return the scope outside which this request sees no calls, or None if it sees all.
-
-    :raises ApiProblem: 400, if the middleware finds no valid scope
-    """
-    if not conf.SEKALI_STATUS_BY_SCOPE:
-        return None
-    with idempotency_key.refusing_missing_scope():
-        return idempotency_key.checked_scope(None)
+def _viewer(request: Request) -> reading.Viewer:
+    return clients.viewer_of(request, owner_of(request))
 
 
 def _find(request: Request, id: str) -> dict[str, Any]:
@@ -184,22 +176,20 @@ def _find(request: Request, id: str) -> dict[str, Any]:
 
     :raises ApiProblem: 404, if the user has no such call
     """
-    known, scope = _read_id(request, id), _visible_scope()
-    row = confirming_absence(lambda: reading.find(known, owner=owner_of(request), scope=scope))
+    known, viewer = _read_id(request, id), _viewer(request)
+    row = confirming_absence(lambda: reading.find(known, owner=owner_of(request), viewer=viewer))
     if row is None:
         raise _not_found(id)
     return row
 
 
 def _cancel(request: Request, id: str, precondition: Precondition | None) -> dict[str, Any] | None:
-    known, scope = _read_id(request, id), _visible_scope()
-    versions = precondition.versions if precondition else None
+    known, viewer = _read_id(request, id), _viewer(request)
+    expected = precondition.versions if precondition else None
+    versions = None if expected is None else sorted(expected)
     found = persistently(
         lambda: cancellation.cancel(
-            known,
-            owner=owner_of(request),
-            versions=None if versions is None else sorted(versions),
-            scope=scope,
+            known, owner=owner_of(request), versions=versions, viewer=viewer
         )
     )
     if found is None:

@@ -2,11 +2,13 @@
 
 import inspect
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from django.core.exceptions import ImproperlyConfigured
 from rest_framework.exceptions import APIException, Throttled
+from rest_framework.permissions import AllowAny
 from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.serializers import Serializer
@@ -16,7 +18,7 @@ from operations.api.preconditions import ExpectedVersion, precondition_of
 from operations.api.request_validation import body_of, refuse_query, validate
 from operations.api.submit_schema import SubmitSchema
 from operations.errors import KeyReused, NotAccepting, QuotaUsedUp
-from operations.http import idempotency_key, rate_limits
+from operations.http import clients, idempotency_key, rate_limits
 from operations.http.api_view import ApiView
 from operations.http.client_address import client_address
 from operations.http.middleware import add_log_fields
@@ -36,6 +38,10 @@ if TYPE_CHECKING:
 
 _kind_of_task = lazy.function("operations.celery.endpoint.submitting:kind_of")
 _task_endpoint = lazy.function("operations.celery.endpoint.submitting:TaskEndpoint")
+
+
+class _NeedsScope(ImproperlyConfigured):
+    """A view checks who may call it, but can't tell whose idempotency key it has got."""
 
 
 class SubmitView(ApiView):
@@ -109,18 +115,20 @@ class SubmitView(ApiView):
         return (self.task_endpoint() or self.get_kind()).serializer
 
     def get_scope(self, request: Request) -> str:  # noqa: ARG002
-        """Return the tenant or partner whose idempotency keys are separate from others.
+        """Return whom the request is for, such as a partner. Each scope has its own keys.
 
-        This method runs first, so a webhook can verify its signature here. An empty scope falls
-        back to ``SEKALI_MIDDLEWARE``. A ``KeyError``, as for a missing header, gives 400. A
-        ``KeyError`` from ``os.environ``, and your own subclass of ``LookupError``, are raised like
-        other errors.
+        The scope narrows the current tenant. A view that checks access needs one for a client
+        without a user, unless the view has its own :meth:`get_idempotency_key`.
+
+        This method runs first, so a webhook can verify its signature here. A ``KeyError``, as for a
+        missing header, gives 400. A ``KeyError`` from ``os.environ``, and your own subclass of
+        ``LookupError``, are raised like other errors.
         """
         return ""
 
     def get_owner(self, request: Request) -> Any:
         """Return the user who may see the call, that user's primary key, or None."""
-        return getattr(request.user, "pk", None)
+        return clients.user_id_of(request, request.user)
 
     def get_idempotency_key(self, request: Request) -> str | int | None:
         """Return the idempotency key, by default from the header. None gives a 400."""
@@ -159,6 +167,8 @@ class SubmitView(ApiView):
 
     def handle_exception(self, exc: Exception) -> Response:
         """Turn an exception into a response, without logging secret or personal values."""
+        if isinstance(exc, _NeedsScope):
+            raise exc  # a test shows this error's text, but not that of a 500 response
         with self._hidden.applied():
             return super().handle_exception(exc)
 
@@ -203,10 +213,15 @@ class SubmitView(ApiView):
     def _accept(self, request: Request) -> tuple[Submission, Accepted]:
         kind = self.get_kind()
         with idempotency_key.refusing_missing_scope(passes_own_errors=True):
-            partner = self.get_scope(request)
-        scope = idempotency_key.checked_scope(partner)
+            named = self.get_scope(request)
+        scope = clients.scope_of(named)
         owner, ids = owner_id(self.get_owner(request)), ids_of(request)
-        caller = f"scope:{partner or client_address(request)}" if owner is None else owner
+        is_compared = not (scope.of_view or self._overrides("get_idempotency_key"))
+        if is_compared and owner is None:
+            self._require_user_if_protected(request)
+        client = clients.client_of(request, request.user)
+        partner = scope.name if scope.of_view else client_address(request)
+        caller = f"scope:{partner}" if owner is None else owner
         wait = rate_limits.count_write(caller, kind.name)
         endpoint = self.task_endpoint()
         make: Callable[..., Submission] = (
@@ -214,14 +229,23 @@ class SubmitView(ApiView):
         )
         submission = make(
             owner=owner,
-            scope=scope,
+            scope=scope.name,
+            client=client.stored,
+            former_keys=self._former_keys(request, owner, scope),
             request_id=ids.request_id,
             traceparent=ids.traceparent,
             former_kinds=[name for name in self.former_kinds if name != kind.name],
         )
+
+        def check_client(call: dict[str, Any]) -> None:
+            is_other = is_compared and not client.has_sent(call.get("client") or "")
+            if is_other or clients.is_of_other_tenant(call, scope):
+                raise clients.other_client()
+
         try:
-            return submission, submission.accept(lambda: self._read(request, submission, wait))
+            accepted = submission.accept(lambda: self._read(request, submission, wait))
         except KeyReused as error:
+            check_client(error.operation)
             raise _key_reused(error, request) from error
         except QuotaUsedUp as error:
             raise quota_used_up(error) from error
@@ -231,6 +255,40 @@ class SubmitView(ApiView):
             if wait is None:
                 raise
             raise Throttled(wait) from error
+        check_client(accepted.operation)
+        return submission, accepted
+
+    def _overrides(self, method: str) -> bool:
+        own = vars(self).get(method, getattr(type(self), method))  # ``as_view()`` can override too
+        return own is not getattr(SubmitView, method)
+
+    def _require_user_if_protected(self, request: Request) -> None:
+        permissions = self.get_permissions()
+        is_open = self._admits_anonymous() and all(type(each) is AllowAny for each in permissions)
+        if not is_open and clients.user_id_of(request, request.user) is None:
+            raise _NeedsScope(
+                f"{type(self).__name__} checks who may call it, but this client is not one of the "
+                "project's users, so all such clients would share their idempotency keys. Add "
+                "get_scope(self, request), and return the id of the client's account. A webhook "
+                "needs get_idempotency_key() instead."
+            )
+
+    def _former_keys(
+        self, request: Request, owner: Any, scope: clients.Scope
+    ) -> list[tuple[Any, str]]:
+        """Return the owners and scopes that the key may have in a record without a known tenant.
+
+        In such a record, any client's ``pk`` is an owner, and a client without a user may lack the
+        scope that this view needs for it.
+        """
+        former_owner, scopes = owner, {scope.former}
+        if owner is None and not self._overrides("get_owner"):
+            with suppress(ValueError):
+                former_owner = owner_id(clients.type_and_pk(request.user)[1] or None)
+        if owner is None and not self._overrides("get_idempotency_key"):
+            scopes.add(scope.of_middleware)
+        keys = ((former_owner, each) for each in sorted(scopes, reverse=True))
+        return [each for each in keys if each != (owner, scope.name)]
 
     def _read(
         self, request: Request, submission: Submission, wait: float | None

@@ -15,6 +15,7 @@ from rest_framework.request import Request
 
 from operations.choices import OPEN
 from operations.database import DatabaseUnavailable, persistently
+from operations.http.clients import user_id_of
 from operations.states import reading, replacements
 from sekali.conf import conf
 
@@ -51,7 +52,7 @@ def wait_if_preferred(
     """
     row = replacements.followed(row)
     seconds = min(preferred_wait(request.META.get("HTTP_PREFER", "")), conf.SEKALI_MAX_WAIT)
-    owner = getattr(request.user, "pk", None)
+    owner = user_id_of(request, request.user)
     # Don't wait inside the project's transaction, where no worker could see the new call.
     if not seconds or owner is None or connection.in_atomic_block:
         return row, {}

@@ -2,11 +2,11 @@
 
 from django.contrib.auth.base_user import AbstractBaseUser
 from rest_framework.authentication import BaseAuthentication
-from rest_framework.exceptions import AuthenticationFailed, NotAuthenticated
+from rest_framework.exceptions import AuthenticationFailed, NotAuthenticated, PermissionDenied
 from rest_framework.request import Request
 
 from operations.database import persistently
-from operations.http import tokens
+from operations.http import clients, tokens
 from operations.models import ApiToken
 
 
@@ -41,9 +41,12 @@ class BearerAuthentication(BaseAuthentication):
 def owner_of(request: Request) -> int:
     """Return the primary key of the authenticated user, who owns what the request creates.
 
-    :raises NotAuthenticated: the request has no user
+    :raises NotAuthenticated: the request is anonymous
+    :raises PermissionDenied: its client is not one of the project's users
     """
-    owner: int | None = getattr(request.user, "pk", None)
-    if owner is None:
-        raise NotAuthenticated
-    return owner
+    owner: int | None = clients.user_id_of(request, request.user)
+    if owner is not None:
+        return owner
+    if clients.is_authenticated(request.user):
+        raise PermissionDenied("This URL is only for users with an account.")
+    raise NotAuthenticated

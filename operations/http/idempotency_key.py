@@ -10,8 +10,7 @@ from typing import Any
 from operations.errors import InvalidKey
 from operations.http.problem import ApiProblem
 from operations.observability import logs
-from operations.submission import check_key, check_scope
-from sekali import tenants
+from operations.submission import check_key
 
 # or to ``operations.api``.
 log = logs.get_logger(__name__)
@@ -65,16 +64,6 @@ def checked(key: object) -> str | None:
     """
     check_key(str(key) if type(key) is int else key)
     return None if key is None else str(key)
-
-
-def checked_scope(named: Any) -> str:
-    """Return the scope ``named``, or else the middleware's. An invalid scope gives a 400."""
-    scope: str = named or tenants.scope()
-    try:
-        check_scope(scope)
-    except ValueError as error:
-        raise ApiProblem(400, "malformed_request", f"The {error}") from error
-    return scope
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from rest_framework.throttling import BaseThrottle
 from locks.cache import budget
 from locks.cache.breaker import breaker_for
 from locks.shared_pool import shared_client
+from operations.http.clients import user_id_of
 from operations.observability import logs
 from sekali.conf import conf
 from sekali.in_memory import is_in_memory
@@ -117,8 +118,8 @@ class ReadLimit(BaseThrottle):
     _wait: float | None = None
 
     def allow_request(self, request: Request, _view: object) -> bool:
-        owner = getattr(request.user, "pk", None)
-        if request.method not in ("GET", "HEAD", "OPTIONS") or owner is None:
+        is_read = request.method in ("GET", "HEAD", "OPTIONS")
+        if not is_read or (owner := user_id_of(request, request.user)) is None:
             return True
         self._wait = count_read(owner)
         return self._wait is None

@@ -4,6 +4,7 @@ import base64
 import re
 import secrets
 import zlib
+from contextlib import suppress
 from datetime import timedelta
 from functools import cache
 from typing import Any, TypeVar
@@ -15,8 +16,10 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from operations.database import fetch_one
+from operations.http import clients
 from operations.models import ApiToken
 from operations.models.api_token import digest
+from sekali import tenants
 
 M = TypeVar("M", bound=models.Model)
 
@@ -40,6 +43,7 @@ def issue(user: AbstractBaseUser, name: str, lifetime: timedelta) -> str:
     ApiToken.objects.create(
         user_id=user.pk,
         name=name[:100],
+        tenant=_tenant(),
         digest=digest(token),
         created_at=now,
         expires_at=now + lifetime,
@@ -59,7 +63,22 @@ def find(token: str) -> ApiToken | None:
         return None
     found = _instance(ApiToken, "token", row)
     found.user = _instance(get_user_model(), "owner", row)
-    return found if found.user.is_active else None
+    return found if found.user.is_active and _is_valid_here(found) else None
+
+
+def _is_valid_here(token: ApiToken) -> bool:
+    """Return whether the token is this tenant's, or belongs to none while all share their users."""
+    if token.tenant:
+        return token.tenant == _tenant()
+    return not clients.tenants_have_own_users() or (token.tenant == "" and not tenants.schema())
+
+
+def _tenant() -> str:
+    """Return the current tenant. The public schema is none, whatever middleware calls it."""
+    if tenants.schema() or not clients.has_schemas():
+        with suppress(LookupError):  # middleware may find no tenant, as in a command
+            return str(tenants.current())
+    return ""
 
 
 def _is_well_formed(token: str) -> bool:

@@ -41,7 +41,7 @@ def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
     :param required: an unsafe request without a key gets 400
     :param actions: the ViewSet actions or HTTP methods to protect. The default is all unsafe ones,
         and ``[]`` exempts a subclass
-    :param scope: a function that returns the request's tenant, instead of ``SEKALI_MIDDLEWARE``
+    :param scope: a function that returns whom the request is for, within the current tenant
     :param header: another header that may hold the idempotency key
     :param field: a JSON member or form field that may hold the idempotency key
     :param ignore: form fields that may differ in a duplicate request, such as a captcha

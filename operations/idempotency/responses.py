@@ -24,7 +24,7 @@ from locks.transactions import commit_hooks, is_in_test_case, run_last_hook_firs
 from operations.database import array, fetch_first
 from operations.http import idempotency_key
 from operations.http.problem import ApiProblem
-from operations.idempotency.identity import Identity, other_credentials
+from operations.idempotency.identity import Identity
 from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.models.stored_response import PUBLIC_ID
@@ -51,13 +51,14 @@ _PAGE_RETENTION = timedelta(hours=1)
 
 # Inserts the key's row, unless the row exists or another request holds its advisory lock. The
 # primary key alone would decide, but would block the second request until the first one commits.
-# The lock ends with the transaction, so it works behind PgBouncer.
+# The lock ends with the transaction, so it works behind PgBouncer. A trigger does the same for the
+# row of ``former_id``.
 _TAKE = """
 INSERT INTO operations_storedresponse (
     id, key, owner, scope, caller, fingerprint, method, path, is_form, non_atomic,
-    credentials, created_at, expires_at)
+    client, former_id, credentials, created_at, expires_at)
 SELECT %(id)s, %(key)s, %(owner)s, %(scope)s, %(caller)s, %(fingerprint)s, %(method)s, %(path)s,
-    %(is_form)s, %(non_atomic)s, %(credentials)s,
+    %(is_form)s, %(non_atomic)s, %(client)s, %(former_id)s, %(credentials)s,
     statement_timestamp(), statement_timestamp() + make_interval(secs => %(retention)s)
 WHERE pg_try_advisory_xact_lock(%(lock)s) ON CONFLICT DO NOTHING RETURNING created_at::text
 """
@@ -188,20 +189,18 @@ def take(incoming: Incoming) -> "TakenKey | StoredResponse":
     identity, is_over = incoming.identity, incoming.is_over
     if taken := _insert(incoming):
         return taken
-    rows = StoredResponse.objects.filter(pk=identity.id)
+    rows = identity.rows()
     first = rows.annotate(read_at=Now()).first() if is_over else rows.first()
     if first is None or (incoming.waits and is_busy(first)):
         raise StillRunning
-    identity.caller.check(first.caller)
     if not incoming.is_repeat_of(first):
         raise idempotency_key.reused()
     if is_over and is_over(first):
-        _execute(_SET_ASIDE, identity.id, first.created_at, identity.lock)
+        _execute(_SET_ASIDE, first.pk, first.created_at, identity.lock)
         if taken := _insert(incoming):
             return taken
         raise StillRunning
-    if first.credentials and first.credentials not in identity.credentials:
-        raise other_credentials()
+    identity.check_client(first)
     if first.body is None and first.encrypted is None:
         raise _without_response(first)
     return first
@@ -213,19 +212,22 @@ def is_busy(first: Any) -> bool:
 
 
 def _insert(incoming: Incoming) -> "TakenKey | None":
+    identity = incoming.identity
+    caller, credentials = (values[0] for values in identity.caller_columns)
     # A form's token tells guests apart, and a proxy may change a browser's ``Authorization``.
-    credentials = () if incoming.is_form else incoming.identity.credentials
+    is_compared = caller or not incoming.is_form
     values = {
-        **incoming.identity._asdict(),
-        "caller": incoming.identity.caller.name,
-        "credentials": credentials[0] if credentials else None,
+        **{name: getattr(identity, name) for name in ("id", "former_id", "key", "owner", "scope")},
+        "client": identity.client.stored if is_compared else "",
+        "caller": caller,
+        "credentials": None if incoming.is_form else credentials,
         "fingerprint": seals.seal(incoming.fingerprint),
         "method": incoming.method,
         "path": incoming.path,
         "is_form": incoming.is_form,
         "non_atomic": not incoming.is_atomic,
         "retention": conf.SEKALI_KEY_RETENTION,
-        "lock": incoming.identity.lock,
+        "lock": identity.lock,
     }
     try:
         row = fetch_first(_TAKE, values)

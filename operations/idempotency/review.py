@@ -6,7 +6,6 @@ it changes nothing in the view even if the project turns warnings into errors.
 """
 
 import inspect
-import re
 import warnings
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -20,9 +19,6 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.module_loading import import_string
 
 from operations.celery.caller import observing
-from operations.idempotency import request as keyed_request
-from operations.idempotency.identity import Identity
-from operations.idempotency.options import Options
 from operations.idempotency.transaction import ViewTransaction
 from operations.python_api.enqueueing import Enqueuer
 from operations.submission import Submission
@@ -44,15 +40,6 @@ _FROM_HOOK = (
     "It calls {} from its own on_commit hook. A kill after the commit loses that call, and the "
     "repeat gets the stored success. Call it in the view, with {} for a durable task or "
     "enqueue() for an operation."
-)
-_NO_SCOPE = (
-    "Its client has no user, and credentials that Sekali cannot compare. Another client that sends "
-    "the same key gets this one's response. Pass scope=, which returns the client's account."
-)
-#: Matches the name in ``request.META`` of a header that usually carries credentials.
-_CREDENTIALS = (
-    r"HTTP_(?!.*(CSRF|XSRF|CAPTCHA|TURNSTILE|IDEMPOTENCY))"
-    r"(.*_)?(AUTHORIZATION|(API)?KEY|TOKEN|SECRET|SIGNATURE)"
 )
 #: Django's sessions in a cache use ``add()`` to create one, and not as a lock.
 _SESSION_PREFIX = "django.contrib.sessions."
@@ -77,7 +64,6 @@ def reviewing() -> Iterator[None]:
         patches.wrap(ViewTransaction, "begin", _begin)
         patches.wrap(BaseDatabaseWrapper, "on_commit", _on_commit)
         patches.wrap(Submission, "__post_init__", _submit)
-        patches.wrap(keyed_request, "identify", _identify)
         for cls, method in observing.METHODS:
             patches.wrap(cls, method, partial(_call_task, method))
         _blocks.append(patches)
@@ -135,8 +121,6 @@ class _Watch:
         if self._findings and self._view not in _warned:
             _warned.add(self._view)
             texts = [f"A key runs {self._name} in a transaction.", *self._findings.values()]
-            if self._findings.keys() == {_NO_SCOPE}:
-                texts[0] = f"{self._name} has no scope."
             texts.append(f"See {place_of(self._view[0])}.")
             warnings.warn(" ".join(texts), RuntimeWarning, 2)
 
@@ -151,7 +135,7 @@ def _noting_in(watch: _Watch | None) -> Iterator[None]:
 
 
 class _Patches(ExitStack):
-    """Wraps methods of classes or functions of modules, and restores the originals on exit."""
+    """Wraps methods of classes, and restores the originals on exit."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -190,39 +174,6 @@ class _Patches(ExitStack):
 def _begin(watch: _Watch, begin: Callable[..., Any], transaction: Any, /, *args: Any) -> Any:
     watch.transactions.append(transaction)
     return begin(transaction, *args)
-
-
-def _identify(
-    watch: _Watch,
-    identify: Callable[..., Identity],
-    request: Any,
-    user: Any,
-    options: Options,
-    *more: Any,
-) -> Identity:
-    identity = identify(request, user, options, *more)
-    is_checked = not (options.scope or options.key)
-    if (
-        is_checked
-        and not _is_told_apart(identity, user)
-        and _has_credentials(request, user, identity.key)
-    ):
-        watch.note(_NO_SCOPE)
-    return identity
-
-
-def _is_told_apart(identity: Identity, user: Any) -> bool:
-    if identity.owner or identity.credentials:
-        return True
-    # A subclass of ``AnonymousUser`` gets its name from a text that all clients share.
-    return bool(identity.caller.name and (str(user) != "AnonymousUser" or user.username or user.id))
-
-
-def _has_credentials(request: Any, user: Any, key: str) -> bool:
-    if getattr(user, "is_authenticated", False) or getattr(request, "auth", None) is not None:
-        return True
-    sent = (value for name, value in request.META.items() if re.fullmatch(_CREDENTIALS, name))
-    return any(value and key not in str(value) for value in sent)
 
 
 def _wrap_caches(patches: _Patches) -> None:

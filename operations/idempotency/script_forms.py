@@ -48,7 +48,7 @@ class ScriptsFormRequest(FormRequest):
         The key's first response must be stored, and must not be JSON. A JSON response indicates
         an API, where reusing a key with other content is an error.
         """
-        first = StoredResponse.objects.filter(pk=incoming.identity.id)
+        first = incoming.identity.rows()
         headers = first.values_list("headers", flat=True).first()
         types = (value for name, value in headers or () if name.lower() == "content-type")
         return headers is not None and not any("json" in each.lower() for each in types)

@@ -8,7 +8,6 @@ import json
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
-from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,27 +15,14 @@ from operations.errors import NotReady, Refused
 from operations.kinds.encoding import plain
 from operations.kinds.on_failure import FAILURE
 from operations.kinds.timetable import TICK
-from operations.observability import logs
 from sekali import tenants
 from sekali.conf import conf
 from sekali.middleware import installed
-
-log = logs.get_logger(__name__)
 
 #: The most that one middleware may capture, in bytes of JSON. Every attempt must load that data.
 CAPTURE_LIMIT = 4096
 
 _inherited: ContextVar[dict[str, Any] | None] = ContextVar("inherited", default=None)
-
-
-@cache
-def warn_once_of_shared_keys() -> None:
-    """Log that a tenant is making a call that another tenant's call may replace."""
-    reason = (
-        "A tenant has made a call with an idempotency key or a unique value, but without a scope, "
-        "so one tenant's call can replace another's. Add a class with scope() to SEKALI_MIDDLEWARE."
-    )
-    log.warning("tenants_share_keys", extra={"reason": reason})
 
 
 def capture() -> str | None:

@@ -117,7 +117,7 @@ def repetition_of(row: Any, captured: str | None) -> Submission:
         kind, owner=row.owner_id, priority=row.priority, captured=captured, input=_input(kind, row)
     )
     # Assign the scope afterwards, since the constructor replaces an empty one by the current scope.
-    submission.scope = row.scope
+    submission.scope, submission.client = row.scope, getattr(row, "client", "")
     return submission
 
 

@@ -17,10 +17,9 @@ from operations.states import new_rows, operation_errors, steps
 from operations.states.claimed_row import ClaimedRow
 from operations.states.messages import Envelope
 from operations.states.next_up import wake_on_commit
-from operations.states.reading import IS_IN_SCOPE
+from operations.states.reading import IS_VISIBLE, UNLIMITED, Viewer
 from operations.states.shared_sql import (
     CLAIM_IS_HELD,
-    IS_OWNED,
     VISIBLE_COLUMNS,
     claim_parameters,
 )
@@ -65,16 +64,15 @@ def cancel_where(
 
 
 def cancel(
-    id: uuid.UUID, *, owner: int, versions: list[int] | None, scope: str | None = None
+    id: uuid.UUID, *, owner: int, versions: list[int] | None, viewer: Viewer = UNLIMITED
 ) -> tuple[dict[str, Any], list[Envelope]] | None:
     """Cancel a call for its owner, if no worker has ever claimed it.
 
     :param versions: cancel only if the call's version is one of these
-    :param scope: cancel only if the call is in this scope, or below it
     :returns: the call's row, and messages to publish; or None if the call cannot be cancelled
     """
-    conditions = _CHOSEN, _NEVER_CLAIMED, IS_OWNED, IS_IN_SCOPE, _AS_THE_OWNER_EXPECTS
-    rows = cancel_where(*conditions, ids=[id], owner=owner, scope=scope, versions=versions)
+    conditions = _CHOSEN, _NEVER_CLAIMED, IS_VISIBLE, _AS_THE_OWNER_EXPECTS
+    rows = cancel_where(*conditions, ids=[id], owner=owner, versions=versions, **viewer._asdict())
     return (rows[0], wake_on_commit([rows[0]["resource"]])) if rows else None
 
 

@@ -1,7 +1,7 @@
 """Reads the state of a call, without changing anything."""
 
 import uuid
-from typing import Any
+from typing import Any, NamedTuple
 
 from operations.database import execute, fetch_one
 from operations.database.stale_reads import ON_WRITABLE_SERVER
@@ -10,18 +10,38 @@ from operations.states.delivery import wait_for_commit
 from operations.states.next_up import TENANT
 from operations.states.shared_sql import CLAIM_IS_HELD, IS_OWNED, VISIBLE_COLUMNS, claim_parameters
 
-#: The call is in ``scope`` or below it, as "acme/eu" is below "acme". NULL matches any scope.
-IS_IN_SCOPE = "COALESCE(starts_with(scope || '/', %(scope)s::text || '/'), true)"
+
+class Viewer(NamedTuple):
+    """Limits which of an owner's calls a request sees: the parameters of :data:`IS_VISIBLE`."""
+
+    #: A call whose ``client`` begins with ``of_owner`` is visible only to that client.
+    of_owner: str | None = None
+    client: str = ""
+    #: The viewer's tenant, or None for any scope.
+    scope: str | None = None
+    #: The JSON that a call whose ``client`` is NULL must have captured to be visible outside
+    #: ``scope``, since its own scope may lack the tenant.
+    context: str | None = None
+
+
+UNLIMITED = Viewer()
+#: The :class:`Viewer` may see the call ``o``. A scope includes those below it, such as "acme/eu".
+IS_VISIBLE = f"""{IS_OWNED}
+AND (starts_with(o.client, %(of_owner)s::text) IS NOT TRUE OR o.client = %(client)s::text)
+AND (starts_with(o.scope || '/', %(scope)s::text || '/') IS NOT FALSE OR (
+    o.client IS NULL AND COALESCE(o.captured, '{{}}') @> %(context)s::jsonb
+    AND NOT EXISTS (SELECT FROM pg_namespace WHERE nspname::text = split_part(o.scope, '/', 1))
+))"""
 
 FIND = f"""
 SELECT {VISIBLE_COLUMNS}, o.epoch FROM operations_operation AS o
-WHERE o.id = %(id)s AND {IS_OWNED} AND {IS_IN_SCOPE}
+WHERE o.id = %(id)s AND {IS_VISIBLE}
 """
 
 
-def find(id: uuid.UUID, *, owner: int, scope: str | None = None) -> dict[str, Any] | None:
+def find(id: uuid.UUID, *, owner: int, viewer: Viewer = UNLIMITED) -> dict[str, Any] | None:
     """Return the columns that a call's owner may see, and ``epoch``, or None if no call matches."""
-    return fetch_one(FIND, {"id": id, "owner": owner, "scope": scope}, prepared=True)
+    return fetch_one(FIND, {"id": id, "owner": owner, **viewer._asdict()}, prepared=True)
 
 
 NAMED = f"""

@@ -13,6 +13,7 @@ class SubmitViewSite:
 
     def __init__(self):
         self.user = User.objects.create(username="buyer")
+        self.auth = None
         self.urlpatterns = []
 
     def serve(self, kind, view=SubmitView, **attributes):
@@ -37,5 +38,6 @@ class SubmitViewSite:
 
     def _client(self):
         client = APIClient()
-        client.force_authenticate(self.user)
+        if self.user is not None:
+            client.force_authenticate(self.user, self.auth)
         return client

@@ -298,30 +298,69 @@ def test_migrate_stops_if_the_apps_are_not_shared(migrated, postgres):
     assert "operations.E036" in done.stderr
 
 
-UNSCOPED = """
-import logging, sys
+BY_SCHEMA = """
+from datetime import timedelta
 from django.test import override_settings
 from django_tenants.utils import schema_context
+from operations.api.operation_views import OperationList
+from operations.http import tokens
+from rest_framework.test import APIRequestFactory, force_authenticate
 from shop.operations import stray
 
-logging.getLogger("operations.middleware").addHandler(logging.StreamHandler(sys.stdout))
-with schema_context("a"):
-    stray.using(key="scoped").enqueue()
+SCHEMAS = "public", "a", "b"
+user = User.objects.create_user("user")
+
+def in_each(function):
+    return [schema_context(name)(function)() for name in SCHEMAS]
+
+def count_listed():
+    request = APIRequestFactory().get("/")
+    force_authenticate(request, user)
+    return len(OperationList.as_view()(request).data["results"])
+
+def show_tokens():
+    valid = (in_each(lambda: int(bool(tokens.find(token)))) for token in issued)
+    print(*("".join(map(str, each)) for each in valid))
+
+issued = in_each(lambda: tokens.issue(user, "name", timedelta(1)))[:2]
+issued.append(tokens.issue(user, "unknown", timedelta(1)))
+ApiToken.objects.filter(name="unknown").update(tenant=None)
+show_tokens()
 with override_settings(SEKALI_MIDDLEWARE=[]):
-    stray.using(key="public").enqueue()
-    with schema_context("a"):
-        stray.enqueue()
-        print("controls")
-        stray.using(key="first").enqueue()
-        stray.using(key="second").enqueue()
+    first, again = (in_each(lambda: stray.using(key="k").enqueue().id) for _ in range(2))
+    with_scope = stray.using(key="k", scope="a").enqueue().id
+    found = in_each(lambda: stray.find("k").id)
+    print(len(set(first)), first == again == found, with_scope == first[1])
+    plain = in_each(lambda: stray.enqueue().id)
+    print(*{Operation.objects.get(pk=id).scope or "-" for id in plain})
+    schema_context("a")(lambda: stray.using(owner=user).enqueue())()
+    print(*in_each(count_listed))
+    Operation.objects.update(client=None)
+    print(*in_each(count_listed))
+    Operation.objects.update(scope="")
+    print(*in_each(count_listed))
+    show_tokens()
+    with override_settings(TENANT_APPS=["django.contrib.auth", "shop"]):
+        print(*in_each(count_listed))
+        show_tokens()
 """
 
 
-def test_a_tenants_key_without_a_scope_warns_once(migrated, postgres, broker):
+def test_a_schema_separates_keys_calls_and_tokens(migrated, postgres, broker):
     postgres.create("tenants", "tenants_migrated")
     with migrated as project:
-        lines = project.shell(UNSCOPED).splitlines()
-    assert [line.partition(":")[0] for line in lines] == ["controls", "tenants_share_keys"]
+        lines = project.shell(BY_SCHEMA).splitlines()
+    assert lines == [
+        "111 010 111",  # where the tokens of the public schema, of "a" and of 0.17.0 are valid
+        "3 True True",  # each schema has its own keys, which scope= can name
+        "-",  # a plain call gets no scope, so it can be sent in an outage
+        "0 1 0",  # only "a" lists its call,
+        "0 1 0",  # also if 0.17.0 has stored it with that scope
+        "1 1 1",  # the schema of a call that 0.17.0 has stored without a scope is unknown
+        "111 010 111",
+        "1 0 0",  # with a table of users for each tenant
+        "100 010 000",
+    ]
 
 
 SIGN_UP = """

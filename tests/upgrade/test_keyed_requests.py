@@ -63,6 +63,31 @@ def test_web_processes_of_0_17_and_of_this_release_know_each_others_keys(release
     assert send(new, *requests("old")) == AGAIN
 
 
+@pytest.mark.in_ci("middleware")
+@pytest.mark.parametrize("env", [{}, {"SCHEMAS": "1"}], ids=["middleware", "schemas"])
+def test_no_resend_of_a_tenant_or_an_api_key_runs_in_both_releases(releases, env):
+    def ask(release, *clients_and_keys):
+        views = "pay", "bill", "plain", "key", "service"
+        sent = (f"/{view}:{each}" for each in clients_and_keys for view in views)
+        return release.run(PROJECT / "tenants.py", *sent, **env).split()
+
+    first, again = ["201", "202", "202", "201", "201"], ["repeat"] * 5
+    old, new = releases("0.17.0")
+    old.env["SEKALI_DEFAULTS"] = "0.17"
+    old.run("-m", "django", "migrate")
+    assert ask(old, "north:before") == first
+
+    new.run("-m", "django", "migrate")
+    assert ask(new, "north:before", "north:new") == again + first
+    # 0.17.0 can't find a key whose scope has gained the tenant, so it asks for another try.
+    later = ["409", "503", *(["503", "409", "409"] if env else ["repeat"] * 3)]
+    assert ask(old, "north:new", "north:old") == later + first
+    assert ask(new, "north:old", "north:new") == again + again
+
+    assert ask(new, "south:new") == ["201", "202", "202", "409", "409"]
+    assert ask(new, "south:old")[3:] == ask(old, "south:new")[3:] == ["409", "409"]
+
+
 def test_the_keys_of_0_10_are_known(releases):
     old, new = releases("0.10.0")
     old.run("-m", "django", "migrate")

@@ -91,6 +91,7 @@ class OutgoingCall:
             request_id=request_id or "",
             traceparent=traces.current_traceparent() or "",
             key=key or automatic_key,
+            has_automatic_key=bool(automatic_key and not key),
             scope=scope,
             owner=owner_id(self.own.get("owner")),
             priority=self._rank(),

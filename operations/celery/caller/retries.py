@@ -45,7 +45,7 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
     if "scope" not in call.own:
         submission.scope = run.claim.scope
     if "owner" not in call.own:
-        submission.owner = run.claim.owner_id
+        submission.owner, submission.client = run.claim.owner_id, run.claim.row.client
     if can_be_next and call.kind.unique:
         # Keep other calls from merging into this row, which is deleted if the task raises the
         # ``Retry``.

@@ -147,13 +147,9 @@ def check_broker(**_: Any) -> list[CheckMessage]:
 
 def check_middleware(**_: Any) -> list[CheckMessage]:
     try:
-        middleware = installed().values()
+        installed()
     except ImproperlyConfigured as error:
         return [Error(str(error), id="operations.E019")]
-    if conf.SEKALI_STATUS_BY_SCOPE and not any(hasattr(each, "scope") for each in middleware):
-        message = "SEKALI_STATUS_BY_SCOPE is on, but no class in SEKALI_MIDDLEWARE has scope()."
-        hint = "Add a class whose scope() returns the request's tenant."
-        return [Error(message, hint=hint, id="operations.E045")]
     return []
 
 

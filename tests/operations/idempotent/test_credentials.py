@@ -1,15 +1,15 @@
-"""Clients without a user share their idempotency keys, but not their stored responses."""
+"""Clients may share their idempotency keys, but not their stored responses."""
 
 from types import SimpleNamespace
 
 import pytest
-from django.contrib.auth.models import AnonymousUser, User
+from django.contrib.auth.models import AnonymousUser, Group, User
 from django.http import JsonResponse
 from django.utils.functional import SimpleLazyObject
 from rest_framework.authentication import BaseAuthentication
 
 from operations.api import idempotent
-from operations.models import StoredResponse
+from operations.models import ApiToken, StoredResponse
 from tests.operations.idempotent.site import code_of, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
@@ -18,13 +18,13 @@ KEY = "k" * 32
 UNKNOWN = 409, "outcome_unknown"
 
 
-class WithoutUser(BaseAuthentication):
+class AsGiven(BaseAuthentication):
     def authenticate(self, request):
-        return None, request.META.get("auth")
+        return request.META.get("client"), request.META.get("auth")
 
 
 def serve(site, **options):
-    site.serve(attributes={"authentication_classes": [WithoutUser]}, **options)
+    site.serve(attributes={"authentication_classes": [AsGiven]}, **options)
 
 
 def serve_plain_view(site, **options):
@@ -43,10 +43,18 @@ def bearer(token):
     "of",
     [
         pytest.param(bearer, marks=pytest.mark.quick),
-        lambda name: bearer(f"{name}_sig=="),
-        lambda name: {"HTTP_AUTHORIZATION": f"hmac-{name}"},
-        lambda name: {"HTTP_AUTHORIZATION": f"OAuth {name}"},
-        lambda name: {"HTTP_AUTHORIZATION": f'Token token="{name}"'},
+        lambda name: {"HTTP_AUTHORIZATION": f'Signature keyId="{name}",signature="a"'},
+        lambda name: {"HTTP_X_AUTH_TOKEN": name},
+        lambda name: {"HTTP_API_KEY": name},
+        lambda name: {"HTTP_X_HUB_SIGNATURE_256": name},
+        lambda name: {"HTTP_X_CLIENT_ID": name},
+        lambda name: {"HTTP_X_FORWARDED_CLIENT_CERT": name},
+        lambda name: {"REMOTE_USER": name},
+        lambda name: {"HTTP_COOKIE": f"sessionid={name}"},
+        lambda name: {"HTTP_COOKIE": f"access_token={name}"},
+        lambda name: {"client": SimpleNamespace(company=name)},
+        lambda name: {"client": {"sub": name}},
+        lambda name: {"auth": Group(pk=name)},
         lambda name: {"HTTP_X_API_KEY": f"{name}é"},
         lambda name: {"HTTP_X_API_KEY": name, "HTTP_AUTHORIZATION": 'Hawk mac="a"'},
         lambda name: {"auth": name},
@@ -69,45 +77,66 @@ def test_only_the_stored_hash_keeps_a_plain_views_response_from_others(site, ato
     serve_plain_view(site, atomic=atomic)
     send(site, **bearer("north"))
     assert code_of(send(site, **bearer("south"))) == UNKNOWN
-    StoredResponse.objects.update(credentials=None)
+    StoredResponse.objects.update(client="")
     assert is_replay(send(site, **bearer("south")))
 
 
+@pytest.mark.parametrize(("scope", "status"), [(None, 409), (lambda _: "north", 201)])
+def test_a_request_that_is_signed_anew_needs_a_scope(site, scope, status):
+    serve(site, scope=scope)
+    sent = [send(site, HTTP_AUTHORIZATION=f"HMAC north:{each}").status_code for each in "ab"]
+    assert (sent, saved()) == ([201, status], 1)
+
+
+def test_a_scope_that_names_nobody_does_not_end_the_comparison(site):
+    serve(site, scope=lambda _: None)
+    assert [send(site, **bearer(name)).status_code for name in ("north", "south")] == [201, 409]
+
+
+def test_only_the_credentials_of_the_first_request_are_compared(site):
+    def others(value):
+        names = "X_CSRFTOKEN", "X_RECAPTCHA_TOKEN", "USER_AGENT", "X_REQUEST_ID", "SEC_FETCH_USER"
+        return {f"HTTP_{name}": value for name in names}
+
+    serve(site)
+    send(site, **bearer("north"), **others("a"), HTTP_COOKIE="csrftoken=a")
+    cookies = "csrftoken=b; sessionid=started"
+    assert is_replay(send(site, **bearer("north"), **others("b"), HTTP_COOKIE=cookies))
+
+
 @pytest.mark.parametrize(
-    "header",
+    ("auth", "is_other"),
     [
-        'Signature keyId="north",signature="{}"',
-        "signature {}",
-        'Hawk id="north", ts="1", nonce="{}"',
-        "APIAuth north:{}",
-        "AWS north:{}",
-        "AWS4-HMAC-SHA256 Credential=north/eu, Signature={}",
-        "HMAC north:{}",
-        "SharedKey north:{}",
-        'OAuth oauth_consumer_key="north", oauth_signature="{}"',
-        'Digest username="north", nonce="1", response="{}"',
-        "Negotiate {}",
-        "Acme client=north;sig={}",
-        "amx north:{}",
-        "Nostr {}",
-        "OSS north:{}",
-        "hmac-sha256={}",
-        "sha256={}",
-        "signature={}",
-        "t=1,v1={}",
+        pytest.param(lambda _, pk: Group(pk=pk), True, marks=pytest.mark.quick),
+        (lambda user, pk: ApiToken(pk=pk, user_id=user.pk + 1), True),
+        (lambda _, pk: SimpleNamespace(application_id=pk), True),
+        (lambda _, pk: None if pk == 1 else Group(pk=pk), True),
+        (lambda user, pk: ApiToken(pk=pk, user=user), False),
+        (lambda _, pk: SimpleNamespace(pk=pk, application_id=1), False),
+        (lambda _, pk: f"token {pk}", False),
     ],
 )
-def test_a_request_that_is_signed_anew_gets_its_response(site, header):
+def test_a_users_client_is_what_her_token_names_besides_her(site, auth, is_other):
     serve(site)
-    responses = [send(site, HTTP_AUTHORIZATION=header.format(each), auth=each) for each in "ab"]
-    assert list(map(is_replay, responses)) == [False, True]
+    sent = [send(site, key="1", client=site.user, auth=auth(site.user, pk)) for pk in (1, 2, 1)]
+    assert [each.status_code for each in sent] == [201, 409 if is_other else 201, 201]
+    assert saved() == 1
+
+
+def test_only_a_user_of_the_project_owns_a_stored_response(site):
+    serve(site)
+    pk = site.user.pk
+    send(site, key="1", client=SimpleNamespace(pk=pk))
+    assert StoredResponse.objects.get().owner == ""
+    send(site, key="2", client=SimpleNamespace(pk=pk), auth={"user_id": pk})
+    assert StoredResponse.objects.get(key="2").owner == str(pk)
 
 
 @pytest.mark.parametrize(
     ("options", "known_by"),
     [
         ({}, lambda _: {"user": ...}),
-        ({}, lambda _: {"auth": SimpleNamespace(pk=1)}),
+        ({}, lambda _: {"auth": Group(pk=1)}),
         ({}, lambda token: {"auth": SimpleNamespace(pk=token, application_id=1)}),
         ({"scope": lambda _: "north"}, lambda _: {}),
         ({"key": lambda _: "event-1"}, lambda _: {}),
@@ -175,32 +204,26 @@ def test_clients_behind_a_stand_in_user_share_no_response(site, user, gateway):
     assert "north" not in str(StoredResponse.objects.values().get())
 
 
-def test_a_stand_ins_row_of_the_previous_release_is_replayed(site, settings):
+def test_a_row_without_a_client_is_compared_by_its_other_columns(site, settings):
+    def statuses(*sent):
+        return [send(site, user=stand_in(), **each).status_code for each in sent]
+
     settings.SECRET_KEY = "secret"
     site.serve()
     send(site, user=stand_in(), **api_key("north"))
     assert StoredResponse.objects.get().caller == "credentials 5d7cc0842b8d311d"  # as in 0.16.0
+    StoredResponse.objects.update(client=None)
+    assert statuses(api_key("north"), api_key("south")) == [201, 409]
     StoredResponse.objects.update(credentials=None)
-    assert is_replay(send(site, user=stand_in(), **api_key("north")))
-    assert is_replay(send(site, user=stand_in(), **api_key("south")))
-
-
-def test_a_stand_ins_token_is_stored_only_where_the_previous_release_compares_it(site):
-    site.serve()
-    send(site, user=stand_in(), **bearer("north"))
-    assert StoredResponse.objects.get().credentials is None
-    assert code_of(send(site, user=stand_in(), **bearer("south"))) == UNKNOWN
+    assert statuses(api_key("south"), bearer("south")) == [201, 409]
 
 
 @pytest.mark.parametrize(
     ("user", "options", "renewed"),
     [
         (..., {}, api_key),
-        (User(username="ann"), {}, api_key),
-        (named(username="credentials officer"), {}, api_key),
-        (named(id=7), {}, api_key),
-        (named(pk=7), {}, api_key),
-        (stand_in(username="billing"), {}, lambda token: bearer(token) | api_key("north")),
+        (Group(pk=7), {}, api_key),
+        (named(pk=7), {}, lambda token: bearer(f"eyJhbGciOiJIUzI1NiJ9.{token}.signature")),
         (stand_in(), {"scope": lambda _: "north"}, api_key),
         (stand_in(), {"key": lambda _: "event-1"}, api_key),
     ],

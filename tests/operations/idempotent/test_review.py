@@ -1,6 +1,5 @@
 """``resend_requests(review=True)`` names the views that don't fit the transaction of a key."""
 
-import re
 import warnings
 from functools import partial
 from unittest import mock
@@ -8,7 +7,6 @@ from unittest import mock
 import pytest
 from celery import Task, group
 from celery.contrib.django.task import DjangoTask
-from django.contrib.auth.models import AnonymousUser
 from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import cache, caches
 from django.core.cache.backends.locmem import LocMemCache
@@ -185,46 +183,3 @@ def test_the_advice_for_a_call_from_a_hook(site, declare, sekali, advice):
     task = declare(sekali=sekali)
     [warning] = reviewed(site, lambda: transaction.on_commit(task.delay))
     assert f"Call it in the view, with {advice} for" in warning
-
-
-class StandIn(AnonymousUser):
-    is_authenticated = True
-
-
-class Partner(StandIn):
-    def __init__(self, name):
-        self.username = name
-
-
-SIGNED = {"HTTP_AUTHORIZATION": "HMAC-SHA256 Credential=a, Signature=b"}
-OWN_HEADER = {"HTTP_X_PARTNER_TOKEN": "secret"}
-
-
-@pytest.mark.parametrize(
-    ("user", "headers", "options", "is_named"),
-    [
-        (None, SIGNED, {}, True),
-        (None, OWN_HEADER, {}, True),
-        (StandIn(), OWN_HEADER, {}, True),
-        (None, SIGNED, {"scope": lambda _: "partner"}, False),
-        (None, SIGNED, {"key": lambda _: "event"}, False),
-        (None, {"HTTP_X_API_KEY": "secret"}, {}, False),
-        (None, {"HTTP_AUTHORIZATION": "Api-Key secret"}, {}, False),
-        (None, {"HTTP_X_CSRFTOKEN": "a", "HTTP_X_RECAPTCHA_TOKEN": "b"}, {}, False),
-        (None, {}, {"header": "X-Request-Key"}, False),
-        (Partner("acme"), OWN_HEADER, {}, False),
-        (..., OWN_HEADER, {}, False),
-    ],
-)
-def test_it_names_a_view_that_needs_a_scope(site, user, headers, options, is_named):
-    @idempotent(**options)
-    class Orders(Open):
-        def post(self, _request):
-            return Response(status=201)
-
-    def send():
-        assert site.send(key=None, user=user, **headers).status_code == 201
-
-    site.route(Orders.as_view())
-    named = r".*Orders\.post has no scope\..*Pass scope=.*test_review\.py:\d+\."
-    assert [bool(re.fullmatch(named, each)) for each in warnings_of(send)] == [True] * is_named

@@ -137,32 +137,25 @@ class Partner(AnonymousUser):
 
 
 @pytest.mark.parametrize(
-    ("caller", "refusal"),
+    "caller",
     [
-        (lambda name: User(username=name), REUSED),
-        (lambda name: SimpleNamespace(id=name), REUSED),
-        (lambda name: name, UNKNOWN),
-        (lambda _: Partner(), UNKNOWN),
-        (lambda name: {"sub": name}, UNKNOWN),
+        lambda name: User(username=name),
+        lambda name: SimpleNamespace(id=name),
+        lambda name: name,
+        lambda _: Partner(),
+        lambda name: {"sub": name},
     ],
 )
-def test_a_caller_without_a_pk_gets_no_other_callers_response(site, settings, caller, refusal):
+def test_a_caller_without_a_pk_gets_no_other_callers_response(site, settings, caller):
     def send(name):
         return site.send(key=LONG, user=caller(name), HTTP_AUTHORIZATION=f"Bearer of-{name}")
 
     site.serve()
     assert [is_replay(send("ann")) for _ in range(2)] == [False, True]
-    assert (code_of(send("bob")), code_of(site.send(key=LONG, user=None))) == (refusal, REUSED)
+    assert code_of(send("bob")) == code_of(site.send(key=LONG, user=None)) == UNKNOWN
     settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "new", [settings.SECRET_KEY]
     assert is_replay(send("ann"))
     assert "of-ann" not in str(StoredResponse.objects.values().get())
-
-
-def test_a_named_caller_may_renew_its_token(site):
-    site.serve()
-    for token in "ab":
-        last = site.send(key=LONG, user=User(username="ann"), HTTP_AUTHORIZATION=token)
-    assert is_replay(last)
 
 
 class Claims(dict):
@@ -192,5 +185,5 @@ def test_the_address_of_a_lazy_caller_does_not_count_as_its_credentials(site):
 def test_a_row_without_a_name_is_replayed_as_in_the_release_that_stored_it(site):
     site.serve()
     site.send(key=LONG, user=User(username="ann"))
-    StoredResponse.objects.update(caller=None)
+    StoredResponse.objects.update(caller=None, client=None)
     assert is_replay(site.send(key=LONG, user=User(username="ann")))
