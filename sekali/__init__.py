@@ -3,6 +3,4 @@
 PYTEST_DONT_REWRITE: pytest would otherwise warn if a project imports this package before it starts.
 """
 
-from sekali import deprecated  # noqa: F401  (makes moved modules importable)
-
 __version__ = "0.18.0"

@@ -125,7 +125,6 @@ nav:
           - reference/admin.md
           - reference/console.md
           - reference/logs.md
-          - reference/deprecated.md
       - Glossary: reference/glossary.md
   - The example shop:
       - example/README.md

@@ -33,11 +33,11 @@ PUBLIC = {
     "locks": [],
     "locks.cache": [],
 }
-#: Members that only Sekali itself uses, and deprecated ones, which have their own page.
+#: Members that only Sekali itself uses.
 INTERNAL = {
-    *("check_precondition", "declared_by", "declared_in", "evicted", "handle_exception"),
+    *("check_precondition", "declared_by", "declared_in", "handle_exception"),
     *("is_operation", "load_from_source", "longest_ttl", "never_hides", "post", "refusal"),
-    *("drop_tracebacks", "note_raised", "retry_step_of", "ttl_of", "version_key"),
+    *("drop_tracebacks", "note_raised", "retry_step_of", "version_key"),
     *("check_throttles", "serializer_of_kind", "task_endpoint"),
 }
 #: The page of settings explains these types once.

@@ -16,15 +16,12 @@
 from typing import TYPE_CHECKING
 
 from sekali import lazy
-from sekali.deprecated import aliases
 
 if TYPE_CHECKING:
-    from operations.broker.deprecated import Marker
     from operations.broker.errors import BrokerUnavailable
     from operations.broker.interface import Broker, DeadMessage
     from operations.broker.selection import get_broker
 else:
-    _HOMES = "errors", "selection", "interface", "deprecated"
-    __getattr__ = lazy.exports(__name__, *_HOMES, otherwise=aliases(__name__))
+    __getattr__ = lazy.exports(__name__, "errors", "selection", "interface")
 
-__all__ = ["Broker", "BrokerUnavailable", "DeadMessage", "Marker", "get_broker"]
+__all__ = ["Broker", "BrokerUnavailable", "DeadMessage", "get_broker"]

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from locks.cache.breaker import Breaker, breaker_for
-from operations.broker.deprecated import DeprecatedMethods
 from operations.broker.errors import BrokerUnavailable
 from operations.broker.messages import Outgoing
 from operations.broker.wake_ups import WakeUps
@@ -44,7 +43,7 @@ class DeadMessage:
     expired: bool = False
 
 
-class Broker(DeprecatedMethods, ABC):
+class Broker(ABC):
     """Publishes messages, and inspects queues so that the dispatcher can detect lost messages."""
 
     #: The prefix of each queue's name on the server. The methods take names without it.

@@ -9,7 +9,7 @@ One path leads from a selection to its action, for calls and for dead letters:
 ``run_preview``          counts that scan
 ``runs``                 starts and controls a bulk action, which stores that scan
 ``progress``             carries bulk actions out, step by step
-``stored``               encodes bulk actions and their items as earlier releases do
+``stored``               encodes bulk actions and their items for their tables
 =======================  =====================================================================
 
 The other modules serve that path:

@@ -1,4 +1,4 @@
-"""How bulk actions are stored, in a format that earlier releases' dispatchers also read.
+"""How bulk actions are stored.
 
 A bulk action is a ``ReplayRun``, with an *item* for each selected call or dead letter. The tables
 were designed for dead letters, so actions on calls (``is_bulk``) use them differently:

@@ -14,8 +14,6 @@ CONTRACTS = tomllib.loads((TREE / "pyproject.toml").read_text())["tool"]["import
 ]
 #: What these modules may name above them, and why.
 ALLOWED = {
-    # It forwards the paths of earlier releases, and nothing of ours uses those.
-    "sekali.deprecated": "",
     # These configure the application of ``sekali_worker``, which Celery loads before Django.
     "sekali.celery": "operations.worker.",
     "sekali.celery_settings": "operations.worker.",

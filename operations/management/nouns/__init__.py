@@ -1,9 +1,8 @@
 """The commands ``manage.py sekali NOUN VERB``. The nouns are the names of the admin's pages."""
 
 from importlib import import_module
-from typing import ClassVar
 
-from locks.management.base import ReportCommand
+from operations.management.verb_command import VerbCommand
 
 #: The module of this package that implements each verb.
 NOUNS = {
@@ -29,20 +28,6 @@ NOUNS = {
     "services": dict.fromkeys(("list", "close", "release"), "services"),
     "requests": dict.fromkeys(("find", "unknown", "free", "checked"), "requests"),
 }
-
-
-class VerbCommand(ReportCommand):
-    """The command for one verb.
-
-    It adds only that verb's arguments, so no option can turn a verb that reads into one that acts.
-    """
-
-    #: The help of each verb that the class implements.
-    verbs: ClassVar[dict[str, str]]
-
-    def __init__(self, verb: str) -> None:
-        super().__init__()
-        self.verb, self.help = verb, self.verbs[verb]
 
 
 def command_for(noun: str, verb: str) -> VerbCommand:

@@ -12,13 +12,13 @@ from operations.bulk_actions import runs
 from operations.bulk_actions.runs import WrongState
 from operations.management import rate_option
 from operations.management.author import add_author_arguments, author_of
-from operations.management.nouns import VerbCommand
 from operations.management.run_output import (
     exit_unless_complete,
     wait_for_end,
     write_run,
     write_runs,
 )
+from operations.management.verb_command import VerbCommand
 from operations.models import ReplayRun
 
 #: The columns that this command can change.

@@ -39,7 +39,7 @@ from operations.kinds.value_text import loaded, printed
 from operations.management import letter_runs, rate_option, selecting, summaries, typed_values
 from operations.management.author import add_author_arguments
 from operations.management.names import check_name, whole_name
-from operations.management.nouns import VerbCommand
+from operations.management.verb_command import VerbCommand
 from operations.models import DeadLetter, Requests
 from operations.observability.redaction import HIDDEN
 from operations.search.request_search import request_of

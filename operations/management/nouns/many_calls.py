@@ -12,7 +12,7 @@ from operations.celery.caller import left_out
 from operations.controls import audit, workers
 from operations.management import bulk_actions, finding, handing_back, selecting
 from operations.management.author import add_preview_arguments, author_of
-from operations.management.nouns import VerbCommand
+from operations.management.verb_command import VerbCommand
 from operations.states import deployments
 
 _COUNTS = "Without --reason, only count them."

@@ -36,8 +36,8 @@ from operations.diagnostics.figures.request_log import STILL_RUNNING, Entry, ent
 from operations.http import json_parser
 from operations.management import pasted_ids, summaries
 from operations.management.author import add_author_arguments, author_of
-from operations.management.nouns import VerbCommand
 from operations.management.selecting import write_remarks
+from operations.management.verb_command import VerbCommand
 from operations.models import Operation, Requests
 from operations.observability.durations import local
 from operations.search import request_search

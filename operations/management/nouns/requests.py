@@ -14,9 +14,9 @@ from operations.controls.unknown_outcomes import CHECK, FREE, NeedsForce, NotSet
 from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
 from operations.management.author import add_author_arguments, author_of
 from operations.management.finding import mention_losses
-from operations.management.nouns import VerbCommand
 from operations.management.pasted_ids import one_uuid
 from operations.management.selecting import limit_of, write_remarks
+from operations.management.verb_command import VerbCommand
 from operations.models import Operation
 from operations.models.requests import Requests, RequestState
 from operations.observability.durations import local

@@ -16,7 +16,7 @@ from operations.dependencies import DependencyStatus, SharedStateUnavailable
 from operations.diagnostics.doctor.finding import Calls
 from operations.diagnostics.figures import held_values
 from operations.management.author import add_author_arguments, author_of
-from operations.management.nouns import VerbCommand
+from operations.management.verb_command import VerbCommand
 from operations.observability.durations import duration
 
 

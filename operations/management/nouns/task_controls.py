@@ -23,8 +23,8 @@ from operations.kinds.fields import IntegerField, NumberField
 from operations.management import rate_option
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name, whole_name
-from operations.management.nouns import VerbCommand
 from operations.management.single_value import SingleValue
+from operations.management.verb_command import VerbCommand
 from operations.models import KindControl, Pause
 from operations.observability.durations import duration
 from sekali.celery_kinds import QUEUE_CONTROL

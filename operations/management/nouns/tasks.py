@@ -10,8 +10,8 @@ from operations.celery.caller import left_out
 from operations.celery.tasks import differences, discovery, durability, mistakes
 from operations.management import running
 from operations.management.author import add_preview_arguments
-from operations.management.nouns import VerbCommand
 from operations.management.nouns.many_calls import require_stored_calls
+from operations.management.verb_command import VerbCommand
 
 
 class Command(VerbCommand):

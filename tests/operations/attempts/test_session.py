@@ -365,12 +365,3 @@ def test_a_base_exception_is_reported_as_itself(as_worker, error):
 
     assert attempt(raises.enqueue()).losses == 0
     assert failures() == [(error.__name__, "why")]
-
-
-def test_evicted_is_the_deprecated_name_of_lease_lost(as_worker):
-    @operation("t.old")
-    def old(claim):
-        return claim.evicted
-
-    with pytest.warns(DeprecationWarning, match="lease_lost"):
-        assert attempt(old.enqueue()).result is False
