@@ -22,7 +22,6 @@ from uuid import UUID
 from django.conf import settings
 from django.contrib.auth import get_user_model
 from django.contrib.auth.models import AnonymousUser
-from django.db import connection
 from django.db.models import ForeignKey, Model
 
 from operations.http import idempotency_key
@@ -180,7 +179,8 @@ def _context() -> dict[str, Any] | None:
 
     A schema is not captured. Such a call is then shown if its owner is the same in every schema.
     """
-    if not (names := _scoping()):
+    names = {name for name, each in installed().items() if hasattr(each, "scope")}
+    if not names:
         return None if tenants_have_own_users() else {}
     captured = json.loads(chain.capture() or "{}")
     return {name: captured[name] for name in names} if names <= captured.keys() else None
@@ -292,16 +292,8 @@ def _digest(texts: list[str]) -> str:
     return hashlib.sha256(json.dumps(texts).encode()).hexdigest()[:16]
 
 
-def _scoping() -> set[str]:
-    return {name for name, each in installed().items() if hasattr(each, "scope")}
-
-
 def _has_tenants() -> bool:
-    return has_schemas() or bool(_scoping())
-
-
-def has_schemas() -> bool:
-    return hasattr(connection, "schema_name")
+    return tenants.has_schemas() or tenants.has_scopes()
 
 
 def tenants_have_own_users() -> bool:

@@ -75,7 +75,7 @@ def _is_valid_here(token: ApiToken) -> bool:
 
 def _tenant() -> str:
     """Return the current tenant. The public schema is none, whatever middleware calls it."""
-    if tenants.schema() or not clients.has_schemas():
+    if tenants.schema() or not tenants.has_schemas():
         with suppress(LookupError):  # middleware may find no tenant, as in a command
             return str(tenants.current())
     return ""

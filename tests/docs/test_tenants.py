@@ -304,6 +304,7 @@ from django.test import override_settings
 from django_tenants.utils import schema_context
 from operations.api.operation_views import OperationList
 from operations.http import tokens
+from operations.models import IdempotencyRecord
 from rest_framework.test import APIRequestFactory, force_authenticate
 from shop.operations import stray
 
@@ -331,6 +332,10 @@ with override_settings(SEKALI_MIDDLEWARE=[]):
     with_scope = stray.using(key="k", scope="a").enqueue().id
     found = in_each(lambda: stray.find("k").id)
     print(len(set(first)), first == again == found, with_scope == first[1])
+    old = stray.using(key="old").enqueue().id
+    IdempotencyRecord.objects.filter(key="old").update(former_scopes=None)
+    sweep = lambda key: stray.using(key=key, scope="a").enqueue().id
+    print(sweep("old") == old, stray.using(key="new").enqueue().id == sweep("new"))
     plain = in_each(lambda: stray.enqueue().id)
     print(*{Operation.objects.get(pk=id).scope or "-" for id in plain})
     schema_context("a")(lambda: stray.using(owner=user).enqueue())()
@@ -353,6 +358,7 @@ def test_a_schema_separates_keys_calls_and_tokens(migrated, postgres, broker):
     assert lines == [
         "111 010 111",  # where the tokens of the public schema, of "a" and of 0.17.0 are valid
         "3 True True",  # each schema has its own keys, which scope= can name
+        "True False",  # scope= finds a key without a scope only if 0.17.0 has stored that key
         "-",  # a plain call gets no scope, so it can be sent in an outage
         "0 1 0",  # only "a" lists its call,
         "0 1 0",  # also if 0.17.0 has stored it with that scope
