@@ -4,12 +4,12 @@ A commit hook is an ``on_commit()`` callback. Other modules use parts of the pri
 as ``needs_rollback`` and ``savepoint_ids``.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from django.db import Error
+from django.db import Error, transaction
 
 #: libpq's ``PQTRANS_INERROR``.
 _IN_ERROR = 3
@@ -59,6 +59,31 @@ def open_blocks(connection: Any) -> list[Any]:
     """Return the open ``atomic()`` blocks, outermost first."""
     blocks: list[Any] = connection.atomic_blocks
     return blocks
+
+
+class ViewBlock(transaction.Atomic):
+    """An ``atomic()`` block of ``@idempotent``, which can postpone work until it has ended."""
+
+    def __init__(self) -> None:
+        super().__init__(using=None, savepoint=True, durable=False)
+        #: Functions to call after the commit and its callbacks, or after the rollback.
+        self.postponed: list[Callable[[], object]] = []
+
+    @classmethod
+    def open_on(cls, connection: Any) -> "ViewBlock | None":
+        """Return the block that has opened the connection's transaction, if it is of this class."""
+        outermost = next(iter(open_blocks(connection)), None)
+        return outermost if isinstance(outermost, cls) else None
+
+    def run_postponed(self) -> None:
+        while self.postponed:
+            self.postponed.pop(0)()
+
+    def __exit__(self, *error: Any) -> None:
+        try:
+            super().__exit__(*error)
+        finally:
+            self.run_postponed()
 
 
 def is_in_test_case(connection: Any) -> bool:

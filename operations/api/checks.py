@@ -143,17 +143,17 @@ def _check(view: "api.SubmitView", in_url: set[str]) -> Iterator[checks.CheckMes
 
 
 def _check_permissions(route: _Route) -> Iterator[checks.CheckMessage]:
-    """Warn of object-level permissions, unless the view has a ``check()`` that can apply them."""
+    """Report object-level permissions, unless the view has a ``check()`` that can apply them."""
     classes = route.attributes.get("permission_classes", route.cls.permission_classes)
     has_check = route.attributes.get("check", route.cls.check) is not api.SubmitView.check
     if has_check or not isinstance(classes, list | tuple | set):
         return
     if names := ", ".join(_guards_of_rows(classes)):
-        yield checks.Warning(
+        yield checks.Error(
             f"The view loads no row, so it never calls has_object_permission() of {names}.",
             hint="Override check(), load the row there, and pass it to "
             "self.check_object_permissions(request, row).",
-            id="operations.W043",
+            id="operations.E043",
         )
 
 

@@ -41,8 +41,9 @@ class RunStart(serializers.Serializer[Any]):
 
     action = serializers.ChoiceField(RunAction.choices)
     filter = FilterField(
-        default=dict,
-        help_text="As in the query of the list of dead letters. Empty: all open ones.",
+        required=False,
+        help_text="As in the query of the list of dead letters. Empty: all open ones. "
+        "A discard requires it.",
     )
     reason = TextField(max_length=1_000, help_text="Recorded in the audit log.")
     canary = IntegerField(
@@ -166,7 +167,10 @@ class RunList(StaffView):
         start = RunStart(data=body_of(request))
         validate(start)
         values = start.validated_data
-        letters = valid_filter(values["filter"])
+        if values["action"] == RunAction.DISCARD and "filter" not in values:
+            advice = "A discard requires a filter. To discard all open dead letters, send {}."
+            raise ValidationError({"filter": [ErrorDetail(advice, "required")]})
+        letters = valid_filter(values.get("filter", {}))
         subject = f"letters:{urlencode(letters.as_query())}"
         access.require(request.user, access.VIEW, "run.start", subject)
         if {"payload", "done_by_hand"} & values.keys():

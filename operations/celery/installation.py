@@ -10,7 +10,14 @@ from celery import Celery, signals
 from locks.cache import running_calls
 from operations.celery import checks
 from operations.celery.application import make_durable
-from operations.celery.caller import call_path, groups, hooks, ignored_options, left_out
+from operations.celery.caller import (
+    call_path,
+    groups,
+    hooks,
+    ignored_options,
+    keyed_views,
+    left_out,
+)
 from operations.celery.calls import addresses
 from operations.celery.canvas import chords
 from operations.celery.tasks import declaration, discovery, durability, other_applications
@@ -92,12 +99,16 @@ def send_task(
     running_calls.before_call()
     own = call_path.take_own_options(options)
     call_path.strip_ticket(options)
+    task = options.get("task_type")
     with addresses.knowing(app, groups.once(addresses.url_of, app)):
         if not (why := groups.once(left_out.why_without_store, app)):
-            task = options.get("task_type") or discovery.find(app, name)
+            task = task or discovery.find(app, name)
             why = _why_left_to_celery(app, task, kwargs, options)
         if why:
             left_out.refuse_key(name, own, why)
+            held = keyed_views.producer_for(app, task)
+            if held and not (options.get("connection") or _has_other_broker(app, options)):
+                options["producer"] = held
             return call(**options)
         if "key" in own:
             declaration.declare_old_names(task, app.tasks)
@@ -118,12 +129,16 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
     # from ``apply_async()``, which has already checked that setting.
     if not options.get("task_type") and app.conf.task_always_eager:
         return left_out.IS_EAGER
-    given = options.get("connection") or getattr(options.get("producer"), "connection", None)
-    if given and groups.once(_is_other_broker, app, given):
+    if _has_other_broker(app, options):
         return "it goes to another broker"
     if options.get("connection"):
         options["producer"] = app.amqp.Producer(options.pop("connection"), auto_declare=False)
     return ""
+
+
+def _has_other_broker(app: Any, options: dict[str, Any]) -> bool:
+    given = options.get("connection") or getattr(options.get("producer"), "connection", None)
+    return bool(given and groups.once(_is_other_broker, app, given))
 
 
 def _is_other_broker(app: Any, connection: Any) -> bool:

@@ -17,6 +17,9 @@ from operations.idempotency.options import (
     UNSAFE_METHODS,
 )
 
+#: The actions that a router gives a ViewSet without ``@action``.
+_STANDARD = ("list", "create", "retrieve", "update", "partial_update", "destroy")
+
 
 def check(callbacks: Iterable[Any]) -> Iterator[checks.CheckMessage]:
     """Yield a message for each mistake in the use of ``@idempotent`` on these views.
@@ -27,7 +30,7 @@ def check(callbacks: Iterable[Any]) -> Iterator[checks.CheckMessage]:
     reported, misplaced = set(), set()
     # Unused actions are tracked for each ``actions`` list, and not for each view. Subclasses share
     # their base view's list, which may name actions that only some of them have.
-    unused: dict[int, tuple[str, set[str]]] = {}
+    unused: dict[int, tuple[str, set[str], list[Any]]] = {}
     for callback in callbacks:
         cls: Any = getattr(callback, "cls", None) or getattr(callback, "view_class", None)
         view = cls or callback
@@ -38,22 +41,31 @@ def check(callbacks: Iterable[Any]) -> Iterator[checks.CheckMessage]:
         if (options := getattr(view, ATTRIBUTE, None)) is None:
             continue
         actions = _unsafe_actions(callback, cls)
-        _, names = unused.setdefault(id(options.actions), (name, {*(options.actions or ())}))
+        named = {*(options.actions or ())}
+        _, names, viewsets = unused.setdefault(id(options.actions), (name, named, []))
+        viewsets += [cls] if getattr(callback, "actions", None) else []
         names -= {*actions, *map(str.upper, actions)}
         needs_mark = options.atomic is False and connection.settings_dict["ATOMIC_REQUESTS"]
         is_refused = needs_mark and not is_marked_non_atomic(callback)
         if is_refused and any(map(options.covers, actions)) and view not in reported:
             reported.add(view)
             yield checks.Error(NEEDS_MARK, obj=name, id="operations.E050")
-    for name, names in unused.values():
-        for action in sorted(names):
-            yield checks.Warning(
-                f"@idempotent names the action {action!r}, "
-                "but no URL sends an unsafe method to it.",
-                hint='A ViewSet has actions such as "create", and another view such as "post".',
-                obj=name,
-                id="operations.W051",
-            )
+    for name, names, viewsets in unused.values():
+        yield from (_unused_action(name, action, viewsets) for action in sorted(names))
+
+
+def _unused_action(view: str, action: str, viewsets: list[Any]) -> checks.CheckMessage:
+    start = f"@idempotent names the action {action!r}"
+    methods = filter(None, (getattr(cls, action, None) for cls in viewsets))
+    if any(action in _STANDARD or hasattr(method, "mapping") for method in methods):
+        message = f"{start}, but no URL sends an unsafe method to it."
+        return checks.Warning(message, obj=view, id="operations.W051")
+    return checks.Error(
+        f"{start}, but the view has no such action.",
+        hint='A ViewSet has actions such as "create", and another view such as "post".',
+        obj=view,
+        id="operations.E051",
+    )
 
 
 def _unsafe_actions(callback: Any, cls: Any) -> list[str]:

@@ -17,6 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from locks.leases.errors import LeaseLost
 from locks.transactions import (
+    ViewBlock,
     commit_hooks,
     has_failed,
     is_in_own_block,
@@ -62,7 +63,7 @@ class ViewTransaction:
     def open_outer(self) -> None:
         if not is_in_own_block(self.db):
             self._outer = ExitStack()
-            self._outer.enter_context(transaction.atomic())
+            self._outer.enter_context(ViewBlock())
 
     def reach_handler(self) -> None:
         """Commit the outer transaction, unless the view has opened its own inside it."""
@@ -72,7 +73,7 @@ class ViewTransaction:
 
     def begin(self) -> None:
         block = ExitStack()
-        block.enter_context(transaction.atomic())
+        block.enter_context(ViewBlock())
         self._rollback_requests = block.enter_context(rollback_requests(self.db))
         self._handlers, self.is_pending = block, True
         self._earlier_hooks = len(commit_hooks(self.db))

@@ -318,7 +318,7 @@ class IsOwner(IsAuthenticated):
         return row == request.user
 
 
-def test_the_check_warns_of_a_permission_for_rows_until_the_view_asks_it(site, restock):
+def test_the_check_refuses_a_permission_for_rows_until_the_view_asks_it(site, restock):
     class Prepared(SubmitView):
         def initial(self, request, *args, **kwargs):
             super().initial(request, *args, **kwargs)
@@ -335,8 +335,8 @@ def test_the_check_warns_of_a_permission_for_rows_until_the_view_asks_it(site, r
 
     for view, permission in (SubmitView, IsOwner), (Prepared, IsAdminUser | IsOwner):
         site.serve(restock, view, permission_classes=[permission])
-        (warning,) = site.check()
-        assert (warning.id, warning.msg.endswith(" of IsOwner.")) == ("operations.W043", True)
+        (error,) = site.check()
+        assert (error.id, error.msg.endswith(" of IsOwner.")) == ("operations.E043", True)
         assert site.post(sku=stranger, key="unchecked").status_code == 202
 
 

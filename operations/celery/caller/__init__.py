@@ -9,7 +9,7 @@ task. Start with ``call_path``, which leads from ``delay()`` to the row and the 
    - ``on_commit`` makes the call of a ``delay_on_commit()`` just before the commit, and
      ``admitting`` decides earlier whether that call is rejected.
    - ``left_out`` says which calls stay with Celery, and ``ignored_options`` warns of the options
-     that need a stored call.
+     that need a stored call. ``keyed_views`` holds such calls in an ``@idempotent`` view.
 
 2. Celery builds the message:
 

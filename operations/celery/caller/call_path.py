@@ -25,6 +25,7 @@ from operations.celery.caller import (
     database,
     groups,
     inserting,
+    keyed_views,
     left_out,
     non_transactional,
     retries,
@@ -114,11 +115,6 @@ class StandIn(KeptMessages):
         self._given = options.get("producer") or options.get("publisher")
         self.task_id: str | None = None
 
-    @property
-    def connection(self) -> Any:
-        """The application's broker connection. Celery only asks it which errors to retry."""
-        return self.app.producer_pool.connections.connection
-
     def revive(self, _connection: Any) -> None:
         """Revive the given producer. Celery calls this before it publishes a callback again."""
         if self._given:
@@ -136,7 +132,7 @@ class StandIn(KeptMessages):
         # Publish as plain Celery does. ``is_left`` is already set if Celery is publishing a
         # callback again after an error.
         if queue is None or self.is_left:
-            self.as_before(self._given)
+            keyed_views.publish(self, self.task, self._given)
             return
         message = Message.of(self.app, body, options, queue)
         named = declaration.named_arguments(self.task, *arguments_in(body))

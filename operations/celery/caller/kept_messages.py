@@ -40,6 +40,11 @@ class KeptMessages:
         self.is_left = False
         _postpone_subscriptions(self.backend)
 
+    @property
+    def connection(self) -> Any:
+        """The application's broker connection. Celery only asks it which errors to retry."""
+        return self.app.producer_pool.connections.connection
+
     def must_subscribe(self) -> bool:
         """Return whether the subscription to the result is still needed.
 

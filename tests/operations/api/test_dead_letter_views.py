@@ -78,6 +78,15 @@ def test_one_key_starts_one_run(operator: Client) -> None:
     assert Operation.objects.get(letters=letter).state == "pending"
 
 
+def test_a_discard_of_all_letters_needs_an_empty_filter(operator: Client) -> None:
+    dead_letter()
+    body = {"action": "discard", "reason": "no"}
+    assert "requires a filter" in operator.post(RUNS, body).text
+    started = operator.post(RUNS, {**body, "filter": {}})
+    assert started.status_code == 201
+    assert operator.http.patch(started.headers["Location"], json={"cancelled": True}).is_success
+
+
 def test_a_run_is_paused_resumed_and_cancelled(operator: Client) -> None:
     """After its end nothing changes it."""
     letter = dead_letter()

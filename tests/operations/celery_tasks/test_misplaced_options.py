@@ -26,7 +26,7 @@ def test_an_option_outside_sekali(durable_app):
 
 def test_a_lease_above_the_task(durable_app, monkeypatch):
     monkeypatch.setitem(globals(), "export", leased("export", ttl=30)(declare(durable_app)))
-    assert warnings_of(durable_app) == ["operations.W061"]
+    assert warnings_of(durable_app) == ["operations.E061"]
 
 
 @pytest.mark.parametrize("is_durable", [False, True])

@@ -193,22 +193,25 @@ def mistaken(project):
 
 
 def test_each_mistake_is_named_with_its_line_and_no_twin_is(mistaken):
-    found = mistaken.warnings("--deploy")
+    said = mistaken.manage("check", "--deploy")
+    assert mistaken.status == 1
+    found = re.findall(r"\(operations\.(\w+)\) (.*)", said)
     places = [(code, re.findall(r"(\w+) \(shop/tasks\.py:(\d+)\)", text)) for code, text in found]
     assert sorted(places) == [
-        ("W061", [("above", "6")]),
-        ("W064", [("constant", "10")]),
-        ("W064", [("refund", "20")]),
-        ("W065", [("undeclared", "14")]),
-        ("W066", [("unlimited", "17")]),
+        ("E061", [("above", "5")]),
+        ("W064", [("constant", "9")]),
+        ("W064", [("refund", "19")]),
+        ("W065", [("undeclared", "13")]),
+        ("W066", [("unlimited", "16")]),
     ]
-    assert {code for code, _ in mistaken.warnings()} == {"W061", "W064", "W065"}
+    mistaken.set("SILENCED_SYSTEM_CHECKS = ['operations.E061']")
+    assert {code for code, _ in mistaken.warnings()} == {"W064", "W065"}
 
 
 def test_doctor_notes_the_mistakes_that_are_not_silenced(mistaken):
     mistaken.set("SILENCED_SYSTEM_CHECKS = ['operations.W064']")
     notes = re.findall(r"(?m)^note .*\(operations\.(\w+)\)$", mistaken.manage("doctor"))
-    assert sorted(notes) == ["W061", "W065", "W066"]
+    assert sorted(notes) == ["E061", "W065", "W066"]
     assert "W06" not in mistaken.manage("doctor", "--json")
 
 
@@ -228,7 +231,7 @@ def test_a_notice_says_that_the_selection_was_not_checked(project):
 def test_only_check_imports_further_task_modules(project):
     project.host.append("mysite/celery.py", "app.autodiscover_tasks(related_name='jobs')")
     project.write("shop/jobs.py", f"{HEAD}print('imported')\n{MISTAKES}")
-    assert re.search("(?s)imported.*W061", project.manage("check"))
+    assert re.search("(?s)imported.*E061", project.manage("check"))
     assert "imported" not in project.manage("makemigrations", "--dry-run")
 
 

@@ -80,8 +80,19 @@ def test_actions_are_those_of_the_viewset(site):
 def test_the_check_finds_a_misspelled_action(site):
     site.register(idempotent(actions=["create", "destroy", "post"])(type("View", (Groups,), {})))
     assert [(each.id, "'post'" in each.msg) for each in check_views()] == [
-        ("operations.W051", True)
+        ("operations.E051", True)
     ]
+
+
+def test_a_method_that_is_no_action_is_an_error(site):
+    site.register(idempotent(atomic=True, actions=["perform_create"])(type("View", (Groups,), {})))
+    assert [each.id for each in check_views()] == ["operations.E051"]
+
+
+def test_an_action_without_a_url_is_only_a_warning(site):
+    view = idempotent(atomic=True, actions=["create", "destroy"])(type("View", (Groups,), {}))
+    site.route(view.as_view({"post": "create"}))
+    assert [each.id for each in check_views()] == ["operations.W051"]
 
 
 def test_the_check_finds_a_key_that_cannot_commit_first(site, atomic_requests):

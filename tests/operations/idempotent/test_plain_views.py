@@ -190,4 +190,4 @@ def test_the_check_accepts_the_right_places(site, make):
 @pytest.mark.parametrize("kind", ["function", "class"])
 def test_the_other_checks_cover_these_views(site, atomic_requests, kind):
     site.route(VIEWS[kind](atomic=False, actions=["post", "create"]))
-    assert [each.id for each in check_views()] == ["operations.E050", "operations.W051"]
+    assert [each.id for each in check_views()] == ["operations.E050", "operations.E051"]

@@ -1,0 +1,67 @@
+"""Holds the messages of calls that are not stored, until ``@idempotent``'s transaction has ended.
+
+Without a key the view has no such transaction, and the task finds the rows that the view has saved.
+A rollback doesn't drop the messages, since plain Celery would have sent them.
+"""
+
+from functools import partial
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS, connections
+from kombu import serialization
+
+from locks.transactions import ViewBlock
+from operations.celery.caller.kept_messages import KeptMessages
+from operations.celery.tasks import durability
+
+
+def _block_for(app: Any, task: Any) -> ViewBlock | None:
+    """Return the block for whose end a call waits, or None. ``task`` is None if it is unknown."""
+    if block := ViewBlock.open_on(connections[DEFAULT_DB_ALIAS]):
+        options = durability.options_of(task) if task else durability.applications[app].defaults
+        return block if options.get("transactional", True) else None
+    return None
+
+
+def producer_for(app: Any, task: Any) -> KeptMessages | None:
+    """Return a producer that holds the call's message, or None if the call is sent at once."""
+    block = _block_for(app, task)
+    return _Held(app, block) if block else None
+
+
+def publish(kept: KeptMessages, task: Any, producer: Any) -> None:
+    """Publish a message that Celery has already built, now or after the view's transaction."""
+    if not kept.on_commit and (block := _block_for(kept.app, task)):
+        _hold(kept, block)
+    else:
+        kept.as_before(producer)
+
+
+def release() -> None:
+    """Send the held messages now, because the view is about to wait for a result."""
+    if block := ViewBlock.open_on(connections[DEFAULT_DB_ALIAS]):
+        block.run_postponed()
+
+
+class _Held(KeptMessages):
+    """Replaces kombu's producer for one call."""
+
+    def __init__(self, app: Any, block: ViewBlock) -> None:
+        super().__init__(app, is_drained=False, on_commit=None)
+        self._block = block
+
+    def publish(self, body: Any, **options: Any) -> None:
+        if "correlation_id" in options:
+            self.message = body, options
+            _hold(self, self._block)
+        else:  # the event ``task-sent``
+            self.announce(body, options, None)
+
+
+def _hold(kept: KeptMessages, block: ViewBlock) -> None:
+    # Serialize now, so that the caller gets any error, and may go on to change the arguments.
+    assert kept.message is not None
+    body, options = kept.message
+    content_type, encoding, data = serialization.dumps(body, serializer=options["serializer"])
+    kept.message = data, options | {"content_type": content_type, "content_encoding": encoding}
+    block.postponed.append(partial(kept.as_before, None))
