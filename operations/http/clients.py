@@ -242,7 +242,7 @@ def _points_to(row: Model, user: Any) -> bool:
     if not isinstance(user, Model) or user.pk is None:
         return False
     return row == user or any(
-        isinstance(user, field.related_model._meta.concrete_model)
+        isinstance(user, field.target_field.model)
         and getattr(row, field.attname) == getattr(user, field.target_field.attname)
         for field in row._meta.concrete_fields
         if isinstance(field, ForeignKey)

@@ -15,7 +15,8 @@
   the request.
 - ``second_click`` lets a duplicate form wait for the first request. ``form_pages`` renders a notice
   if there is no response to show.
-- ``sent_key`` finds the key, and ``identity`` adds the user and the tenant.
+- ``sent_key`` finds the key, and ``identity`` adds the user, the tenant and the client.
+  ``caller_columns`` tells clients apart in a row that has no client.
 - ``content`` says whether two requests are the same, and ``canonical_json`` normalizes JSON for
   that comparison.
 - ``transaction`` commits or rolls back the view's work. ``responses`` has the SQL for stored
