@@ -9,8 +9,6 @@ from operations.celery import make_durable
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "config.settings")
 
 app = Celery("config")
-# A new project also passes rerun_lost="declared", so that a killed call runs again only if its task
-# allows that. The shop keeps the default, on which the tasks of EXTRA_APPS may rely.
 make_durable(app, keep_arguments=True)  # each call is stored in PostgreSQL
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks()

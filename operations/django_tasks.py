@@ -8,6 +8,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.core.signing import BadSignature, Signer
 from django.db import transaction
 from django.utils import timezone
@@ -56,7 +57,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         TASKS = {"default": {"BACKEND": "operations.django_tasks.Backend"}}
 
     ``OPTIONS`` takes the options of :func:`operations.operation`. Unless they say otherwise, a task
-    has no transaction and no retries.
+    has no transaction and no retries. It runs again after its worker is lost only with ``atomic``,
+    ``max_retries`` or ``rerun_lost``.
 
     All tasks in one of the ``QUEUES`` share one operation, ``tasks.<alias>.<queue>``. That is
     because a worker must know its operations when it starts, while a task may be defined in any
@@ -77,6 +79,11 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         options |= {name.lower(): value for name, value in self.options.items()}
         if options["max_retries"]:
             options.setdefault("autoretry_for", [Exception])
+        reruns_lost = options.pop("rerun_lost", bool(options["atomic"] or options["max_retries"]))
+        if not isinstance(reruns_lost, bool):
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}]: rerun_lost takes True or False, not {reruns_lost!r}."
+            )
         # Register with ``again=True``, since Django creates an instance for each thread, and new
         # ones when a test changes TASKS.
         self._kinds: dict[str, Kind] = {
@@ -86,6 +93,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
                 None,
                 {"queue": queue} | options,
                 again=True,
+                reruns_lost=reruns_lost,
                 shown=partial(_shown, frozenset(options.get("personal", ()))),
             )
             for queue in sorted(self.queues) or ["default"]
@@ -194,7 +202,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
             raise
         except BaseException as error:
             if stops_process(error):
-                raise  # the task will run again
+                raise  # the call counts as lost
             claim.details["error"] = stored = {
                 "exception_class_path": f"{type(error).__module__}.{type(error).__qualname__}",
                 "traceback": storable(tracebacks.formatted(error))[-TRACEBACK_LIMIT:],

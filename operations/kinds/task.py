@@ -17,8 +17,9 @@ claim_of: Callable[[Any], Any]
 class Task:
     """The value of ``Kind.task``, which ``operations.celery.tasks.declaration`` creates."""
 
-    #: Whether a call runs again after its worker is lost, instead of becoming a dead letter.
-    reruns_lost: bool
+    #: Whether ``Kind.reruns_lost`` is due to ``acks_late`` alone. A call then runs again only where
+    #: plain Celery would deliver its message again.
+    relies_on_acks_late: bool
     has_steps: bool
     #: Returns the task's ``max_retries``, lazily because a property must not run at start-up.
     max_retries: Callable[[], Any]

@@ -1,5 +1,6 @@
 import pytest
 
+from operations.celery import make_durable
 from tests.contract.jobs import Operations, Tasks, act_as_child
 from tests.contract.project import RedeployableProject
 from tests.contract.site import SubmitViewSite
@@ -18,7 +19,9 @@ def jobs(request, database, broker, locks, cache_server, monkeypatch):
     """Declares and runs jobs of one kind, with real commits and real servers."""
     if request.param == "task":
         act_as_child(monkeypatch)
-        return Tasks(request.getfixturevalue("durable_app"))
+        app = request.getfixturevalue("durable_app")
+        make_durable(app, rerun_lost=True)  # as operations do
+        return Tasks(app)
     return Operations()
 
 

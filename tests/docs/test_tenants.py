@@ -185,7 +185,7 @@ from operations.celery import make_durable
 
 app = Celery("renaming", broker=settings.SEKALI_REDIS_URL)
 make_durable(app)
-task = app.task(sekali={"invalidates": [name_of.on(pk="{pk}")]})(rename)
+task = app.task(sekali={"rerun_lost": True, "invalidates": [name_of.on(pk="{pk}")]})(rename)
 
 def start(*args):
     return Handle(task.delay(*args).id)

@@ -93,7 +93,7 @@ import inventory.tasks, purchases.tasks
 from operations.celery import make_durable
 from operations.celery.tasks.durability import rerun_after_loss
 app = Celery("new_project")
-make_durable(app, rerun_lost="declared")
+make_durable(app)
 for name, task in app.tasks.items():
     if name.startswith(("inventory.", "purchases.")):
         print(rerun_after_loss(task)[0])

@@ -57,7 +57,7 @@ runs = Counter()
 _thread = threading.local()
 
 
-@app.task(name="work", bind=True, max_retries=None)
+@app.task(name="work", bind=True, max_retries=None, sekali={"rerun_lost": True})
 def work(self, *_, retries=0):
     runs[self.request.id, self.request.retries] += 1
     _thread.child.pause()

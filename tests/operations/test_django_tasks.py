@@ -10,6 +10,7 @@ from signal import SIGTERM
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
+from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
 from operations import Handle, OperationFailed, testing
@@ -198,7 +199,36 @@ def test_enqueued_lists_the_calls_of_one_task_on_all_queues():
     assert testing.enqueued(echo) == []
 
 
-def test_an_interrupted_run_is_neither_an_attempt_nor_an_error():
+@pytest.mark.parametrize("end", [rescue.rescue_claims_of, rescue.end_stopped_claims_of])
+@pytest.mark.parametrize(
+    ("options", "state"),
+    [
+        ({}, "dead"),
+        ({"atomic": True}, "done"),
+        ({"max_retries": 1}, "done"),
+        ({"RERUN_LOST": True}, "done"),
+        ({"atomic": True, "rerun_lost": False}, "dead"),
+    ],
+)
+def test_a_lost_call_runs_again_only_if_the_options_declare_it(settings, end, options, state):
+    settings.TASKS = {"default": TASKS | {"OPTIONS": options}}
+    echo.enqueue()
+    row = Operation.objects.get()
+    assert claims.claim(row.id, row.kind, claimed_by="old#1", fifo=False)
+    assert rescue.runs_final_call("old") == (state == "dead")
+    assert not rescue.runs_final_call("other")
+    end("old")
+    testing.drain()
+    assert Operation.objects.get().state == state
+
+
+def test_rerun_lost_takes_a_bool():
+    with pytest.raises(ImproperlyConfigured, match="rerun_lost takes True or False"):
+        Backend("default", {"OPTIONS": {"rerun_lost": "no"}})
+
+
+def test_an_interrupted_run_is_neither_an_attempt_nor_an_error(settings):
+    settings.TASKS = {"default": TASKS | {"OPTIONS": {"rerun_lost": True}}}
     result, row = echo.enqueue(), Operation.objects.get()
     assert claims.claim(row.id, row.kind, claimed_by="old#1", fifo=False)
     rescue.end_stopped_claims_of("old")

@@ -15,7 +15,7 @@ RELEASES = ["installed", "claims", "durable", "claims", "installed"]
 
 
 def test_no_task_is_lost_or_runs_twice_in_the_order_of_the_manual(new_shop):
-    assert 'make_durable(app, rerun_lost="declared", only=[])' in read("guides/going-live")
+    assert "make_durable(app, only=[])" in read("guides/going-live")
     drill = Drill(shop := new_shop("installed", EARLY_RESEND="1"))
     old_worker = shop.worker("-c 1", name="first")
 

@@ -186,13 +186,13 @@ def times_out(self):
     time.sleep(3600)
 
 
-@row()
+@row({"rerun_lost": True})
 def is_lost_once(self):
     if begin(self):
         die()
 
 
-@row({"rerun_lost": False})
+@row()
 def is_lost_for_good(self):
     begin(self)
     die()

@@ -15,7 +15,7 @@ from operations.celery import make_durable
 from tests.failure_lab.truth.journal import Journal
 
 app = Celery("shop", broker=settings.SEKALI_REDIS_URL, backend=settings.SEKALI_REDIS_URL)
-make_durable(app)
+make_durable(app, rerun_lost=True)
 journal = Journal(Path.cwd())
 
 

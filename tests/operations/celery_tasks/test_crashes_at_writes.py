@@ -5,7 +5,6 @@ from django.contrib.auth.models import Group
 from django.db import connection, transaction
 
 from operations import current_claim, operation, testing
-from operations.celery import make_durable
 from operations.models import Operation
 from tests.operations.celery_tasks import declare
 
@@ -19,8 +18,6 @@ def _either_database(request):
 
 @pytest.fixture(params=["task", "operation"])
 def start(request, durable_app):
-    make_durable(durable_app, rerun_lost="declared")
-
     def start(function, **options):
         if request.param == "task":
             declare(durable_app, function, name="t.job", sekali=options).delay()

@@ -1,7 +1,8 @@
-"""With ``rerun_lost="declared"``, a lost call runs again only if its task allows that."""
+"""By default, a lost call runs again only if its task allows that."""
 
 import json
 from io import StringIO
+from unittest.mock import Mock
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
@@ -9,10 +10,12 @@ from django.core.management import call_command
 
 from inventory import tasks as inventory
 from operations import testing
+from operations.attempts import repeats
 from operations.celery import make_durable
-from operations.celery.tasks import durability
+from operations.celery.tasks import declaration, durability
 from operations.models import DeadLetter, Operation
 from operations.states import rescue
+from operations.states.deferral import DEADLOCK
 from purchases.tasks import handle_stripe_event
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.worker_child import child, claim, replay
@@ -25,7 +28,6 @@ __all__ = ["child"]
 
 @pytest.fixture
 def app(durable_app):
-    make_durable(durable_app, rerun_lost="declared")
     return durable_app
 
 
@@ -44,7 +46,8 @@ def listed(*options):
         ({"sekali": {"rerun_lost": True}}, True, "its own rerun_lost=True"),
         ({"sekali": {"atomic": True}}, True, "atomic"),
         ({"sekali": {"steps": True}}, True, "steps"),
-        ({"acks_late": True}, True, "acks_late"),
+        ({"acks_late": True}, True, "acks_late, only where plain Celery would"),
+        ({"acks_late": True, "sekali": {"atomic": True}}, True, "atomic"),
         ({"retry_on_worker_lost": True}, True, "retry_on_worker_lost"),
     ],
 )
@@ -69,11 +72,22 @@ def test_the_applications_acks_late_counts(db, app, own, state):
     assert Operation.objects.get().state == state
 
 
-def test_the_newest_defaults_do_not_choose_it(db, durable_app):
-    declare(durable_app, lambda: None, name="pay").delay()
+@pytest.mark.parametrize(
+    ("chosen", "state"), [(True, "pending"), ("declared", "dead"), (False, "dead")]
+)
+def test_the_application_can_choose_for_all_tasks(db, app, chosen, state):
+    make_durable(app, rerun_lost=chosen)
+    declare(app, lambda: None, name="pay").delay()
     claim()
     rescue.rescue_claims_of("gone")
-    assert Operation.objects.get().state == "pending"
+    assert Operation.objects.get().state == state
+
+
+@pytest.mark.parametrize(("own", "is_granted"), [({}, False), ({"rerun_lost": True}, True)])
+def test_acks_late_allows_no_repeat_after_a_deadlock(db, app, own, is_granted):
+    task = declare(app, lambda: None, name="pay", acks_late=True, sekali=own)
+    attempt = Mock(kind=declaration.kind_of(task), row=Mock(undone_by=[]), details={})
+    assert repeats.grant(attempt, DEADLOCK) == is_granted
 
 
 def test_celerys_loops_are_not_declared_but_the_shops_tasks_are(app):

@@ -6,7 +6,6 @@ import pytest
 from celery import chord
 from django.utils import translation
 
-from operations.celery import make_durable
 from operations.celery.dispatcher import endings
 from operations.models import DeadLetter, Operation
 from operations.states import claims, rescue
@@ -16,12 +15,6 @@ from tests.operations.celery_tasks.canvas_app import tasks
 pytestmark = pytest.mark.slow
 
 __all__ = ["tasks"]
-
-
-@pytest.fixture
-def durable_app(durable_app):
-    make_durable(durable_app, rerun_lost="declared")
-    return durable_app
 
 
 def call(tasks, task=None):

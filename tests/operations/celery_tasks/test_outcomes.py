@@ -310,7 +310,11 @@ def test_rerun_lost_holds_if_the_rescuer_does_not_know_the_task(task, monkeypatc
 
 def test_the_list_marks_a_call_that_is_done_after_a_lost_attempt(db, durable_app, admin_client):
     pay = declare(
-        durable_app, lambda self: self.request.retries or self.retry(), name="pay", bind=True
+        durable_app,
+        lambda self: self.request.retries or self.retry(),
+        name="pay",
+        bind=True,
+        sekali={"rerun_lost": True},
     )
     pay.delay()
     claim()

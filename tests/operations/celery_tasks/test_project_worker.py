@@ -127,6 +127,17 @@ def test_the_backend_learns_of_the_last_lost_worker(tasks, notes, name):
     assert (ended(result).state, notes.of(name)) == ("dead", ["told"])
 
 
+@pytest.mark.parametrize(
+    ("task", "state", "runs"),
+    [("dies_with_acks_late", "dead", 1), ("rejected_when_lost", "done", 2)],
+)
+def test_acks_late_repeats_a_lost_child_only_where_celery_would(tasks, notes, task, state, runs):
+    result = getattr(tasks, task).delay()
+    wait_until(result.ready)
+    all_ended()
+    assert (ended(result).state, notes.of(result.id).count("ran")) == (state, runs)
+
+
 def test_celerys_own_retry_for_a_lost_worker_is_the_only_one(tasks, notes):
     result = tasks.retried_when_lost.delay()
     assert get(result) == 1

@@ -9,7 +9,7 @@ app.set_default()  # for the web server's threads
 if settings.USES_SEKALI:
     from operations.celery import make_durable
 
-    make_durable(app, rerun_lost=True if settings.SIDE == "control" else "declared")
+    make_durable(app, **({"rerun_lost": True} if settings.SIDE == "control" else {}))
 else:
     # Plain Celery keeps no list of calls, so these receivers write one for the test.
 

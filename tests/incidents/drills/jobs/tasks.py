@@ -48,7 +48,7 @@ def ship(number):
     note(f"ship {number}")
 
 
-@shared_task
+@shared_task(sekali={"rerun_lost": True})
 def export(number):
     note(f"export {number}")
     wait_while("stall")

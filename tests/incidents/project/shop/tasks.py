@@ -44,7 +44,7 @@ def sync_stock(seconds: float):
     time.sleep(seconds)
 
 
-@shared_task
+@shared_task(sekali={"rerun_lost": True})
 def render_catalogue():
     """Log each page up to the number in the file ``pages``, and die when that file is gone."""
     pages, done = Path("pages"), 0

@@ -100,14 +100,14 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
         app.tasks["echo"].delay(1)
         return connection.connection is not None
 
-    @task(bind=True)
+    @task(bind=True, sekali={"rerun_lost": True})
     def wait(self):
         notes.add(self.request.id, "started")
         while "go" not in notes.of(self.request.id):
             time.sleep(0.02)
         return "finished"
 
-    @task(bind=True)
+    @task(bind=True, sekali={"rerun_lost": True})
     def cleans_up(self):
         try:
             notes.add(self.request.id, "started")
@@ -131,7 +131,17 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
         notes.add(self.request.id, "started")
         ctypes.PyDLL(None).sleep(seconds)
 
-    @task(bind=True)
+    @task(bind=True, acks_late=True)
+    def dies_with_acks_late(self):
+        if notes.add(self.request.id, "ran") == 1:
+            die()
+
+    @task(bind=True, acks_late=True, reject_on_worker_lost=True)
+    def rejected_when_lost(self):
+        if notes.add(self.request.id, "ran") == 1:
+            die()
+
+    @task(bind=True, sekali={"rerun_lost": True})
     def dies(self, times):
         if notes.add(self.request.id, "ran") <= times:
             die()
@@ -147,7 +157,7 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
         if notes.add(id, "succeeded") == 1:
             die()
 
-    @task(on_success=die_after_callbacks)
+    @task(on_success=die_after_callbacks, sekali={"rerun_lost": True})
     def dies_late():
         return 1
 

@@ -14,7 +14,8 @@ if os.environ["SEKALI"] in ("claims", "durable"):
     options = {"only": []} if os.environ["SEKALI"] == "claims" else {}
     if "NO_REUSE" in os.environ:
         options["reuse_connections"] = False
-    make_durable(app, **options)
+    # The drills kill workers among all sorts of tasks, and expect each call to finish.
+    make_durable(app, rerun_lost=True, **options)
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks()
 

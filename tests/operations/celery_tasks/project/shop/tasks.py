@@ -147,7 +147,7 @@ def replaced(self):
     return self.replace(double.s(50))
 
 
-@shared_task(bind=True)
+@shared_task(bind=True, sekali={"rerun_lost": True})
 def dies_once(self):
     if not Path("died").exists():
         Path("died").touch()
