@@ -9,7 +9,7 @@ from tests.docs.pages import blocks, new_project, on_test_servers, read
 pytestmark = pytest.mark.slow
 
 IMPORT = "from mysite.celery import app"
-DECLARED = 'make_durable(app, rerun_lost="declared")'
+DURABLE = "make_durable(app)"
 HEAD = """from celery import Task, shared_task
 from locks import leased
 from operations import operation
@@ -137,7 +137,7 @@ def test_drain_warns_a_test(project):
 )
 @pytest.mark.in_ci("step 1", "options too early")
 def test_only_options_need_the_durable_application(project, call, tasks, codes):
-    project.replace("mysite/celery.py", DECLARED, call)
+    project.replace("mysite/celery.py", DURABLE, call)
     project.write("shop/tasks.py", HEAD + tasks)
     found = project.warnings("--deploy")
     assert [code for code, _ in found] == codes
@@ -153,9 +153,6 @@ def above(pk): ...
 @leased("order:order_id", ttl=30)
 def constant(order_id): ...
 
-@shared_task(soft_time_limit=5)
-def undeclared(): ...
-
 @shared_task(sekali={"atomic": True})
 def unlimited(): ...
 
@@ -168,17 +165,11 @@ RIGHT_TWINS = """
 @leased("order:{order_id}", ttl=30)
 def below(order_id): ...
 
-@shared_task(acks_late=True, soft_time_limit=5)
-def own_acks_late(): ...
+class Limited(Task):
+    time_limit = 5
 
-class Repeatable(Task):
-    acks_late, time_limit = True, 5
-
-@shared_task(base=Repeatable)
+@shared_task(base=Limited)
 def inherited(): ...
-
-@shared_task(acks_late=False, soft_time_limit=5)
-def early(): ...
 
 @shared_task(sekali=False)
 def left_to_celery(): ...
@@ -187,7 +178,7 @@ def left_to_celery(): ...
 
 @pytest.fixture
 def mistaken(project):
-    project.set("CELERY_TASK_ACKS_LATE = True", "del CELERY_TASK_SOFT_TIME_LIMIT")
+    project.set("del CELERY_TASK_SOFT_TIME_LIMIT")
     project.write("shop/tasks.py", HEAD + MISTAKES + RIGHT_TWINS)
     return project
 
@@ -200,18 +191,17 @@ def test_each_mistake_is_named_with_its_line_and_no_twin_is(mistaken):
     assert sorted(places) == [
         ("E061", [("above", "5")]),
         ("W064", [("constant", "9")]),
-        ("W064", [("refund", "19")]),
-        ("W065", [("undeclared", "13")]),
-        ("W066", [("unlimited", "16")]),
+        ("W064", [("refund", "16")]),
+        ("W066", [("unlimited", "13")]),
     ]
     mistaken.set("SILENCED_SYSTEM_CHECKS = ['operations.E061']")
-    assert {code for code, _ in mistaken.warnings()} == {"W064", "W065"}
+    assert {code for code, _ in mistaken.warnings()} == {"W064"}
 
 
 def test_doctor_notes_the_mistakes_that_are_not_silenced(mistaken):
     mistaken.set("SILENCED_SYSTEM_CHECKS = ['operations.W064']")
     notes = re.findall(r"(?m)^note .*\(operations\.(\w+)\)$", mistaken.manage("doctor"))
-    assert sorted(notes) == ["E061", "W065", "W066"]
+    assert sorted(notes) == ["E061", "W066"]
     assert "W06" not in mistaken.manage("doctor", "--json")
 
 
@@ -221,7 +211,7 @@ def test_a_module_that_cannot_be_imported_fails_no_check(project):
 
 
 def test_a_notice_says_that_the_selection_was_not_checked(project):
-    project.replace("mysite/celery.py", DECLARED, "make_durable(app, exclude=['shop.tasks.*'])")
+    project.replace("mysite/celery.py", DURABLE, "make_durable(app, exclude=['shop.tasks.*'])")
     project.write("shop/tasks.py", "import only_on_workers")
     ((code, text),) = project.warnings("--fail-level", "WARNING")
     assert code == "I032"
