@@ -5,7 +5,7 @@ Most projects write ``CELERY_*`` settings instead, which also override these val
 
 from typing import Any
 
-from kombu import Exchange, Queue
+from kombu.entity import Exchange, Queue
 
 from sekali.celery_settings import defaults
 from sekali.conf import conf

@@ -14,7 +14,7 @@ is_beside_transaction = ContextVar("beside_transaction", default=False)
 
 
 def database_alias() -> str:
-    """Return the database's alias: ``settings.LOCKS_DATABASE``, or ``default``."""
+    """Return the database's alias: ``SEKALI_LOCKS_DATABASE``, or ``default``."""
     alias: str = conf.LOCKS_DATABASE
     return alias
 

@@ -47,7 +47,7 @@ def undo_payment(purchase: Purchase) -> bool:
     ids = [purchase.charge] if purchase.charge else []
     if may_have_unknown_charge(purchase):
         with gateway_call():
-            # A paused worker of an earlier release could still send its charge.
+            # A request that both creates and confirms the charge could still arrive.
             with suppress(gateway.Rejected):
                 key, operation = purchase.charge_key, str(purchase.operation)
                 gateway.block_key(key, operation, purchase.amount, purchase.currency)

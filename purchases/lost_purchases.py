@@ -1,9 +1,9 @@
 """Charges that the database does not know of.
 
-Earlier releases stored the id of a charge only after it had succeeded. And a database that is
-restored from a backup has lost whole purchases. So each charge carries its request, which is
-accepted again with its old id and idempotency key. The worker then finds the same charge, and a
-client that repeats the request does not pay twice.
+A purchase that was charged in one request has the charge's id only once that has succeeded. And a
+database that is restored from a backup has lost whole purchases. So each charge carries its
+request, which is accepted again with its old id and idempotency key. The worker then finds the same
+charge, and a client that repeats the request does not pay twice.
 """
 
 import json

@@ -48,7 +48,7 @@ class Purchase(models.Model):
     two_requests = models.BooleanField(
         db_default=False, help_text="Its payment is created and confirmed in separate requests."
     )
-    # Only workers of earlier releases change the next three.
+    # The next three differ from their defaults only if it was charged in one request.
     key_number = models.PositiveSmallIntegerField(default=1)
     key_made_at = models.DateTimeField(
         db_default=Now(), help_text="When the present key was written down."

@@ -86,7 +86,7 @@ def purchase(claim: Claim, payload: Payload) -> None:
 
 
 def _reserve(claim: Claim, payload: Payload) -> Purchase:
-    # Earlier releases reserved without storing a step.
+    # A stored call may have a reservation, but no step for it.
     if claim.effects_began and (reserved := states.find(claim.id)):
         return reserved
     if claim.owner_id is None:

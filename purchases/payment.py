@@ -57,7 +57,7 @@ def confirm(claim: Claim, purchase: Purchase) -> tuple[str, str]:
     with gateway_call():
         charge = gateway.retrieve(purchase.charge) if claim.row.effects_began else None
         if charge is None or charge.status == "requires_confirmation":
-            # Earlier releases charge under the same keys, so Stripe lets only one of us through.
+            # A charge in one request has the same key, so Stripe lets only one of them through.
             request = partial(gateway.confirm, payment_intent=purchase.charge)
             charge = _send(purchase, str(purchase.operation), request, purchase.key_number)
     crash_point("purchase.answered")

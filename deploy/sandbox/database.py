@@ -97,7 +97,7 @@ CREATE INDEX IF NOT EXISTS intent_created ON intent (created);
 """
 
 
-#: Columns that the files of earlier releases lack.
+#: Columns that an existing file may lack.
 _ADDED_COLUMNS = (
     ("intent", "customer", "TEXT"),
     ("intent", "setup_future_usage", "TEXT"),

@@ -1,10 +1,10 @@
 """Limits for the number of loads from the source that run at the same time.
 
 While the cache is down, or after it lost its data, every reader needs the database. So each
-process has a few slots for loads (``settings.CACHE_LOADS``).
+process has a few slots for loads (``SEKALI_CACHE_LOADS``).
 
 A reader that has waited too long for the load of another reader loads the value itself. Such
-loads also need one of the slots that all processes share (``settings.CACHE_LOADS_TOGETHER``).
+loads also need one of the slots that all processes share (``SEKALI_CACHE_LOADS_TOGETHER``).
 The cache server counts these, so while it is down only the limit of each process remains.
 
 Readers get the slots of a process in the order of their arrival. All entries share the slots, so a

@@ -3,7 +3,7 @@
 It starts the operation ``purchases.repair``, which refunds charges and releases pieces, for:
 
 - a charge whose operation has failed or was cancelled, or whose purchase was released,
-- a second charge of a purchase that an earlier release began,
+- a second charge of a purchase that began with a charge in one request,
 - reserved pieces whose operation has ended.
 
 It reports the rest as a drift, which is a dead letter for an operator:

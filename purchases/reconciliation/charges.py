@@ -67,8 +67,8 @@ def _check_charge(
         message = f"{charge.operation_id} is already paid by {purchase.charge}."
         report(counts, "ChargedTwice", charge.id, message)
     elif purchase and state == PurchaseState.REFUNDED and purchase.charge in {"", charge.id}:
-        # An operator has returned the money in another way, which a refund would repeat. Earlier
-        # releases did not store for which charge.
+        # An operator has returned the money in another way, which a refund would repeat. The
+        # purchase may not say for which charge.
         if not purchase.charge:
             report(counts, "NotRefunded", charge.id, f"Was {charge.id} settled by hand?")
     elif charge.status == "disputed":
@@ -78,8 +78,8 @@ def _check_charge(
 
 
 def _is_late_duplicate(purchase: Purchase) -> bool:
-    """Whether a second charge can be an earlier release's request that succeeded after its 500."""
-    # What an earlier release has also finished, an operator may have settled long ago.
+    """Whether a second charge can be a charge in one request that succeeded after its 500."""
+    # If the purchase ended without the step "grant", an operator may have settled it long ago.
     was_continued = Step.objects.filter(operation_id=purchase.operation, name="grant").exists()
     if not (purchase.is_from_earlier_release and was_continued):
         return False

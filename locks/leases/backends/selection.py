@@ -1,4 +1,4 @@
-"""Which backend a lease uses: the one that the caller names, or ``settings.LOCKS_BACKEND``."""
+"""Which backend a lease uses: the one that the caller names, or ``SEKALI_LOCKS_BACKEND``."""
 
 from locks.leases.backends.interface import Backend
 from locks.leases.backends.memory import MemoryBackend
@@ -12,7 +12,7 @@ _IN_MEMORY = MemoryBackend()
 
 
 def backend_for(choice: "Backend | str | None") -> Backend:
-    """Return the backend with this name, or ``settings.LOCKS_BACKEND`` for None.
+    """Return the backend with this name, or ``SEKALI_LOCKS_BACKEND`` for None.
 
     A backend object is returned as it is. An unknown name raises :class:`ValueError`.
     """
