@@ -69,11 +69,6 @@ class ReportedState:
         """Return the report in a call's progress, or an empty report if it has none."""
         return cls(**_known_members(cls, (progress or {}).get(KEY)))
 
-    @property
-    def is_error(self) -> bool:
-        is_exception = isinstance(self.meta, dict) and "exc_type" in self.meta
-        return is_exception or self.state == "FAILURE"
-
     def as_progress(self) -> dict[str, str]:
         """Return this state as the entry to add to a call's ``progress``."""
         return {KEY: json.dumps(vars(self))}

@@ -117,13 +117,8 @@ def represent_all(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         if one["id"] in task_ids:
             one["task_id"] = task_ids[one["id"]]
             one["result"] = without_markers(one["result"])
-            one["progress"] = one["progress"] and _without_error(one["progress"])
+            one["progress"] = one["progress"] and ReportedState.removed_from(one["progress"])
     return shown
-
-
-def _without_error(progress: dict[str, Any]) -> dict[str, Any]:
-    """Leave out the ``meta`` of ``update_state()`` if it is an error, which only staff may read."""
-    return ReportedState.removed_from(progress) if ReportedState.of(progress).is_error else progress
 
 
 def _task_ids(calls: list[dict[str, Any]]) -> dict[Any, str]:

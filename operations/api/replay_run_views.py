@@ -31,6 +31,7 @@ from operations.http import idempotency_key, schema
 from operations.http.problem import ApiProblem
 from operations.kinds import Payload
 from operations.kinds.fields import BooleanField, IntegerField, NumberField, TextField
+from operations.kinds.hidden import Filter, restored
 from operations.models import ReplayRun
 
 _DEFAULT = Pace()
@@ -66,7 +67,9 @@ class RunStart(serializers.Serializer[Any]):
     )
     force = BooleanField(default=False, help_text="Replay outdated ones, too.")
     payload = serializers.DictField(
-        required=False, help_text="For one dead letter: the new payload of its operation."
+        required=False,
+        help_text="For one dead letter: the new payload of its operation. "
+        "A value of `[hidden]` keeps the stored one.",
     )
     done_by_hand = TextField(
         required=False,
@@ -323,7 +326,11 @@ def _payload(letters: LetterFilter, values: dict[str, Any]) -> Payload | None:
         raise CannotReplay("There is no such open dead letter.")
     if reference is not None:
         return payload_edit.settled_by_hand(letter, reference)
-    return payload_edit.edited(letter, data or {})
+    data = data or {}
+    if call := letter.operation:
+        with payload_edit.fitting():
+            data = restored(data, Filter.of(call).payload(personal=True), call.payload)
+    return payload_edit.edited(letter, data)
 
 
 def _runs() -> QuerySet[ReplayRun]:

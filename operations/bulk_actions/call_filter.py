@@ -354,6 +354,6 @@ def compare(
 @hidden_text.hiding(False)  # comparing hidden text is safe, because only whole values match
 def _calls_that_match(row: Any, where: Where, confirm_names: bool) -> list[bool]:
     calls = argument_values.calls_in(
-        row, only=[name for name, _ in where], confirm_names=confirm_names
+        row, only=[name for name, _ in where], confirm_names=confirm_names, compared=True
     )
     return [bool(named and argument_values.matches(kind, named, where)) for kind, named in calls]

@@ -114,7 +114,7 @@ class LetterDetails(LetterSummary):
         help_text="It is not atomic, so it may have had effects although none are recorded."
     )
     payload = serializers.SerializerMethodField(
-        help_text="The input of the operation. Personal fields are hidden without a permission."
+        help_text="The input of the operation, without secrets. Personal fields need a permission."
     )
     replaced_payload = serializers.SerializerMethodField(
         help_text="The input that the client sent, if an operator has edited it."
@@ -159,9 +159,10 @@ class LetterDetails(LetterSummary):
         return AttemptRepresentation(attempts[:50], many=True).data
 
     def _shown(self, letter: DeadLetter, payload: Any) -> Any:
-        if self.context.get("sensitive") or not isinstance(payload, dict):
+        if not isinstance(payload, dict):
             return payload
-        shown = Filter.of(letter.operation, payload).payload()
+        personal = bool(self.context.get("sensitive"))
+        shown = Filter.of(letter.operation, payload).payload(personal=personal)
         return {name: _writable(value) for name, value in shown.items()}
 
 

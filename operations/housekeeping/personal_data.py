@@ -5,12 +5,15 @@ from typing import Any
 
 from operations.database import fetch_all
 from operations.housekeeping.personal_text import ERASED
-from operations.kinds import step_secrets
+from operations.kinds import registry, step_secrets
+from operations.kinds.hidden import Filter
 from operations.models.stored_response import PUBLIC_ID
 from operations.states import dependency_names, removal
 from sekali import hidden_text
 from sekali.database import sql_cursor
 from sekali.routing import primary_users
+from sekali.stored_call import StoredCall
+from sekali.stored_notes import ReportedState
 
 #: Finds the calls that stem from the user's calls but have no owner. Those are compensations, and
 #: the child calls and ``on_failure`` calls that follow from them.
@@ -118,7 +121,7 @@ SELECT (SELECT count(*) FROM {_THEIRS} AS theirs) AS call,
 
 _EXPORT = """
 SELECT o.id, o.kind, o.state, o.payload, o.result, o.error, o.created_at, o.finished_at,
-    r.key AS idempotency_key, o.progress::json, o.captured,
+    r.key AS idempotency_key, o.progress::json, o.captured, o.validated,
     (SELECT json_object_agg(name, result::json ORDER BY id) FROM operations_step
      WHERE operation_id = o.id AND type <> 'error') AS steps,
     (SELECT json_object_agg(name, value::json ORDER BY id) FROM operations_signal
@@ -200,11 +203,22 @@ def count(owner: int) -> dict[str, int]:
 
 
 def export(owner: int) -> list[dict[str, Any]]:
-    """Return a user's calls, oldest first, without the credentials in the steps' results."""
+    """Return a user's calls, oldest first, without secrets, which may be the project's."""
     calls = fetch_all(_EXPORT, {"owner": owner})
     for call in calls:
-        for name, result in (call["steps"] or {}).items():
-            call["steps"][name] = step_secrets.for_export(result)
+        kind, payload, validated = (
+            registry.find(call["kind"]),
+            call["payload"],
+            call.pop("validated"),
+        )
+        if kind and not (kind.task and StoredCall(payload).is_erased):
+            call["payload"] = Filter(kind, payload, validated).payload(personal=True)
+        else:  # that filter would hide every argument
+            call["payload"] = Filter.of(None).data(payload)
+        call["result"] = Filter.of(None).data(call["result"])
+        call["progress"] = call["progress"] and ReportedState.removed_from(call["progress"])
+        for values in filter(None, (call["steps"], call["signals"])):
+            values.update({name: step_secrets.for_export(each) for name, each in values.items()})
     return calls
 
 

@@ -24,8 +24,8 @@ from uuid import UUID
 from operations.observability import tracebacks, traces
 from operations.observability.redaction import redact, redact_value
 from operations.observability.stored_text import TEXT_LIMIT
-from operations.observability.visible_text import visible
 from sekali import celery_kinds
+from sekali.one_line import one_line, quoted
 from sekali.reporting import GuardedLogger, completers
 from sekali.task_ids import task_id_of
 
@@ -212,7 +212,7 @@ _COLOURS = {"DEBUG": _FAINT, "WARNING": "\x1b[33m", "ERROR": "\x1b[31m", "CRITIC
 class TextFormatter(logging.Formatter):
     """Formats a record in columns: time (local), level, event, then the fields as ``name=value``.
 
-    A traceback follows in lines of its own.
+    A traceback follows in lines of its own, which begin with ``|``.
     """
 
     def __init__(self, *, coloured: bool = False) -> None:
@@ -221,13 +221,14 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         level = self._painted(f"{record.levelname:<8}", _COLOURS.get(record.levelname, _PLAIN))
-        event = self._painted(f"{visible(event_of(record)):<24}", _BOLD)
+        event = self._painted(f"{one_line(event_of(record)):<24}", _BOLD)
         field = self._painted("%s=", _FAINT) + "%s"
-        fields = " ".join([field % (n, _shown(value)) for n, value in _fields_of(record).items()])
+        named = _fields_of(record).items()
+        fields = " ".join([field % (one_line(name), _shown(value)) for name, value in named])
         clock = f"{self.formatTime(record, '%H:%M:%S')}.{int(record.msecs):03d}"
         text = f"{clock} {level} {event} {fields}".rstrip()
         if record.exc_info:
-            text += "\n" + visible(_traceback_of(record))
+            text += "\n" + quoted(_traceback_of(record))
         return text
 
     def _painted(self, text: str, colour: str) -> str:

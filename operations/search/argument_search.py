@@ -91,17 +91,17 @@ def _shows(row: Any, pairs: list[tuple[str, str]]) -> bool:
     """
     if _is_listed_with(row, pairs):
         return True
-    if not hidden_text.is_on() or any(text.endswith(CUT) for _, text in pairs):
+    if any(text.endswith(CUT) for _, text in pairs):
         return False
     with hidden_text.hiding(False):
-        return _is_listed_with(row, pairs)
+        return _is_listed_with(row, pairs, compared=True)
 
 
-def _is_listed_with(row: Any, pairs: list[tuple[str, str]]) -> bool:
+def _is_listed_with(row: Any, pairs: list[tuple[str, str]], *, compared: bool = False) -> bool:
     """Return whether lists print these arguments for the row, or for a call in its ``map()``."""
     names = [name for name, _ in pairs]
-    calls = [argument_values.named_of(row, names)]
-    calls += [named for _, named in argument_values.calls_in(row, names)]
+    calls = [argument_values.named_of(row, names, compared=compared)]
+    calls += [named for _, named in argument_values.calls_in(row, names, compared=compared)]
     return any(
         all(name in named and _is_printed_as(named[name], text) for name, text in pairs)
         for named in filter(None, calls)

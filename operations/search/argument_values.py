@@ -1,7 +1,8 @@
 """Reads the arguments of calls by name, for selecting and grouping calls.
 
-Payloads are read as staff see them, with secret and personal values hidden, so neither a match nor
-a group reveals such a value. The number ``7`` and the string ``"7"`` have the same text.
+Payloads are read as staff see them, with secret and personal values hidden. With ``compared``, an
+argument keeps a value that a personal one repeats, so never show such a result. The number ``7``
+and the string ``"7"`` have the same text.
 """
 
 import random
@@ -58,14 +59,16 @@ def is_always_hidden(kind: Kind, name: str) -> bool:
     return name in kind.personal or redaction.is_secret(name, HIDDEN)
 
 
-def named_of(row: Any, only: Collection[str] = ()) -> dict[str, Any] | None:
+def named_of(
+    row: Any, only: Collection[str] = (), *, compared: bool = False
+) -> dict[str, Any] | None:
     """Return a call's arguments by name as staff see them, or None if all are hidden.
 
     :param only: return just these arguments, which avoids searching the others for secrets
     """
     if (kind := registry.find(row.kind)) is None:
         return None
-    shown = Filter.of(row).payload(only=only)
+    shown = Filter.of(row).payload(only=only, compared=compared)
     named = kind.task.by_name(shown) if kind.task else shown
     if not isinstance(named, dict):
         return None
@@ -207,7 +210,7 @@ def may_match(wanted: Sequence[tuple[str, str]]) -> Q:
 
 
 def calls_in(
-    row: Any, only: Collection[str] = (), *, confirm_names: bool = False
+    row: Any, only: Collection[str] = (), *, confirm_names: bool = False, compared: bool = False
 ) -> list[tuple[str, dict[str, Any] | None]]:
     """Return ``(kind, arguments)`` for each call in a row, with arguments as in :func:`named_of`.
 
@@ -219,7 +222,7 @@ def calls_in(
     if not (kind and kind.task):
         kind = registry.find(row.kind)
     if not (kind and kind.task) or (kind.name == row.kind and not kind.task.doubtful_names):
-        return [(row.kind, named_of(row, only))]
+        return [(row.kind, named_of(row, only, compared=compared))]
     task = kind.task
 
     def named(payload: dict[str, Any]) -> dict[str, Any] | None:
@@ -233,20 +236,22 @@ def calls_in(
 
     # With ``confirm_names``, read all arguments. ``only`` would skip the positional ones that get a
     # name only through the confirmation.
-    payloads = payloads_in(row, kind, () if confirm_names else only)
+    payloads = payloads_in(row, kind, () if confirm_names else only, compared=compared)
     if payloads is None:
         return [(kind.name, None)]
     return [(kind.name, named(payload)) for payload in payloads]
 
 
-def payloads_in(row: Any, kind: Kind, only: Collection[str] = ()) -> list[dict[str, Any]] | None:
+def payloads_in(
+    row: Any, kind: Kind, only: Collection[str] = (), *, compared: bool = False
+) -> list[dict[str, Any]] | None:
     """Return the payloads of a task's calls in a row as staff see them, or None if hidden.
 
     The task's own row has one payload. The row of a ``map()`` or ``starmap()`` has one per item.
     """
     if row.kind == kind.name:
-        return [Filter.of(row).payload(only=only)]
-    items = (named_of(row, ["it"]) or {}).get("it")
+        return [Filter.of(row).payload(only=only, compared=compared)]
+    items = (named_of(row, ["it"], compared=compared) or {}).get("it")
     if not isinstance(items, list):
         return None
     return [{"args": [item] if row.kind.endswith(".map") else item, "kwargs": {}} for item in items]

@@ -83,7 +83,9 @@ def _straight(rows: QuerySet[Any], name: str, text: str, is_confirmed: bool) -> 
     def fits(row: Any) -> bool:
         return any(
             named and argument_values.matches(kind, named, [(name, other)])
-            for kind, named in argument_values.calls_in(row, [name], confirm_names=is_confirmed)
+            for kind, named in argument_values.calls_in(
+                row, [name], confirm_names=is_confirmed, compared=True
+            )
             for other in others
         )
 
@@ -136,8 +138,15 @@ def _doubts(
         count = 0
         example: dict[str, Any] = {}
         with hidden_text.hiding(False):
-            calls = [call for row in read for call in argument_values.payloads_in(row, kind) or ()]
-        for call in calls:
+            calls, shown_calls = (
+                [
+                    call
+                    for row in read
+                    for call in argument_values.payloads_in(row, kind, compared=compared) or ()
+                ]
+                for compared in (True, False)
+            )
+        for call, shown in zip(calls, shown_calls, strict=True):
             named = task.by_confirmed_name(call) or {}
             has_value = value_search.has(loaded(list(named.values())), text)
             if not (has_value and name in kind.task.doubtful_names(call)):
@@ -151,7 +160,7 @@ def _doubts(
             # The best example is a call that confirming the names would select.
             is_better = not example or argument_values.matches(kind.name, named, [(name, text)])
             if name in named and is_better and not is_confirmed:
-                example = named
+                example = task.by_confirmed_name(shown) or {}
         if count:
             line = Truncator(argument_values.in_line(hidden_text.arguments(example))).chars(200)
             yield (

@@ -3,7 +3,7 @@
 import json
 from collections import OrderedDict
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from pydantic import BaseModel, SecretStr
@@ -40,7 +40,12 @@ class Model(BaseModel):
     content: Any
 
 
-CLIENT = Object(api_key=KEY)
+class Pair(NamedTuple):
+    name: str
+    value: str
+
+
+CLIENT = Object(license=KEY)
 
 
 @pytest.fixture(params=[True, False], ids=["encrypted", "plain"])
@@ -64,7 +69,7 @@ def bill(jobs):
         current_claim().step("total", lambda: 5)
         if keys:
             raise NotReady(500)
-        assert invoice._client.api_key == KEY
+        assert invoice._client.license == KEY
 
     return bill
 
@@ -77,11 +82,13 @@ def bill(jobs):
         (Model(content=CLIENT), True),
         (Record(Record(1, api_key=KEY)), True),
         (Model(content=SecretStr(KEY)), True),
-        (Object(headers=OrderedDict(Authorization=KEY)), True),
-        (Object(auth=("ann", KEY)), True),
+        (OrderedDict(Authorization=KEY), True),
+        ({"auth": ("ann", KEY)}, True),
+        (Pair("ann", KEY), True),
         (Record("password"), False),
-        (Object(next_page_token="abc", total_tokens=7), False),
-        ({"token": KEY, "record": Record(1)}, False),
+        ({"next_page_token": "abc", "total_tokens": 7}, False),
+        ([{"token": KEY}], True),
+        ({"key": "home", "records": [Record(1), Model(content=2)]}, False),
         ({"$object": 1, step_secrets.ENCRYPTED: "text"}, False),
     ],
 )
@@ -92,13 +99,29 @@ def test_which_results_are_encrypted(result, is_encrypted):
     assert step_secrets.decrypted(json.loads(stored)) == json.loads(text)
 
 
-def test_the_export_keeps_the_other_fields_of_a_record(encrypts):
+def test_the_export_keeps_the_other_members_of_a_record_or_dictionary(encrypts):
     def exported(result):
         stored = step_secrets.protect(encoding.to_text(result, 1000))
         return step_secrets.for_export(json.loads(stored))
 
     assert encoding.decode(exported([Record("Zoe", api_key=KEY)])) == [Record("Zoe")]
-    assert exported(Record(CLIENT)) == exported(CLIENT) == "(omitted)"
+    assert exported(CLIENT) == "(omitted)"
+    assert encoding.decode(exported(Record(CLIENT))) == Record("(omitted)")
+    login = {"access_token": KEY, "plan": "gold", "urls": [URL], "sent": [["Cookie", KEY]]}
+    assert exported(login | {"client": CLIENT}) == {
+        "plan": "gold",
+        "urls": ["(omitted)"],
+        "sent": [["Cookie", "(omitted)"]],
+        "client": "(omitted)",
+    }
+
+
+def test_the_export_omits_what_it_cannot_read(settings):
+    stored = json.loads(step_secrets.protect(json.dumps({"token": KEY, "plan": "gold"})))
+    assert step_secrets.for_export(stored) == {"plan": "gold"}
+    settings.SECRET_KEY = "another-made-up-value"
+    assert step_secrets.for_export(stored) == "(omitted)"
+    assert step_secrets.for_export({"$object": ["gone:Client", {"key": KEY}]}) == "(omitted)"
 
 
 @pytest.mark.quick

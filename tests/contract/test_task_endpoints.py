@@ -313,14 +313,14 @@ def test_a_base_class_may_add_a_keyword_that_it_removes_in_the_worker(tasks, sit
 
 
 @pytest.mark.parametrize(
-    ("state", "meta", "is_shown"),
+    ("state", "meta"),
     [
-        ("FAILURE", {"reason": "sesame"}, False),
-        ("BROKEN", OSError("sesame"), False),
-        ("PROGRESS", {"file": "sesame"}, True),
+        ("FAILURE", {"reason": "sesame"}),
+        ("BROKEN", OSError("sesame")),
+        ("PROGRESS", {"file": "sesame"}),
     ],
 )
-def test_a_client_reads_no_reported_error_in_the_progress(tasks, site, state, meta, is_shown):
+def test_a_client_reads_no_meta_in_the_progress(tasks, site, state, meta):
     @tasks.declare(for_task={"bind": True})
     def locate(self):
         self.update_state(state=state, meta=meta)
@@ -331,7 +331,8 @@ def test_a_client_reads_no_reported_error_in_the_progress(tasks, site, state, me
     testing.drain(raise_errors=False)
     assert "sesame" in str(Operation.objects.get().progress)
     for response in site.get(status), site.post(), site.get("/api/operations"):
-        assert (b"sesame" in response.content) == is_shown
+        assert b"sesame" not in response.content
+    assert site.get(status).json()["progress"] == {"done": 0, "total": None, "message": state}
 
 
 def test_a_request_without_the_header_of_its_scope_gets_400(tasks, site):

@@ -99,3 +99,30 @@ def test_sentry_gets_one_event_for_each_call_that_dies_with_its_worker(new_shop,
     events = [each for each in sentry.sentry_items("event") if "exception" in each]
     assert [each["exception"]["values"][-1]["type"] for each in events] == ["WorkerLost"] * 3
     assert len({each["extra"]["operation_id"] for each in events}) == 3
+
+
+INVITE = """
+import logging
+from celery import shared_task
+
+@shared_task(sekali={"personal": ["address"]})
+def invite(team, address, link_secret):
+    logging.getLogger("shop").warning("Inviting %s", address)
+    raise ValueError(f"{team} cannot send {link_secret} to {address}")
+"""
+
+
+def test_sentry_gets_no_personal_or_secret_argument(new_shop, lab):
+    with receiver(lab.port()) as sentry:
+        shop = new_shop("durable", ADD_ONS="sentry", SENTRY_DSN=sentry.env["SENTRY_DSN"])
+        shop.project.append("shop/tasks.py", INVITE)
+        worker = shop.worker("-P solo")
+        shop.evaluate("shop.tasks", "invite.delay('Rovers', 'zoe@example.com', 'Harbour').id")
+        wait_until(lambda: sentry.sentry_items("event"))
+        worker.terminate()
+    events = sentry.sentry_items("event")
+    assert (
+        events[0]["exception"]["values"][-1]["value"] == "Rovers cannot send [hidden] to [hidden]"
+    )
+    assert "fingerprint" not in events[0]
+    assert ("zoe@" in str(events), "Harbour" in str(events)) == (False, False)

@@ -15,7 +15,7 @@ from django.utils import timezone
 from operations import models
 from operations.celery.tasks.declaration import kind_name
 from operations.controls.pause_set import key_of
-from operations.kinds import encoding
+from operations.kinds import encoding, step_secrets
 from operations.models import IdempotencyRecord, KindControl, Operation, Pause, Step
 from operations.python_api.handles import Handle, Progress
 from operations.states import stored_errors, stored_wait
@@ -207,3 +207,17 @@ def test_a_stored_error_gets_the_path_of_its_class():
     stored = json.loads(caught.result)
     assert (stored["classes"][0], stored["args"]) == (new, [old])
     assert attempt.details == {"error": {"exception_class_path": new.replace(":", ".")}}
+
+
+def test_stored_results_with_a_credential_are_encrypted_once():
+    client = {"$object": ["gone:Client", {"license": "sesame"}]}
+    results = [{"access_token": "sesame", "plan": "gold"}, [client], "redis://:sesame@host"]
+    secret = [step(call("shop.parent"), json.dumps(each), "call") for each in results]
+    plain = step(call("shop.parent"), '{"plan":"gold"}')
+    for _ in range(2):  # as after an interruption
+        convert("0102_encrypted_steps")
+        for each in *secret, plain:
+            each.refresh_from_db()
+        assert not Step.objects.filter(result__contains="sesame").exists()
+        assert [step_secrets.decrypted(json.loads(each.result)) for each in secret] == results
+        assert plain.result == '{"plan":"gold"}'

@@ -152,6 +152,9 @@ class Command(VerbCommand):
 
     def _show(self, letter: DeadLetter, options: dict[str, Any]) -> None:
         details = dict(LetterDetails(letter, context={"sensitive": options["sensitive"]}).data)
+        if options["sensitive"] and letter.operation:  # only this command shows secrets
+            details["payload"] = letter.operation.payload
+            details["replaced_payload"] = letter.replaced_payload
         if call := Call.of(letter.operation):
             details |= {"arguments": call.named}
             if call.is_erased:

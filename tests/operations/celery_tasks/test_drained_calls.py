@@ -167,7 +167,7 @@ def test_a_dead_letter_keeps_its_arguments_and_hides_them_by_name(task, echo):
     assert "739146" not in f"{LetterDetails(letter).data} {history.history(letter.operation)}"
     # The negative control: the rule for operations, which goes by the payload's keys.
     assert "739146" in str(redact_value(letter.operation.payload)["args"])
-    assert LetterDetails(letter, context={"sensitive": True}).data["payload"]["args"][1] == "739146"
+    assert "739146" not in str(LetterDetails(letter, context={"sensitive": True}).data)
 
 
 def test_an_operator_can_edit_arguments_but_not_their_format(task):

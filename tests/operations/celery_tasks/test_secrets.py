@@ -8,13 +8,17 @@ from urllib.parse import quote
 
 import pytest
 from django.contrib.auth.models import Permission, User
+from django.db.models.functions import Now
 from pydantic import BaseModel, Field, SecretStr
 from rest_framework.test import APIClient
 
 from operations import operation, testing
+from operations.bulk_actions import call_filter
 from operations.celery.dispatcher import retention
 from operations.celery.operators import finding
+from operations.celery.tasks import declaration
 from operations.django_tasks import base
+from operations.housekeeping import personal_data
 from operations.kinds.hidden import Filter
 from operations.models import (
     Attempt,
@@ -25,6 +29,7 @@ from operations.models import (
 )
 from operations.models.attempt_log import AttemptLog
 from operations.observability.redaction import HIDDEN, hiding, redact, redact_key, redact_value
+from operations.search import argument_values
 from tests.lab.commands import command
 from tests.lab.scripted.caches import COUNTER
 from tests.operations.admin.call_pages import LIST, found
@@ -163,7 +168,8 @@ def api():
 @pytest.fixture
 def displays(staff, chief, api):
     """A function that reads what viewers see of a dead letter, and what operators see."""
-    viewer = staff(*VIEW)
+    viewer, operator = staff(*VIEW), APIClient()
+    operator.force_authenticate(User.objects.create_superuser("script"))
 
     def read_all(letter):
         id = letter.operation_id
@@ -186,7 +192,8 @@ def displays(staff, chief, api):
         matches = found(viewer, q=SECRET, kind=letter.kind, period="day")
         for_viewers["search"] = SECRET if matches else ""
         pages = [pages[1], *pages[-2:], f"{LETTERS}{letter.pk}/edit/"]
-        return for_viewers, {page: read(chief, page) for page in pages}
+        for_operators = {page: read(chief, page) for page in pages}
+        return for_viewers, for_operators | {"rest": str(operator.get(rest[1]).json())}
 
     return read_all
 
@@ -225,7 +232,7 @@ def test_every_display_hides_what_is_hidden_in_any_way(
     for_viewers, for_operators = displays(letter)
     assert telling(for_viewers) == (for_viewers.keys() if is_control else set())
     if way.endswith("personal"):
-        assert f"{LETTERS}{letter.pk}/edit/" in telling(for_operators)
+        assert {f"{LETTERS}{letter.pk}/edit/", "rest"} <= telling(for_operators)
     else:
         assert telling(for_operators) == (for_operators.keys() if is_control else set())
 
@@ -446,3 +453,60 @@ def test_an_error_hides_a_personal_value_that_a_retry_introduces(
     testing.drain(raise_errors=False)
     for_viewers, _ = displays(DeadLetter.objects.get())
     assert bool(telling(for_viewers)) == (not options), telling(for_viewers)
+
+
+@pytest.mark.parametrize("sort", ["operation", "task"])
+def test_an_edit_through_rest_keeps_a_secret_that_stays_hidden(sort, task):
+    plant(f"{sort}: named", task, None)
+    letter, client = dead(), APIClient()
+    client.force_authenticate(User.objects.create_superuser("script"))
+    shown = client.get(f"/api/v1/ops/dead-letters/{letter.pk}").json()["payload"]
+
+    def replay(old, new):
+        payload = json.loads(json.dumps(shown).replace(old, new))
+        body = {"action": "replay", "filter": {"id": str(letter.pk)}, "reason": "r"}
+        body |= {"payload": payload}
+        return client.post("/api/v1/ops/replay-runs", body, "json", HTTP_IDEMPOTENCY_KEY="k")
+
+    assert replay(HIDDEN, f"{HIDDEN} and more").status_code == 422
+    assert replay("4711", "4712").status_code == 201
+    edited = str(ReplayRun.objects.get().payload)
+    assert ("4712" in edited, WORD in edited, HIDDEN in edited) == (True, True, False)
+
+
+@pytest.mark.parametrize("way", ["task: named", "task: personal", "operation: named"])
+def test_the_export_has_personal_arguments_and_no_secret(way, task, admin_user):
+    plant(way, task, None)
+    result = {"access_token": SECRET, "plan": "gold"}
+    Operation.objects.update(
+        owner=admin_user, state="done", result=result, finished_at=Now(), due_at=None
+    )
+    (call,) = personal_data.export(admin_user.pk)
+    assert "4711" in str(call["payload"])
+    assert (WORD in str(call["payload"])) == way.endswith("personal")
+    assert call["result"] == {"access_token": HIDDEN, "plan": "gold"}
+
+
+@pytest.mark.parametrize("way", ["task", "starmap", "operation"])
+def test_a_filter_finds_a_value_that_a_personal_argument_repeats(way, task, staff, chief):
+    def mail(customer: int, context: dict, password: str, hint: str) -> None: ...
+
+    arguments = 4711, {"customer": 4711, "name": "Jane"}, "Harbour", "Harbour"
+    if way == "operation":
+        operation("shop.mail", personal=["context"])(mail).enqueue(*arguments)
+    else:
+        declared = task(name="shop.mail", sekali={"personal": ["context"]})(mail)
+        declaration.kind_of(declared)
+        declared.delay(*arguments) if way == "task" else declared.starmap([arguments]).delay()
+    row = Operation.objects.get()
+
+    def is_selected(*condition):
+        return call_filter._calls_that_match(row, [condition], False) == [True]
+
+    assert is_selected("customer", "4711")
+    assert not is_selected("hint", "Harbour")
+    assert not is_selected("context", json.dumps(arguments[1]))
+    for client in chief, staff(*VIEW):
+        assert found(client, q="customer=4711") == {row.pk}
+        assert found(client, q="hint=Harbour") == set()
+    assert "4711" not in argument_values.summary(row)

@@ -213,7 +213,9 @@ def test_a_step_that_is_out_of_time_compares_one_call_and_misses_none(export, mo
     run, compared = ReplayRun.objects.get(), []
     named_of = argument_values.named_of
     monkeypatch.setattr(
-        argument_values, "named_of", lambda row, only: compared.append(row) or named_of(row, only)
+        argument_values,
+        "named_of",
+        lambda row, only, **how: compared.append(row) or named_of(row, only, **how),
     )
     for steps in range(1, 5):
         plan.collect(run, actions.Cancel(stored.selection_of(run)), 100, deadline=0)

@@ -2,7 +2,7 @@
 
 import io
 
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import connection
 
 from operations.management.commands import erase_user
@@ -11,9 +11,17 @@ ERIN, OTHER = "erin@example.com", "katherin@example.com"
 
 
 def erase(*arguments, command=None):
-    out = io.StringIO()
-    call_command(command or erase_user.Command(), "--reason=Her request", *arguments, stdout=out)
+    """Return the report. The exit code must be 3 if the report lists what was left, or else 0."""
+    out, code = io.StringIO(), 0
+    try:
+        call_command(
+            command or erase_user.Command(), "--reason=Her request", *arguments, stdout=out
+        )
+    except CommandError as error:
+        if (code := error.returncode) != 3:
+            raise
     assert ERIN not in out.getvalue()
+    assert code == (3 if "\nLeft " in out.getvalue() else 0)
     return out.getvalue()
 
 

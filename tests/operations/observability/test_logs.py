@@ -32,3 +32,12 @@ def test_no_text_from_outside_reaches_the_terminal_as_a_command() -> None:
     line = formatted(TextFormatter(), reason=evil)
     assert line.isprintable()
     assert "abcdef123456" not in line
+
+
+def test_a_line_feed_in_a_message_or_an_error_forges_no_line() -> None:
+    forged = "12:00:00.000 INFO     refund_approved"
+    error = ValueError(f"Ada\n{forged}\r{forged}")
+    fields = {"msg": f"Ada\n{forged}", f"\n{forged}": 1, "exc_info": (ValueError, error, None)}
+    first, *others = formatted(TextFormatter(), **fields).splitlines()
+    assert f"Ada\\n{forged}" in first
+    assert others == ["    | ValueError: Ada", f"    | {forged}\\u000d{forged}"]

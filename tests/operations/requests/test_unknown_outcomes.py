@@ -20,12 +20,13 @@ from operations.admin.audit_text import sentence
 from operations.diagnostics.doctor import examination, examine
 from operations.diagnostics.exporter.fleet_metrics import late_work
 from operations.housekeeping import personal_data, prune
-from operations.management.commands import doctor, erase_user
+from operations.management.commands import doctor
 from operations.models import AuditEntry, Requests
 from operations.observability import metrics
 from tests.docs.runbook import PAGES, code_in, verify_blocks
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.dead_letters.pages import read
+from tests.operations.erasure import erasing
 from tests.operations.idempotent.site import closing, code_of, create, elsewhere
 from tests.operations.requests.rows import REQUESTS, failed, keys, many, reports, run, stored
 
@@ -208,9 +209,7 @@ def test_an_id_does_not_name_a_later_request_with_the_same_key(site, name):
 @pytest.mark.parametrize("text", [[], ["--text=her-key"]])
 def test_erasing_a_user_leaves_and_names_the_keys_of_open_requests(site, text):
     def erase(*options):
-        arguments = site.user.username, "--reason=test", *text, *options
-        call_command(erase_user.Command(), *arguments, stdout=(out := StringIO()))
-        return out.getvalue()
+        return erasing.erase(site.user.username, *text, *options)
 
     site.serve(lambda _: Response(status=502), atomic=False)
     site.send(key="her-key")
