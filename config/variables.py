@@ -17,8 +17,11 @@ UNPREFIXED: dict[str, Any] = {
     if env.is_set(each.attribute) and not env.is_set(each.name)
 }
 if not env.is_set("SEKALI_REDIS_URL"):
-    # Ignore $REDIS_URL. The broker, leases and the cache then default to separate local databases.
+    # Ignore $REDIS_URL. The broker, leases and the cache default to separate local databases.
     UNPREFIXED["SEKALI_REDIS_URL"] = ""
+    for name, database in ("SEKALI_LOCKS_URL", 1), ("SEKALI_CACHE_URL", 2):
+        if not env.is_set(name):
+            UNPREFIXED.setdefault(name, f"redis://localhost:6379/{database}")
 
 #: Sekali's settings from the environment alone, since Django's settings are still being loaded.
 environment = Conf(SimpleNamespace(**UNPREFIXED))

@@ -15,7 +15,7 @@ from redis.connection import ConnectionPool, SSLConnection, parse_url
 from redis.sentinel import Sentinel, SentinelConnectionPool
 
 from sekali.conf import conf
-from sekali.redis_urls import completed, uses_tls
+from sekali.redis_urls import NO_REDIS, completed, uses_tls
 
 _PORT = 26379
 _MASTER = "mymaster"
@@ -64,6 +64,8 @@ def place_of(url: str) -> str:
 
 def pool_for(url: str, **options: Any) -> ConnectionPool:
     """Return a pool for a Redis or Sentinel URL. ``options`` are passed to redis-py."""
+    if not url:
+        raise redis.ConnectionError(NO_REDIS)
     url, options = completed(url, conf), _DEFAULTS | options
     if url.startswith("unix"):
         options = {name: value for name, value in options.items() if name not in _ONLY_TCP}

@@ -4,6 +4,11 @@ from urllib.parse import parse_qsl, urlencode
 
 from sekali.conf import Conf
 
+NO_REDIS = (
+    "Sekali has no Redis server for leases and the cache. Set SEKALI_REDIS_URL to one that all of "
+    "your hosts share."
+)
+
 
 def completed(url: str, conf: Conf) -> str:
     """Return the URL with the settings for TLS and sentinels added. The URL's own options win."""

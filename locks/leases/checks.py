@@ -39,10 +39,8 @@ def check_lease_server(
     except ValueError as error:
         hint = "Set SEKALI_LOCKS_BACKEND to 'valkey' or 'postgres'."
         return [checks.Error(str(error), hint=hint, id="locks.E001")]
-    if not (lazy.is_instance(backend, _VALKEY) and redis_use.is_used()):
+    if not (lazy.is_instance(backend, _VALKEY) and conf.LOCKS_URL):
         return []
-    if not conf.LOCKS_URL:
-        return [checks.Error("SEKALI_LOCKS_URL is not set.", id="locks.E002")]
     if not conf.LOCKS_TIMEOUT > 0:
         return [checks.Error("SEKALI_LOCKS_TIMEOUT must be above 0 seconds.", id="locks.E003")]
     return [*_check_that_cache_is_separate(), *_check_server()]

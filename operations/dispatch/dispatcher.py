@@ -24,7 +24,6 @@ from operations.broker import Broker, BrokerUnavailable, after_commit
 from operations.bulk_actions.progress import advance_runs, has_active_runs
 from operations.controls import backlog
 from operations.controls.load_shedding import LoadShedding
-from operations.controls.needed_servers import needs_redis
 from operations.database import (
     Row,
     execute,
@@ -239,7 +238,7 @@ class Dispatcher:
                 self._ping()
         finally:  # a Celery task's trial doesn't need Sekali's broker
             self._every(0, self._trials.send)
-        if needs_redis():
+        if conf.LOCKS_URL:
             process_counts.add({(ROUNDS.name,): 1})
         return sent
 

@@ -80,7 +80,7 @@ class Counters:
 
 
 class ProcessCounters:
-    """The request counters of this process alone, for ``memory://``."""
+    """The request counters of this process alone, for a project without a Redis server."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -174,4 +174,4 @@ def _count(key: str, limit: int) -> float | None:
 
 @cache
 def _counters(url: str, timeout: float) -> Counters | ProcessCounters:
-    return ProcessCounters() if is_in_memory(url) else Counters(url, timeout)
+    return Counters(url, timeout) if url and not is_in_memory(url) else ProcessCounters()

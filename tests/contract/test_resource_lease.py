@@ -100,3 +100,16 @@ def test_a_second_lease_with_the_name_of_the_jobs_resource_says_who_holds_it(job
     attempt = jobs.attempt(jobs.call(work, "A")).history.get()
     assert attempt.error_type == "LeaseHeld"
     assert "already holds the lease on 'a' as its resource" in attempt.message
+
+
+@feature(RESOURCE)
+def test_without_a_redis_server_the_dead_letter_names_the_setting(jobs, settings):
+    settings.SEKALI_LOCKS_URL, runs = "", []
+
+    @jobs.declare(resource="a")
+    def work():
+        runs.append(1)
+
+    row = jobs.attempt(jobs.call(work))
+    assert (row.state, runs) == ("dead", [])
+    assert "SEKALI_REDIS_URL" in row.letters.get().message

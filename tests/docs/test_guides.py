@@ -27,7 +27,7 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "mys
 DATABASES["default"]["ATOMIC_REQUESTS"] = True
 EMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"
 SEKALI_RETRY_BACKOFF = [0.1, 0.1]
-CELERY_BROKER_URL = SEKALI_REDIS_URL
+CELERY_BROKER_URL = "redis://localhost:6379/0"
 """
 #: The names that a sequel can use.
 HELPERS = f"""

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 SETTINGS = """
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "mysite"}}
 INSTALLED_APPS += ["shop"]
-CELERY_BROKER_URL = SEKALI_REDIS_URL
+CELERY_BROKER_URL = "redis://localhost:6379/0"
 """
 TASKS = """
 import json

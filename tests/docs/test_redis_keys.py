@@ -53,6 +53,7 @@ def test_no_other_module_names_a_key_of_the_lease_server():
 SETTINGS = """
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "mysite"}}
 INSTALLED_APPS += ["shop"]
+SEKALI_REDIS_URL = "redis://localhost:6379/0"
 """
 OPERATIONS = """
 from locks.cache import cached

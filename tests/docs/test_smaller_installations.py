@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 SETTINGS = """
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "mysite"}}
 INSTALLED_APPS += ["shop"]
-CELERY_BROKER_URL = CELERY_RESULT_BACKEND = SEKALI_REDIS_URL
+CELERY_BROKER_URL = CELERY_RESULT_BACKEND = "redis://localhost:6379/0"
 SEKALI_PRUNE_INTERVAL = 1
 """
 
@@ -95,7 +95,7 @@ print("operations" in sys.modules)  # False
 
 def test_locks_alone_has_two_tables_and_serves_a_plain_worker(lab, postgres, broker, tmp_path):
     def only_locks(line):
-        return "" if "BusyMiddleware" in line else line.replace('"operations", ', "")
+        return line.replace('"operations", ', "")
 
     database, files = postgres.create("only_locks"), {"shop/tasks.py": LEASED_TASKS}
     with readmes_project(lab, tmp_path, database, only_locks, files) as reader:

@@ -206,10 +206,12 @@ with schema_context("b"):
 with schema_context("a"):
     start(1, "renamed").wait(120)
 print(*names())
+with schema_context("b"):
+    Customer.objects.update(name="again")
 with schema_context("a"):
     start(1, "killed")
 deadline = time.monotonic() + 120
-while names()[1] == "b" and time.monotonic() < deadline:
+while names()[1] == "reloaded" and time.monotonic() < deadline:
     time.sleep(0.1)
 print(*names())
 """
@@ -270,7 +272,7 @@ def test_each_tenant_gets_its_own_rows(migrated, postgres, broker, limit_set_cal
         ),
     ],
 )
-def test_a_cached_value_is_invalidated_for_its_tenant_and_after_a_kill_for_all(
+def test_a_cached_value_is_invalidated_for_all_tenants_even_after_a_kill(
     migrated, postgres, broker, module, code, worker
 ):
     postgres.create("tenants", "tenants_migrated")
@@ -278,7 +280,7 @@ def test_a_cached_value_is_invalidated_for_its_tenant_and_after_a_kill_for_all(
         project.append(module.replace(".", "/") + ".py", code)
         project.start(worker, ready="ready")
         printed = project.shell(f"from {module} import name_of, start{RENAMES}")
-        assert printed.splitlines() == ["a b", "renamed b", "killed reloaded"]
+        assert printed.splitlines() == ["a b", "renamed reloaded", "killed again"]
 
 
 @pytest.mark.release

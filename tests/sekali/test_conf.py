@@ -7,7 +7,6 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
-from operations.controls import needed_servers
 from sekali import env
 from sekali.conf import conf
 from tests.sekali.configuring import environ, project
@@ -20,7 +19,8 @@ def servers(found):
 
 
 def test_one_url_is_enough(environ):
-    assert servers(project()) == {"redis://localhost:6379/0"}
+    environ["CELERY_BROKER_URL"] = "redis://celery"
+    assert servers(project()) == {"redis://celery"}
     environ["REDIS_URL"] = "redis://a"
     assert servers(project()) == {"redis://a"}
     environ["SEKALI_REDIS_URL"] = "redis://b"
@@ -31,9 +31,9 @@ def test_one_url_is_enough(environ):
 
 def test_names_without_the_prefix_belong_to_the_project(environ):
     environ.update(BROKER_URL="amqp://theirs", CACHE_URL="locmemcache://")
-    assert servers(project()) == {"redis://localhost:6379/0"}
+    assert servers(project()) == {"redis://localhost:6379/0", ""}
     assert project(CACHE_TIMEOUT=3600).CACHE_TIMEOUT == 0.25
-    assert servers(project(LOCKS_URL="redis://a")) == {"redis://localhost:6379/0"}
+    assert servers(project(LOCKS_URL="redis://a")) == {"redis://localhost:6379/0", ""}
 
 
 def test_every_setting_follows_override_settings():
@@ -108,19 +108,3 @@ def test_the_variables_of_a_kubernetes_service_are_ignored(environ, service):
 def test_a_setting_is_given_even_with_its_default(environ):
     assert not project().is_given("SEKALI_CHILD_MEMORY")
     assert project(SEKALI_CHILD_MEMORY=400).is_given("SEKALI_CHILD_MEMORY")
-
-
-@pytest.mark.parametrize("name", ["SEKALI_REDIS_URL", "SEKALI_LOCKS_URL", "REDIS_URL"])
-def test_a_redis_on_localhost_counts_if_it_is_given(environ, monkeypatch, name):
-    def needs_redis():
-        monkeypatch.setattr(needed_servers, "conf", project())
-        return needed_servers.needs_redis()
-
-    monkeypatch.setattr(needed_servers, "needs_own_broker", lambda: False)
-    monkeypatch.setattr(needed_servers, "definitions", {})
-    monkeypatch.setattr(needed_servers.registry, "kinds", list)
-    monkeypatch.setattr(needed_servers.dependency, "names", list)
-    monkeypatch.setattr(needed_servers.deployments, "addresses", list)
-    assert not needs_redis()
-    environ[name] = "redis://localhost:6379/1"
-    assert needs_redis()

@@ -50,7 +50,7 @@ def refusals(besides: Collection[str] = ()) -> Iterator[Refusal]:
         ("CACHE_URL", conf.CACHE_URL, lambda: _ask_valkey(conf.CACHE_URL)),
     )
     for setting, address, ask in servers:
-        if setting in besides or is_in_memory(address):
+        if setting in besides or not address or is_in_memory(address):
             continue
         try:
             ask()

@@ -204,7 +204,7 @@ def _refuses_writes(broker: str, reason: str) -> Finding:
 def check_layout() -> Iterator[Finding]:
     """Report a Redis server that the cache shares with messages or leases, and how full it is."""
     cache, *others = map(place_of, (conf.CACHE_URL, conf.BROKER_URL, conf.LOCKS_URL))
-    if cache not in others or not uses_redis() or is_in_memory(conf.CACHE_URL):
+    if not (cache and cache in others and uses_redis()) or is_in_memory(conf.CACHE_URL):
         return
     with client_for(conf.CACHE_URL, socket_timeout=2, socket_connect_timeout=2) as client:
         memory = _memory(client)
@@ -245,7 +245,7 @@ def check_queues() -> Iterator[Finding]:
 
 def check_cache() -> Iterator[Finding]:
     """Check that the cache responds, and that its entries are verified and not bypassed."""
-    totals = shared_totals() if uses_redis() else {}
+    totals = shared_totals() if uses_cache() or (conf.CACHE_URL and uses_redis()) else {}
     audited = (entry.name for entry in entries() if entry.is_audited)
     if names := ", ".join(name for name in audited if totals.get(name, {}).get("unverified")):
         yield Finding(
@@ -268,7 +268,7 @@ def check_cache() -> Iterator[Finding]:
 def check_clocks() -> Iterator[Finding]:
     """Compare this host's clock with each server's. RabbitMQ doesn't tell its time."""
     clocks = {"PostgreSQL": _database_time}
-    if uses_redis() and not is_in_memory(conf.LOCKS_URL):
+    if conf.LOCKS_URL and uses_redis() and not is_in_memory(conf.LOCKS_URL):
         clocks["the lease server"] = _lease_server_time
     if needs_own_broker() and _is_broker_redis():
         clocks["the broker"] = _broker_time

@@ -20,7 +20,6 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from operations.controls.backlog import Snapshot
-from operations.controls.needed_servers import needs_redis
 from operations.diagnostics.exporter import (
     cache_metrics,
     dependency_metrics,
@@ -34,6 +33,7 @@ from operations.diagnostics.exporter import (
 from operations.diagnostics.exporter.sample import Distribution, Sample, Samples, Summary
 from operations.observability import logs
 from operations.observability.metrics import METRICS, SOURCE_SECONDS, SOURCE_UP, Metric
+from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
@@ -67,8 +67,9 @@ class SekaliCollector(Collector):
         with self._one_at_a_time, Snapshot().shared():
             samples: defaultdict[str, list[Sample]] = defaultdict(list)
             silent: set[str] = set()
+            is_set = {"leases": conf.LOCKS_URL, "cache": conf.CACHE_URL or conf.CACHE_ALIAS}
             for name, (server, read) in SOURCES.items():
-                if server in ("leases", "cache") and not needs_redis():
+                if not is_set.get(server, True):
                     continue
                 started = time.monotonic()
                 found = None if server in silent else _read(name, read)

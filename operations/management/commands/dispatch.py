@@ -10,7 +10,7 @@ from typing import Any
 from locks.management.repeated_flags import FlagCheckingCommand
 from operations.attempts import session
 from operations.broker import get_broker
-from operations.controls.needed_servers import needs_own_broker, needs_redis
+from operations.controls.needed_servers import needs_own_broker
 from operations.diagnostics.checks import TAGS, exit_without_postgres
 from operations.diagnostics.checks.refused_servers import log_refusals
 from operations.dispatch.presence import Presence, name_for
@@ -38,8 +38,7 @@ def dispatch(presence: Presence) -> None:
         # Set the event in a thread, since the interrupted ``wait()`` may hold the event's lock.
         signal.signal(number, lambda *_: threading.Thread(target=stop.set).start())  # noqa: TID251
     session.configure("dispatcher")
-    if needs_redis():
-        log_refusals()
+    log_refusals(besides=() if needs_own_broker() else ("BROKER_URL",))
     broker = get_broker() if needs_own_broker() else None
     tell_ready()
 

@@ -81,7 +81,6 @@ def test_commands_work_while_the_server_is_down(settings: Settings) -> None:
     ("name", "value", "id"),
     [
         ("SEKALI_LOCKS_BACKEND", "mongo", "locks.E001"),
-        ("SEKALI_LOCKS_URL", "", "locks.E002"),
         ("SEKALI_LOCKS_TIMEOUT", 0, "locks.E003"),
     ],
 )

@@ -36,7 +36,7 @@ class Project:
         name = self.host.env["PGDATABASE"]
         database = {"ENGINE": "django.db.backends.postgresql", "NAME": name}
         self.set(f"DATABASES = {{'default': {database}}}", "INSTALLED_APPS += ['shop']")
-        self.set("CELERY_BROKER_URL = SEKALI_REDIS_URL")
+        self.set(f"CELERY_BROKER_URL = {self.host.lab.broker.url!r}")
 
     def set(self, *lines):
         self.host.append("mysite/settings.py", "\n".join(lines))
