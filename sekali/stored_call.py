@@ -290,6 +290,6 @@ def unpacked(data: Any) -> Any:
     Any other value is returned as it is.
     """
     if isinstance(data, str):
-        with suppress(ValueError):
+        with suppress(ValueError, RecursionError):
             return json.loads(data)
     return data

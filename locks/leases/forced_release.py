@@ -7,6 +7,7 @@ from typing import Any
 from locks.leases.backends.interface import Backend, HeldLease, Release
 from locks.leases.errors import LeaseError
 from sekali import lazy
+from sekali.name_templates import storable
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
@@ -84,6 +85,7 @@ def force_release(
     if not reason.strip():
         raise ValueError("A forced release needs a reason.")
     store: Backend = backend_for(backend)
+    key = storable(key)
     lease: HeldLease | None = next(iter(leases_on(key, store)), None)
     if lease is None or owner not in (None, lease.owner):
         return None

@@ -6,6 +6,7 @@ from locks.leases.backends.selection import backend_for
 from locks.leases.errors import LeaseUnavailable
 from locks.leases.lease_state import LeaseState
 from locks.leases.retry import retry_once
+from sekali.name_templates import storable
 
 
 def release(key: str, owner: str, *, backend: Backend | str | None = None) -> bool:
@@ -13,7 +14,7 @@ def release(key: str, owner: str, *, backend: Backend | str | None = None) -> bo
 
     Returns whether ``owner`` held it. Raises :class:`LeaseUnavailable`.
     """
-    store = backend_for(backend)
+    store, key = backend_for(backend), storable(key)
     if (was_held := keepers.keep_by_owner(store, key, owner)) is not None:
         return was_held
     found, repeated = release_from(store, key, owner)

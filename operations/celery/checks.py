@@ -6,8 +6,7 @@ from typing import Any
 from django.core import checks
 
 from operations.celery.caller import left_out
-from operations.celery.tasks import declaration, discovery, durability, other_applications
-from sekali.discovery import import_urls
+from operations.celery.tasks import discovery, durability, other_applications
 
 
 def check_selection(**_: Any) -> list[checks.CheckMessage]:
@@ -56,44 +55,11 @@ def _ignored_options(tasks: dict[str, Any]) -> Iterator[checks.CheckMessage]:
             )
 
 
-def check_keywords(**_: Any) -> list[checks.CheckMessage]:
-    """Report options outside ``sekali=``, for the tasks that are imported anyway.
-
-    A task may read such a keyword itself, so the messages don't fail ``--fail-level WARNING``.
-    """
-    # Django's check of URLs imports the views, and so their tasks, but may run after this one.
-    import_urls()
-    applications = list(durability.applications)
-    tasks = {t.name: t for app in applications for t in discovery.create_tasks(app).values()}
-    return [each for task in tasks.values() for each in options_outside_sekali(task, checks.INFO)]
-
-
-def options_outside_sekali(task: Any, level: int) -> Iterator[checks.CheckMessage]:
-    for option in _options_outside(task):
-        yield checks.CheckMessage(
-            level,
-            f"{task.name} has {option}= outside sekali=, where Sekali ignores it.",
-            hint=f"Write sekali={{{option!r}: ...}}, unless your own code reads this keyword.",
-            id="operations.W060",
-        )
-
-
-def _options_outside(task: Any) -> list[str]:
-    """Return the decorator's keywords that are Sekali's options, and that no base class has.
-
-    For example, ``expires`` is also Celery's, and a project's base class may have its ``unique``.
-    """
-    own, *bases = task.__class__.__mro__
-    if not vars(own).get("_decorated"):  # a hand-written task class may use these names freely
-        return []
-    names = (vars(own).keys() & declaration.OPTIONS) - durability.own_options_of(task).keys()
-    return sorted(name for name in names if not any(hasattr(base, name) for base in bases))
-
-
 def check_applications(**_: Any) -> list[checks.CheckMessage]:
     """Warn of each application that lacks ``make_durable()``, but needs it.
 
-    Such an application sends durable tasks, or shares a broker with a durable application.
+    Such an application sends durable tasks, or shares a broker with a durable application. It is an
+    error if one of its tasks has an option that needs the call's row.
     """
     if not (others := other_applications.without_make_durable()):
         return []
@@ -101,18 +67,23 @@ def check_applications(**_: Any) -> list[checks.CheckMessage]:
     bypassed = {other_applications.bypassing(task): task.name for task in durable}
     messages: list[checks.CheckMessage] = []
     for app in others:
-        if app in bypassed:
+        if unfit := other_applications.tasks_needing_row(app):
+            effect = f"its tasks, such as {unfit[0]}, would run without their sekali= options"
+        elif app in bypassed:
             effect = f"calls of its tasks, such as {bypassed[app]}, are not stored"
         elif other_applications.shares_broker(app):
             effect = "the calls that it sends are not stored, although it has the same broker"
         else:
             continue
         name = other_applications.name_of(app)
+        hint = "Call make_durable() for it too."
+        if not unfit:
+            hint += " With only=[] it stores nothing."
         messages.append(
-            checks.Warning(
+            (checks.Error if unfit else checks.Warning)(
                 f"The Celery application {name} lacks make_durable(), so {effect}.",
-                hint="Call make_durable() for it too. With only=[] it stores nothing.",
-                id="operations.W035",
+                hint=hint,
+                id="operations.E063" if unfit else "operations.W035",
             )
         )
     return messages
@@ -134,4 +105,3 @@ def register() -> None:
     """Register the checks, for ``manage.py check`` and for the start of a Celery worker."""
     for check in (check_selection, check_applications, check_store):
         checks.register(check, checks.Tags.compatibility)
-    checks.register(check_keywords, checks.Tags.urls)

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from celery import Celery, signals
+from kombu.exceptions import EncodeError
 
 from locks.cache import running_calls
 from operations.celery import checks
@@ -22,12 +23,14 @@ from operations.celery.calls import addresses
 from operations.celery.canvas import chords
 from operations.celery.tasks import declaration, discovery, durability, other_applications
 from operations.observability import logs
-from sekali import celery_hooks, in_memory, lazy
+from sekali import celery_hooks, in_memory, lazy, nesting
 
 log = logs.get_logger(__name__)
 
 #: The options that ``send_task()`` also takes by position.
 _POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
+#: The options that hold the signatures of further calls.
+_CANVAS = ("link", "link_error", "chain", "chord")
 _misplaced_options = lazy.function("operations.celery.main.misplaced_options:misplaced_options")
 _check_versions = lazy.function("sekali.library_versions:check_versions")
 
@@ -110,6 +113,8 @@ def send_task(
             if held and not (options.get("connection") or _has_other_broker(app, options)):
                 options["producer"] = held
             return call(**options)
+        if nesting.is_call_too_deep(args, kwargs, map(options.get, _CANVAS)):
+            raise EncodeError(f"{name}: {nesting.TOO_DEEP}")
         if "key" in own:
             declaration.declare_old_names(task, app.tasks)
         kind = groups.once(declaration.kind_of, task)

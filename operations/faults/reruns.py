@@ -23,6 +23,7 @@ from operations.faults.network import Guard
 from operations.faults.run import Run, Stop
 from operations.faults.stand_ins import StandIns
 from operations.kinds import registry
+from sekali.celery_tasks import create_tasks
 
 POST = "POST"
 
@@ -46,7 +47,7 @@ class Reruns:
     def watch_tasks(self) -> None:
         """Wrap the function of each durable task that is new, to see direct calls too."""
         apps = list(durability.applications)
-        tasks = [task for app in apps for task in discovery.create_tasks(app).values()]
+        tasks = [task for app in apps for task in create_tasks(app).values()]
         for task in (*tasks, *declaration.tasks.values()):
             if task.name in self.tasks or not durability.is_of_project(task):
                 continue

@@ -10,7 +10,6 @@ Each task or operation is a :class:`Kind`.
 ``option_checks``      rejects options that cannot work
 ``signature``          a function's signature as a schema
 ``payload``            stores and loads the validated input
-``marked_names``       the two spellings of a name with a UUID, decimal or date
 ``fingerprint``        whether a request duplicates an earlier one
 ``invocation``         calls the handler and encodes its result
 ``encoding``           Python values as JSON

@@ -1,8 +1,10 @@
 """Finds invalid or conflicting options of a task or operation."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from datetime import timedelta
 from typing import Any
+
+from django.core import checks
 
 from operations.kinds import drf
 from operations.kinds.batch import batch_problems
@@ -32,6 +34,21 @@ def problems_with(kind: Kind) -> Iterator[str]:
             f"{name!r} is a file field, and a payload is JSON. Save the upload in a view of its "
             "own and pass its id."
         )
+
+
+def templates_without_braces(
+    name: str, options: Mapping[str, Any], parameters: Collection[str]
+) -> Iterator[checks.CheckMessage]:
+    """Report each template that is a parameter's name, such as ``resource="order"``."""
+    for option in ("resource", "unique", "rate_key"):
+        if isinstance(template := options.get(option), str) and template in parameters:
+            yield checks.Error(
+                f"{name} has {option}={template!r} without braces, so all its calls would share "
+                "that value.",
+                hint=f"Write {option}='{{{template}}}' to use the argument. If you mean a "
+                "constant, choose another one.",
+                id="operations.E020",
+            )
 
 
 def _limits(kind: Kind) -> Iterator[str]:

@@ -21,6 +21,8 @@ import copy
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
+from decimal import Decimal
 from functools import cache
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -33,7 +35,7 @@ from django.utils.crypto import salted_hmac
 from django.utils.functional import SimpleLazyObject
 
 from operations.errors import BadPayload
-from operations.kinds import argument_shape, drf, marked_names, unknown_fields
+from operations.kinds import argument_shape, drf, unknown_fields
 from operations.kinds.encoding import (
     MASK,
     ROOM,
@@ -47,7 +49,7 @@ from operations.kinds.encoding import (
     plain,
 )
 from operations.kinds.fingerprint import digest
-from operations.kinds.kind import Kind, Payload, shortened
+from operations.kinds.kind import Kind, Payload
 from operations.kinds.records import UnknownClass, UnknownField
 from operations.kinds.serializer_fields import (
     MISMATCH,
@@ -60,7 +62,9 @@ from operations.kinds.serializer_fields import (
     value_of,
 )
 from operations.observability import logs
+from sekali import nesting
 from sekali.conf import conf
+from sekali.name_templates import StoredArgument
 
 log = logs.get_logger(__name__)
 
@@ -144,6 +148,8 @@ def check_size(kind: Kind, arguments: Mapping[str, Any]) -> None:
 
 
 def _within_limit(kind: Kind, sent: Payload) -> str:
+    if nesting.is_too_deep(sent.values()):
+        raise ValueError(f"Invalid arguments for {kind.name}: {nesting.TOO_DEEP}")
     if len(text := _to_json(sent)) > conf.SEKALI_PAYLOAD_LIMIT:
         raise _too_large(kind, max(sent, key=lambda name: len(_to_json(sent[name]))))
     return text
@@ -494,25 +500,7 @@ def derived_columns(kind: Kind, input: Input, *, id: object, owner: object) -> d
     """Return the columns that depend on the input. Code that stores input must store these too."""
     values = template_values(kind, input)
     resource = kind.resource_of(id=id, owner=owner, payload=values)
-    if resource and kind.task:
-        resource = _spelling_in_use(kind, input, resource, id=id, owner=owner)
     return {"resource": resource, "rate_key": kind.rate_key_of(owner=owner, payload=values)}
-
-
-def _spelling_in_use(kind: Kind, input: Input, resource: str, *, id: object, owner: object) -> str:
-    """Return the name under which the call queues behind the open calls of its resource."""
-    names = marked_names.spellings(resource, whole_numbers=False)
-    # A dead letter may block later calls, and a replay must not start a second line.
-    is_strict = kind.on_dead == "block" or kind.fifo
-    # Spare a call with plain text the query, if the resource's lease is all that it needs.
-    if not is_strict and kind.concurrency == 1 and shortened(names[-1]) == names[-1]:
-        names = [resource]
-    # Prefer the spelling with this call's own markers, whose calls it must not overtake.
-    with suppress(TypeError):  # a marker takes no format, as in "{day:.7}"
-        names.insert(0, kind.resource_of(id=id, owner=owner, payload=_as_stored(kind, input)))
-    if len(names := list(dict.fromkeys(map(shortened, names)))) == 1:
-        return resource
-    return marked_names.first_in_use(names, counts_dead=is_strict) or resource
 
 
 def template_values(kind: Kind, input: Input) -> Payload:
@@ -520,22 +508,17 @@ def template_values(kind: Kind, input: Input) -> Payload:
 
     The values are the validated ones, so that different spellings give the same name.
     """
-    values = _as_stored(kind, input)
-    if kind.task:
-        return {name: marked_names.as_text(value) for name, value in values.items()}
-    return values
-
-
-def _as_stored(kind: Kind, input: Input) -> Payload:
     return {
         name: _template_value(kind, name, input) for name in kind.template_names & kind.field_names
     }
 
 
 def _template_value(kind: Kind, name: str, input: Input) -> Any:
+    if kind.task and name in input.data:
+        return kind.task.argument_of_copy(input.data[name])
     if kind.signature and name in input.data and not is_secret(type(input.data[name])):
         with suppress(*MISMATCH):
-            return plain(input.data[name])  # as a serializer field would represent the value
+            return StoredArgument(input.data[name], plain(input.data[name]))
     field = shape_of(kind.serializer).fields[name]
     value = value_of(field, input.data)
     if is_secret(type(value)):  # use a hash, because every secret has the same mask
@@ -545,4 +528,6 @@ def _template_value(kind: Kind, name: str, input: Input) -> Any:
         shown = getattr(value, "pk", value)
     elif shown is drf.empty:
         shown = input.sent.get(name, fixed_default(field))
+    if isinstance(value, Decimal | datetime):  # their representation depends on the field
+        return StoredArgument(value, shown)
     return "" if shown is drf.empty else shown

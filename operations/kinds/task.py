@@ -44,6 +44,8 @@ class Task:
     #: name. The payload may have been stored before those options were declared. Only workers may
     #: call this function, since it may unpickle.
     for_templates: Callable[[Payload], Payload] = dict
+    #: Takes a payload's copy of an argument, and returns the value for a template.
+    argument_of_copy: Callable[[Any], Any]
     #: Completes a payload that an operator has edited. Raises TypeError if the arguments don't fit
     #: the task.
     edited: Callable[[Payload], Payload]

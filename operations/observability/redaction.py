@@ -37,6 +37,7 @@ from operations.observability.secret_patterns import (
     without,
 )
 from sekali.hidden_text import HIDDEN
+from sekali.name_templates import respelled
 
 __all__ = [
     "HIDDEN",
@@ -186,8 +187,10 @@ def redact_key(key: str) -> str:
     Unlike :func:`redact`, this also hides a short value, and the start of a truncated long one.
     """
     places = _places_of_values(key)
-    for value in (form for values in _personal.get(()) for form in values.forms):
-        if len(value) < SHORTEST and value in key:
+    forms = {form for values in _personal.get(()) for form in values.forms}
+    in_names = set(map(respelled, forms)) - forms
+    for value in forms | in_names:
+        if (len(value) < SHORTEST or value in in_names) and value in key:
             words = re.finditer(rf"(?<![^\W_])(?<!@){re.escape(value)}(?![^\W_])", key)
             places += (word.span() for word in words)
         elif len(value) > _START and value[:_START] in key:

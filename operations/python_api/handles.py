@@ -100,6 +100,8 @@ class Handle(Generic[R]):
         """The handler's return value, with its types; None until ``done``.
 
         A value that can no longer be restored, such as a deleted model instance, is JSON data.
+
+        :raises BadResult: a task has returned a value that could not be stored
         """
         if self.state != State.DONE:
             return None

@@ -3,17 +3,14 @@
 from typing import Any
 
 from operations.database import fetch_all, forks
-from operations.kinds import marked_names
-from operations.kinds.kind import shortened
 from operations.python_api.handles import Handle
+from sekali.name_templates import storable
 
-#: The inner ``ORDER BY`` keeps the planner on the index.
+#: This ``ORDER BY`` keeps the planner on the index.
 _OPEN = """
-SELECT found.* FROM unnest(%(names)s::text[]) AS names (name), LATERAL (
-    SELECT id, seq, kind, state, progress, created_at FROM operations_operation
-    WHERE resource = name AND state IN ('pending', 'running') ORDER BY state, seq
-) AS found
-ORDER BY state = 'pending', seq
+SELECT id, seq, kind, state, progress, created_at FROM operations_operation
+WHERE resource = %(name)s AND resource <> '' AND state IN ('pending', 'running')
+ORDER BY state, seq
 """
 
 
@@ -25,9 +22,7 @@ def open_calls(resource: str) -> list[Handle[Any]]:
     # A resource such as "{pk}" invites passing the key itself.
     if not (name := str(resource)):
         raise ValueError("The name of a resource cannot be empty.")
-    if "\0" in name:
-        return []
-    spellings = marked_names.spellings(marked_names.unmarked(name), whole_numbers=True)
     with forks.avoiding_inherited():
-        rows = fetch_all(_OPEN, {"names": list({shortened(each) for each in (name, *spellings)})})
+        rows = fetch_all(_OPEN, {"name": storable(name)})
+    rows.sort(key=lambda row: row["state"] != "running")
     return [Handle(row["id"], row) for row in rows]

@@ -22,7 +22,7 @@ from locks import Lease, leased
 from locks.leases.lease_state import LeaseState
 from operations import current_claim
 from operations.api import idempotent
-from operations.kinds import marked_names
+from operations.celery.calls import arguments
 from operations.models import StoredResponse
 from tests.contract import feature
 from tests.contract.job_declarations import STEPS
@@ -239,5 +239,5 @@ def test_no_pair_loses_an_update(jobs, world, first, second, ids, moment):
 )
 def test_control_an_early_release_or_a_second_name_loses_an_update(jobs, world, monkeypatch, case):
     without_until_commit(monkeypatch)
-    monkeypatch.setattr(marked_names, "as_text", lambda value: value)
+    monkeypatch.setattr(arguments, "with_own_types", lambda data, **_: data)
     assert count(world, *case) == 1

@@ -1,18 +1,16 @@
-"""Names that contain a UUID, a decimal or a date, and ``open_calls()``."""
+"""The names that ``resource``, ``unique``, ``rate_key`` and leases make from arguments."""
 
-from datetime import UTC, date, datetime, time
+from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
-from unittest import mock
 from uuid import UUID
 
 import pytest
 from django.db import connection
 
-from locks import Lease
-from locks.leases.held_leases import held_leases
+import locks
+from locks import Lease, leased
 from operations import BadPayload, Handle, open_calls
-from operations.attempts.release import lease_owner, release_resource
-from operations.kinds import marked_names
+from operations.kinds.hidden import Filter
 from tests.contract import feature
 from tests.lab.query_plans import explained
 
@@ -20,7 +18,27 @@ pytestmark = pytest.mark.slow
 
 RESOURCE = "`resource` and `concurrency`"
 PK = UUID(int=7)
-VALUES = [PK, Decimal("-1.50"), date(2026, 1, 2)]
+NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
+ONE_IN_BERLIN = NOON.astimezone(timezone(timedelta(hours=1)))
+#: Each name, and the arguments that give it.
+SPELLINGS = {
+    "7": [7, "7", 7.0, Decimal("7.00")],
+    "100": [Decimal("1E+2"), Decimal("100.0")],
+    "0": [Decimal("-0.00"), 0],
+    "-1.5": [Decimal("-1.50"), Decimal("-1.5"), -1.5],
+    "1.10": ["1.10"],
+    "1e+999999": [Decimal("1.0E+999999"), Decimal("1E+999999")],
+    f"1.{'0' * 40}1": [Decimal(f"1.{'0' * 40}10")],
+    '"quoted"': ['"quoted"'],
+    "2026-01-02": [date(2026, 1, 2), "2026-01-02"],
+    "2026-01-02 12:00:00+00:00": [NOON, ONE_IN_BERLIN],
+    str(PK): [PK, str(PK)],
+    f"[1, '{PK}']": [[1, PK], (1, str(PK))],
+    "{'1': 2, 'a': {'x': None, 'y': '2026-01-02 12:00:00+00:00'}}": [
+        {"a": {"y": NOON, "x": None}, 1: Decimal("2.0")},
+        {"1": 2, "a": {"x": None, "y": ONE_IN_BERLIN}},
+    ],
+}
 
 
 def declare(jobs, **options):
@@ -32,63 +50,79 @@ def declare(jobs, **options):
     return work
 
 
-def call_with_marked_name(jobs, *args):
-    """Store a call whose resource has kombu's markers, as a database of 0.17.0 may have."""
-    with mock.patch.multiple(
-        marked_names, as_text=lambda value: value, first_in_use=mock.Mock(return_value=None)
-    ):
-        return jobs.call(*args)
+def key_of_leased(template, pk):
+    @leased(template, fenced=False)
+    def work(pk, *, lease):
+        return lease.key
+
+    return work(pk)
 
 
 @feature(RESOURCE)
 @pytest.mark.quick
-def test_a_value_has_the_names_of_its_text(jobs):
+def test_equal_arguments_give_one_name(jobs):
     work = declare(jobs, unique="{pk}", rate="9/s", rate_key="{pk}")
-    for value, text in [*((each, str(each)) for each in VALUES), ([PK], [str(PK)])]:
+    calls = set()
+    for name, values in SPELLINGS.items():
+        (row,) = {jobs.call(work, value) for value in values}
+        assert (row.resource, row.rate_key) == (f"a:{name}", name)
+        assert {key_of_leased("a:{pk}", value) for value in values} == {row.resource}
+        calls.add(row)
+    assert len(calls) == len(SPELLINGS)
+
+
+@feature(RESOURCE)
+@pytest.mark.parametrize(
+    ("template", "pk", "name"),
+    [("{pk:.7}", date(2026, 1, 2), "2026-01"), ("{pk!s}", Decimal("1.50"), "1.50")],
+)
+def test_a_format_applies_to_the_text_of_the_argument(jobs, template, pk, name):
+    assert jobs.call(declare(jobs, resource=template), pk).resource == name
+
+
+@feature(RESOURCE)
+def test_a_key_with_a_format_or_an_attribute_is_filled_as_python_does(jobs):
+    assert key_of_leased("{{{pk:%H}}}:{pk.hour:03}", ONE_IN_BERLIN) == "{13}:013"
+
+
+@feature(RESOURCE)
+def test_a_model_instance_gives_the_name_of_its_primary_key(jobs, django_user_model):
+    user = django_user_model.objects.create(username="ann")
+    assert key_of_leased("a:{pk}", user) == f"a:{user.pk}"
+
+
+@feature(RESOURCE)
+@pytest.mark.parametrize("personal", [["pk"], []])
+def test_a_personal_argument_is_hidden_in_its_name(jobs, personal):
+    work = declare(jobs, personal=personal)
+    for value in (ONE_IN_BERLIN, Decimal("52000.50"), 52000.0):
         row = jobs.call(work, value)
-        assert (row.resource, row.rate_key) == (f"a:{text}", f"{text}")
-        assert jobs.call(work, text) == row
-
-
-@feature("`order` and `on_dead`")
-@pytest.mark.parametrize("value", VALUES, ids=repr)
-def test_new_calls_wait_behind_those_with_the_old_name(jobs, value):
-    work = declare(jobs, order="fifo")
-    old = call_with_marked_name(jobs, work, value)
-    assert ("__type__" in old.resource) == jobs.is_task
-    new = [jobs.call(work, value), jobs.call(work, str(value))]
-    assert [jobs.attempt(row).state for row in new] == ["pending"] * 2
-    assert [jobs.attempt(row).state for row in (old, *new)] == ["done"] * 3
-    assert jobs.call(work, value).resource == f"a:{value}"
-
-
-@feature("`order` and `on_dead`")
-def test_each_spelling_keeps_its_order_if_both_have_waiting_calls(jobs):
-    work = declare(jobs, order="fifo")
-    old = [call_with_marked_name(jobs, work, pk).resource for pk in (PK, str(PK))]
-    assert [jobs.call(work, pk).resource for pk in (PK, str(PK))] == old
-
-
-@feature("`order` and `on_dead`")
-def test_a_dead_letter_with_the_old_name_still_blocks(jobs):
-    work = declare(jobs, order="fifo", on_dead="block")
-    assert jobs.attempt(call_with_marked_name(jobs, work, PK, True)).state == "dead"
-    assert jobs.attempt(jobs.call(work, PK)).state == "pending"
+        assert Filter.of(row).key(row.resource) == ("a:[hidden]" if personal else row.resource)
 
 
 @feature(RESOURCE)
-def test_a_call_with_the_old_name_needs_the_lease_of_the_text(jobs):
-    old = call_with_marked_name(jobs, declare(jobs), PK)
-    with Lease(f"a:{PK}", ttl=30):
-        assert jobs.attempt(old).state == "pending"
+def test_any_text_names_the_same_resource_and_lease(jobs):
+    work = declare(jobs, unique="{pk}")
+    texts = ["x" * 300, "x" * 301, "é" * 3000]
+    if jobs.is_task:  # an operation refuses such text
+        texts += ["bad \0", "bad \0\0", "bad \\x00", "cut \ud83d", "cut \ud83e"]
+    rows = [jobs.call(work, text) for text in texts]
+    assert len({row.resource for row in rows}) == len(texts)
+    for text, row in zip(texts, rows, strict=True):
+        assert key_of_leased("a:{pk}", text) == row.resource
+        assert open_calls(f"a:{text}") == open_calls(row.resource) == [Handle(row.id)]
+        assert Lease(f"a:{text}", ttl=600, owner="me").acquire()
+        assert jobs.attempt(row).state == "pending"
+        assert locks.release(f"a:{text}", "me")
 
 
 @feature(RESOURCE)
-def test_a_rescue_releases_the_lease_of_the_text(jobs):
-    old = call_with_marked_name(jobs, declare(jobs), PK)
-    assert Lease(f"a:{PK}", ttl=600, owner=lease_owner(old.id, "lost")).acquire()
-    release_resource(old.resource, old.id, "lost")
-    assert list(held_leases()) == []
+@pytest.mark.parametrize("jobs", ["task"], indirect=True)
+def test_equal_dictionaries_that_are_stored_as_text_give_one_name(jobs):
+    work = declare(jobs)
+    values = {"a": "\0", "b": NOON}, {"b": ONE_IN_BERLIN, "a": "\0"}
+    names = {jobs.call(work, value).resource for value in values}
+    assert names == {key_of_leased("a:{pk}", values[0])}
 
 
 @feature(RESOURCE)
@@ -111,49 +145,15 @@ def test_open_calls_are_the_running_and_then_the_waiting_ones(jobs):
         open_calls("")
 
 
-@feature(RESOURCE)
-@pytest.mark.parametrize("template", ["v2:{pk}", "a-{pk}-{pk}", "x" * 250 + "{pk}"], ids=len)
-def test_open_calls_finds_old_and_long_names(jobs, template):
-    work = declare(jobs, resource=template)
-    moments = [datetime(2026, 1, 2, 3, tzinfo=UTC)] * jobs.is_task
-    for value in (PK, Decimal(5), Decimal("1.5"), date(2026, 1, 2), time(9, 30), *moments):
-        old = call_with_marked_name(jobs, work, value)
-        for name in (template.format(pk=value), old.resource):
-            assert open_calls(name) == [Handle(old.id)]
-
-
 @pytest.mark.release
 @feature(RESOURCE)
 @pytest.mark.new_database
-def test_the_lookups_read_no_calls_of_other_resources(jobs):
+def test_open_calls_reads_no_calls_of_other_resources(jobs):
     work = declare(jobs, order="fifo")
     for pk in range(400):
         jobs.call(work, pk)
     with connection.cursor() as cursor:
         cursor.execute("ANALYZE operations_operation")
-    with explained("AS names") as statements:
-        jobs.call(work, 401)
-        jobs.call(work, PK)
-        assert len(open_calls(f"a:{PK}")) == 1
-    assert len(statements) == 1 + jobs.is_task
-    assert max(each.rows for each in statements) < 10
-
-
-@feature(RESOURCE)
-@pytest.mark.parametrize("jobs", ["task"], indirect=True)
-@pytest.mark.parametrize(
-    ("options", "pk", "looks"),
-    [
-        ({}, str(PK), False),
-        ({}, PK, True),
-        ({"order": "fifo"}, str(PK), True),
-        ({"concurrency": 2}, str(PK), True),
-        ({"resource": "{pk}:{pk}:{pk}:{pk}"}, str(PK), True),
-    ],
-)
-def test_text_costs_a_query_only_where_the_lease_does_not_suffice(jobs, options, pk, looks):
-    work = declare(jobs, **options)
-    old = call_with_marked_name(jobs, work, PK)
-    with explained("AS names") as statements:
-        new = jobs.call(work, pk)
-    assert (len(statements), new.resource == old.resource) == (looks, looks)
+    with explained("ORDER BY state, seq") as statements:
+        assert len(open_calls("a:7")) == 1
+    assert [each.rows < 10 for each in statements] == [True]

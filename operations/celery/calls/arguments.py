@@ -15,7 +15,10 @@ from kombu.serialization import registry
 from operations.celery.calls import codec
 from operations.kinds.value_reader import Reader
 from sekali.annotations import signature_of
+from sekali.name_templates import StoredArgument
+from sekali.nesting import LIMIT, is_call_too_deep
 from sekali.stored_call import StoredCall, unpacked
+from sekali.type_markers import with_own_types
 
 _JSON_TYPES = {str, int, float, bool, list, dict, type(None)}
 #: The packages whose decorators leave a task's arguments in their positions. The wrapper of
@@ -53,11 +56,23 @@ def function_of(task: Any) -> Any:
 
 
 def read(payload: dict[str, Any]) -> tuple[list[Any], dict[str, Any]] | None:
-    """Return ``args`` and ``kwargs`` as JSON data, or None for another format such as a pickle."""
+    """Return ``args`` and ``kwargs`` as JSON data, or None if they are pickled or too deep."""
     if (call := StoredCall(payload)).is_opaque:
         return None
     args, kwargs = unpacked(call.args), unpacked(call.kwargs)
+    # Deep data is always stored as text.
+    if (args is not call.args or kwargs is not call.kwargs) and is_call_too_deep(args, kwargs):
+        return None
     return (args, kwargs) if isinstance(args, list) and isinstance(kwargs, dict) else None
+
+
+def of_copy(copy: Any) -> StoredArgument:
+    """Return the argument that a payload's copy stands for; see :func:`codec.packed`."""
+    data = unpacked(copy)
+    if not (isinstance(data, str | list | dict) and codec.packed(data) == copy):
+        data = copy
+    value = with_own_types(data)
+    return StoredArgument(value, with_own_types(copy, as_text=True))
 
 
 @cache
@@ -189,7 +204,9 @@ def check(task: Any, payload: dict[str, Any]) -> None:
     if StoredCall(payload).is_opaque:
         return
     if (call := read(payload)) is None:
-        raise TypeError("args must be a list, and kwargs must be an object.")
+        raise TypeError(
+            f"args must be a list, and kwargs must be an object, of at most {LIMIT} levels."
+        )
     if task.typing:
         accepted_parameters(task).bind(*call[0], **call[1])
 

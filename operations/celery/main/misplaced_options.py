@@ -5,7 +5,6 @@ from typing import Any
 
 from django.core import checks
 
-from operations.celery.checks import options_outside_sekali
 from operations.celery.tasks import durability, mistakes
 from operations.middleware import chain
 
@@ -18,8 +17,7 @@ def misplaced_options(app: Any) -> Iterator[checks.CheckMessage]:
     for name, task in sorted(app.tasks.items()):
         if name != task.name:
             continue  # an old name of a renamed task
-        yield from options_outside_sekali(task, checks.WARNING)
-        yield from mistakes.lease_above_task(task)
+        yield from mistakes.of_task(task)
     if chain.surrounds_attempts() and (names := _left_to_celery(app)):
         yield checks.Warning(
             "SEKALI_MIDDLEWARE skips tasks that are not durable. These tasks, and those that they "

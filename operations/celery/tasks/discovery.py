@@ -11,19 +11,16 @@ from weakref import WeakSet
 
 from celery import _state, signals
 from celery.fixups.django import DjangoFixup
-from celery.local import maybe_evaluate
 from django.apps import apps
 
 from operations import housekeeping
 from operations.celery.tasks import declaration, durability
 from operations.observability import logs
 from sekali import discovery
+from sekali.celery_tasks import autodiscover, create_tasks
 
 log = logs.get_logger(__name__)
 
-#: The modules of ``shared_task`` and ``app.task``. Their callbacks, which create the tasks, are
-#: safe to run early and again at ``finalize()``.
-_DECORATORS = ("celery.app", "celery.app.base")
 #: The applications for which this process has imported what their workers import.
 _searched: WeakSet[Any] = WeakSet()
 
@@ -46,20 +43,6 @@ def declare_at_start() -> None:
             except Exception as error:  # noqa: BLE001  (a worker's module may not load here)
                 discovery.skipped[module] = f"{type(error).__name__}: {error}"
         declaration.declare_all(create_tasks(app))
-
-
-def create_tasks(app: Any) -> dict[str, Any]:
-    # Create the tasks without finalize(), which would also send ``on_after_finalize``. Modules that
-    # beat has yet to import would miss that signal, and lose their schedules.
-    if app.autofinalize and not app.finalized:
-        for create in list(_state._on_app_finalizers):
-            if create.__module__ in _DECORATORS:
-                create(app)
-        # Create the tasks with ``shared=False`` by evaluating their lazy proxies. Those tasks have
-        # no callback in ``_on_app_finalizers``.
-        for task in list(app._pending):
-            maybe_evaluate(task)
-    return dict(app._tasks)
 
 
 def find(app: Any, name: str) -> Any:
@@ -121,17 +104,6 @@ def _listed_tasks(app: Any) -> dict[str, Any]:
         app.loader.import_task_module(module)
     app.finalize()
     return dict(app.tasks)
-
-
-def autodiscover(app: Any) -> None:
-    """Do what ``autodiscover_tasks()`` has put off until a worker sends ``import_modules``.
-
-    The signal itself is not sent, because its other receivers prepare a worker, which this process
-    may not be.
-    """
-    for receiver in signals.import_modules._live_receivers(app):
-        if getattr(receiver, "fun", None) == app._autodiscover_tasks:
-            receiver()
 
 
 def tasks_to_choose_from(app: Any) -> dict[str, Any]:

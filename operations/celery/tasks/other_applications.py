@@ -13,6 +13,7 @@ from celery.local import PromiseProxy, Proxy
 
 from operations.celery.calls import addresses
 from operations.celery.tasks import durability
+from sekali import celery_tasks
 
 
 def without_make_durable() -> list[Any]:
@@ -46,6 +47,12 @@ def bypassing(task: Any) -> Any:
         return None
     app = _declaring(task)
     return app if app in without_make_durable() else None
+
+
+def tasks_needing_row(app: Any) -> list[str]:
+    """Return the tasks that are called through this application, and whose options need a row."""
+    needing_row = filter(durability.options_needing_row, celery_tasks.of_project([app]))
+    return [task.name for task in needing_row if _declaring(task) is app]
 
 
 def _declaring(task: Any) -> Any:

@@ -6,7 +6,6 @@
 import inspect
 import os
 import re
-import sys
 from collections.abc import Iterator
 from difflib import get_close_matches
 from string import Formatter
@@ -23,12 +22,14 @@ from locks.leases import marks
 from operations.kinds import registry
 from operations.kinds.cron import ambiguity
 from operations.kinds.kind import NO_LIMIT
+from operations.kinds.option_checks import templates_without_braces
 from operations.observability import logs
 from sekali import discovery, env, in_memory, lazy
 from sekali.conf import conf
 from sekali.database import require_postgres
 from sekali.middleware import installed
 from sekali.setting import PREFIX
+from sekali.task_options import tasks_to_check
 
 log = logs.get_logger(__name__)
 
@@ -209,40 +210,22 @@ def check_cron(**_: Any) -> list[CheckMessage]:
 
 
 def check_templates(**_: Any) -> list[CheckMessage]:
-    """Warn if a template is a parameter's name without braces, such as ``resource="order"``.
-
-    That is a constant, which all calls of the task or operation would share.
-    """
     return [
-        checks.Warning(
-            f"Operation kind {kind.name!r}: {option}={template!r} is the same for all its "
-            "operations, although it has the name of a parameter.",
-            hint=f"Write {option}='{{{template}}}' to use the value. If you mean a constant, "
-            "choose another one.",
-            id="operations.W020",
-        )
+        message
         for kind in registry.kinds()
-        for option in ("resource", "unique", "rate_key")
-        if not kind.alias_of and (template := getattr(kind, option)) in {*kind.field_names, "owner"}
+        if not (kind.task or kind.alias_of)
+        for message in templates_without_braces(kind.name, vars(kind), kind.field_names)
     ]
 
 
 @checks.register(_MISTAKES)
 def check_mistakes(**_: Any) -> list[CheckMessage]:
-    return mistakes(_tasks_to_check())
+    return mistakes(tasks_to_check(f"{_OF_TASKS}:own_tasks"))
 
 
 @checks.register(_MISTAKES, deploy=True)
 def check_deployed_mistakes(**_: Any) -> list[CheckMessage]:
-    return deployed_mistakes(_tasks_to_check())
-
-
-def _tasks_to_check() -> list[Any]:
-    """Return the project's tasks. Only ``manage.py check`` imports more than the URLs do."""
-    discovery.import_urls()
-    if "celery.app" not in sys.modules:
-        return []
-    return list(lazy.function(f"{_OF_TASKS}:own_tasks")(may_import=sys.argv[1:2] == ["check"]))
+    return deployed_mistakes(tasks_to_check(f"{_OF_TASKS}:own_tasks"))
 
 
 def mistakes(tasks: list[Any]) -> list[CheckMessage]:

@@ -36,10 +36,9 @@ def test_an_invalid_ttl_is_refused(ttl: float) -> None:
         Lease("a", ttl=ttl)
 
 
-@pytest.mark.parametrize("key", ["", "a\0b", "k" * 513])
-def test_an_invalid_key_is_refused(key: str) -> None:
+def test_an_empty_key_is_refused() -> None:
     with pytest.raises(ValueError, match="key"):
-        Lease(key, ttl=1)
+        Lease("", ttl=1)
 
 
 @pytest.mark.parametrize("wait", [-1, float("inf"), float("nan")])

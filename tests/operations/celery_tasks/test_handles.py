@@ -6,9 +6,11 @@ from decimal import Decimal
 
 import pytest
 from celery import group
+from kombu.exceptions import EncodeError
 
-from operations import Handle, OperationNotFound, testing
+from operations import BadResult, Handle, OperationNotFound, testing
 from operations.models import Operation
+from operations.states import task_payloads
 
 
 @pytest.fixture
@@ -83,3 +85,41 @@ def test_a_result_of_a_type_that_is_no_longer_known_is_json_data(durable_app, db
     call = old.delay()
     testing.drain()
     assert Handle(call.id).result == stored
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_a_result_that_was_not_stored_raises(durable_app, db, atomic):
+    @durable_app.task(name="shop.unpaid", shared=False, sekali={"atomic": atomic})
+    def unpaid(is_set):
+        return {7, 8} if is_set else None
+
+    lost, none = unpaid.delay(True), unpaid.delay(False)
+    testing.drain()
+    assert (Handle(lost.id).state, none.get(), Handle(none.id).result) == ("done", None, None)
+    for _ in range(2):  # the second time, Celery has cached the state
+        with pytest.raises(EncodeError, match="has succeeded, but"):
+            lost.get()
+    with pytest.raises(BadResult):
+        Handle(lost.id).wait()
+
+
+def test_a_result_that_was_not_stored_raises_after_a_loss_that_follows_the_commit(
+    durable_app, db, monkeypatch
+):
+    runs, kept = [], []
+
+    @durable_app.task(name="shop.unpaid", shared=False, sekali={"atomic": True})
+    def unpaid():
+        runs.append(1)
+        return {7, 8}
+
+    with monkeypatch.context() as patch:
+        patch.setattr(task_payloads, "keep_returned", lambda _, text: kept.append(text))
+        unpaid.delay()
+        testing.drain()
+    result = unpaid.delay()
+    task_payloads.keep_returned(Operation.objects.get(pk=result.id).pk, *kept)
+    testing.drain()
+    assert runs == [1]
+    with pytest.raises(EncodeError):
+        result.get()

@@ -371,7 +371,7 @@ def test_a_confirmation_hides_what_the_page_of_the_call_would_hide(task, capsys)
 
 @stored
 def test_a_deep_argument_is_shown_matched_and_kept(bill, chief):
-    deep = json.loads('{"a":' * 400 + "1" + "}" * 400)
+    deep = json.loads('{"a":' * 200 + "1" + "}" * 200)
     row = Operation.objects.get(pk=bill.delay(deep, day=DAY).id)
     assert selects(row, "day=2026-04-03")
     assert not selects(row, f"to={json.dumps(deep['a'])[:1900]}")

@@ -55,10 +55,10 @@ class Project:
         self.status = done.returncode
         return done.stdout + done.stderr
 
-    def warnings(self, *options):
-        """Return the code and the text of each of Sekali's warnings."""
+    def warnings(self, *options, status=0):
+        """Return the code and the text of each of Sekali's warnings and errors."""
         said = self.manage("check", *options)
-        assert self.status == 0, said
+        assert self.status == status, said
         return re.findall(r"\((?:operations|locks)\.(\w+)\) (.*\n.*)", said)
 
 
@@ -104,8 +104,8 @@ def test_removed_settings_stop_neither_check_nor_migrate(project):
 
 def test_all_reports_name_the_missing_import(project):
     project.write("mysite/__init__.py", "")
-    ((code, text),) = project.warnings()
-    assert code == "W063"
+    ((code, text),) = project.warnings(status=1)
+    assert code == "E063"
     assert "shop.tasks.credit (shop/tasks.py:5)" in text
     cause, hint = text.split("\n\tHINT: ")
     assert hint == f"Add '{IMPORT}' to mysite/__init__.py."
@@ -132,16 +132,31 @@ def test_drain_warns_a_test(project):
         pytest.param("make_durable(app, only=[])", "@shared_task\ndef credit(pk): ...", [], id="2"),
         pytest.param("make_durable(app, only=['shop.*'])", ATOMIC, [], id="step 3"),
         pytest.param("", "@shared_task(sekali=False)\ndef credit(pk): ...", [], id="left out"),
-        pytest.param("", ATOMIC, ["W063"], id="options too early"),
+        pytest.param("", ATOMIC, ["E063"], id="options too early"),
+        pytest.param("", ATOMIC.replace("atomic", "rerun_lost"), ["W063"], id="needs no row"),
     ],
 )
 @pytest.mark.in_ci("step 1", "options too early")
 def test_only_options_need_the_durable_application(project, call, tasks, codes):
     project.replace("mysite/celery.py", DURABLE, call)
     project.write("shop/tasks.py", HEAD + tasks)
-    found = project.warnings("--deploy")
+    found = project.warnings("--deploy", status=int("E063" in codes))
     assert [code for code, _ in found] == codes
     assert all("Call make_durable(app)" in text for _, text in found)
+
+
+@pytest.mark.parametrize(("option", "codes"), [("atomic", ["E020"]), ("rerun_lost", [])])
+def test_an_option_that_needs_a_row_is_refused_with_only_locks(project, option, codes):
+    project.set(
+        "INSTALLED_APPS.remove('operations')",
+        "MIDDLEWARE = [each for each in MIDDLEWARE if not each.startswith('operations')]",
+    )
+    project.replace("mysite/celery.py", "from operations.celery import make_durable", "")
+    project.replace("mysite/celery.py", "make_durable(app)", "")
+    project.write(
+        "shop/tasks.py", f"from celery import shared_task\n{ATOMIC.replace('atomic', option)}"
+    )
+    assert [code for code, _ in project.warnings(status=len(codes))] == codes
 
 
 MISTAKES = """

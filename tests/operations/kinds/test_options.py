@@ -80,9 +80,10 @@ def test_explicit_max_retries_applies_to_any_exception(max_retries, attempts):
 
 
 @pytest.mark.parametrize("option", ["unique", "resource", "rate_key"])
-def test_a_check_warns_of_a_parameters_name_without_braces(option):
+def test_a_check_refuses_a_parameters_name_without_braces(option):
     for n, template in enumerate(["{product_id}", "products", "product_id"]):
         assert checks.check_templates() == []
         operation(f"t.{n}", rate="1/s", **{option: template})(lambda product_id: None)  # noqa: ARG005
-    (warning,) = checks.check_templates()
-    assert f"{option}='{{product_id}}'" in warning.hint
+    (error,) = checks.check_templates()
+    assert (error.id, error.is_serious()) == ("operations.E020", True)
+    assert f"{option}='{{product_id}}'" in error.hint

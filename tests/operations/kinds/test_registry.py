@@ -7,7 +7,6 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 
 from operations.kinds import UnknownKind, operation, registry
-from operations.kinds.kind import RESOURCE_LIMIT
 from tests.operations.kinds.declared import Input, declare
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
@@ -98,6 +97,6 @@ def test_a_long_name_of_a_resource_is_cut_and_stays_distinct(name: str) -> None:
     def of(text: str) -> str:
         return kind.resource_of(id=1, owner=1, payload={"name": text})
 
-    assert len(of(name).encode()) <= RESOURCE_LIMIT
+    assert len(of(name).encode()) <= 255
     assert of(name) != of(name + "x")
     assert of(name) == of(name)
