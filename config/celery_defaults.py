@@ -7,8 +7,21 @@ from typing import Any
 
 from kombu.entity import Exchange, Queue
 
-from sekali.celery_settings import defaults
+from sekali import env
+from sekali.celery_settings import of_broker
 from sekali.conf import conf
+
+REMOTE_CONTROL = env.flag(
+    "WORKER_REMOTE_CONTROL",
+    False,
+    "Workers obey `celery control`, from anyone who can write to the broker.",
+)
+VISIBILITY_TIMEOUT = env.seconds(
+    "SEKALI_VISIBILITY_TIMEOUT",
+    300,
+    "Redis delivers the message of a lost worker's task again after this time, or after twice "
+    "SEKALI_TIME_LIMIT if that is longer.",
+)
 
 
 def for_tasks() -> dict[str, Any]:
@@ -26,18 +39,12 @@ def for_tasks() -> dict[str, Any]:
 
 def for_broker() -> dict[str, Any]:
     """Use the shop's broker, with its TLS and sentinels, and the shop's logging."""
-    of_shop = defaults(conf, prefix="restocking.")
-    # A stock worker sends these options to Flower, so they must be JSON.
-    of_shop["broker_transport_options"].get("sentinel_kwargs", {}).pop("retry", None)
+    of_shop = of_broker(conf, prefix="restocking.")
+    visibility_timeout = max(VISIBILITY_TIMEOUT, 2 * conf.SEKALI_TIME_LIMIT)
+    of_shop["broker_transport_options"]["visibility_timeout"] = visibility_timeout
     return {
-        **{name: value for name, value in of_shop.items() if name.startswith("broker_")},
-        # Celery prefers $BROKER_URL to ``broker_url``, although kombu may not know its form.
-        "broker_read_url": of_shop["broker_url"],
-        "broker_write_url": of_shop["broker_url"],
-        # RabbitMQ 4.3 refuses transient queues that are not exclusive.
-        "control_queue_exclusive": True,
-        "event_queue_exclusive": True,
-        "worker_enable_remote_control": conf.WORKER_REMOTE_CONTROL,
+        **of_shop,
+        "worker_enable_remote_control": REMOTE_CONTROL,
         "worker_send_task_events": conf.WORKER_EVENTS,
         "worker_hijack_root_logger": False,
     }

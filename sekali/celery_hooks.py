@@ -36,7 +36,7 @@ _DISCOVERY = (
     *_names("<app>:", "_fixups _pending _tasks"),
 )
 
-#: The private names that ``make_durable()`` needs in the project's own ``celery worker``.
+#: The private names that a worker needs, for stored tasks and for operations.
 CELERY_WORKER = (
     *_DISCOVERY,
     *_names("celery.concurrency.asynpool:AsynPool.", "_repopulate_pool register_with_event_loop"),
@@ -67,6 +67,8 @@ CELERY_WORKER = (
     *_names("celery.worker.request:Request.", "_already_revoked _announce_revoked maybe_expire"),
     *_names("celery.worker.request:Request.", "_already_cancelled _announce_cancelled"),
     *_names("celery.worker.request:Request.", "send_event execute_using_pool _request_dict"),
+    *_names("celery.worker.request:", "create_request_cls Request.terminate"),
+    *_names("celery.worker.state:", "task_reserved task_ready"),
     *_names("celery.worker.state:", "requests reserved_requests active_requests"),
     *_names("celery.worker.state:", "should_stop should_terminate revoked._data"),
     *_names("celery.worker.strategy:", "hybrid_to_proto2"),
@@ -80,38 +82,6 @@ KEPT_SESSIONS = (
     "django.db.backends.postgresql.base:DatabaseWrapper.get_new_connection(conn_params)",
     "psycopg:Connection._connect_attempt(conninfo) or psycopg:Connection._connect_gen(conninfo)",
     "psycopg.generators:execute",
-)
-
-#: The private names of Celery and kombu that ``manage.py sekali_worker`` needs.
-SEKALI_WORKER = (
-    *_DISCOVERY,
-    *_names("celery.concurrency.asynpool:AsynPool.", "_repopulate_pool register_with_event_loop"),
-    *_names("celery.app.amqp:AMQP.", "Queues"),
-    *_names("celery.app.base:Celery.", "set_current set_default connection"),
-    *_names("celery.app.base:Celery.", "connection_for_read connection_for_write"),
-    *_names("celery.app.task:Task.", "__trace__"),
-    *_names("celery.apps.worker:Worker.", "install_platform_tweaks"),
-    *_names("celery.concurrency.asynpool:AsynPool.", "WorkerProcess process_flush_queues"),
-    *_names("celery.concurrency.asynpool:AsynPool.", "apply_async terminate_job"),
-    *_names("celery.concurrency.asynpool:AsynPool.", "_track_child_process"),
-    *_names("celery.concurrency.asynpool:Worker.", "workloop"),
-    *_names("celery.concurrency.thread:TaskPool.", "on_apply on_stop"),
-    *_names("celery.events.dispatcher:EventDispatcher.", "send"),
-    *_names("celery.worker.consumer:Consumer.", "Blueprint ensure_connected create_task_handler"),
-    *_names("celery.worker.consumer:Consumer.", "on_decode_error on_unknown_task"),
-    *_names("celery.worker.consumer:Consumer.", "connection_for_write"),
-    *_names("celery.worker.consumer:Consumer.", "on_send_event_buffered first_connection_attempt"),
-    *_names("celery.worker.consumer:", "Control"),
-    *_names("celery.worker.control:", "_find_requests_by_id Panel.meta"),
-    *_names("celery.worker.loops:", "asynloop"),
-    *_names("celery.worker.pidbox:Pidbox.", "start"),
-    *_names("celery.worker.request:Request.", "revoked terminate cancel on_timeout"),
-    *_names("celery.worker.state:", "should_stop active_requests.data"),
-    *_names("celery.signals:task_postrun.", "receivers"),
-    *_names("kombu.connection:Connection.", "get_transport_cls"),
-    *_names("kombu.transport.pyamqp:SSLTransport.", "establish_connection"),
-    *_names("kombu.transport.redis:", "Channel.conn_or_acquire QoS.restore_unacked"),
-    *_names("kombu.transport.virtual:", "Message"),
 )
 
 

@@ -1,4 +1,4 @@
-"""The configuration of Sekali's Celery application, derived from Sekali's own settings."""
+"""Translates ``SEKALI_BROKER_URL`` into the settings of a Celery application."""
 
 import ssl
 from typing import Any
@@ -11,9 +11,16 @@ from sekali.redis_urls import completed, uses_tls
 PREFIX = "sekali."
 
 
-def defaults(conf: Conf, prefix: str = PREFIX) -> dict[str, Any]:
+def of_broker(conf: Conf, prefix: str = PREFIX) -> dict[str, Any]:
+    """Return the settings for connections to the broker, with its TLS and sentinels.
+
+    :param prefix: begins the names of kombu's own keys in Redis
+    """
+    settings = _rabbitmq(conf) if conf.BROKER_URL.startswith("amqp") else _redis(conf, prefix)
     return {
-        **(_rabbitmq(conf) if conf.BROKER_URL.startswith("amqp") else _redis(conf, prefix)),
+        **settings,
+        # Celery prefers $CELERY_BROKER_URL to ``broker_url``, but not to these two settings.
+        **dict.fromkeys(("broker_read_url", "broker_write_url"), settings["broker_url"]),
         "broker_connection_timeout": 2,
         "broker_heartbeat": 10,
         "broker_connection_retry_on_startup": True,
@@ -21,36 +28,10 @@ def defaults(conf: Conf, prefix: str = PREFIX) -> dict[str, Any]:
         # Reconnect after a channel error too, since RabbitMQ closes only the channel when an
         # acknowledgement is overdue.
         "broker_channel_error_retry": True,
-        "control_exchange": f"{prefix}celery",
-        "event_exchange": f"{prefix}celeryev",
         # Make the control and event queues exclusive, since RabbitMQ 4.3 rejects other transient
         # queues.
         "control_queue_exclusive": True,
         "event_queue_exclusive": True,
-        "accept_content": ["json"],
-        "beat_schedule": {},
-        "result_expires": None,
-        "task_publish_retry": False,
-        "task_ignore_result": True,
-        "task_acks_late": True,
-        "task_default_queue": f"{prefix}housekeeping",
-        "task_soft_time_limit": conf.SEKALI_SOFT_TIME_LIMIT,
-        "task_time_limit": conf.SEKALI_TIME_LIMIT,
-        "worker_consumer": "operations.worker.consumer:Consumer",
-        "worker_pool": "operations.worker.prefork:TaskPool",
-        # Prefetch little, since a message that waits in a busy worker could run in another one.
-        "worker_prefetch_multiplier": 1,
-        "worker_eta_task_limit": 1000,
-        # Let attempts continue when the broker connection is lost. A running attempt holds its
-        # claim, so a redelivered copy of its message does nothing.
-        "worker_cancel_long_running_tasks_on_connection_loss": False,
-        "worker_enable_prefetch_count_reduction": False,
-        "worker_lost_wait": 1.0,
-        "worker_proc_alive_timeout": 30.0,
-        "worker_max_memory_per_child": conf.SEKALI_CHILD_MEMORY * 1024,
-        "worker_hijack_root_logger": False,
-        "worker_redirect_stdouts": False,
-        "worker_send_task_events": conf.WORKER_EVENTS,
     }
 
 
@@ -70,7 +51,7 @@ def _rabbitmq(conf: Conf) -> dict[str, Any]:
 
 def _redis(conf: Conf, prefix: str) -> dict[str, Any]:
     """Translate a URL in redis-py's form, which leases and the cache share, into kombu's."""
-    from redis import backoff, connection, retry  # noqa: PLC0415  (see ``lazy``)
+    from redis import connection  # noqa: PLC0415  (see ``lazy``)
 
     full = completed(conf.BROKER_URL, conf)
     servers = [urlsplit(url) for url in full.split(";")]
@@ -89,7 +70,6 @@ def _redis(conf: Conf, prefix: str) -> dict[str, Any]:
         typed = connection.parse_url(f"rediss://?{urlencode(query)}")  # type: ignore[no-untyped-call]
         tls = {name: value for name, value in typed.items() if name.startswith("ssl_")}
     options = {
-        "visibility_timeout": conf.SEKALI_VISIBILITY_TIMEOUT,
         **{f"{key}_key": prefix + key for key in ("unacked", "unacked_index", "unacked_mutex")},
         "unacked_restore_throttle": 1,
         "socket_timeout": _timeout(conf),
@@ -105,7 +85,7 @@ def _redis(conf: Conf, prefix: str) -> dict[str, Any]:
             "socket_timeout": 1.0,
             "socket_connect_timeout": 1.0,
             # Don't retry a sentinel that is down, so that redis-py asks the next one at once.
-            "retry": retry.Retry(backoff.NoBackoff(), 0),
+            "retry": None,
             "ssl": bool(tls),
             **tls,
         },
@@ -114,8 +94,5 @@ def _redis(conf: Conf, prefix: str) -> dict[str, Any]:
 
 
 def _timeout(conf: Conf) -> float:
-    """Return the broker's socket timeout: at least five seconds, except in an API process.
-
-    A consumer blocks for a second in each read, whereas a request must not wait long for a broker.
-    """
-    return max(conf.SEKALI_PUBLISH_TIMEOUT, 0 if conf.SEKALI_ROLE == "api" else 5)
+    """Return the socket timeout, which must outlast a consumer's blocking read of one second."""
+    return max(conf.SEKALI_PUBLISH_TIMEOUT, 5)

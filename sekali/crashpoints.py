@@ -36,8 +36,6 @@ POINTS = (
     "dispatch.taken",  # the dispatcher has chosen due calls, but has woken no worker yet
     "dispatch.published",
     "rescue.committed",  # the row is rescued, the lease of the lost attempt is still held
-    "letters.read",  # dead messages are read, none is stored
-    "letters.stored",  # dead letters are committed, the messages are still in the queue
     "run.decided",  # a step of a bulk action is made, but not committed
     "run.committed",  # dead letters are replayed, but their calls have no messages yet
     "message.taken",  # the worker's main process has received the message and not read it

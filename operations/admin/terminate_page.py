@@ -49,7 +49,7 @@ def terminate_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
         parents=[(address(operation), label(operation.kind))],
         back=address(operation),
         worker=terminating.worker_of(operation),
-        obstacle=terminating.obstacle(operation, ask_worker=True),
+        obstacle=terminating.obstacle(operation),
         form=form,
         listed=as_listed(operation),
     )

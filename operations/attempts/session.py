@@ -1,7 +1,7 @@
 """Sets up the database connections of workers and dispatchers, and resets them between attempts.
 
-A project changes nothing in ``DATABASES``. These processes adjust their own connections, so the
-project's web requests are not affected.
+A project changes nothing in ``DATABASES``. Operations and dispatchers have their own connections,
+so the project's web requests and Celery tasks are not affected.
 
 A *session* is PostgreSQL's side of a connection. Its *state* is its settings, advisory locks and
 temporary tables. To *settle* is to store an attempt's outcome, and the *fence* is the statement
@@ -24,6 +24,7 @@ from django.core.cache import caches
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
+from django.db.utils import load_backend
 from django.utils import timezone, translation
 from psycopg import generators
 from psycopg.pq import ExecStatus, TransactionStatus
@@ -99,31 +100,24 @@ _statements: WeakKeyDictionary[psycopg.Connection[Any], _Statements] = WeakKeyDi
 _on_connect: list[str] = []
 
 
-def configure(role: str) -> None:
-    """Give this process and its forks persistent connections with timeouts.
-
-    :param role: ``worker`` or ``dispatcher``
-    """
-    conf.SEKALI_ROLE = role
+def configure_dispatcher() -> None:
+    """Make this process a dispatcher, whose connections are persistent and have timeouts."""
+    conf.SEKALI_ROLE = "dispatcher"
     db: Any = connections[DEFAULT_DB_ALIAS]
     db.close()
     db.close_pool()
-    db.settings_dict.update(persistent_settings(db, role))
-    db.queries_log.clear()
-    # Log queries until the first connection is set up, in order to fill ``_on_connect``.
-    db.force_debug_cursor = True
-    connection_created.connect(_set_up)
+    db.settings_dict.update(persistent_settings(db, "dispatcher"))
+    connection_created.connect(_set_up_for_dispatcher)
 
 
-def open_connection(db: BaseDatabaseWrapper) -> psycopg.Connection[Any]:
-    """Connect ``db``, and return psycopg's connection.
-
-    This works in any thread of a process that has called :func:`configure`.
-    """
-    db.force_debug_cursor = True
-    db.connect()
-    raw: psycopg.Connection[Any] = db.connection
-    return raw
+def new_connection() -> Any:
+    """Return a connection for the attempts of operations, beside the project's own."""
+    settings = persistent_settings(connections[DEFAULT_DB_ALIAS], "worker")
+    db = load_backend(settings["ENGINE"]).DatabaseWrapper(settings, DEFAULT_DB_ALIAS)
+    # Log queries until the connection is set up, in order to fill ``_on_connect``.
+    db.runs_operations = db.force_debug_cursor = True
+    connection_created.connect(_set_up_for_operations)
+    return db
 
 
 def reset_statement(raw: psycopg.Connection[Any]) -> str:
@@ -153,17 +147,23 @@ def _send_locked(raw: psycopg.Connection[Any], sql: str) -> None:
         raise psycopg.OperationalError(str(error)) if raw.closed else error
 
 
-def _set_up(connection: BaseDatabaseWrapper, **_: Any) -> None:
-    if connection.alias != DEFAULT_DB_ALIAS:
+def _set_up_for_dispatcher(connection: BaseDatabaseWrapper, **_: Any) -> None:
+    if connection.alias == DEFAULT_DB_ALIAS:
+        with deadline.unless_busy():
+            _adjust(connection, for_handlers=False)
+
+
+def _set_up_for_operations(connection: BaseDatabaseWrapper, **_: Any) -> None:
+    if not hasattr(connection, "runs_operations"):
         return
     if connection.force_debug_cursor:
         connection.force_debug_cursor = False
         _on_connect[:] = [query["sql"] for query in connection.queries]
     with deadline.unless_busy():
-        _adjust(connection)
+        _adjust(connection, for_handlers=True)
 
 
-def _adjust(connection: BaseDatabaseWrapper) -> None:
+def _adjust(connection: BaseDatabaseWrapper, *, for_handlers: bool) -> None:
     raw = connection.connection
     backend, isolation, on_windows = raw.execute(_INSPECT).fetchone()
     pooled = not poolers.is_direct(raw, backend)
@@ -174,7 +174,7 @@ def _adjust(connection: BaseDatabaseWrapper) -> None:
         # Have PostgreSQL stop the query of a killed process, so that its locks are released.
         "client_connection_check_interval": 0 if on_windows else 1,
     }
-    if conf.SEKALI_ROLE == "worker":
+    if for_handlers:
         # Handlers keep the project's isolation level, and may spend their time limit in a query.
         limits = [kind.time_limit for kind in registry.kinds() if kind.time_limit < NO_LIMIT]
         timeouts["statement_timeout"] = max([timeouts["statement_timeout"], *limits])
@@ -559,6 +559,6 @@ class Session:
 
     def _statements(self) -> _Statements:
         raw = self._raw()
-        if raw not in _statements:  # this process has not called configure()
+        if raw not in _statements:  # the connection is the project's, as in a test
             self.remember_settings()
         return _statements[raw]

@@ -1,16 +1,15 @@
-"""The broker, which is Redis, Valkey or RabbitMQ, behind one interface.
+"""Sends the wake-ups of operations. ``operations.celery.pulling.sending`` does the publishing.
 
-===============  ======================================================================
-``interface``    what each broker can do
-``errors``       what a broker's methods raise
-``selection``    chooses the broker by the scheme of ``BROKER_URL``
-``after_commit`` publishes for callers, who must not notice a failure
-``messages``     the message of an operation, in Celery's protocol
-``queue_names``  the queues that Sekali always has
-``redis``        Redis and Valkey
-``rabbitmq``     RabbitMQ
-``transport``    kombu's transports, through which workers receive messages, with guards
-===============  ======================================================================
+=================  ====================================================================
+``interface``      what a broker can do, and the pause after a failure
+``errors``         what a broker's methods raise
+``selection``      chooses the Celery application whose broker carries the wake-ups
+``after_commit``   publishes for callers, who must not notice a failure
+``messages``       a wake-up, in Celery's protocol
+``wake_ups``       limits how many wake-ups a queue gets
+``lost_messages``  decides when a message counts as lost
+``memory``         the broker for ``memory://``
+=================  ====================================================================
 """
 
 from typing import TYPE_CHECKING
@@ -19,9 +18,9 @@ from sekali import lazy
 
 if TYPE_CHECKING:
     from operations.broker.errors import BrokerUnavailable
-    from operations.broker.interface import Broker, DeadMessage
+    from operations.broker.interface import Broker
     from operations.broker.selection import get_broker
 else:
     __getattr__ = lazy.exports(__name__, "errors", "selection", "interface")
 
-__all__ = ["Broker", "BrokerUnavailable", "DeadMessage", "get_broker"]
+__all__ = ["Broker", "BrokerUnavailable", "get_broker"]

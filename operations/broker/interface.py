@@ -3,9 +3,6 @@
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
-from typing import Any
 
 from locks.cache.breaker import Breaker, breaker_for
 from operations.broker.errors import BrokerUnavailable
@@ -15,55 +12,20 @@ from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import PUBLISHED
 from operations.states.messages import Envelope
-from sekali.celery_settings import PREFIX
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
 
-@dataclass(frozen=True)
-class DeadMessage:
-    """A message in the dead letter queue, unchanged, and why it is there.
+class Broker(ABC):
+    """Publishes messages, and inspects queues so that the dispatcher can detect lost messages.
 
-    :param id: the same whenever this message is read. Two messages with the same bytes may share
-        an id; then ``is_first`` tells them apart
-    :param queue: where it was before
-    :param why: the reason that the worker or the broker gave
-    :param is_first: this message was never read before
-    :param expired: it was moved here because its time to live was over
+    :param address: names the broker, without credentials
     """
 
-    id: str
-    body: bytes
-    queue: str
-    headers: dict[str, Any] = field(default_factory=dict)
-    properties: dict[str, Any] = field(default_factory=dict)
-    why: str = ""
-    is_first: bool = False
-    expired: bool = False
-
-
-class Broker(ABC):
-    """Publishes messages, and inspects queues so that the dispatcher can detect lost messages."""
-
-    #: The prefix of each queue's name on the server. The methods take names without it.
-    prefix = PREFIX
-
-    def __init__(self, url: str) -> None:
-        self.url = url
+    def __init__(self, address: str) -> None:
+        self.address = address
         self.wake_ups = WakeUps(self.count_ready)
-
-    def arguments(self, queue: str) -> dict[str, Any]:  # noqa: ARG002
-        """Return the arguments with which every process and release must declare this queue."""
-        return {}
-
-    def unsupported(self) -> str:
-        """Return why this server can't be the broker, or "" if it can or doesn't respond."""
-        return ""
-
-    @abstractmethod
-    def prepare_consuming(self, queues: list[str]) -> set[str]:
-        """Prepare for a worker to consume these queues. Return those that it must skip for now."""
 
     @property
     def paused(self) -> bool:
@@ -75,18 +37,13 @@ class Broker(ABC):
 
     @property
     def _breaker(self) -> Breaker:
-        return breaker_for(self.url, "publishing", lambda: conf.SEKALI_PUBLISH_PAUSE)
-
-    def try_publish(self, envelope: Envelope) -> bool:
-        """Publish one message, unless publishing is paused. A failure pauses publishing.
-
-        :returns: True if the broker has the message. After False, the message may still have
-            arrived
-        """
-        return self.try_publish_all([envelope])
+        return breaker_for(self.address, "publishing", lambda: conf.SEKALI_PUBLISH_PAUSE)
 
     def try_publish_all(self, envelopes: Sequence[Envelope]) -> bool:
-        """:meth:`try_publish` for several messages in one batch."""
+        """Publish these messages, unless publishing is paused. A failure pauses publishing.
+
+        :returns: True if the broker has the messages. After False, they may still have arrived
+        """
         if self.paused:
             return False
         try:
@@ -110,11 +67,11 @@ class Broker(ABC):
     def _pause(self, error: BrokerUnavailable) -> None:
         self._breaker.failed()
         pause = conf.SEKALI_PUBLISH_PAUSE
-        details = {"broker": conf.BROKER_URL, "seconds": pause, "reason": str(error)}
+        details = {"broker": self.address, "seconds": pause, "reason": str(error)}
         log.warning("publishing_paused", extra=details)
 
     def publish(self, envelopes: Sequence[Envelope]) -> None:
-        """Publish a message for each call, in this order and in one batch.
+        """Publish a message for each call, in this order.
 
         A call whose ``kind`` this process does not know is left to a dispatcher that knows it. A
         durable task's call is left to the project's Celery application.
@@ -122,10 +79,9 @@ class Broker(ABC):
         :raises BrokerUnavailable: all, some or no messages have arrived
         """
         outgoing, counts = [], Counter[tuple[str, ...]]()
-        request_id = logs.current("request_id")
         for id, name, sent_at in envelopes:
             if kind := registry.find_pulled(name):
-                outgoing.append(Outgoing(kind.queue, str(id), name, sent_at, request_id))
+                outgoing.append(Outgoing(kind.queue, str(id), name, sent_at))
                 counts[PUBLISHED.name, name] += 1
             elif registry.find(name) is None:
                 log.warning(
@@ -136,8 +92,8 @@ class Broker(ABC):
             process_counts.add(counts)
 
     @abstractmethod
-    def _send(self, messages: list[Outgoing]) -> None:
-        """Send the messages to the broker in one batch.
+    def _send(self, messages: Sequence[Outgoing]) -> None:
+        """Send the messages to the broker.
 
         :raises BrokerUnavailable: all, some or no messages have arrived
         """
@@ -147,25 +103,6 @@ class Broker(ABC):
         """Return how many messages wait in a queue, not counting those that workers hold.
 
         :raises BrokerUnavailable: the broker does not respond
-        """
-
-    @abstractmethod
-    def fault_of(self, queue: str) -> str:
-        """Return a sentence on what is wrong with a queue, or "" if it is usable.
-
-        Change nothing.
-
-        :raises BrokerUnavailable: the broker does not respond
-        """
-
-    @abstractmethod
-    def dead_messages(self, limit: int) -> AbstractContextManager[Sequence[DeadMessage]]:
-        """Return a context that yields up to ``limit`` of the dead letter queue's oldest messages.
-
-        The messages are removed from the queue when the context ends without an exception.
-        Otherwise they are read again, by this process or another one.
-
-        :raises BrokerUnavailable: the broker does not respond, when the context begins or ends
         """
 
     @abstractmethod

@@ -1,8 +1,12 @@
-"""Builds an operation's message in Celery's task protocol 2. Its only argument is the call's id."""
+"""Builds a wake-up in Celery's task protocol 2. Its headers name an operation and one call."""
 
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
+#: These prefixes keep operations apart from the project's tasks and queues of the same names.
+TASK_PREFIX, QUEUE_PREFIX = "operation:", "sekali.op."
+#: No worker decodes the body, so the project's serializers do not matter.
+BODY = b"[[], {}, {}]"
 #: The header that says when the message was sent, by the database's clock.
 SENT_AT = "sent_at"
 
@@ -14,22 +18,19 @@ class Outgoing(NamedTuple):
     id: str
     kind: str
     sent_at: datetime | None = None
-    request_id: str = ""
 
     @property
     def headers(self) -> dict[str, Any]:
         return {
-            "lang": "py",
-            "task": self.kind,
+            "task": TASK_PREFIX + self.kind,
             "id": self.id,
-            "argsrepr": repr([self.id]),
-            "request_id": self.request_id,
             SENT_AT: sent_at_header(self.sent_at),
         }
 
-    @property
-    def body(self) -> bytes:
-        return b'[["%s"], {}, {}]' % self.id.encode()
+
+def queue_name(queue: str) -> str:
+    """Return the name that an operation's queue has in the broker."""
+    return QUEUE_PREFIX + queue
 
 
 def sent_at_header(sent_at: datetime | None) -> str:

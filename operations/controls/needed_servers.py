@@ -4,6 +4,7 @@ A project that only uses ``make_durable()`` needs its own Celery broker, and no 
 """
 
 from locks.cache.definition import definitions
+from operations.broker import selection
 from operations.dependencies import dependency
 from operations.kinds import registry
 from operations.states import deployments
@@ -11,8 +12,8 @@ from sekali.conf import conf
 
 
 def needs_own_broker() -> bool:
-    """Return whether the project needs ``SEKALI_BROKER_URL``, which wakes ``sekali_worker``."""
-    return not deployments.applications or bool(registry.pulled_kinds())
+    """Return whether the project needs ``SEKALI_BROKER_URL``, besides any broker of its Celery."""
+    return not deployments.applications or bool(registry.queues() and not selection.application())
 
 
 def uses_cache() -> bool:

@@ -1,11 +1,9 @@
 """Lists the running workers, for the admin, ``doctor`` and the metrics.
 
 The list comes from the table of *nodes*, which has a row for each worker, dispatcher and beat.
-A ``sekali_worker`` announces its queues on the lease server, and any worker is named in the calls
-that it has claimed.
+A worker is also named in the calls that it has claimed.
 """
 
-import re
 import shlex
 import sys
 import uuid
@@ -15,18 +13,20 @@ from datetime import datetime
 from types import ModuleType
 from typing import Any
 
-from locks import LeaseUnavailable
+from operations.broker import selection
+from operations.broker.messages import QUEUE_PREFIX
 from operations.controls.backlog import Snapshot
 from operations.database import Row, fetch_all
 from operations.kinds import registry
 from operations.models import Node
-from operations.observability import running_workers
 from operations.states import deployments
 from operations.states.shared_sql import CLAIM_IS_ALIVE, QUEUE, RUNNING
 from sekali import celery_kinds
 
 Role = Node.Role
 
+#: Seconds after which a node that has not renewed its row counts as gone.
+EXPIRY = 20
 #: How many running calls are listed for each worker.
 TASKS_SHOWN = 20
 _UNITS = {"prefork": "process", "solo": "process", "gevent": "greenlet", "eventlet": "greenlet"}
@@ -35,7 +35,7 @@ _UNITS = {"prefork": "process", "solo": "process", "gevent": "greenlet", "eventl
 #: has started under its name.
 _NODES = f"""
 SELECT *, NOT stopped
-    AND seen_at > statement_timestamp() - interval '{running_workers.EXPIRY} seconds'
+    AND seen_at > statement_timestamp() - interval '{EXPIRY} seconds'
     AND (started_at = latest_start OR seen_at > latest_start) AS is_live
 FROM (
     SELECT name, role, deployment, queues, pool, capacity, started_at, seen_at, stopped, dispatches,
@@ -70,8 +70,8 @@ class Task:
 class Worker:
     """A ``celery worker``, a ``sekali_worker``, ``manage.py dispatch`` or beat.
 
-    :param queues: the queues that it consumes now; none while it starts, reconnects, hangs or stops
-    :param parts: the names of its processes, if it is a ``sekali_worker`` on threads
+    :param queues: the queues that it consumes now, as its ``--queues`` names them; none while it
+        starts, reconnects, hangs or stops
     :param seen_at: None if the worker is known only from its claims
     :param is_lost: the worker holds claims that nobody renews
     :param is_foreign: the worker belongs to another deployment
@@ -84,7 +84,6 @@ class Worker:
     queues: tuple[str, ...] = ()
     pool: str = ""
     capacity: int = 0
-    parts: tuple[str, ...] = ()
     started_at: datetime | None = None
     seen_at: datetime | None = None
     dispatches: bool = False
@@ -104,8 +103,22 @@ class Worker:
         ending = "" if self.capacity == 1 else "es" if unit == "process" else "s"
         return f"{self.capacity:,} {unit}{ending}" if self.capacity else ""
 
+    @property
+    def places(self) -> set[tuple[Node.Role, str]]:
+        """The worker's queues, each as :func:`place_of` would return it."""
+        return {
+            (
+                Role.SEKALI_WORKER if name.startswith(QUEUE_PREFIX) else self.role,
+                name.removeprefix(QUEUE_PREFIX),
+            )
+            for name in self.queues
+        }
+
+    def queues_of(self, role: Node.Role) -> set[str]:
+        return {name for of, name in self.places if of == role}
+
     def serves(self, role: Node.Role, queue: str) -> bool:
-        return self.role == role and queue in self.queues and not self.is_foreign
+        return (role, queue) in self.places and not self.is_foreign
 
 
 def running() -> list[Worker]:
@@ -120,21 +133,10 @@ def _read() -> list[Worker]:
     deployments.refresh()
     rows = fetch_all(_NODES, {})
     found = _by_name([_of_node(row) for row in rows if row["is_live"]])
-    if (announced := _announced()) is not None:
-        for name, worker in found.items():
-            if worker.role == Role.SEKALI_WORKER:
-                heard = announced.pop(worker.name, Worker(name, worker.role))
-                found[name] = replace(worker, queues=heard.queues, parts=heard.parts)
-        found = announced | found
-
     claims: defaultdict[str, list[Row]] = defaultdict(list)
-    whole = {part: worker.name for worker in found.values() for part in worker.parts}
     batched = [kind.name for kind in registry.kinds() if kind.batch]
     for claim in fetch_all(_CLAIMS, {"batched": batched}, indexed=True):
-        name = whole.get(claim["worker"]) or str(claim["worker"])
-        parent = re.sub(r"-\d+@", "@", name)  # guess a process's worker: "w-2@host" is "w@host"
-        is_part = name not in found and parent in found and found[parent].role == Role.SEKALI_WORKER
-        claims[parent if is_part else name].append(claim)
+        claims[claim["worker"]].append(claim)
     last_rows = {row["name"]: row for row in rows}
     for name, held in claims.items():
         worker = found.get(name) or _of_claims(name, held, last_rows.get(name))
@@ -143,9 +145,10 @@ def _read() -> list[Worker]:
 
 
 def place_of(kind: str, stored_queue: str | None = None) -> tuple[Node.Role, str]:
-    """Return which sort of worker runs a task or operation, and in which queue.
+    """Return the sort and the name of the queue of a task or operation.
 
-    The queue is empty if only the broker knows it.
+    The sort is ``SEKALI_WORKER`` for an operation, although ``celery worker`` may read that queue
+    too. The name is empty if only the broker knows it.
     """
     if pulled := registry.find_pulled(kind):
         return Role.SEKALI_WORKER, pulled.queue
@@ -157,19 +160,21 @@ def place_of(kind: str, stored_queue: str | None = None) -> tuple[Node.Role, str
 
 
 def needed_roles() -> list[Node.Role]:
-    """Return which of ``celery worker`` and ``sekali_worker`` this project needs."""
+    """Return which sorts of queues this project needs workers for; see :func:`place_of`."""
     return sorted({place_of(kind.name)[0] for kind in registry.kinds()}) or [Role.SEKALI_WORKER]
 
 
 def how_to_start() -> str:
-    return " and ".join(map(command_for, needed_roles()))
+    return " and ".join(dict.fromkeys(map(command_for, needed_roles())))
 
 
 def command_for(role: Node.Role, *queues: str) -> str:
-    """Return the command line that starts a worker with this role."""
+    """Return the command line that starts a worker for queues of this sort."""
     option = f" --queues {shlex.quote(','.join(queues))}" if queues else ""
     if role == Role.CELERY_WORKER:
         return celery_command(f"worker{option}")
+    if not queues and (app := selection.application()):
+        return f"celery -A {_path_of(app)} worker"
     return f"manage.py sekali_worker{option}"
 
 
@@ -210,10 +215,11 @@ def running_deployments() -> set[str]:
 def _of_node(row: Row) -> Worker:
     copied = "deployment", "pool", "capacity", "started_at", "seen_at", "dispatches"
     is_bound = row["role"] != Role.SEKALI_WORKER  # operations belong to no deployment
+    hidden_prefix = QUEUE_PREFIX if row["role"] == Role.SEKALI_WORKER else ""
     return Worker(
         row["name"],
         Role(row["role"]),
-        queues=tuple(row["queues"]),
+        queues=tuple(name.removeprefix(hidden_prefix) for name in row["queues"]),
         is_foreign=is_bound and not deployments.is_ours(row["deployment"]),
         **{name: row[name] for name in copied},
     )
@@ -234,25 +240,6 @@ def _task(claim: Row) -> Task:
     return Task(claim["id"], claim["kind"], queue, claim["started_at"])
 
 
-def _announced() -> dict[str, Worker] | None:
-    """Return the workers that the lease server lists, or None if it is down or not needed."""
-    if Role.SEKALI_WORKER not in needed_roles():
-        return None
-    try:
-        processes = running_workers.workers()
-        capacities = running_workers.capacities(each.name for each in processes)
-    except LeaseUnavailable:
-        return None
-    found = []
-    for name, queues, seen_at in processes:
-        slots, _, whole = capacities.get(name, (0, 0, ""))
-        worker = Worker(name, Role.SEKALI_WORKER, "", tuple(sorted(queues)), "prefork", slots)
-        if whole:
-            worker = replace(worker, name=whole, pool="threads", parts=(name,))
-        found.append(replace(worker, seen_at=seen_at))
-    return _by_name(found)
-
-
 def _by_name(workers: list[Worker]) -> dict[str, Worker]:
     found: dict[str, Worker] = {}
     for worker in sorted(workers, key=lambda each: each.is_foreign):
@@ -266,7 +253,6 @@ def _by_name(workers: list[Worker]) -> dict[str, Worker]:
                 same,
                 queues=tuple(sorted({*same.queues, *worker.queues})),
                 capacity=same.capacity + worker.capacity,
-                parts=same.parts + worker.parts,
                 seen_at=min(filter(None, (same.seen_at, worker.seen_at))),
                 dispatches=same.dispatches or worker.dispatches,
             )

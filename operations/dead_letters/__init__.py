@@ -1,8 +1,6 @@
 """Dead letters: the dead calls, unreadable messages and drifts that need an operator.
 
 ======================  ======================================================================
-``recorder``            moves messages from the dead letter queue into the table
-``message_diagnosis``   tells why no worker could handle such a message
 ``drift``               records that our data and those of another service disagree
 ``groups``              counts the dead letters of each cause, and stores who looks after them
 ``blocked_operations``  finds what waits for a decision about a dead call

@@ -3,8 +3,8 @@
 A slow dependency thus cannot occupy the whole worker. Each call to the dependency needs one of a
 fixed number of *places*. A worker with several processes has a temporary file with one byte for
 each place, and a calling process locks one byte. The kernel releases the lock when the process
-ends, however it ends. The file also records when each place was taken. In a worker with threads,
-each process keeps its own places in memory.
+ends, however it ends. The file also records when each place was taken. A worker with threads keeps
+its places in memory.
 
 Unless the dependency has ``fail_fast``, an attempt that declares it keeps one place from its start
 to its end, and requests need none.
@@ -17,8 +17,8 @@ the default share, a worker with up to three processes or threads therefore has 
 and only the circuit breaker protects it. For the bulkhead to help, start more processes or threads,
 or separate workers for other queues.
 
-A project's own ``celery worker`` has a bulkhead only if ``share`` was given. There it limits only
-the tasks that can wait for a place, because any other task would fail for lack of one.
+Celery tasks have a bulkhead only if ``share`` was given. It limits only the tasks that can wait for
+a place, because any other task would fail for lack of one.
 """
 
 import fcntl
@@ -41,7 +41,7 @@ _STRIDE = 10_000
 #: How many seconds a call waits if the limit of simultaneous calls is reached. A call to the
 #: dependency that has run for longer than this counts as slow.
 MAX_WAIT = 0.2
-#: The default ``share`` of a dependency on ``sekali_worker``.
+#: The default ``share`` of a dependency, for operations.
 USUAL_SHARE = 0.75
 _POLL_INTERVAL = 0.01
 _TIME = struct.Struct("d")
@@ -52,23 +52,23 @@ class _Pool(NamedTuple):
     processes: int
     threads: int
     worker: str
-    is_projects: bool
+    runs_operations: bool
 
 
 #: The size and the lock file of this worker's pool, or None outside a worker.
 _pool: _Pool | None = None
 
 
-def set_pool(size: int, threads: int = 1, *, is_projects: bool = False) -> None:
+def set_pool(size: int, threads: int = 1, *, runs_operations: bool = True) -> None:
     """Prepare a worker's bulkheads. Call this before forking, so that the children inherit them.
 
     :param size: how many processes make attempts
     :param threads: how many attempts each process makes at once
-    :param is_projects: the worker is the project's own ``celery worker``
+    :param runs_operations: the worker reads a queue of operations
     """
     global _pool  # noqa: PLW0603
     with tempfile.TemporaryFile() as file:
-        _pool = _Pool(os.dup(file.fileno()), size, threads, _this_process(), is_projects)
+        _pool = _Pool(os.dup(file.fileno()), size, threads, _this_process(), runs_operations)
 
 
 def is_in_worker() -> bool:
@@ -100,7 +100,7 @@ class Bulkhead:
 
     @property
     def _share(self) -> float:
-        return self._given_share or (1 if _pool and _pool.is_projects else USUAL_SHARE)
+        return self._given_share or (USUAL_SHARE if _pool and _pool.runs_operations else 1)
 
     @property
     def places(self) -> int:
@@ -115,13 +115,16 @@ class Bulkhead:
         return math.ceil(round(whole * self._share, 6))
 
     @contextmanager
-    def place(self, holder: Hashable = None, *, can_wait: bool = True) -> Iterator[bool]:
+    def place(
+        self, holder: Hashable = None, *, is_task: bool = False, can_wait: bool = True
+    ) -> Iterator[bool]:
         """Count the block as one call to the dependency. Yield False if too many are running.
 
         :param holder: on threads, simultaneous calls with the same holder share one place
-        :param can_wait: if False, the call needs no place on the project's own ``celery worker``
+        :param is_task: the caller is no operation
+        :param can_wait: if False, a task needs no place
         """
-        if _pool is None or self._share >= 1 or (_pool.is_projects and not can_wait):
+        if _pool is None or self._share >= 1 or (is_task and not (can_wait and self._given_share)):
             yield True
             return
         if _pool.threads > 1:

@@ -36,7 +36,6 @@ from operations.database import (
 from operations.database.agenda import Agenda
 from operations.database.dedicated import accepts_connections
 from operations.dead_letters import groups
-from operations.dead_letters.recorder import Recorder
 from operations.dispatch import duties, helper_threads, stranded_calls
 from operations.dispatch.presence import Presence
 from operations.dispatch.trials import Trials
@@ -85,7 +84,7 @@ ON CONFLICT (id) DO UPDATE SET confirmed_at = excluded.confirmed_at
 class Dispatcher:
     """Makes rounds until it is told to stop.
 
-    :param broker: None if only the project's own Celery workers run calls
+    :param broker: None if this node wakes no workers for operations
     :param presence: keeps this node's row, and tracks database outages. Without it, expired claims
         are rescued at once, even just after an outage
     """
@@ -93,7 +92,6 @@ class Dispatcher:
     def __init__(self, broker: Broker | None, presence: Presence | None = None) -> None:
         self._broker, self._presence = broker, presence
         self._errors_logged = partial(_errors_logged, broker, presence)
-        self._dead_letter_recorder = broker and Recorder(broker)
         self._waker = broker and Waker(broker, self._errors_logged)
         self._trials = Trials()
         self._agenda = Agenda()
@@ -190,7 +188,6 @@ class Dispatcher:
         return None
 
     def _after_round(self) -> None:
-        self._every(0, self._record_dead_letters)
         self._every(0, groups.count_changes)
         self._every(ledger_totals.INTERVAL, ledger_totals.add_newest)
         interval = min(unknown_kinds.INTERVAL, conf.SEKALI_DEFER_LIMIT / 4)
@@ -288,10 +285,6 @@ class Dispatcher:
         # This step reads the dependencies' circuit breakers, which are on the lease server.
         helper_threads.run("the lease server", backlog.record_held_kinds)
 
-    def _record_dead_letters(self) -> None:
-        if self._dead_letter_recorder:
-            helper_threads.run(OWN_BROKER, self._dead_letter_recorder.record_if_due)
-
     def _end_delays(self) -> None:
         rows = outbox.end_delays(conf.SEKALI_DISPATCH_BATCH)
         self._has_more_sleepers = len(rows) >= conf.SEKALI_DISPATCH_BATCH
@@ -360,7 +353,7 @@ def _errors_logged(
     try:
         yield
     except BrokerUnavailable as error:
-        where = {"broker": conf.BROKER_URL} if broker else {}
+        where = {"broker": broker.address} if broker else {}
         log.warning("broker_unavailable", extra={"reason": str(error), **where})
         if presence:
             presence.step_back()

@@ -23,7 +23,6 @@ from operations.kinds import registry
 from operations.models import Node
 from operations.observability import traces
 from operations.states import deployments
-from sekali.conf import conf
 
 #: How often a process checks whether it must start or stop dispatching, in seconds.
 _TICK = 0.25
@@ -92,7 +91,7 @@ def _abilities(presence: Presence, broker: Broker | None) -> Iterator[str]:
     yield "duties " + _digest(sorted(duties.names()))
     yield from (f"deployment {name}" for name in deployments.served())
     if broker:
-        yield "broker " + _digest([conf.BROKER_URL.rpartition("@")[2], broker.prefix])
+        yield "broker " + _digest(broker.address)
     if presence.role == Node.Role.CELERY_WORKER:
         yield "unpickling"  # ending a call may require unpickling, which only Celery workers do
 

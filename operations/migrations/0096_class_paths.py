@@ -27,7 +27,6 @@ MOVES = {
         "celery.caller.separate"
     ],
     "operations.celery.calls.own_connection:NoFreeConnection": ["celery.tasks.own_connection"],
-    "operations.worker.threads.connection_pool:NotAdmitted": ["attempts.connection_pool"],
     "operations.dead_letters.skip_reasons:CannotReplay": ["dead_letters.obstacles"],
     "operations.bulk_actions.interventions:NotPossible": [
         "dead_letters.interventions",

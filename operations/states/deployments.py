@@ -44,6 +44,10 @@ _synonyms: list[set[str]] = []
 _addresses: ContextVar[list[str] | None] = ContextVar("addresses", default=None)
 
 
+def list_applications() -> list[Any]:
+    return list(applications)
+
+
 def name_for(address: str) -> str:
     """Return the deployment name for calls that this process sends to the broker at ``address``."""
     return conf.SEKALI_DEPLOYMENT or f"{connection.settings_dict['NAME']} on {address}"

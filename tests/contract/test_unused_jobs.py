@@ -8,10 +8,10 @@ from operations.bulk_actions.call_filter import CallFilter
 from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import AttemptTotal, Operation
-from operations.observability.running_workers import announce
 from tests.contract import feature
 from tests.contract.jobs import HOUR, change
 from tests.lab.accepting import operator
+from tests.lab.nodes import add_worker_for
 from tests.operations.admin.conftest import chief
 from tests.operations.dead_letters.pages import read
 
@@ -27,7 +27,7 @@ def ship(jobs):
     @jobs.declare()
     def ship(order: int) -> None: ...
 
-    announce("one", registry.queues())
+    add_worker_for(registry.queues())
     return ship
 
 

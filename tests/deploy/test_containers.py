@@ -15,7 +15,7 @@ import yaml
 from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.django_checks import PRODUCTION
-from operations.worker.child_watch import RECOVERY_PATIENCE
+from operations.celery.pulling.dedicated import RECOVERY_PATIENCE
 from sekali.conf import Conf
 from tests.deploy.container_image import FILE, Image, read_image
 from tests.lab.process import Process

@@ -11,9 +11,9 @@ import pytest
 import yaml
 
 from deploy.local import TREE
+from operations.celery.pulling.dedicated import RECOVERY_PATIENCE
 from operations.kinds import registry
 from operations.observability.metrics import METRICS
-from operations.worker.child_watch import RECOVERY_PATIENCE
 from sekali import env
 from sekali.conf import Conf, conf
 

@@ -21,7 +21,7 @@ from deploy.local import TREE, platform_commands
 from deploy.local.ports import HOST
 from deploy.local.private_files import private_directory
 from deploy.local.server_account import server_account
-from operations.worker.child_watch import RECOVERY_PATIENCE
+from operations.celery.pulling.dedicated import RECOVERY_PATIENCE
 from sekali.conf import Conf
 from tests.lab.certificates import readable_certificate
 from tests.lab.process import Process

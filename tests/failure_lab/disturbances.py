@@ -31,9 +31,9 @@ from tests.purchases.market import SKU
 from tests.sandbox.controls import SandboxControls
 
 _GARBAGE = (
-    Bad("bytes", "", b"\x00\xff\x00", {"task": KIND, "id": "x"}),
-    Bad("no task", "", b"[[], {}, {}]"),
-    Bad("unknown", "", b"[[], {}, {}]", {"task": "elsewhere.mail", "id": "y"}),
+    Bad("bytes", b"\x00\xff\x00", {"task": KIND, "id": "x"}),
+    Bad("no task", b"[[], {}, {}]"),
+    Bad("unknown", b"[[], {}, {}]", {"task": "elsewhere.mail", "id": "y"}),
 )
 #: ``basic.publish`` to the default exchange, which only the messages of operations use. A lost
 #: acknowledgement would be kept until the connection ends, and no network loses one and delivers

@@ -48,10 +48,9 @@ def test_a_module_that_has_nothing_to_do_with_sekali_is_skipped(
     assert discover(name, {f"{name}.py": text}, folder)[f"an_app.{name}"].startswith(error)
 
 
-def test_a_worker_logs_each_skipped_module_with_its_error(discover, monkeypatch, caplog):
+def test_a_worker_logs_each_skipped_module_with_its_error(discover, caplog):
     discover("tasks", {"tasks.py": MISSING})
-    monkeypatch.setenv("CELERY_SKIP_CHECKS", "1")
-    checks.exit_on_error()
+    checks.log_skipped_modules()
     (record,) = (record for record in caplog.records if record.levelname == "WARNING")
     assert (record.msg, record.skipped) == ("module_skipped", "an_app.tasks")
     assert record.reason == "ModuleNotFoundError: No module named 'a_missing_library'"

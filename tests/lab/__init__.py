@@ -30,7 +30,6 @@ These apps are installed by the setting ``EXTRA_APPS``:
 =====================  ================================================================
 ``scripted``           kinds of operation that do what their payload says
 ``newer_version``      a kind that only a newer version of the code has
-``plain_celery``       Celery without our transport and consumer
 ``without_guard``      takes one guard out of the platform
 =====================  ================================================================
 """

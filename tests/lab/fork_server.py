@@ -106,14 +106,7 @@ _PLATFORM = {
         "whitenoise.middleware",
     ),
     "dispatcher": ("django_redis.cache", "operations.management.commands.dispatch"),
-    "worker": (
-        "operations.management.commands.sekali_worker",
-        "operations.worker.child_watch",
-        "operations.worker.consumer",
-        "operations.worker.kind_tasks",
-        "operations.worker.startup",
-        "operations.worker.remote_control",
-    ),
+    "worker": ("operations.management.commands.sekali_worker", "operations.celery.pulling.startup"),
 }
 #: The largest request: arguments and environment as JSON.
 REQUEST_BYTES = 200_000

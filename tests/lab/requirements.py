@@ -97,7 +97,7 @@ CODE = {
     "C2": "operations/attempts/endings.py",
     "C3": "operations/dead_letters/review.py",
     "C4": "operations/states/dead_letters.py",
-    "C5": "operations/dead_letters/recorder.py",
+    "C5": "operations/diagnostics/flower.py",
     "D1": "locks/leases/lease.py",
     "D2": "locks/leases/fenced_update.py",
     "D3": "locks/leases/backends",

@@ -11,7 +11,7 @@ import sys
 from celery.worker.control import inspect_command
 from mysite.celery import app
 
-UNUSED = {"rest_framework", "drf_spectacular", "httpx", "operations.worker"}
+UNUSED = {"rest_framework", "drf_spectacular", "httpx"}
 
 @app.task(sekali={"resource": "order:{order}", "atomic": True})
 def loaded(order):

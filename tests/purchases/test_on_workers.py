@@ -10,8 +10,7 @@ from django.utils import timezone
 from deploy.local import platform_commands
 from locks.leases.process_identity import HOST
 from operations.broker import get_broker
-from operations.models import Attempt, Operation
-from operations.observability.running_workers import Capacity, capacities
+from operations.models import Attempt, Node, Operation
 from operations.states.messages import Envelope
 from purchases.gateway_dependency import PAYMENTS
 from purchases.models import Purchase
@@ -254,8 +253,7 @@ def test_purchases_on_threads_wait_for_the_gateway_without_a_connection(
     command = platform_commands.sekali_worker(stack.env, "threads", *options)
     stack.workers.append(stack.process(command, lambda worker: "ready." in worker.output()))
     stack.workers[0].start()
-    name, whole = (f"{part}@{HOST}" for part in ("threads-1", "threads"))
-    assert wait_until(lambda: capacities([name])) == {name: Capacity(8, 3, whole)}
+    wait_until(Node.objects.filter(name=f"threads@{HOST}", pool="threads", capacity=8).exists)
     market = Market.opened(sandbox)
 
     stack.sandbox.stop()

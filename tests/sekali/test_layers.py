@@ -14,9 +14,6 @@ CONTRACTS = tomllib.loads((TREE / "pyproject.toml").read_text())["tool"]["import
 ]
 #: What these modules may name above them, and why.
 ALLOWED = {
-    # These configure the application of ``sekali_worker``, which Celery loads before Django.
-    "sekali.celery": "operations.worker.",
-    "sekali.celery_settings": "operations.worker.",
     # Pytest loads this module in every run, and it loads the audit only for the flag.
     "sekali.pytest_plugin": "operations.faults.",
 }
@@ -98,13 +95,17 @@ def test_no_string_evades_the_layers():
             "function('operations.celery.child.task_claim:claim_of')",
             True,
         ),
-        ("operations.celery.checks", "import_string('operations.worker.flower.prepare')", True),
-        ("operations.worker.flower", "PATH = 'operations.http.schema:key_header'", True),
+        (
+            "operations.celery.checks",
+            "import_string('operations.diagnostics.flower.prepare')",
+            True,
+        ),
+        ("operations.celery.pulling.task", "PATH = 'operations.http.schema:key_header'", True),
         ("operations.kinds.drf", "import_module(f'operations.models.{name}')", True),
         ("locks.apps", "import_module('operations.states')", True),
-        ("sekali.celery", "instantiate('operations.admin.overview:Page')", True),
+        ("sekali.conf", "instantiate('operations.admin.overview:Page')", True),
         ("operations.apps", "function('operations.celery.child.task_claim:claim_of')", False),
-        ("operations.worker.consumer", "PATH = 'operations.worker.flower:prepare'", False),
+        ("operations.diagnostics.checks", "PATH = 'operations.diagnostics.flower:prepare'", False),
         ("operations.http.schema", "logs.get_logger('operations.api.schema')", False),
     ],
 )

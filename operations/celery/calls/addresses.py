@@ -64,7 +64,7 @@ def address_of(app: Any) -> str:
     waiting.
     """
     options = app.conf.broker_transport_options or {}
-    words = [";".join(sorted({_node(url) for url in urls_of(app) if url}))]
+    words = [nodes_of(urls_of(app))]
     words += [f"{name}={options[name]}" for name in _NAMESPACES if options.get(name)]
     if queues := options.get("predefined_queues"):
         # On SQS, only the queues' URLs tell one account or environment from another. Use a single
@@ -72,6 +72,10 @@ def address_of(app: Any) -> str:
         default = queues.get(app.conf.task_default_queue) or next(iter(queues.values()))
         words.append(f"queue={default.get('url')}")
     return " ".join(words)
+
+
+def nodes_of(urls: list[str]) -> str:
+    return ";".join(sorted({_node(url) for url in urls if url}))
 
 
 @lru_cache(maxsize=64)

@@ -95,7 +95,9 @@ def _timeouts(seconds: float) -> dict[str, Any]:
 
 
 @contextmanager
-def new_producer(app: Any, *, confirms: bool = False, timeout: float = TIMEOUT) -> Iterator[Any]:
+def new_producer(
+    app: Any, *, confirms: bool = False, timeout: float = TIMEOUT, insists: bool = False
+) -> Iterator[Any]:
     """Yield a producer on a new connection, and close the connection afterwards.
 
     A new connection declares its queues again. That matters because a broker that has lost messages
@@ -103,9 +105,13 @@ def new_producer(app: Any, *, confirms: bool = False, timeout: float = TIMEOUT) 
 
     :param confirms: wait for RabbitMQ to accept or reject each message
     :param timeout: seconds to wait for a response, unless the project has set its own timeouts
+    :param insists: use ``timeout`` even then
     """
     connection, address = app.connection_for_write(), addresses.address_of(app)
     connection.transport_options = _timeouts(timeout) | connection.transport_options
+    if insists:
+        connection.transport_options |= _timeouts(timeout)
+        connection.connect_timeout = min(connection.connect_timeout or timeout, timeout)
     if confirms:
         connection.transport_options["confirm_publish"] = True
     if (node := _last_node.get(address)) in connection.alt:

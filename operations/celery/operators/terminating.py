@@ -2,22 +2,22 @@
 
 from collections.abc import Callable
 from functools import partial
-from pkgutil import resolve_name
 from typing import Any
 
 from django.db import transaction
 
+from operations.broker import selection
 from operations.bulk_actions import interventions
 from operations.celery.calls import connections
 from operations.celery.operators.describing import Call
+from operations.celery.pulling import own_application
 from operations.celery.tasks import declaration, durability
 from operations.choices import State
 from operations.controls import workers
 from operations.controls.audit import Author
 from operations.kinds import registry
-from operations.models import Node, Operation
+from operations.models import Operation
 from operations.observability.redaction import redact
-from sekali.conf import conf
 
 #: Seconds to wait for the worker's reply.
 REPLY_TIME = 5
@@ -32,12 +32,8 @@ def worker_of(operation: Operation) -> str:
     return operation.claimed_by.partition("/")[0]
 
 
-def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
-    """Return why the call cannot be terminated and what to do instead, or "" if it can be.
-
-    :param ask_worker: if this process has remote control switched off, ask whether the worker has
-        it
-    """
+def obstacle(operation: Operation) -> str:
+    """Return why the call cannot be terminated and what to do instead, or "" if it can be."""
     if operation.state != State.RUNNING:
         return "It is not running."
     if (kind := registry.find(operation.kind)) is None:
@@ -45,8 +41,6 @@ def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
     if kind.compensates:
         return "A compensation must run to its end."
     name = worker_of(operation)
-    # Even a batch of one item cannot be terminated. The worker knows a batch by its message's id,
-    # which may be that of any other item.
     if kind.batch:
         return (
             "Its handler takes batches, so that would stop other items too. Cancel it, so that it "
@@ -56,28 +50,16 @@ def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
     if kind.task:
         restart += " A warm shutdown waits for the task, so kill the worker if the task hangs."
     for worker in workers.running():
-        is_celerys = worker.name == name and worker.role == Node.Role.CELERY_WORKER
-        if is_celerys and worker.pool in _UNSTOPPABLE:
+        # Sekali itself gives up an operation's attempt on a thread.
+        is_unstoppable = worker.pool in _UNSTOPPABLE if kind.task else worker.pool == "solo"
+        if worker.name == name and is_unstoppable:
             return f"Celery's {worker.pool} pool cannot stop a task. {restart}"
     app, _ = _address(operation)
     with app.connection_for_write() as broker:
         has_control = broker.transport.driver_type not in _WITHOUT_CONTROL
     if not (has_control and app.conf.worker_enable_remote_control):
         return f"Its worker has no remote control. {restart}"
-    if not (kind.task or conf.WORKER_REMOTE_CONTROL or (ask_worker and _obeys(app, name))):
-        return (
-            "That needs SEKALI_WORKER_REMOTE_CONTROL, which is off. "
-            f"Cancel it, and wait for the time limit or restart {name}."
-        )
     return ""
-
-
-def _obeys(app: Any, name: str) -> bool:
-    """Return whether the worker accepts remote control, tested by a ``revoke`` of no task ids."""
-    try:
-        return "ok" in _revoke(app, name, {"task_id": []})
-    except Exception:  # noqa: BLE001  (each transport has its own)
-        return False
 
 
 def _revoke(app: Any, name: str, order: dict[str, Any]) -> dict[str, Any]:
@@ -98,7 +80,7 @@ def terminate(
         worker is asked only after the commit, because it must be able to change the row
     :raises interventions.NotPossible: the text says why
     """
-    if why := obstacle(operation, ask_worker=True):
+    if why := obstacle(operation):
         raise interventions.NotPossible(why)
     if not interventions.apply("terminate", [operation.pk], author, reason):
         raise interventions.NotPossible("It has just ended.")
@@ -126,6 +108,6 @@ def _address(operation: Operation) -> tuple[Any, str]:
     """Return the application whose worker runs the call, and the call's task id in that worker."""
     if registry.get(operation.kind).task:
         return durability.app_of(declaration.tasks[operation.kind]), Call(operation).task_id
-    # Import Sekali's own Celery application only now, since a project with only tasks does not need
-    # it.
-    return resolve_name("sekali.celery:app"), str(operation.pk)
+    # The worker knows only the request of the turn; see ``pulling.wake_up.process_name()``.
+    request_id = operation.claimed_by.rpartition("/")[2].partition(".")[2][:36]
+    return selection.application() or own_application.get(), request_id

@@ -4,27 +4,25 @@
 """
 
 import inspect
-import os
 import re
 from collections.abc import Iterator
 from difflib import get_close_matches
 from string import Formatter
 from typing import Any
+from urllib.parse import urlsplit
 
 from django.conf import settings
 from django.core import checks
 from django.core.checks import CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import BaseCommand, SystemCheckError
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from locks.leases import marks
 from operations.kinds import registry
 from operations.kinds.cron import ambiguity
-from operations.kinds.kind import NO_LIMIT
 from operations.kinds.option_checks import templates_without_braces
 from operations.observability import logs
-from sekali import discovery, env, in_memory, lazy
+from sekali import discovery, env, lazy
 from sekali.conf import conf
 from sekali.database import require_postgres
 from sekali.middleware import installed
@@ -39,27 +37,13 @@ TAG = "operations"
 TAGS = (TAG, "locks")
 #: The tag of the checks for mistakes of set-up. They load the URLs, so it is not in ``TAGS``.
 _MISTAKES = "sekali"
+_BROKER_SCHEMES = "redis", "rediss", "sentinel", "sentinels", "unix", "amqp", "amqps", "memory"
 _OF_TASKS = "operations.celery.tasks.mistakes"
 
 
-def exit_on_error() -> None:
-    """Exit if a system check fails, as a management command does.
-
-    This raises ``SystemExit``, because Celery's programs would log any other exception and go on.
-    """
+def log_skipped_modules() -> None:
     for module, reason in discovery.skipped.items():
         log.warning("module_skipped", extra={"skipped": module, "reason": reason})
-    for each in in_memory.check_servers():
-        if not each.is_silenced():
-            about = {"check": each.id, "reason": each.msg, "hint": each.hint}
-            log.warning("system_check", extra=about)
-    if os.environ.get("CELERY_SKIP_CHECKS"):
-        return
-    exit_without_postgres()
-    try:
-        BaseCommand().check(tags=TAGS)
-    except SystemCheckError as error:
-        raise SystemExit(str(error)) from None
 
 
 def exit_without_postgres() -> None:
@@ -70,24 +54,8 @@ def exit_without_postgres() -> None:
 
 def check_order_of_timeouts(**_: Any) -> list[CheckMessage]:
     """Check that each timeout is shorter than the timeouts that would interrupt it."""
-    uses_rabbitmq = conf.BROKER_URL.startswith("amqp")
-    limits = [kind.time_limit for kind in registry.kinds() if kind.time_limit < NO_LIMIT]
-    time_limit = max(limits, default=0) if uses_rabbitmq else 0
     idle_timeout = conf.DATABASE_IDLE_IN_TRANSACTION_TIMEOUT
     problems = [
-        _check_below(
-            "operations.E001",
-            ("SEKALI_TIME_LIMIT", conf.SEKALI_TIME_LIMIT),
-            ("SEKALI_VISIBILITY_TIMEOUT", conf.SEKALI_VISIBILITY_TIMEOUT),
-            "After its visibility timeout Redis delivers a running Celery task again.",
-        ),
-        _check_below(
-            "operations.E008",
-            ("the longest time_limit", time_limit),
-            ("SEKALI_CONSUMER_TIMEOUT", conf.SEKALI_CONSUMER_TIMEOUT),
-            "After its consumer_timeout RabbitMQ closes the channel of a worker, although an "
-            "attempt is still running.",
-        ),
         _check_below(
             "operations.E002",
             ("SEKALI_SOFT_TIME_LIMIT", conf.SEKALI_SOFT_TIME_LIMIT),
@@ -138,12 +106,12 @@ def _check_below(
 
 
 def check_broker(**_: Any) -> list[CheckMessage]:
-    """Report an error if the broker's URL is invalid."""
-    try:
-        lazy.function("operations.broker.selection:class_path")(conf.BROKER_URL)
-    except ImproperlyConfigured as error:
-        return [Error(str(error), id="operations.E010")]
-    return []
+    """Report an error if the scheme of the broker's URL is unknown."""
+    if (scheme := urlsplit(conf.BROKER_URL).scheme) in _BROKER_SCHEMES:
+        return []
+    known = ", ".join(f"{name}://" for name in _BROKER_SCHEMES)
+    message = f"SEKALI_BROKER_URL has the scheme {scheme!r}. Choose from: {known}."
+    return [Error(message, id="operations.E010")]
 
 
 def check_middleware(**_: Any) -> list[CheckMessage]:

@@ -31,17 +31,17 @@ LONGEST_WAIT = 900
 
 
 def check_workers() -> Iterator[Finding]:
-    """Report a missing ``celery worker`` or ``sekali_worker``, if the project needs one."""
+    """Report that no worker runs the project's tasks, or its operations."""
     running = [each for each in workers.running() if not each.is_foreign]
     needed = workers.needed_roles()
     if Role.CELERY_WORKER in needed:
         yield from _check_celery_workers(running)
     if Role.SEKALI_WORKER in needed:
-        yield from _check_sekali_workers(running)
+        yield from _check_workers_of_operations(running)
 
 
 def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
-    if any(each.role == Role.CELERY_WORKER and each.queues for each in running):
+    if any(each.queues_of(Role.CELERY_WORKER) for each in running):
         return
     # If beat or a separate dispatcher is running, an autoscaler may have stopped all workers on
     # purpose, until the next call.
@@ -81,12 +81,12 @@ def _without_workers(
     return facts if any(each.dispatches for each in running) else (*facts, "no dispatcher")
 
 
-def _check_sekali_workers(running: list[workers.Worker]) -> Iterator[Finding]:
-    consumed = {name for each in running if each.role == Role.SEKALI_WORKER for name in each.queues}
+def _check_workers_of_operations(running: list[workers.Worker]) -> Iterator[Finding]:
+    consumed = {name for each in running for name in each.queues_of(Role.SEKALI_WORKER)}
     if not consumed:
         # A process that knows no durable task or operation only guesses that it needs this worker.
         cause = None if any(registry.kinds()) else mistakes.missing_application()
-        missing = "No sekali_worker is running. Other Celery workers don't run operations."
+        missing = "No worker reads the queues of operations."
         yield Finding(
             cause.msg if cause else missing,
             str(cause.hint) if cause else f"Start one: {workers.command_for(Role.SEKALI_WORKER)}",
@@ -137,8 +137,8 @@ def check_unserved_queues() -> Iterator[Finding]:
                 f"The queue {queue.name} has fallen behind. A call has waited there for {waited}.",
                 f"See what its workers are doing, or start another: {queue.start_command}",
                 "backlog",
-                # Without workers this is advice, since check_workers() reports a missing
-                # sekali_worker.
+                # Without workers this is advice, since check_workers() reports a missing worker
+                # for operations.
                 advice=queue.seconds < LONGEST_WAIT or not queue.workers,
                 subject=falls_behind,
             )

@@ -18,14 +18,11 @@ from locks.database import database_alias
 from locks.leases.backends.valkey.server import server_for
 from locks.sentinel import client_for, place_of
 from operations.broker import get_broker
-from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
-from operations.broker.redis import connect
 from operations.celery.calls import connections
+from operations.controls import workers
 from operations.controls.needed_servers import needs_own_broker, uses_cache, uses_redis
 from operations.diagnostics.checks import TAGS
 from operations.diagnostics.doctor.finding import BROKER, DATABASE, Finding
-from operations.kinds import registry
-from operations.observability.running_workers import capacities, queues_by_worker
 from sekali.conf import conf
 from sekali.database import sql_cursor
 from sekali.in_memory import check_servers, is_in_memory
@@ -83,17 +80,19 @@ def check_database() -> Iterator[Finding]:
 
 def check_worker_connections() -> Iterator[Finding]:
     """Warn if the workers, once busy, could use up most of PostgreSQL's connections."""
-    if not needs_own_broker():
-        return
-    needed = sum(each.connections for each in capacities(queues_by_worker()).values())
+    # A child that runs operations has one connection for its attempt, and one for heartbeats.
+    needed = sum(
+        2 * each.capacity
+        for each in workers.running()
+        if each.pool == "prefork" and each.queues_of(workers.Role.SEKALI_WORKER)
+    )
     with sql_cursor() as cursor:
         cursor.execute(_CONNECTIONS)
         _, most, _ = cursor.fetchone() or (0, 1, False)
     if needed > MOST_CONNECTIONS * most and not conf.DATABASE_POOLED:
         yield Finding(
             f"Busy workers open up to {needed:,} of {most:,} connections to PostgreSQL.",
-            "Unless they connect through PgBouncer, raise max_connections, or lower --concurrency "
-            "or --connections.",
+            "Unless they connect through PgBouncer, raise max_connections, or lower --concurrency.",
             advice=True,
         )
 
@@ -155,7 +154,7 @@ def check_broker() -> Iterator[Finding]:
     get_broker().ping()
     if not _is_broker_redis():
         return
-    with connect(conf.BROKER_URL) as client:
+    with client_for(conf.BROKER_URL, socket_timeout=2, socket_connect_timeout=2) as client:
         policy = _memory(client).get("maxmemory_policy")
         reason = connections.why_no_writes(client)
     if reason:
@@ -230,19 +229,6 @@ def _memory(client: Any) -> dict[str, Any]:
         return {}
 
 
-def check_queues() -> Iterator[Finding]:
-    """Check that each queue on Sekali's own broker exists with the declared arguments."""
-    if not needs_own_broker():
-        return
-    for queue in (*registry.queues(), HOUSEKEEPING, DEAD_LETTER):
-        if fault := get_broker().fault_of(queue):
-            yield Finding(
-                f"The queue {queue} cannot be used. {fault}",
-                f"Delete {get_broker().prefix}{queue} in the broker if it exists, and restart the "
-                "workers. They declare it, and the dispatcher sends its messages again.",
-            )
-
-
 def check_cache() -> Iterator[Finding]:
     """Check that the cache responds, and that its entries are verified and not bypassed."""
     totals = shared_totals() if uses_cache() or (conf.CACHE_URL and uses_redis()) else {}
@@ -298,7 +284,7 @@ def _lease_server_time() -> float:
 
 
 def _broker_time() -> float:
-    with connect(conf.BROKER_URL) as client:
+    with client_for(conf.BROKER_URL, socket_timeout=2, socket_connect_timeout=2) as client:
         seconds, microseconds = client.time()
     return int(seconds) + int(microseconds) / 1e6
 

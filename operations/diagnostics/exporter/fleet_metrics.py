@@ -2,7 +2,6 @@
 
 from collections import Counter
 
-from operations.broker.queue_names import HOUSEKEEPING
 from operations.celery.beat import entries as beat
 from operations.controls import unknown_outcomes, workers
 from operations.controls.workers import Role
@@ -28,9 +27,6 @@ def consumers() -> Samples:
             # Both sorts of worker may have a queue of this name. Keep the first, since statuses()
             # puts a queue without workers first.
             served.setdefault(queue.name, (len(queue.workers), queue.capacity))
-    if Role.SEKALI_WORKER in workers.needed_roles():
-        sizes = [each.capacity for each in running if each.serves(Role.SEKALI_WORKER, HOUSEKEEPING)]
-        served.setdefault(HOUSEKEEPING, (len(sizes), sum(sizes)))
     for name, (count, slots) in served.items():
         yield Sample(metrics.CONSUMERS, count, (name,))
         yield Sample(metrics.SLOTS, slots, (name,))

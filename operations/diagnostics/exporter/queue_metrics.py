@@ -1,4 +1,4 @@
-"""The queues of Sekali's own broker, and those of the project's Celery."""
+"""The lengths of the brokers' queues, for operations and for Celery tasks."""
 
 from collections import Counter
 from contextlib import ExitStack
@@ -6,7 +6,6 @@ from functools import cache
 from typing import Any
 
 from operations.broker import get_broker
-from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
 from operations.celery.calls import addresses, connections, refusals
 from operations.controls import backlog
 from operations.controls.needed_servers import needs_own_broker
@@ -24,10 +23,11 @@ def queues() -> Samples:
     """Yield each queue's length, adding up queues of the same name on different brokers."""
     lengths: Counter[str] = Counter()
     if needs_own_broker():
-        for queue in (*registry.queues(), HOUSEKEEPING, DEAD_LETTER):
-            lengths[queue] = get_broker().count_ready(queue)
+        get_broker().ping()
     else:
         connections.ping_all()
+    for queue in registry.queues():
+        lengths[queue] = get_broker().count_ready(queue)
     apps = [app for app in list(deployments.applications) if not app.conf.task_always_eager]
     for address, app in {addresses.address_of(app): app for app in apps}.items():
         try:

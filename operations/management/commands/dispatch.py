@@ -15,6 +15,7 @@ from operations.diagnostics.checks import TAGS, exit_without_postgres
 from operations.diagnostics.checks.refused_servers import log_refusals
 from operations.dispatch.presence import Presence, name_for
 from operations.dispatch.turns import take_turns
+from operations.kinds import registry
 from operations.models import Node
 from operations.observability.liveness import show_life
 from operations.observability.readiness import tell_ready
@@ -37,9 +38,9 @@ def dispatch(presence: Presence) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         # Set the event in a thread, since the interrupted ``wait()`` may hold the event's lock.
         signal.signal(number, lambda *_: threading.Thread(target=stop.set).start())  # noqa: TID251
-    session.configure("dispatcher")
+    session.configure_dispatcher()
     log_refusals(besides=() if needs_own_broker() else ("BROKER_URL",))
-    broker = get_broker() if needs_own_broker() else None
+    broker = get_broker() if registry.queues() or needs_own_broker() else None
     tell_ready()
 
     def between_rounds(pause: float) -> bool:

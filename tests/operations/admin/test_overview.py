@@ -15,8 +15,8 @@ from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.http import tokens
 from operations.kinds import registry
 from operations.models import ApiToken, Operation
-from operations.observability.running_workers import Capacity, announce
 from tests.lab.accepting import accept, backlog
+from tests.lab.nodes import add_worker_for
 from tests.operations.dead_letters.dead import KIND, dead_letter, succeed
 from tests.operations.dead_letters.pages import read
 from tests.operations.states.steps import claim
@@ -72,7 +72,7 @@ def test_problems_come_first_and_link_to_the_runbook(chief):
 @pytest.mark.quick
 def test_a_kind_is_healthy_only_when_it_is(supplier_fails):
     assert symptoms() == ["no worker"]
-    announce("one", registry.queues())
+    add_worker_for(registry.queues())
     assert symptoms() == symptoms("inventory.sync") == []
     dead_letter()
     supplier_fails()
@@ -82,7 +82,7 @@ def test_a_kind_is_healthy_only_when_it_is(supplier_fails):
 
 def test_the_pages_work_without_redis(chief, locks):
     locks.kill()
-    assert "No sekali_worker is running" in read(chief, f"{ADMIN}overview/")
+    assert "No worker reads the queues of operations" in read(chief, f"{ADMIN}overview/")
     assert "No worker is running" in read(chief, f"{ADMIN}worker/")
 
 
@@ -93,22 +93,22 @@ def test_workers_show_their_queues_and_current_work(chief):
         claim(id)
         Operation.objects.filter(pk=id).update(claimed_by=f"{name}/7")
     Operation.objects.filter(pk=ids["gone@host"]).update(due_at=Now() - timedelta(minutes=1))
-    announce("alive@host", ["mail", "reports"])
+    add_worker_for(["mail", "reports"], "alive@host")
     alive, gone = read(chief, f"{ADMIN}worker/").split("gone@host")
     assert all(text in alive for text in ("mail, reports", str(ids["alive@host"])))
     assert all(text in gone for text in ("no heartbeat", str(ids["gone@host"])))
 
 
-def test_the_processes_of_a_worker_on_threads_are_one_row(chief, monkeypatch):
+def test_a_worker_shows_its_pool(chief, monkeypatch):
     monkeypatch.setattr("operations.controls.workers.TASKS_SHOWN", 1)
-    announce("forks@host", ["mail"], Capacity(4, 8))
-    for name in ("waits-1@host", "waits-2@host"):
-        announce(name, ["mail"], Capacity(50, 12, part_of="waits@host"))
+    add_worker_for(["mail"], "forks@host", capacity=4)
+    add_worker_for(["mail"], "waits@host", pool="threads", capacity=100)
+    for name in ["waits@host"] * 2:
         claim(id := accept(publish=False))
         Operation.objects.filter(pk=id).update(claimed_by=f"{name}/7")
     forks, threads = read(chief, f"{ADMIN}worker/").split("waits@host")
     assert all(text in forks for text in ("4 processes", "0 of 4"))
-    expected = ("100 threads in waits-1@host, waits-2@host", "2 of 100", "and 1 more")
+    expected = ("100 threads", "2 of 100", "and 1 more")
     assert all(text in threads for text in expected)
     assert "no heartbeat" not in threads
 

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from operations.attempts import soft_time_limit
-from operations.worker.threads.connection_pool import NotAdmitted, Pool, Use
+from operations.celery.pulling.threads.connection_pool import NotAdmitted, Pool, Use
 from tests.lab.waiting import wait_until
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ from django.utils import timezone, translation
 from psycopg import IsolationLevel
 
 from operations import Refused, operation
-from operations.attempts.session import Session, configure
+from operations.attempts.session import Session
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, failures, sql, write, written
@@ -351,9 +351,8 @@ def test_without_a_query_hooks_still_follow_the_commit(as_worker, dry):
 
 
 @pytest.mark.parametrize("options", [{}, {"application_name": "shop"}])
-def test_the_dispatcher_of_a_worker_has_its_own_name_or_the_projects(as_worker, options):
-    as_worker(**options)
-    configure("dispatcher")
+def test_a_dispatcher_has_its_own_name_or_the_projects(as_worker, options):
+    as_worker("dispatcher", **options)
     assert sql("SHOW application_name") == options.get("application_name", "sekali-dispatcher")
 
 

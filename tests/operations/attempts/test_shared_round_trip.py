@@ -14,11 +14,11 @@ from operations import operation
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.celery.caller import hooks
+from operations.celery.pulling import turn as pulling
 from operations.database.prepared import Plans
 from operations.kinds import registry
 from operations.models import Attempt, Heartbeat, KindControl, Operation
 from operations.states import candidates, next_up
-from operations.worker import pulling
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import elsewhere, failures, row, sql, write, written
 

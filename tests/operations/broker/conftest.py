@@ -1,21 +1,16 @@
 """Runs the same tests on Redis and on RabbitMQ."""
 
-import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 
 import pytest
-from amqp.exceptions import NotFound
 from django.conf import LazySettings
 
 from deploy.local.server_account import server_account
-from operations.broker import get_broker, selection
-from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
-from operations.broker.rabbitmq import RabbitBroker
-from operations.kinds import registry
+from operations.broker import get_broker
+from operations.broker.messages import queue_name
 from operations.models import Operation
-from sekali.celery_settings import PREFIX
 from tests.lab.accepting import accept
 from tests.lab.fixtures import make_available
 from tests.lab.processes import Stack
@@ -23,11 +18,6 @@ from tests.lab.rabbitmq import RabbitServer, rabbitmq
 from tests.lab.services import Lab, ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, Bad
-
-
-def task_queues() -> list[str]:
-    """Also those of kinds that a test has registered since."""
-    return [*registry.queues(), HOUSEKEEPING]
 
 
 @dataclass
@@ -45,10 +35,10 @@ class Platform:
         """Put a message into a queue, unchanged."""
         if isinstance(self.server, ValkeyServer):
             with self.server.client() as client:
-                client.lpush(PREFIX + queue, bad.as_item)
+                client.lpush(queue_name(queue), bad.as_item)
             return
         with self.server.connect() as connection:
-            bad.publish(connection.channel(), PREFIX + queue)
+            bad.publish(connection.channel(), queue_name(queue))
 
     def count_ready(self, queue: str) -> int:
         """Messages that wait in a queue."""
@@ -74,33 +64,17 @@ def _the_rabbit(lab: Lab, session: pytest.Session) -> RabbitServer:
 
 @pytest.fixture
 def rabbit_server(request: pytest.FixtureRequest, lab: Lab) -> RabbitServer:
-    """A running RabbitMQ without the queues of earlier tests, whose arguments may differ.
-
-    Sekali's own queues stay, because they are always the same and take long to declare.
-    """
+    """A running RabbitMQ without the queues of earlier tests, whose arguments may differ."""
     server = _the_rabbit(lab, request.session)
     server.recover()
-    server.delete_queues(keep=[PREFIX + name for name in (*task_queues(), DEAD_LETTER)])
+    server.delete_queues(keep=[])
     return server
 
 
-def empty(server: RabbitServer) -> None:
-    """Make the server run with all queues, and no messages in them."""
-    make_available(server)
-    # The connections of this process remember which queues they have declared in earlier tests.
-    if used := selection._brokers.pop((os.getpid(), server.url), None):
-        used._pool.force_close_all()
-    queues = [*task_queues(), DEAD_LETTER]
-    on_server = [PREFIX + name for name in queues]
-    try:
-        server.flush(on_server)
-    except NotFound:
-        with server.connect() as connection:
-            channel = connection.channel()
-            for name in queues:
-                RabbitBroker(server.url).declare(channel, name)
-        server.settle()
-        server.flush(on_server)
+def declare(server: RabbitServer, queue: str = KIND) -> None:
+    """Create an operation's queue as the shop's workers do. Publishers declare nothing."""
+    with server.connect() as connection:
+        connection.channel().queue_declare(queue_name(queue), durable=True, auto_delete=False)
 
 
 @pytest.fixture(params=["redis", pytest.param("rabbitmq", marks=pytest.mark.slow)])
@@ -118,7 +92,8 @@ def platform(
         server = request.getfixturevalue("broker")
     else:
         rabbit: RabbitServer = request.getfixturevalue("rabbit_server")
-        empty(rabbit)
+        make_available(rabbit)
+        declare(rabbit)
         server = rabbit
     settings.SEKALI_BROKER_URL = server.url
     # The end of a test's name has its parameters, and each case needs a directory of its own.

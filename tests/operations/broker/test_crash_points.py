@@ -15,7 +15,6 @@ from django.db import connection
 
 from operations.broker import BrokerUnavailable
 from operations.http.tokens import issue
-from operations.models import DeadLetter
 from tests.lab.accepting import accept
 from tests.lab.crash import Crash
 from tests.lab.outcome import expect_done_once
@@ -23,7 +22,7 @@ from tests.lab.process import Process
 from tests.lab.suites import in_ci_on
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.lab.without_tls import WITHOUT_TLS
-from tests.operations.broker.bad_messages import KIND, Bad
+from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import Platform
 
 pytestmark = [
@@ -35,8 +34,7 @@ pytestmark = [
 CHILD = ("claim.made", "lease.acquired", "handler.returned", "settle.committed", "attempt.over")
 DISPATCHER = ("dispatch.taken", "dispatch.published")
 API = ("accept.stored", "accept.published")
-RECORDER = ("letters.read", "letters.stored")
-#: The broker knows no more of an attempt than that its message is not acknowledged. So in CI
+#: The broker knows no more of an attempt than that its message was delivered. So in CI
 #: RabbitMQ gets only the first and the last point. ``attempts/test_crash_points.py`` has all.
 ENDS = (CHILD[0], CHILD[-1])
 
@@ -49,7 +47,7 @@ def revive(process: Process) -> None:
 
 
 def drained(platform: Platform) -> None:
-    wait_until(lambda: platform.count_ready(KIND) == 0 and platform.count_ready("dead_letter") == 0)
+    wait_until(lambda: platform.count_ready(KIND) == 0)
 
 
 @pytest.mark.in_ci("rabbitmq")
@@ -84,7 +82,7 @@ def test_workers_are_killed(platform: Platform, points: tuple[str, ...]) -> None
 
 @in_ci_on("redis")
 def test_dispatchers_are_killed(platform: Platform) -> None:
-    """While they send messages, record dead letters, and rescue."""
+    """While they send messages and rescue."""
     crash = Crash(platform.stack)
     platform.stack.start(apis=0, sandbox=False)
     dispatcher = platform.stack.dispatchers[0]
@@ -95,12 +93,6 @@ def test_dispatchers_are_killed(platform: Platform) -> None:
         crash.wait(point)
         revive(dispatcher)
         expect_done_once(ids)
-    for n, point in enumerate(RECORDER):
-        crash.arm(point)
-        platform.send(Bad("garbage", "NoTask", b"%d" % n))
-        crash.wait(point)
-        revive(dispatcher)
-        wait_until(lambda n=n: DeadLetter.objects.count() == n + 1, timeout=20)  # type: ignore[misc]
     crash.arm("rescue.committed")
     crash.arm("lease.acquired", "kill-parent")
     ids.append(accept(KIND, on="r", label="x"))

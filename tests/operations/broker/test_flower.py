@@ -4,28 +4,30 @@ import httpx
 import pytest
 
 from deploy.local.ports import HOST
-from operations.broker.queue_names import DEAD_LETTER
-from tests.lab.accepting import accept
+from tests.lab.accepting import accept, owner
 from tests.lab.processes import FLOWER_LOGIN, answers
 from tests.lab.waiting import wait_until
-from tests.operations.broker.bad_messages import KIND, everywhere
+from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import Platform
+from tests.operations.dead_letters.dead import many_dead_letters
 from tests.operations.worker.guest_project import django, run, start
 
 
 @pytest.mark.in_ci("redis")
+@pytest.mark.req("C5")
 def test_flower_shows_the_length_of_each_queue(platform: Platform) -> None:
     """Also that of dead letters; without a plugin of the broker, and while no worker runs."""
     url = platform.stack.add_flower()
     for _ in range(3):
         accept(KIND)
-    for bad in everywhere()[:2]:
-        platform.send(bad, DEAD_LETTER)
-    wait_until(lambda: platform.count_ready(DEAD_LETTER) == 2)
+    many_dead_letters(2, owner())
     answer = httpx.get(f"{url}/api/queues/length", auth=FLOWER_LOGIN, timeout=60)
     lengths = {queue["name"]: queue["messages"] for queue in answer.json()["active_queues"]}
-    assert {name: length for name, length in lengths.items() if length} == {KIND: 3, DEAD_LETTER: 2}
-    assert lengths.keys() >= {"purchases.purchase", "housekeeping"}
+    assert {name: length for name, length in lengths.items() if length} == {
+        KIND: 3,
+        "dead_letter": 2,
+    }
+    assert lengths.keys() >= {"purchases.purchase", "celery"}
 
 
 @pytest.mark.release

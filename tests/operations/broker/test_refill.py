@@ -7,7 +7,7 @@ from tests.lab.accepting import backlog
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND
-from tests.operations.broker.conftest import Platform, empty
+from tests.operations.broker.conftest import Platform, declare
 
 pytestmark = pytest.mark.slow
 
@@ -25,12 +25,11 @@ def test_a_backlog_is_sent_again(platform: Platform) -> None:
         # Deleting a virtual host takes many steps, unlike the loss of a disk.
         platform.stack.dispatchers[0].stop()
         platform.server.wipe()
+        declare(platform.server)
         platform.stack.dispatchers[0].cont()
     else:
         platform.server.flush()
     wait_until(lambda: 0 < ready(platform) < 10)
-    if isinstance(platform.server, RabbitServer):
-        empty(platform.server)
 
 
 def ready(platform: Platform) -> int:

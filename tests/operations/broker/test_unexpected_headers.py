@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from operations.models import Attempt, DeadLetter, Operation
+from operations.models import Attempt, Operation
 from tests.lab.accepting import accept
 from tests.lab.process import members
 from tests.lab.waiting import wait_until
@@ -44,7 +44,7 @@ EMBEDDED: list[dict[str, Any]] = [
 
 def message(id: uuid.UUID, embed: object, headers: dict[str, Any]) -> Bad:
     made = message_of(id).headers | headers
-    return Bad("strange", "NoSuchOperation", json.dumps([[str(id)], {}, embed]).encode(), made)
+    return Bad("strange", json.dumps([[str(id)], {}, embed]).encode(), made)
 
 
 def strange() -> list[tuple[object, dict[str, Any]]]:
@@ -62,14 +62,3 @@ def test_unexpected_headers_have_no_effect(platform: Platform) -> None:
         wait_until(Operation.objects.filter(pk=id, state="done").exists)
     assert Attempt.objects.count() == len(strange())
     assert members(platform.stack.workers[0]) == before
-
-
-@pytest.mark.release
-def test_messages_without_an_operation_do_not_fill_the_worker(platform: Platform) -> None:
-    """Each is acknowledged or rejected, also if there are more than the worker can hold."""
-    platform.stack.start(apis=0, sandbox=False, dispatchers=0)
-    for embed, headers in strange():
-        platform.send(message(uuid.uuid4(), embed, headers))
-    platform.works(timeout=20)
-    platform.stack.add_dispatcher()
-    wait_until(lambda: DeadLetter.objects.count() == len(strange()), timeout=20)

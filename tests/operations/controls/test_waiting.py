@@ -16,10 +16,10 @@ from operations import operation
 from operations.controls import kind_controls
 from operations.diagnostics.figures import waiting
 from operations.models import Operation
-from operations.observability.running_workers import announce
 from operations.states import deferral, unknown_kinds
 from operations.states.ending_types import Defer
 from tests.lab.accepting import accept, operator
+from tests.lab.nodes import add_worker_for
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.states.steps import claim
 
@@ -71,7 +71,7 @@ def test_its_kind_is_paused_or_limited() -> None:
     ]
     control(rate=None, max_running=2)
     assert why(id) == [NO_WORKER]
-    announce("one", [KIND])
+    add_worker_for([KIND])
     assert why(id) == ["no worker has been free for it yet"]
     unknown_kinds.postpone(id, KIND)
     assert why(id) == ["a worker on its queue does not know its kind"]

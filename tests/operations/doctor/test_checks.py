@@ -24,11 +24,11 @@ from operations.diagnostics.doctor import examine, servers, work
 from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, Operation
-from operations.observability.running_workers import Capacity, announce
 from operations.python_api.handles import Handle
 from operations.states import dead_letters
 from sekali.conf import conf
 from tests.lab.accepting import accept, operator
+from tests.lab.nodes import add_worker_for
 from tests.operations.attempts.running import attempt
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.dead_letters.runs import start
@@ -45,7 +45,7 @@ def too_few_connections(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def a_large_worker(_):
-    announce("large-1@host", ["mail"], Capacity(5000, 5000, part_of="large@host"))
+    add_worker_for(["mail"], "large@host", capacity=2500)
 
 
 def a_missing_migration(monkeypatch: pytest.MonkeyPatch) -> None:

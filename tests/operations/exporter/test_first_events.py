@@ -12,7 +12,6 @@ from operations.dead_letters import drift
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
-from tests.operations.broker.bad_messages import DEAD_QUEUE
 from tests.operations.exporter.scrape import Scrape, count_apart
 
 pytestmark = pytest.mark.release
@@ -63,8 +62,8 @@ def test_no_series_of_an_alert_begins_with_its_first_events(stack: Stack) -> Non
     accept(SPLIT, script=["dependency", "ok"])
     accept(SPLIT, script=["payload"])
     drift.report(LOCAL, "Differs", "a subject", "a message")
-    with stack.lab.broker.client() as client:
-        client.lpush(DEAD_QUEUE, *(b"no message %d" % number for number in range(3)))
+    for _ in range(3):
+        accept(SPLIT, script=["payload"])
 
     def events() -> list[float]:
         scrape = Scrape(url)

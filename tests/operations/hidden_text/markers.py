@@ -13,11 +13,10 @@ from django.db.models.functions import Now
 from locks import Lease, leased
 from locks.models import InvalidationRecord
 from operations import NotReady, Refused, current_claim, operation, testing
-from operations.broker.interface import DeadMessage
 from operations.bulk_actions import call_filter, interventions, letter_filter, runs
 from operations.controls import audit
 from operations.controls.audit import Author
-from operations.dead_letters import access, recorder
+from operations.dead_letters import access
 from operations.models import DeadLetter, Operation, OwnerQuota, StoredSchedule, UnreportedSuccess
 from operations.schedules import declared
 from tests.operations.dead_letters.dead import advance
@@ -135,7 +134,15 @@ def _others(author, stack):
     audit.record(author, "lease.release", "lease:login:zqreleased", reason="stuck")
     InvalidationRecord.objects.create(key="profile:zqcachekey", recorded_at=Now(), due_at=Now())
     OwnerQuota.objects.create(owner_id=author.user, kind="shop.crash")
-    recorder._record(DeadMessage("1", b"zqbody", "celery", why="zqwhy"))
+    DeadLetter.objects.create(
+        body=b"zqbody",
+        queue="celery",
+        message_id="1",
+        category="unroutable",
+        error_type="NoTask",
+        message="The message names no task. (zqwhy)",
+        signature="0" * 64,
+    )
     UnreportedSuccess.objects.create(
         operation_id=Operation.objects.filter(state="done").earliest("pk").pk,
         kind="celery:shop.greet",

@@ -3,7 +3,6 @@
 import pytest
 
 from operations import operation
-from operations.broker import get_broker
 from operations.models import Operation
 from tests.lab.waiting import wait_until
 
@@ -11,9 +10,8 @@ PROJECT = {"DJANGO_SETTINGS_MODULE": "tests.operations.worker.pulling.settings"}
 
 
 @pytest.fixture
-def job(stack, monkeypatch):
+def job(stack):
     """Lets this process enqueue the kind of the project."""
-    monkeypatch.setattr(get_broker(), "prefix", "sekali.")
 
     @operation("pulling.job")
     def job(action: str = ""): ...

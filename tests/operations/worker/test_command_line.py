@@ -10,8 +10,6 @@ from tests.operations.worker.celery_command import celery, run_celery
 
 pytestmark = pytest.mark.slow
 
-KIND = "scripted.local"
-
 
 @pytest.mark.req("H6")
 def test_the_commands_for_operators_reach_a_worker(stack: Stack) -> None:
@@ -21,8 +19,6 @@ def test_the_commands_for_operators_reach_a_worker(stack: Stack) -> None:
     # With a destination the command ends when this worker has answered.
     worker = ("--timeout", "20", "--destination", f"worker-1@{socket.gethostname()}")
     assert "1 node online" in celery(stack, "inspect", "ping", *worker)
-    limit = ("rate_limit", KIND, "100/s")
-    assert "new rate limit set" in celery(stack, "control", *limit, *worker)
     shown = [
         celery(stack, "report"),
         celery(stack, "inspect", "report", *worker),
@@ -32,13 +28,12 @@ def test_the_commands_for_operators_reach_a_worker(stack: Stack) -> None:
     passwords = [password for url in urls if (password := urlsplit(url).password)]
     assert len(passwords) == len(urls)
     for text in shown:
-        assert "task_acks_late" in text or "software ->" in text
+        assert "worker_prefetch_multiplier" in text or "software ->" in text
         assert not [password for password in passwords if password in text]
 
 
-@pytest.mark.parametrize("pool", ["solo", "threads"])
-def test_a_pool_that_is_not_of_processes_is_refused(stack: Stack, pool: str) -> None:
-    """Without processes there are no hard time limits and no rescue."""
-    done = run_celery(stack, "worker", "--pool", pool)
+def test_a_pool_of_greenlets_is_refused_for_operations(stack: Stack) -> None:
+    """Their time limits could not be enforced."""
+    done = run_celery(stack, "worker", "--pool=gevent", "--queues=sekali.op.scripted.local")
     assert done.returncode != 0
     assert "--pool=prefork" in done.stdout + done.stderr

@@ -5,7 +5,7 @@ from django.utils import timezone
 
 from locks.leases.held_leases import held_leases
 from locks.leases.process_identity import HOST
-from operations.observability.running_workers import workers
+from operations.controls import workers
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
@@ -22,11 +22,11 @@ def test_a_lease_shows_the_worker_that_holds_it(stack: Stack) -> None:
     assert seen.owner.startswith(f"{id}:")
     assert seen.pid in {child.pid for child in stack.workers[0].children()}
     assert f"worker-1@{HOST}" in stack.manage("leases")
-    (listed,) = wait_until(workers)
+    (listed,) = wait_until(lambda: [each for each in workers.running() if each.queues])
     assert (listed.name, "scripted.local" in listed.queues) == (seen.process, True)
-    assert listed.last_seen <= timezone.now()
+    assert listed.seen_at <= timezone.now()
     stack.workers[0].terminate()
-    assert workers() == []
+    assert workers.running() == []
 
 
 def test_other_processes_are_named_by_their_role(stack: Stack) -> None:

@@ -2,48 +2,18 @@
 
 import os
 import signal
-import subprocess
-import sys
 
 import pytest
 
-from deploy.local import TREE
 from operations.models import Attempt, Operation
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
-from tests.lab.waiting import PATIENCE, wait_until
+from tests.lab.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
 KILLS = 3
-#: Runs the event loop by hand, so that one poll reports the end of every child.
-DIE_TOGETHER = """
-import django, psutil
-from kombu.asynchronous import Hub
-from tests.lab.waiting import wait_until
-
-django.setup()
-from operations.worker.prefork import Pool
-
-def after_a_poll(condition):
-    wait_until(lambda: hub.run_once() or condition())
-
-hub, pool = Hub(), Pool(8, threads=False)
-try:
-    pool.register_with_event_loop(hub)
-    after_a_poll(lambda: len(pool._fileno_to_inq) == 8)
-    old = psutil.Process().children()
-    for child in old:
-        child.kill()
-    wait_until(lambda: {child.status() for child in old} == {"zombie"})
-    after_a_poll(lambda: not any(child.is_running() for child in old))
-    pool.register_with_event_loop(hub)  # as after each reconnection
-    print(sum(child.is_alive() for child in pool._pool), "children")
-finally:
-    for child in psutil.Process().children():
-        child.kill()
-"""
 
 
 def test_a_killed_child_is_rescued_by_its_worker(stack: Stack) -> None:
@@ -61,17 +31,3 @@ def test_a_killed_child_is_rescued_by_its_worker(stack: Stack) -> None:
         )
         wait_until(lambda id=id: Operation.objects.get(pk=id).state == "done")  # type: ignore[misc]
         assert Effect.objects.filter(operation_id=id).count() == 1
-
-
-@pytest.mark.release
-def test_a_worker_can_reconnect_after_its_children_died_together(stack: Stack) -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", DIE_TOGETHER],
-        cwd=TREE,
-        env={"DJANGO_SETTINGS_MODULE": "config.settings", **stack.env},
-        capture_output=True,
-        text=True,
-        timeout=3 * PATIENCE,
-        check=False,
-    )
-    assert done.stdout == "8 children\n", done.stderr

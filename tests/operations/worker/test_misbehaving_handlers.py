@@ -71,28 +71,14 @@ def effects(id: uuid.UUID) -> int:
     return Effect.objects.filter(operation_id=id).count()
 
 
-def test_a_late_signal_of_the_soft_time_limit_is_ignored(stack: Stack) -> None:
-    """The signal belongs to an attempt that has ended. The child waits for work, or works on
-    another operation."""
+def test_a_late_signal_of_the_soft_time_limit_costs_no_attempt(stack: Stack) -> None:
+    """The signal belongs to a turn that has ended, and the child waits for work."""
     stack.start(apis=0, workers=0, sandbox=False)
     worker = stack.add_worker(concurrency=1)
-    first = accept()  # then the child has its signal handlers
+    first = accept()
     wait_until(lambda: Operation.objects.get(pk=first).state == "done")
-    before = sorted(child.pid for child in worker.children())
-    for _ in range(3):
-        for pid in before:
-            os.kill(pid, signal.SIGUSR1)
-        id = accept()
-        wait_until(lambda id=id: Operation.objects.get(pk=id).state == "done")  # type: ignore[misc]
-    assert sorted(child.pid for child in worker.children()) == before
-
-
-@pytest.mark.release
-def test_broken_results_of_a_dead_child_do_not_end_the_worker(stack: Stack) -> None:
-    """The main process connects again, with the same process id."""
-    stack.start(apis=0, sandbox=False)
-    worker = stack.workers[0]
-    for step in ("scribble", "scribble", "stutter", "stutter"):
-        id = accept(script=[step, "ok"])
-        wait_until(lambda id=id: Operation.objects.get(pk=id).state == "done", timeout=20)  # type: ignore[misc]
-        assert worker.is_running
+    for child in worker.children():
+        os.kill(child.pid, signal.SIGUSR1)
+    id = accept()
+    wait_until(lambda: Operation.objects.get(pk=id).state == "done")
+    assert history(id) == [("done", "")]

@@ -10,13 +10,10 @@ from deploy.local.ports import HOST
 from operations import operation
 from operations.broker import get_broker
 from operations.broker.messages import Outgoing
-from operations.controls import kind_controls
 from operations.models import DeadLetter, Operation
-from operations.states import Envelope
-from tests.lab.accepting import operator
+from operations.states.messages import Envelope
 from tests.lab.processes import answers
 from tests.lab.waiting import wait_until
-from tests.operations.worker.celery_command import celery_command
 from tests.operations.worker.guest_project import django, start
 from tests.operations.worker.pulled_jobs import PROJECT, count_tasks, ended, job, jobs
 
@@ -88,44 +85,20 @@ def test_a_message_in_a_former_queue_does_not_lead_to_an_excluded_one(stack, job
     assert excluded.id not in effects()
 
 
-def test_a_message_without_an_operation_becomes_a_dead_letter(stack, job):
-    get_broker().publish([Envelope(unknown := uuid.uuid4(), "pulling.job")])
+def test_a_message_without_a_call_is_dropped(stack, job):
+    get_broker().publish([Envelope(uuid.uuid4(), "pulling.job")])
     job.enqueue()
-    start(stack, **PROJECT)
+    worker = start(stack, **PROJECT)
     assert count_tasks() == 1
-    assert str(unknown).encode() in bytes(wait_until(DeadLetter.objects.first).body)
+    wait_until(lambda: "outcome=unknown" in worker.output())
+    assert not DeadLetter.objects.exists()
 
 
-@pytest.mark.release
-@pytest.mark.parametrize(
-    "obstacle",
-    ["signal task_received", "setting SEKALI_WORKER_REMOTE_CONTROL", "rate_limit"],
-)
-def test_what_relies_on_tasks_gets_one_per_attempt(stack, job, obstacle):
-    for _ in range(9):
-        job.enqueue()
-    start(stack, "--no-dispatcher", OBSTACLE=obstacle, **PROJECT)
-    assert count_tasks() == 9
-
-
-def test_with_a_message_for_each_attempt_a_new_call_does_not_pass_a_limited_backlog(stack, job):
-    kind_controls.change("pulling.job", operator(), "a test", max_running=1)
-    waiting = [each.id for each in job.enqueue_many([{}] * 2)]
-    stack.lab.broker.flush()
-    get_broker().publish([Envelope(job.enqueue().id, "pulling.job")])
-    start(stack, "--no-dispatcher", OBSTACLE="rate_limit", **PROJECT)
-    assert wait_until(effects)[0] == waiting[0]
-
-
-@pytest.mark.release
-@pytest.mark.parametrize(("options", "tasks"), [([], 1), (["--max-tasks-per-child=9"], 3)])
-def test_a_limit_of_tasks_per_child_counts_attempts(stack, job, options, tasks):
-    for _ in range(3):
-        job.enqueue()
-    env = {**stack.env, **PROJECT, "GUEST_REDIS_URL": stack.broker_url}
-    command = celery_command(env, "worker", "--concurrency=1", "--without-mingle", *options)
-    stack.workers.append(stack.process(command).start())
-    assert count_tasks() == tasks
+def test_each_ending_has_its_signal(stack, job, tmp_path):
+    refused, done = (each.id for each in job.enqueue_many([{"action": "refuse"}, {}]))
+    start(stack, ENDINGS_LOG=str(log := tmp_path / "signals"), **PROJECT)
+    expected = [f"task_failure {refused}", f"task_success {done}"]
+    wait_until(lambda: log.exists() and log.read_text().splitlines() == expected)
 
 
 @pytest.mark.release
@@ -145,7 +118,6 @@ def test_flower_sees_each_attempt_under_its_id(stack, job, options):
         return {id: (task["name"], task["state"]) for id, task in tasks.items()}
 
     wait_until(lambda: answers(f"http://{HOST}:{port}/healthcheck") and shown() == expected)
-    assert {row.result["task"] for row in jobs() if row.result} == {str(handles[0].id)}
     job.enqueue_many([{}] * 50)
     queues = httpx.get(f"http://{HOST}:{port}/api/queues/length", auth=("a", "b"), timeout=60)
     assert {q["name"]: q["messages"] for q in queues.json()["active_queues"]}["pulling.job"] == 50
@@ -155,6 +127,6 @@ def test_flower_sees_each_attempt_under_its_id(stack, job, options):
 def test_a_thread_claims_nothing_once_its_process_is_stopping(stack, job):
     for action in ("", "stop", ""):
         job.enqueue(action)
-    start(stack, "--no-dispatcher", "--threads=1", **PROJECT)
-    first, stopping, last = (row.result["task"] for row in ended())
-    assert first == stopping != last
+    worker = start(stack, "--no-dispatcher", "--threads=1", **PROJECT)
+    wait_until(lambda: not worker.is_running)
+    assert [row.state for row in jobs()] == ["done", "done", "pending"]

@@ -1,24 +1,51 @@
-"""The last try of an operation that may have killed a process with threads."""
+"""The last attempt of a call that may have killed a worker with threads."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from operations import operation
-from operations.attempts import soft_time_limit
-from operations.worker.threads.attempts import Alone
-from tests.operations.attempts.running import row
-from tests.operations.states.steps import pull
-
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
-
-YEAR = 365 * 86_400
+from operations.celery.pulling.threads.attempts import Gate
+from operations.models import DeadLetter
+from tests.lab.waiting import PATIENCE, wait_until
+from tests.operations.worker.threaded.helpers import ended, jobs, labels, start, supervise
 
 
-def test_its_time_counts_from_its_own_start(monkeypatch):
-    """Its process is a fork of the supervisor, and has a timer that began with that one."""
-    job = operation("t.suspect")(lambda: soft_time_limit.timer().elapsed < YEAR)
-    handle = job.enqueue()
-    claimed = pull("t.suspect")
-    timer = soft_time_limit.timer()
-    monkeypatch.setattr(timer, "_clock", (timer.began - YEAR, None))
-    Alone("alone", claimed).execute(handle.id, job.kind, None)
-    assert row(handle).result is True
+def test_a_turn_is_alone_once_the_others_have_left_and_keeps_new_ones_out():
+    gate = Gate(lambda: False)
+    assert gate.enter("first")
+    assert gate.enter("suspect")
+    with ThreadPoolExecutor(2) as threads:
+        alone = threads.submit(gate.enter_alone, "suspect")
+        wait_until(lambda: gate._alone)
+        newcomer = threads.submit(gate.enter, "newcomer")
+        assert not alone.done()
+        gate.leave("first")
+        assert alone.result(PATIENCE)
+        assert not newcomer.done()
+        gate.leave("suspect")
+        assert newcomer.result(PATIENCE)
+
+
+def test_nobody_waits_once_the_worker_stops():
+    gate = Gate((stopping := threading.Event()).is_set)
+    gate.enter("first")
+    with ThreadPoolExecutor(1) as threads:
+        alone = threads.submit(gate.enter_alone, "suspect")
+        stopping.set()
+        assert not alone.result(PATIENCE)
+
+
+@pytest.mark.slow
+@pytest.mark.short_timeouts(SEKALI_MAX_LOSSES=2)
+def test_only_the_call_that_crashes_its_worker_becomes_a_dead_letter(stack, tmp_path):
+    start(stack, "--threads", "8")
+    neighbours = jobs("calling", 3, gate=(gate := tmp_path / "gate"))
+    wait_until(lambda: not neighbours.exclude(state="running").exists())
+    culprit = jobs("crashing")
+    wait_until(lambda: supervise() or neighbours.filter(losses=1).count() == 3)
+    gate.touch()
+    assert {(row.state, row.losses) for row in ended(neighbours)} == {("done", 1)}
+    assert (ended(culprit)[0].state, culprit.get().losses) == ("dead", 2)
+    assert DeadLetter.objects.get().error_type == "WorkerLost"
+    assert labels(neighbours) == ["after"] * 3 + ["before"] * 3

@@ -5,15 +5,13 @@ import re
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
-import psutil
 import pytest
 import redis
 from celery import current_app
 from django.core.management import CommandError, call_command
 
 from deploy.local import TREE
-from operations.models import DeadLetter
-from sekali.celery import Application
+from operations.celery.pulling import own_application
 from tests.lab.process import is_gone
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import message_of
@@ -37,8 +35,8 @@ def test_it_runs_beside_the_projects_celery(stack):
         assert run("guest.long").result["session"] == run("guest.long").result["session"]
         assert run("guest.delegate").state == "done"
         assert theirs.llen("celery") == 2
-        ours.lpush("sekali.guest.long", theirs.rpop("celery"))
-        assert wait_until(DeadLetter.objects.first).error_type == "UnknownTask"
+        ours.lpush("sekali.op.guest.long", theirs.rpop("celery"))
+        wait_until(lambda: "Received unregistered task" in worker.output())
         shared = {b"_kombu.binding_deadlines"}  # an index of all applications, by exchange
         assert {key for key in ours.scan_iter() if b"sekali" not in key} - shared == taken
         assert ours.publish("/0.celery.pidbox", "") == 0
@@ -47,7 +45,7 @@ def test_it_runs_beside_the_projects_celery(stack):
     assert "broker_unavailable" not in worker.output()
     children = worker.children()
     assert worker.terminate() == 0
-    assert [is_gone(child.pid) for child in children] == [True, True]
+    assert [is_gone(child.pid) for child in children] == [True]
 
 
 @pytest.mark.release
@@ -140,16 +138,15 @@ def test_worker_and_doctor_explain_a_kind_in_a_module_that_workers_do_not_import
 
 
 @pytest.mark.parametrize("method", ["connection", "connection_for_read", "connection_for_write"])
-def test_no_connection_goes_to_the_projects_broker(monkeypatch, method):
+def test_no_connection_goes_to_the_projects_broker(monkeypatch, settings, method):
     monkeypatch.setenv("CELERY_BROKER_URL", "redis://127.0.0.1/1")
-    app = Application(fixups=[])
-    app.conf["broker_url"] = "redis://127.0.0.1/2"
-    assert getattr(app, method)().virtual_host == "2"
+    settings.SEKALI_BROKER_URL = "redis://127.0.0.1/2"
+    assert getattr(own_application.get(), method)().virtual_host == "2"
 
 
 def test_other_threads_keep_the_projects_application():
     with ThreadPoolExecutor(1) as thread:
-        Application("guest", fixups=[]).set_default()
+        own_application.Application("guest", fixups=[]).set_default()
         assert thread.submit(lambda: current_app.main).result() != "guest"
 
 
@@ -164,21 +161,19 @@ def test_a_selected_queue_brings_those_of_its_aliases(stack):
     start(stack, "--queues", "guest.long", "--no-dispatcher")
     row = store("guest.former")
     with stack.lab.broker.client() as client:
-        client.lpush("sekali.guest.pool", "for another worker")
-        client.lpush("sekali.guest.former", message_of(row.get().pk, "guest.former").as_item)
+        client.lpush("sekali.op.guest.pool", "for another worker")
+        client.lpush("sekali.op.guest.former", message_of(row.get().pk, "guest.former").as_item)
         wait_until(lambda: row.get().state == "done")
-        assert client.llen("sekali.guest.pool") == 1
+        assert client.llen("sekali.op.guest.pool") == 1
 
 
-@pytest.mark.in_ci("worker-SIGKILL*")
-@pytest.mark.parametrize(
-    ("victim", "sent", "code"),
-    [("worker", "SIGINT", 0), ("worker", "SIGKILL", -9), ("dispatcher", "SIGKILL", 1)],
-)
-def test_worker_and_dispatcher_end_together(stack, victim, sent, code):
+@pytest.mark.in_ci("SIGKILL*")
+@pytest.mark.parametrize(("sent", "code"), [("SIGINT", 0), ("SIGKILL", -9)])
+def test_no_child_outlives_the_worker(stack, sent, code):
     worker = start(stack)
-    children = sorted(worker.children(), key=psutil.Process.create_time)
-    os.kill(worker.pid if victim == "worker" else children[0].pid, signal.Signals[sent])
+    assert run("guest.long").state == "done"
+    children = worker.children()
+    os.kill(worker.pid, signal.Signals[sent])
     wait_until(lambda: not worker.is_running and all(is_gone(child.pid) for child in children))
     assert worker.returncode == code
 

@@ -8,6 +8,7 @@ from django.db import connection
 from operations.controls import pauses
 from operations.models import Attempt, KindControl, Pause
 from tests.lab.accepting import operator
+from tests.lab.process import is_gone
 from tests.lab.waiting import wait_until
 from tests.operations.worker.guest_project import django, run, start
 
@@ -19,7 +20,7 @@ def test_a_demanding_project(stack):
     """It logs everything, keeps its process, and sends no trace for the dispatcher's queries."""
     worker = start(stack, DJANGO_SETTINGS_MODULE="tests.operations.worker.guest.demanding")
     ran = [run("guest.talk") for _ in range(2)]
-    assert len({Attempt.objects.get(operation=each).worker.partition("#")[0] for each in ran}) == 1
+    assert len({Attempt.objects.get(operation=each).worker.rpartition(".")[0] for each in ran}) == 1
     wait_until(lambda: "attempt_finished" in worker.output())
     # A thread sends each trace after its attempt, and a child that ends does not wait for it.
     wait_until(lambda: worker.output().count('trace: "guest.talk"') >= 2)
@@ -32,10 +33,11 @@ def test_a_demanding_project(stack):
 
 
 @pytest.mark.release
-def test_a_limit_that_was_set_holds_and_each_replacement_is_logged(stack):
+def test_a_memory_limit_that_was_set_holds(stack):
     worker = start(stack, SEKALI_CHILD_MEMORY="50")
+    (child,) = worker.children()
     assert run("guest.talk").state == "done"
-    wait_until(lambda: re.search("child_replaced.*SEKALI_CHILD_MEMORY", worker.output()))
+    wait_until(lambda: is_gone(child.pid))
 
 
 @pytest.mark.release

@@ -1,4 +1,4 @@
-"""``sekali_worker --threads``: how its processes share work, stop, and survive their servers."""
+"""``sekali_worker --threads``: how it stops, and survives its servers."""
 
 import os
 import signal
@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 from django.db import connection
 
-from operations.models import DeadLetter, Heartbeat
+from operations.models import Attempt, DeadLetter, Heartbeat
 from tests.lab.process import is_gone
 from tests.lab.waiting import wait_until
 from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
@@ -16,23 +16,19 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.release
-def test_a_full_process_leaves_work_to_the_other_and_both_get_their_grace(stack, tmp_path):
+def test_it_has_threads_times_concurrency_and_all_get_their_grace(stack, tmp_path):
     worker = start(stack, "--threads", "2", processes=2, SEKALI_SHUTDOWN_GRACE="600")
     rows = jobs("calling", 4, gate=(gate := tmp_path / "gate"))
-    pids = at_gate(gate, 4)
-    assert [pids.count(pid) for pid in set(pids)] == [2, 2]
-    children = [child.pid for child in worker.children()]
-    for pid in [*children, worker.pid]:
-        os.kill(pid, signal.SIGTERM)
-    wait_until(lambda: worker.output().count("Warm shutdown") >= 2)
+    assert set(at_gate(gate, 4)) == {worker.pid}
+    os.kill(worker.pid, signal.SIGTERM)
+    wait_until(lambda: "Warm shutdown" in worker.output())
     gate.touch()
     wait_until(lambda: not worker.is_running)
     assert {(row.state, row.attempts) for row in rows.all()} == {("done", 1)}
     assert worker.returncode == 0
-    assert all(map(is_gone, children))
 
 
-@pytest.mark.quick
+@pytest.mark.short_timeouts
 def test_the_job_of_a_killed_process_commits_once(stack, tmp_path):
     start(stack, "--threads", "2")
     rows = jobs("atomic", gate=(gate := tmp_path / "gate"))
@@ -68,16 +64,27 @@ def test_a_deploy_under_a_full_pool_runs_the_hooks_and_begins_nothing_more(stack
     assert labels(rows) == ["hook"] * 2
 
 
+def test_it_exits_with_an_error_once_half_of_its_threads_are_stuck(stack, tmp_path):
+    worker = start(stack, "--threads", "4")
+    neighbour = jobs("calling", gate=(gate := tmp_path / "gate"))
+    at_gate(gate, 1)
+    for number in range(2):
+        assert "worker_giving_up" not in worker.output()
+        stuck = jobs("stuck", gate=tmp_path / f"pipe{number}")
+        wait_until(Attempt.objects.filter(operation__in=stuck, category="timeout").exists)
+    wait_until(lambda: "worker_giving_up" in worker.output())
+    gate.touch()
+    wait_until(lambda: not worker.is_running)
+    assert worker.returncode == 1
+    assert neighbour.values_list("state", "attempts").get() == ("done", 1)
+
+
 @pytest.mark.release
-def test_one_process_takes_work_however_many_have_stuck_threads(stack, tmp_path):
+def test_the_program_of_a_blocked_thread_is_killed(stack):
     start(stack, "--threads", "8")
-    for number in range(4):
-        jobs("calling", gate=(gate := tmp_path / f"gate{number}"))
-        at_gate(gate, 1)
-        ended(stuck := jobs("blocked"))
-        (program,) = labels(stuck)
-        wait_until(lambda: is_gone(int(program)))  # noqa: B023
-    assert ended(jobs("calling", gate="/"))[0].state == "done"
+    ended(stuck := jobs("blocked"))
+    (program,) = labels(stuck)
+    wait_until(lambda: is_gone(int(program)))
 
 
 def test_a_time_out_spares_what_an_earlier_attempt_on_its_thread_has_started(stack):
@@ -87,13 +94,6 @@ def test_a_time_out_spares_what_an_earlier_attempt_on_its_thread_has_started(sta
     ended(jobs("calling", gate="/"))
     assert not is_gone(program)
     os.kill(program, signal.SIGKILL)
-
-
-def test_no_process_outlives_its_supervisor(stack):
-    worker = start(stack, "--threads", "2")
-    children = [child.pid for child in worker.children()]
-    os.kill(worker.pid, signal.SIGKILL)
-    wait_until(lambda: all(map(is_gone, children)))
 
 
 @pytest.mark.release
@@ -111,16 +111,6 @@ def test_claims_are_renewed_together_while_the_pool_is_exhausted(stack, tmp_path
     assert len(at_gate(gate, 5)) == 5
     gate.touch()
     assert {(row.state, row.attempts) for row in ended(rows)} == {("done", 1)}
-
-
-@pytest.mark.release
-@pytest.mark.short_timeouts(SEKALI_CLAIM_TTL=8, SEKALI_LEASE_TTL=8)
-def test_a_job_that_freezes_its_process_ends_alone_at_its_time_limit(stack):
-    """Nothing renews its claim, which must outlast the time limit."""
-    worker = start(stack, "--threads", "2", SEKALI_MAX_LOSSES="2")
-    assert ended(jobs("freezing"))[0].state == "dead"
-    assert DeadLetter.objects.get().error_type == "TimeLimitExceeded"
-    wait_until(lambda: "child_killed_as_frozen" in worker.output())
 
 
 def test_waiting_jobs_survive_a_restart_of_the_database(stack, postgres, tmp_path):

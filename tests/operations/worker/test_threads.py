@@ -1,6 +1,5 @@
-"""``sekali_worker --threads``: one worker, which outlives whatever its handlers do."""
+"""``sekali_worker --threads``: one worker, whose handlers misbehave."""
 
-import psutil
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
@@ -9,13 +8,14 @@ from operations.broker import get_broker
 from operations.broker.messages import Outgoing
 from operations.models import Attempt, DeadLetter
 from operations.python_api.handles import Handle
-from tests.lab.process import is_gone
 from tests.lab.waiting import wait_until
 from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
 
 pytestmark = pytest.mark.slow
 
 THREADS, CONNECTIONS = 16, 3
+#: The connections of the heartbeat, the dispatcher, the worker's row and Celery's main thread.
+OTHERS = 4
 
 
 @pytest.fixture
@@ -44,8 +44,7 @@ def sessions(condition="true"):
 def test_waiting_jobs_hold_no_connection(worker, gate):
     calling, plain = jobs("calling", 7, gate=gate), jobs("plain", 7, gate=gate)
     assert len(set(at_gate(gate, 14))) == 1
-    # The heartbeat and the dispatcher have their own.
-    wait_until(lambda: sessions() <= CONNECTIONS + 2)
+    wait_until(lambda: sessions() <= CONNECTIONS + OTHERS)
     assert ended(jobs("atomic", gate="/"))[0].state == "done"
     gate.touch()
     assert {row.state for row in ended(calling)} == {"done"}
@@ -65,7 +64,7 @@ def test_an_atomic_operation_is_pending_until_it_has_a_connection(worker, gate):
     gate.touch()
     assert {(row.state, row.attempts) for row in ended(holding | waiting)} == {("done", 1)}
     assert (cancelled.get().state, labels(cancelled)) == ("cancelled", [])
-    wait_until(lambda: sessions() <= CONNECTIONS + 2)
+    wait_until(lambda: sessions() <= CONNECTIONS + OTHERS)
 
 
 def test_wake_ups_for_an_operation_without_a_connection_do_not_take_all_threads(worker, gate):
@@ -73,7 +72,7 @@ def test_wake_ups_for_an_operation_without_a_connection_do_not_take_all_threads(
     at_gate(gate, CONNECTIONS - 1)
     waiting = jobs("atomic", gate="/")
     row, broker = waiting.get(), get_broker()
-    broker._send([Outgoing(row.kind, str(row.id), row.kind, None, "")] * 2 * THREADS)
+    broker._send([Outgoing(row.kind, str(row.id), row.kind)] * 2 * THREADS)
     wait_until(lambda: not broker.count_ready(row.kind))
     assert ended(jobs("calling", gate="/"))[0].state == "done"
     assert set(holding.values_list("state", flat=True)) == {"running"}
@@ -135,7 +134,7 @@ def test_a_stuck_thread_loses_its_attempt_and_its_neighbours_finish(worker, gate
     neighbour, pipe = jobs("calling", gate=gate), tmp_path / "pipe"
     (pid,) = at_gate(gate, 1)
     stuck = jobs("stuck", gate=pipe)
-    assert ended(stuck)[0].state == "done"  # in the process that replaces it
+    assert ended(stuck)[0].state == "done"
     first = Attempt.objects.filter(operation__in=stuck).earliest("epoch")
     assert (first.category, first.error_type) == ("timeout", "TimeLimitExceeded")
     assert not sessions(f"xact_start < '{first.finished_at}'")
@@ -147,40 +146,12 @@ def test_a_stuck_thread_loses_its_attempt_and_its_neighbours_finish(worker, gate
     gate.touch()
     (row,) = ended(neighbour)
     assert (row.state, row.attempts, row.result) == ("done", 1, pid)
-    wait_until(lambda: is_gone(pid))
 
 
 def test_a_handler_cannot_end_as_done_after_its_hard_limit(worker):
     (row,) = ended(jobs("stubborn"))
     first = Attempt.objects.filter(operation=row).earliest("epoch")
     assert first.error_type == "TimeLimitExceeded"
-    # Until its process retires, that one may take the jobs of the next test.
-    wait_until(lambda: is_gone(int(first.worker.partition("/")[2].partition(".")[0])))
-
-
-def test_only_the_job_that_crashes_its_process_becomes_a_dead_letter(worker, gate):
-    neighbours = jobs("calling", 3, gate=gate)
-    while neighbours.filter(losses__lt=2).exists():  # from then on each runs alone
-        wait_until(lambda: not neighbours.exclude(state="running").exists())
-        culprit = jobs("crashing")
-        assert (ended(culprit)[0].state, culprit.get().losses) == ("dead", 3)
-        assert DeadLetter.objects.get(operation__in=culprit).error_type == "WorkerLost"
-    gate.touch()
-    assert {row.state for row in ended(neighbours)} == {"done"}
-    assert len({row.result for row in neighbours.all()}) == 3
-    assert labels(neighbours) == ["after"] * 3 + ["before"] * 3
-
-
-@pytest.mark.release
-def test_a_process_that_has_grown_is_replaced_after_its_attempts(worker, gate):
-    neighbour = jobs("calling", gate=gate)
-    (pid,) = at_gate(gate, 1)
-    assert ended(jobs("growing", megabytes=400))[0].result == pid
-    wait_until(lambda: ended(jobs("growing", megabytes=0))[0].result != pid)
-    assert psutil.pid_exists(pid)
-    gate.touch()
-    assert ended(neighbour)[0].attempts == 1
-    wait_until(lambda: is_gone(pid))
 
 
 @pytest.mark.parametrize(

@@ -102,5 +102,5 @@ def test_an_older_message_format_still_reaches_the_operation(stack: Stack) -> No
         "properties": {"delivery_tag": "x", "delivery_info": {}, "priority": 0},
     }
     with stack.lab.broker.client() as client:
-        client.lpush("sekali.scripted.local", json.dumps(item))
+        client.lpush("sekali.op.scripted.local", json.dumps(item))
     wait_until(lambda: row(id).state == "done", timeout=10)

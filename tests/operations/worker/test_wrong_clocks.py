@@ -5,8 +5,8 @@ from datetime import timedelta
 import pytest
 from django.utils import timezone
 
+from operations.controls import workers
 from operations.models import Operation
-from operations.observability.running_workers import queues_by_worker
 from tests.lab.processes import Stack
 from tests.lab.shifted_clock import ShiftedClock
 from tests.lab.waiting import wait_until
@@ -34,4 +34,4 @@ def test_operations_end_in_time_on_hosts_with_wrong_clocks(stack: Stack) -> None
     wait_until(lambda: Operation.objects.filter(state="done").count() == len(accepted), timeout=10)
     started = Operation.objects.values_list("started_at", flat=True)
     assert all(at and abs(timezone.now() - at) < timedelta(minutes=1) for at in started)
-    wait_until(lambda: len(queues_by_worker()) == 2)
+    wait_until(lambda: sum(bool(each.queues) for each in workers.running()) == 2)

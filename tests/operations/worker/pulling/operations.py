@@ -5,25 +5,16 @@ from pathlib import Path
 
 from celery import current_task, signals
 from celery.worker import state
-from django.conf import settings
 from django.contrib.auth.models import Group
 from django.db import connection
 
 from operations import Refused, operation
+from operations.celery.pulling import slot
+from operations.celery.pulling.threads import pool
 from operations.models import Operation
-from operations.worker import pulling
-from operations.worker.kind_tasks import KindTask
 from tests.lab.waiting import wait_until
 
-pulling.TURN = pulling.LONGEST_TURN = float(os.environ.get("TURN", "600"))
-
-match os.environ.get("OBSTACLE", "").split():
-    case ["signal", name]:
-        getattr(signals, name).connect(lambda **_: None, weak=False)
-    case ["setting", name]:
-        setattr(settings, name, True)
-    case ["rate_limit"]:
-        KindTask.rate_limit = "1000/s"
+slot.TURN = pool.TURN = pool.LONGEST_TURN = float(os.environ.get("TURN", "600"))
 
 
 @operation("pulling.job", time_limit=200_000)
@@ -55,6 +46,16 @@ def note(signal, task_id, **_):
 if "SIGNAL_LOG" in os.environ:
     signals.task_prerun.connect(note)
     signals.task_postrun.connect(note)
+
+
+def note_ending(signal, sender, **_):
+    with Path(os.environ["ENDINGS_LOG"]).open("a") as log:
+        log.write(f"{signal.name} {sender.request.id}\n")
+
+
+if "ENDINGS_LOG" in os.environ:
+    signals.task_success.connect(note_ending)
+    signals.task_failure.connect(note_ending)
 
 
 def look_after(sender, **_):

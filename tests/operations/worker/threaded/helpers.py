@@ -8,6 +8,7 @@ from tests.operations.worker.guest_project import store
 
 APPS = "tests.operations.worker"
 OVERDUE = {"EXTRA_APPS": f"tests.lab.scripted,{APPS}.threaded,{APPS}.overdue"}
+_supervised = []
 
 
 def start(stack, *arguments, processes=1, **env):
@@ -18,10 +19,18 @@ def start(stack, *arguments, processes=1, **env):
         **env,
     }
     command = platform_commands.manage(env, "sekali_worker", "-c", str(processes), *arguments)
-    nodes = processes if "--threads" in arguments else 1
-    worker = stack.process(command, lambda it: it.output().count("ready.") >= nodes)
+    worker = stack.process(command, lambda it: "ready." in it.output())
     stack.workers.append(worker)
+    _supervised[:] = [worker] if "--threads" in arguments else []
     return worker.start()
+
+
+def supervise():
+    """Start the latest worker with threads again if it has failed, as a supervisor does."""
+    for worker in _supervised:
+        if not worker.is_running and worker.returncode:
+            worker.discard()
+            worker.start()
 
 
 def jobs(kind, count=1, app="threaded", **payload):
@@ -41,7 +50,7 @@ def at_gate(gate, count):
 
 
 def ended(rows):
-    wait_until(lambda: not rows.filter(finished_at=None).exists())
+    wait_until(lambda: supervise() or not rows.filter(finished_at=None).exists())
     return list(rows.all())
 
 

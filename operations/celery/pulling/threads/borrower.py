@@ -22,20 +22,20 @@ from django.db.utils import load_backend
 
 from locks.transactions import close_at_once
 from operations.attempts import session, session_changes, soft_time_limit, tenants
-from operations.database.swapping import make_default
-from operations.worker.threads.connection_pool import Checkout, Pool, Use
+from operations.celery.pulling.threads.connection_pool import Checkout, Pool, Use
+from operations.database.dedicated import persistent_settings
 
 #: Matches ``lastval()`` and ``currval()``. On a connection that was just borrowed, they would
 #: return the value of another attempt.
 _READS_SESSION = re.compile(r"\b(?:lastval|currval)\s*\(", re.IGNORECASE)
 
 
-def join(pool: Pool) -> None:
-    """Make the calling thread borrow its connections to the default database from this pool."""
-    settings = connections.settings[DEFAULT_DB_ALIAS]
+def new_borrower(pool: Pool) -> Any:
+    """Return a connection object with which the calling thread borrows from this pool."""
+    settings = persistent_settings(connections[DEFAULT_DB_ALIAS], "worker")
     db = _borrower_class(settings["ENGINE"])(settings, DEFAULT_DB_ALIAS)
     db.lender, db.thread, db.autocommit = pool, threading.get_ident(), True
-    make_default(db)
+    return db
 
 
 @cache
@@ -46,6 +46,7 @@ def _borrower_class(engine: str) -> Any:
 class Borrower(DatabaseWrapper):
     """One thread's Django connection object. It is mixed in ahead of the project's own backend."""
 
+    runs_operations = True
     lender: Pool
     thread: int
     checkout: Checkout | None = None

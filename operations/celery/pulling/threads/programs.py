@@ -18,7 +18,7 @@ from typing import Any
 
 import psutil
 
-from operations.worker import prefork
+from operations.celery.pulling import processes
 
 #: Helper processes that belong to no attempt. The first attempt that needs one starts it for the
 #: whole worker process.
@@ -36,7 +36,7 @@ class Programs:
         Once the attempt has ended, the result includes those of the thread's next attempt.
         """
         own = [each for each in {*self.noted, *self._of_thread()} if each.is_running()]
-        return [*own, *(each for process in own for each in prefork.descendants(process.pid))]
+        return [*own, *(each for process in own for each in processes.descendants(process.pid))]
 
     def _of_thread(self) -> Iterator[psutil.Process]:
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""The database access of an attempt on ``sekali_worker --threads``."""
+"""The database access of an attempt on a thread."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -10,9 +10,9 @@ from django.db import connections
 from locks.transactions import close_at_once
 from operations.attempts import soft_time_limit
 from operations.attempts.session import Session
+from operations.celery.pulling.threads.borrower import Borrower
+from operations.celery.pulling.threads.connection_pool import Use
 from operations.database import deadline
-from operations.worker.threads.borrower import Borrower
-from operations.worker.threads.connection_pool import Use
 
 
 class PooledSession(Session):

@@ -1,8 +1,8 @@
 """Enforces the time limits of attempts on threads, which Celery's thread pool ignores.
 
 A thread cannot be killed. At the hard limit the watchdog *gives up* the attempt: it ends the
-attempt in the database, and closes the thread's connection. Then the process asks to *retire*: to
-take no more work, and exit after its other attempts.
+attempt in the database, and closes the thread's connection. The thread is *stuck* until
+its handler returns.
 
 The watchdog's own thread only reads clocks. Acting on a limit may mean waiting for the database, or
 for a lock that the handler holds, so each expired limit gets a thread of its own.
@@ -17,15 +17,18 @@ from dataclasses import dataclass, field
 from functools import partial
 
 import psutil
+from django.db import Error
 
 from operations.attempts import Claim, soft_time_limit
+from operations.celery.pulling import processes
+from operations.celery.pulling.lost_claims import Ending, end_claims
+from operations.celery.pulling.threads import programs
+from operations.celery.pulling.threads.pooled_session import PooledSession
+from operations.database import DatabaseUnavailable, deadline
+from operations.database.dedicated import dedicated
 from operations.errors import ClaimLost
-from operations.observability import logs
-from operations.worker import prefork
-from operations.worker.child_watch import ExitReason, recover_claims
-from operations.worker.threads import programs
-from operations.worker.threads.channel import Channel, News
-from operations.worker.threads.pooled_session import PooledSession
+from operations.observability import logs, traces
+from operations.states import rescue
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -39,14 +42,17 @@ HURRY = 2.0
 #: subprocess, so its subprocesses are killed.
 BLOCKED = 0.25
 
+_TIMED_OUT = partial(rescue.rescue_claims_of, timed_out=True)
+
 
 @dataclass(eq=False)
 class _Watched:
+    turn: str
     claim: Claim
     session: PooledSession
     timer: soft_time_limit.Timer
-    thread: int
     programs: programs.Programs
+    on_give_up: Callable[[], None]
     #: The attempt's subprocesses at the time when the soft limit expired, with their descendants.
     overdue: list[psutil.Process] = field(default_factory=list)
     #: Whether the watchdog has given the attempt up, and has finished trying to store that outcome.
@@ -60,68 +66,54 @@ class _Watched:
 
 
 class Watchdog:
-    """Watches the time limits and the memory of one process, and tells the supervisor it is alive.
+    """Watches the time limits of one process's attempts.
 
-    :param stop: makes the worker take no more messages
+    :param while_stuck: is called repeatedly with the number of stuck threads, and with whether the
+        outcomes of their attempts are stored
     """
 
-    def __init__(self, channel: Channel, stop: Callable[[], None], threads: int) -> None:
-        self._channel, self._stop, self._threads = channel, stop, threads
+    def __init__(self, while_stuck: Callable[[int, bool], None]) -> None:
+        self._while_stuck = while_stuck
         self._watched: set[_Watched] = set()
-        self._has_worked = self._is_worn = False
         #: The attempts that were given up, and whose threads have not returned.
         self._stuck: set[_Watched] = set()
+
+    def start(self) -> None:
         threading.Thread(target=self._run, name="watchdog", daemon=True).start()  # noqa: TID251
 
-    @property
-    def given_up(self) -> set[int]:
-        """The ids of the stuck threads whose attempts are ended.
-
-        A shutdown doesn't wait for them.
-        """
-        return {watched.thread for watched in self._stuck.copy() if watched.is_ended}
-
     @contextmanager
-    def watching(self, claim: Claim, session: PooledSession) -> Iterator[None]:
+    def watching(
+        self, turn: str, claim: Claim, session: PooledSession, on_give_up: Callable[[], None]
+    ) -> Iterator[None]:
         with programs.collecting() as started:
-            timer = soft_time_limit.timer()
-            watched = _Watched(claim, session, timer, threading.get_ident(), started)
+            watched = _Watched(turn, claim, session, soft_time_limit.timer(), started, on_give_up)
             self._watched.add(watched)
             try:
                 yield
             finally:
-                self._has_worked = True
                 with watched.lock:
                     self._watched.discard(watched)
                     self._stuck.discard(watched)
-                prefork.kill(watched.overdue)
+                processes.kill(watched.overdue)
 
-    def terminate(self, id: str) -> None:
-        """Give up the running attempt at the call with this id, as remote control asks."""
+    def give_up_turn(self, turn: str, ending: Ending, reason: str) -> None:
         for watched in self._watched.copy():
-            if str(watched.claim.id) == id:
-                self._give_up(watched, ExitReason.REVOKED)
+            if watched.turn == turn:
+                _aside(self._give_up, watched, ending, reason)
 
     def _run(self) -> None:
-        process, reported = psutil.Process(), 0.0
         while True:
             time.sleep(TICK)
             for watched in self._watched.copy():
                 self._check(watched)
-            if time.monotonic() - reported >= 1:
-                reported = time.monotonic()
-                self._channel.tell(News.ALIVE)
-                # Apply the memory limit only after a first attempt. Otherwise a process that is too
-                # large from its start would never do any work.
-                may_retire = self._has_worked and not self._is_worn
-                if may_retire and process.memory_info().rss > conf.SEKALI_CHILD_MEMORY << 20:
-                    _aside(self._retire, "It uses more than SEKALI_CHILD_MEMORY.")
+            if stuck := self._stuck.copy():
+                self._while_stuck(len(stuck), all(each.is_ended for each in stuck))
 
     def _check(self, watched: _Watched) -> None:
         kind, elapsed = watched.claim.kind, watched.timer.elapsed
         if elapsed >= kind.time_limit:
             if not watched.is_past_limit:
-                watched.is_past_limit = _aside(self._give_up, watched, ExitReason.TIMED_OUT)
+                watched.is_past_limit = _aside(self._give_up, watched, _TIMED_OUT, "time_limit")
         elif elapsed >= kind.soft_time_limit and not watched.is_past_soft_limit:
             watched.is_past_soft_limit = _aside(self._keep_interrupting, watched)
 
@@ -148,10 +140,10 @@ class Watchdog:
         if overdue > BLOCKED and timer.is_blocked:
             running = watched.programs.running()
             if timer.is_blocked:  # check again, or the processes might be the next attempt's
-                prefork.kill([*watched.overdue, *running])
+                processes.kill([*watched.overdue, *running])
         return TICK
 
-    def _give_up(self, watched: _Watched, reason: ExitReason) -> None:
+    def _give_up(self, watched: _Watched, ending: Ending, reason: str) -> None:
         claim = watched.claim
         with watched.lock:
             if watched not in self._watched:
@@ -161,44 +153,38 @@ class Watchdog:
             watched.overdue += watched.programs.running()
             claim.lost.set()
             watched.session.cut_off(partial(ClaimLost, claim.id))
+        watched.on_give_up()
         frame = watched.timer.frame()
         place = [f"{each.filename}:{each.lineno}" for each in traceback.extract_stack(frame, 6)]
         fields = {
             "operation_id": str(claim.id),
             "kind": claim.kind.name,
             "attempt": claim.attempt,
-            "reason": "time_limit" if reason is ExitReason.TIMED_OUT else "remote control",
+            "reason": reason,
             "stack": " > ".join(place) if frame else "",
         }
-        prefork.kill(watched.overdue)
-        log.error("thread_given_up", extra=fields)
-        self._retire("One of its threads is stuck.")
-        # Half of the threads are stuck, so retire now instead of waiting until the supervisor
-        # allows it.
-        if len(self._stuck) * 2 >= self._threads:
-            self._stop()
-            self._channel.tell(News.RETIRING)
-        # Store the outcome on another thread, because remote control must not wait for the
-        # database.
-        _aside(self._end_attempt, watched, reason)
-
-    def _end_attempt(self, watched: _Watched, reason: ExitReason) -> None:
-        """Store the outcome of an attempt that was given up, trying for ``SEKALI_CLAIM_TTL``.
-
-        If that fails, the attempt counts as lost once its claim has expired.
-        """
-        name, until = watched.claim.row.claimed_by, time.monotonic() + conf.SEKALI_CLAIM_TTL
+        processes.kill(watched.overdue)
         try:
-            while not recover_claims(name, reason) and time.monotonic() < until:
-                time.sleep(1)
+            log.error("thread_given_up", extra=fields)
+            _store(claim.row.claimed_by, ending)
         finally:
             watched.is_ended = True
 
-    def _retire(self, why: str) -> None:
-        if not self._is_worn:
-            self._is_worn = True
-            log.warning("process_retiring", extra={"reason": why})
-            self._channel.tell(News.WORN)
+
+def _store(claimed_by: str, ending: Ending) -> None:
+    """Store the outcome of an attempt that was given up, trying for ``SEKALI_CLAIM_TTL``.
+
+    If that fails, the attempt counts as lost once its claim has expired.
+    """
+    until = time.monotonic() + conf.SEKALI_CLAIM_TTL
+    while time.monotonic() < until:
+        try:
+            with dedicated(), traces.unrecorded(), deadline.unless_busy():
+                return end_claims(claimed_by, ending)
+        except (Error, DatabaseUnavailable) as error:
+            log.warning("claims_not_rescued", extra={"child": claimed_by, "reason": str(error)})
+            time.sleep(1)
+    return None
 
 
 def _aside(function: Callable[..., None], *args: object) -> bool:

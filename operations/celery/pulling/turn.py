@@ -15,38 +15,25 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 
 from celery.worker import state
-from django.db import Error
 
 from operations import dependencies
 from operations.attempts import Claim, DeliveryOutcome
 from operations.attempts.executor import Executor, patiently, without_attempt
-from operations.broker import BrokerUnavailable, get_broker, wake_ups
-from operations.controls import kind_controls
+from operations.broker import get_broker, wake_ups
+from operations.celery.pulling.batch_alarm import Alarm
 from operations.database import Pipelined
 from operations.kinds import Kind
-from operations.states import next_up, outbox, rates, reading
+from operations.states import reading
 from operations.states.batch_candidates import BatchCandidates
 from operations.states.candidates import Candidates
 from operations.states.messages import Envelope
-from operations.worker.batch_alarm import Alarm
 
 #: For how many seconds one message lets a process or thread go on claiming further calls.
 TURN = 0.25
-#: The longest turn of a thread. Threads also wait for database connections, so their turn is
-#: ``TURN`` times the number of threads that share one.
-LONGEST_TURN = 2.0
 
 #: The outcome that means that no call could be claimed.
 _NOTHING = DeliveryOutcome.BUSY
 _known: dict[str, Candidates] = {}
-
-
-def length_of_turn(kind: Kind, threads_per_connection: float) -> float:
-    if threads_per_connection:
-        return min(TURN * max(threads_per_connection, 1), LONGEST_TURN)
-    # Take further calls for at most 1/200 of the time limit. Celery counts the limit once for all
-    # the attempts of one message, and no attempt should lose more than 1% of its time.
-    return min(TURN, kind.soft_time_limit / 200, kind.time_limit / 200)
 
 
 def _new_candidates(kind: Kind) -> Candidates:
@@ -145,43 +132,12 @@ class Turn:
             candidates.held_at = claim.row.created_at.astimezone(UTC) + claim.row.age
         return outcome
 
-    def only(
-        self, id: uuid.UUID, sent_at: datetime | None, *, name_next: bool = False
-    ) -> DeliveryOutcome | None:
-        """Make an attempt at the call that the message names, and at no other.
-
-        :param name_next: also publish a message for each of the next due calls
-        """
-        # An operation with ``batch`` takes its due calls together. If each call got a message of
-        # its own, each would run alone.
-        if name_next and self._kind.batch:
-            return self.pull(id, sent_at, seconds=0)
-        name_next = name_next and self._breaker() == "closed"
-        if name_next and patiently(lambda: self._would_overtake(id)):
-            self._name_next(at_least=1)
-            return without_attempt(id, self._kind.name, DeliveryOutcome.BUSY, is_expected=True)
+    def only(self, id: uuid.UUID, sent_at: datetime | None) -> DeliveryOutcome | None:
+        """Make an attempt at the call that the message names, and at no other."""
         executor = self._new_executor()
         if (claim := executor.claim(id, self._kind, sent_at)) is None:
             return executor.park(id, self._kind)
-        if name_next:
-            self._name_next()
         return self._attempt(executor, claim)
-
-    def _would_overtake(self, id: uuid.UUID) -> bool:
-        """Return whether another call should start before the one that the message names.
-
-        A rate limit or an operator's limit keeps waiting calls out of the broker's queue. A new
-        call's message then finds the queue empty, and would overtake them.
-        """
-        kind = self._kind
-        if not (kind.counts_starts or kind.name in kind_controls.held_kinds()):
-            return False
-        named = reading.named(id, kind.name)
-        if named is None or named["is_marked"] or not named["is_due"]:
-            return False
-        if kind.rate_key:
-            rates.unthrottle([kind])
-        return any(first["id"] != id for first in next_up.choose(kind, 1).rows)
 
     def _breaker(self) -> str:
         """Return the circuit breaker state of the operation's least available dependency."""
@@ -199,12 +155,3 @@ class Turn:
                 for id in candidates.peek(count)
             ]
         )
-
-    def _name_next(self, at_least: int = 0) -> None:
-        broker = get_broker()
-        try:
-            room = 0 if broker.paused else max(at_least, broker.wake_ups.room(self._kind.queue))
-            if room > 0:
-                broker.try_publish_all(outbox.enqueue_due([self._kind.name], room))
-        except (BrokerUnavailable, Error):
-            return  # the dispatcher sends those messages later

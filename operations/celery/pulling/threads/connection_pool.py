@@ -26,7 +26,7 @@ from typing import Any
 from weakref import WeakSet
 
 import psycopg
-from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
+from django.db import OperationalError
 from psycopg.pq import TransactionStatus
 
 from locks.leases.side_thread import has_event_loop
@@ -377,12 +377,13 @@ class Pool:
         if has_event_loop():  # Django doesn't allow connecting in an event loop
             with ThreadPoolExecutor(1) as helper:
                 return helper.submit(self._open).result()
-        db = connections.create_connection(DEFAULT_DB_ALIAS)
+        db = session.new_connection()
         with as_default(db):
             try:
-                raw = session.open_connection(db)
+                db.connect()
             except Exception:
                 db.close()
                 raise
+        raw: Connection = db.connection
         self.execute_wrappers, db.connection = db.execute_wrappers, None
         return raw

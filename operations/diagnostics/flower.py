@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from celery import Celery
 from django.conf import settings
 from django.db import Error, connection
 from django.http.request import split_domain_port, validate_host
@@ -18,9 +17,10 @@ from flower.views import BaseHandler
 from flower.views.monitor import Healthcheck, Metrics
 from tornado.web import HTTPError
 
-from operations.broker import BrokerUnavailable, get_broker
-from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
+from operations.broker import BrokerUnavailable
+from operations.broker.messages import QUEUE_PREFIX
 from operations.celery.calls import addresses, connections
+from operations.celery.pulling import own_application
 from operations.choices import LetterState
 from operations.controls.needed_servers import needs_own_broker
 from operations.diagnostics.figures.kind_status import list_kinds
@@ -28,9 +28,9 @@ from operations.kinds import registry
 from operations.models import DeadLetter
 from operations.states import deployments
 from sekali import discovery, env
-from sekali.celery import app as sekali_app
-from sekali.celery_settings import PREFIX
 
+#: The name under which the open dead letters are listed among the queues.
+DEAD_LETTER = "dead_letter"
 #: The host names that are always allowed, for a tunnel such as ``kubectl port-forward``. No website
 #: can have one of these names.
 _LOOPBACK = ("localhost", "127.0.0.1", "[::1]")
@@ -68,7 +68,7 @@ def _after_checks(prepare: Callable[[Any], None]) -> Callable[[Any], None]:
     return checked
 
 
-def watch_all_workers(*given: Celery) -> Celery:
+def watch_all_workers(*given: Any) -> Any:
     """Let Flower see the workers of Sekali and of each durable application.
 
     Flower takes a single application, which this returns. The events of the others are added to
@@ -95,11 +95,11 @@ def watch_all_workers(*given: Celery) -> Celery:
     return first
 
 
-def _applications(*given: Celery) -> list[Celery]:
+def _applications(*given: Any) -> list[Any]:
     """Return one application for each set of workers, so that no worker gets a command twice."""
     discovery.finish()
-    own = [sekali_app] if needs_own_broker() else []
-    by_channel: dict[tuple[str, str], Celery] = {}
+    own = [own_application.get()] if needs_own_broker() else []
+    by_channel: dict[tuple[str, str], Any] = {}
     for app in (*given, *own, *deployments.applications):
         by_channel.setdefault((addresses.address_of(app), app.conf.control_exchange), app)
     return list(by_channel.values())
@@ -120,13 +120,13 @@ class Queues:
 
 def _count(names: set[str]) -> list[dict[str, Any]]:
     of_tasks = {kind.queue for kind in registry.kinds() if kind.task and kind.queue}
-    of_tasks |= {name for name in names if not name.startswith(PREFIX)}
-    own = {name.removeprefix(PREFIX) for name in names if name.startswith(PREFIX)}
-    own |= {*registry.queues(), HOUSEKEEPING, DEAD_LETTER}
+    of_tasks |= {name for name in names if not name.startswith(QUEUE_PREFIX)}
     try:
         counts = _count_task_queues(of_tasks)
-        if needs_own_broker():
-            counts.update(_count_own_queues(own))
+        counts.update(dict.fromkeys(registry.queues(), 0))
+        for kind in list_kinds():
+            if registry.find_pulled(kind.kind):
+                counts[kind.queue] += kind.pending
         counts[DEAD_LETTER] += DeadLetter.objects.filter(state=LetterState.OPEN).count()
     except Error as error:
         raise HTTPError(503, "The database does not respond.") from error
@@ -138,13 +138,6 @@ def _count(names: set[str]) -> list[dict[str, Any]]:
         {"name": name, "messages": count, "messages_ready": count}
         for name, count in sorted(counts.items())
     ]
-
-
-def _count_own_queues(names: Iterable[str]) -> dict[str, int]:
-    backlogs = Counter[str]()
-    for kind in list_kinds():
-        backlogs[kind.queue] += kind.pending if registry.find_pulled(kind.kind) else 0
-    return {name: backlogs[name] or get_broker().count_ready(name) for name in names}
 
 
 def _count_task_queues(names: set[str]) -> Counter[str]:

@@ -1,0 +1,19 @@
+"""Ends the claims of a process or thread that cannot end them itself."""
+
+from collections.abc import Callable
+
+from operations.attempts import complete_rescue, publish_woken
+from operations.celery.pulling import task_events
+from operations.states.messages import Envelope
+from operations.states.rescue import Rescued
+
+#: A function of ``states.rescue``, which takes the name under which the calls were claimed.
+Ending = Callable[[str], tuple[list[Rescued], list[Envelope]]]
+
+
+def end_claims(claimed_by: str, ending: Ending) -> None:
+    """Store how the attempts have ended, and release their leases. This is safe to repeat."""
+    rescued, woken = ending(claimed_by)
+    for call in rescued:
+        task_events.ended(task_events.address(), call.id, call.state.value)
+    complete_rescue(rescued, woken, publish_woken)

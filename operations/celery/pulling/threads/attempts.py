@@ -1,0 +1,129 @@
+"""The executor for an attempt on a thread.
+
+When a process with many attempts dies, nobody can tell which attempt killed it. So that loss makes
+no call a dead letter (``states.rescue``). Instead, each call's last attempt runs while no other
+does.
+"""
+
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+from operations.attempts import Claim, DeliveryOutcome
+from operations.attempts.endings import AnyEnding
+from operations.attempts.executor import Executor, patiently
+from operations.celery.pulling.threads.connection_pool import NotAdmitted
+from operations.celery.pulling.threads.pooled_session import PooledSession
+from operations.celery.pulling.threads.watchdog import Watchdog
+from operations.database import Pipelined
+from operations.errors import ClaimLost
+from operations.kinds import Kind
+from operations.states import rescue
+from operations.states.candidates import Candidates
+
+#: Seconds between two checks whether the worker is stopping, while a turn waits at the gate.
+_TICK = 0.25
+
+
+class Gate:
+    """Lets in any number of turns together, or one turn alone. Turns are given by their names."""
+
+    def __init__(self, is_stopping: Callable[[], bool]) -> None:
+        self._is_stopping, self._changed = is_stopping, threading.Condition()
+        self._inside: set[str] = set()
+        #: The turn that is inside alone, or is waiting until the others have left.
+        self._alone: str | None = None
+
+    def is_among_others(self, turn: str) -> bool:
+        return turn in self._inside
+
+    def enter(self, turn: str) -> bool:
+        """Wait until no turn needs to be alone. Return False if the worker stops first."""
+        with self._changed:
+            if turn in self._inside or self._wait_for(lambda: self._alone is None):
+                self._inside.add(turn)
+            return turn in self._inside
+
+    def enter_alone(self, turn: str) -> bool:
+        """Keep new turns out, and wait for the others. Return False if the worker stops first."""
+        with self._changed:
+            self.leave(turn)
+            if not self._wait_for(lambda: self._alone is None):
+                return False
+            self._alone = turn
+            return self._wait_for(lambda: not self._inside)
+
+    def leave(self, turn: str) -> None:
+        with self._changed:
+            self._inside.discard(turn)
+            if self._alone is not None:
+                self._alone = None if self._alone == turn else self._alone
+                self._changed.notify_all()
+
+    def _wait_for(self, condition: Callable[[], bool]) -> bool:
+        while not (condition() or self._is_stopping()):
+            self._changed.wait(_TICK)
+        return not self._is_stopping()
+
+
+class OnThread(Executor):
+    session: PooledSession
+
+    def __init__(self, turn: str, gate: Gate, watchdog: Watchdog) -> None:
+        super().__init__(turn + rescue.SHARED, PooledSession())
+        self._turn, self._gate, self._watchdog = turn, gate, watchdog
+        self._held = ExitStack()
+
+    def claim(self, which: Any, kind: Kind, sent_at: datetime | None) -> Claim | None:
+        """Claim a call. If one more loss would make it dead, first wait until it can run alone."""
+        if not self._gate.enter(self._turn):
+            return None
+        claim = self._claim(which, kind, sent_at)
+        if claim is None or not rescue.must_run_alone(claim.row):
+            return claim
+        # Give the call back during the wait, so that another worker can take it.
+        with self._held:
+            patiently(partial(rescue.return_claims_of, self.claimed_by))
+        self.claimed_by = self.claimed_by.replace(f"{rescue.SHARED}#", "#")
+        with ExitStack() as alone:
+            alone.callback(self._gate.leave, self._turn)
+            is_alone = self._gate.enter_alone(self._turn)
+            if claim := self._claim(claim.id, kind, sent_at) if is_alone else None:
+                self._held.push(alone.pop_all())
+        return claim
+
+    def _claim(self, which: Any, kind: Kind, sent_at: datetime | None) -> Claim | None:
+        """For an atomic operation, reserve a database connection before the claim.
+
+        The call stays pending during that wait, so another worker can take it.
+        """
+        with ExitStack() as held:
+            if kind.atomic:
+                candidates = which if isinstance(which, Candidates) else None
+                try:
+                    patiently(partial(self.session.db.reserve, candidates))
+                except NotAdmitted:
+                    return None
+                held.callback(self.session.db.give_back)
+            if claim := super().claim(which, kind, sent_at):
+                self._held = held.pop_all()
+        return claim
+
+    def claim_early(self, candidates: Candidates) -> Pipelined | None:
+        if candidates.kind.atomic or not self._gate.is_among_others(self._turn):
+            return None
+        return super().claim_early(candidates)
+
+    def attempt(self, claim: Claim) -> DeliveryOutcome:
+        leave = partial(self._gate.leave, self._turn)
+        with self._held, self._watchdog.watching(self._turn, claim, self.session, leave):
+            return super().attempt(claim)
+
+    def settle(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
+        # The watchdog has given this attempt up, and stores the outcome itself.
+        if self.session.is_cut_off and claim.ended is None:
+            raise ClaimLost(claim.id)
+        return super().settle(claim, ending)

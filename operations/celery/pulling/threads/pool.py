@@ -1,0 +1,111 @@
+"""What the threads of one worker share while they run operations."""
+
+import faulthandler
+import os
+import resource
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import Any, NoReturn
+
+from celery import signals
+from celery.result import allow_join_result
+from celery.worker import state
+
+from operations.attempts.executor import Executor
+from operations.celery.main.tickets import snapshot
+from operations.celery.pulling import processes
+from operations.celery.pulling.lost_claims import Ending
+from operations.celery.pulling.threads import programs
+from operations.celery.pulling.threads.attempts import Gate, OnThread
+from operations.celery.pulling.threads.borrower import new_borrower
+from operations.celery.pulling.threads.connection_pool import Pool
+from operations.celery.pulling.threads.watchdog import Watchdog
+from operations.celery.pulling.turn import TURN
+from operations.database.swapping import as_default
+from operations.observability import logs, process_counts, traces
+
+log = logs.get_logger(__name__)
+
+#: The usual number of shared connections. With more, busy threads mostly compete for the GIL.
+CONNECTIONS = 5
+#: The longest turn. Threads also wait for database connections, so their turn is ``TURN`` times the
+#: number of threads that share one.
+LONGEST_TURN = 2.0
+
+
+def _is_stopping() -> bool:
+    return state.should_stop is not None or state.should_terminate is not None
+
+
+class Threads:
+    """Starts its own threads at the first turn, since a worker may only ever run tasks."""
+
+    def __init__(self, worker: Any, connections: int | None) -> None:
+        self._worker, self._size = worker, int(worker.concurrency)
+        self._connections = connections or min(self._size + 1, CONNECTIONS)
+        self._own, self._starting = threading.local(), threading.Lock()
+        self._gate = Gate(_is_stopping)
+        self._watchdog = Watchdog(self._stop_if_stuck)
+        self._lender: Pool | None = None
+        self._exit_code, self._for_good = os.EX_OK, ExitStack()
+
+    def _start(self) -> Pool:
+        with self._starting:
+            if self._lender is None:
+                _allow_a_socket_for_each_thread()
+                # Show which handler has crashed the process, unless stderr is no file.
+                with suppress(AttributeError, OSError, RuntimeError, ValueError):
+                    faulthandler.enable(all_threads=False)
+                # Let a handler wait for a task. Celery keeps this flag in a global, so threads that
+                # changed and restored it would disturb each other.
+                self._for_good.enter_context(allow_join_result())
+                programs.install()
+                self._watchdog.start()
+                self._lender = Pool(self._connections, _is_stopping)
+            return self._lender
+
+    @contextmanager
+    def turn(self, name: str) -> Iterator[tuple[Callable[[], Executor], float]]:
+        """Like ``slot.turn()``, on a connection that the thread borrows."""
+        if (db := getattr(self._own, "db", None)) is None:
+            db = self._own.db = new_borrower(self._start())
+        seconds = min(TURN * max(self._size / self._connections, 1), LONGEST_TURN)
+        try:
+            with as_default(db):
+                yield partial(OnThread, name, self._gate, self._watchdog), seconds
+        finally:
+            db.give_back()
+            self._gate.leave(name)
+
+    def stop(self, name: str, ending: Ending, reason: str) -> None:
+        """Give up the running attempt of the turn with this name."""
+        self._watchdog.give_up_turn(name, ending, reason)
+
+    def _stop_if_stuck(self, stuck: int, has_stored_endings: bool) -> None:
+        """Stop the worker once half of its threads are stuck, and exit without waiting for them."""
+        if 2 * stuck >= self._size and not _is_stopping():
+            log.error("worker_giving_up", extra={"reason": "Half of its threads are stuck."})
+            state.should_stop = self._exit_code = 1
+        if _is_stopping() and has_stored_endings and len(snapshot(state.active_requests)) <= stuck:
+            self._exit()
+
+    def _exit(self) -> NoReturn:
+        try:
+            signals.worker_shutdown.send(sender=self._worker)
+            process_counts.send()
+            traces.flush()
+            processes.flush_streams()
+        finally:
+            os._exit(self._exit_code)  # Celery and Python would both wait for every thread
+
+
+def _allow_a_socket_for_each_thread() -> None:
+    """Raise the limit of open files, up to 65,536.
+
+    The usual limit of 1,024 exists only for programs that use select().
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 65_536)), hard))
