@@ -116,6 +116,6 @@ def number_text(value: float | Decimal) -> str:
     if not value:
         return "0"
     # Keep an exponent that would fill the memory with zeros.
-    notation = "f" if abs(value.adjusted()) < LONGEST else "e"
+    notation = "f" if abs(value.adjusted()) < 1000 else "e"
     digits, e, exponent = format(value, notation).partition("e")
     return (digits.rstrip("0").rstrip(".") if "." in digits else digits) + e + exponent
