@@ -45,7 +45,7 @@ def test_limits_ping_and_calls_work_while_the_database_hangs(shop, is_durable):
     shop.runs(1)
     shop.proxy.black_hole()
     ping = "print(*app.control.ping(timeout=120, limit=1)[0])"
-    assert shop.call("note.delay('meanwhile')", ping) == ["shop@test"]
+    assert shop.call("alert.delay('meanwhile')", ping) == ["shop@test"]
     assert shop.runs(2) == [("shop", "endless"), ("shop", "meanwhile")]
     assert "Hard time limit" in worker.output()
     if is_durable:
@@ -62,7 +62,7 @@ def cut_off(shop):
 
 @pytest.mark.parametrize("pool", POOLS)
 def test_neither_an_ending_nor_a_claim_keeps_a_slot_in_a_long_outage(shop, is_durable, pool):
-    shop.call("wait.apply_async(['first'], link=note.si('link'), time_limit=60)")
+    shop.call("wait.apply_async(['first'], link=alert.si('link'), time_limit=60)")
     shop.env["PATIENCE"] = "1"
     worker = shop.worker(f"-P {pool} -c 1")
     shop.runs(1)
@@ -98,7 +98,7 @@ def test_a_task_that_is_terminated_while_the_database_is_down_stays_so(shop, is_
     shop.worker("-c 1")
     shop.runs(1)
     cut_off(shop)
-    shop.call(f"app.control.revoke({id!r}, terminate=True)", "note.delay('next')")
+    shop.call(f"app.control.revoke({id!r}, terminate=True)", "alert.delay('next')")
     shop.runs(2)
     shop.proxy.lead_to(shop.database)
     assert shop.endings() == ["cancelled"] * is_durable
@@ -117,7 +117,7 @@ def test_the_backlog_stays_in_its_queue_and_holds_up_no_plain_call(
         shop.env["PATIENCE"] = "1"
     shop.call("for n in range(200): note.apply_async([str(n)], compression='zlib', expires=9999)")
     port, shop.env["PGPORT"] = shop.env["PGPORT"], str(CLOSED_PORT)
-    shop.call("note.delay('not stored')")
+    shop.call("alert.delay('not stored')")
     with Proxy(f"postgresql://127.0.0.1:{CLOSED_PORT}") as proxy, Connection(url) as broker:
         shop.env["PGPORT"] = str(proxy.port)
         shop.allow(proxy.port)
@@ -154,7 +154,7 @@ def test_the_backlog_holds_up_no_plain_call_of_a_lower_priority(
     shop.env["PATIENCE"] = "1"
     shop.call(f"for n in range(30): note_priority.apply_async(['stored'], **{urgent})")
     port, shop.env["PGPORT"] = shop.env["PGPORT"], str(CLOSED_PORT)
-    shop.call(f"note.apply_async(['not stored'], **{later})")
+    shop.call(f"alert.apply_async(['not stored'], **{later})")
     with Proxy(f"postgresql://127.0.0.1:{CLOSED_PORT}") as proxy:
         shop.env["PGPORT"] = str(proxy.port)
         shop.allow(proxy.port)
@@ -314,7 +314,7 @@ def test_a_task_that_returns_just_in_time_is_done_although_the_database_hangs(sh
     shop.call("return_after.apply_async([6], time_limit=21, link=note.si('link'))")
     shop.runs(1)
     shop.proxy.black_hole()
-    shop.call("note.delay('next')")
+    shop.call("alert.delay('next')")
     wait_until(lambda: ("shop", "next") in shop.runs())
     shop.proxy.heal()
     assert set(shop.endings()) <= {"done"}
@@ -346,7 +346,7 @@ def test_several_slow_responses_do_not_use_up_the_time_limit_of_a_task_that_has_
     worker = shop.worker("-c 1")
     shop.runs(1)
     shop.proxy.delay(4.5)
-    shop.call("note.delay('next')")
+    shop.call("alert.delay('next')")
     wait_until(lambda: ("shop", "next") in shop.runs() or "Hard time limit" in worker.output())
     shop.proxy.heal()
     assert set(shop.endings()) <= {"done"}

@@ -9,6 +9,7 @@ from functools import wraps
 from celery import chord
 from django.db import OperationalError
 
+from operations.database import DatabaseUnavailable
 from operations.housekeeping.prune import prune
 from sekali.conf import conf
 from tests.model import roles
@@ -62,6 +63,8 @@ class Machine:
         self.held = []
         #: The last state of each call that has had a row, by task id.
         self.stored = {}
+        #: The task ids of the calls whose rows have been pruned.
+        self.pruned = set()
         #: By task id, how often a worker was lost that may have begun the task.
         self.losses = Counter()
         #: The same by task id and the number of its retry, since a retry starts a new count.
@@ -89,9 +92,19 @@ class Machine:
     @step(4)
     def call(self, retries=None, stall=None, limit=None):
         retries = self.chance.choice([0, 0, 1]) if retries is None else retries
-        self.world.next_stall = stall
-        work.apply_async(kwargs={"retries": retries}, ignore_result=True, time_limit=limit)
-        self.world.next_stall = None
+        self._apply(stall, kwargs={"retries": retries}, time_limit=limit)
+
+    def _apply(self, stall=None, **options):
+        """For a while after a stall, ``delay()`` raises. The caller then tries again later."""
+        while True:
+            self.world.next_stall = stall
+            try:
+                return work.apply_async(ignore_result=True, **options)
+            except DatabaseUnavailable:
+                pass
+            finally:
+                self.world.next_stall = None
+            self.advance(16)
 
     @step(3)
     def call_with_a_time_limit(self):
@@ -109,7 +122,7 @@ class Machine:
 
     @step(1)
     def call_other_service(self):
-        self.foreign.add(work.apply_async(queue="theirs", ignore_result=True).id)
+        self.foreign.add(self._apply(queue="theirs").id)
 
     @step(2)
     def let_other_service_work(self):
@@ -298,15 +311,18 @@ class Machine:
         self.bodies_without_marker |= self.bodies_without_row
 
     def _may_be_sent_again(self, id):
-        """Without its marker, only a part's worker knows of a body, and that may be lost."""
-        return id in self.bodies_without_marker and any(self.losses[p] for p in self.chords[id])
+        """Without its marker and its key, only a part's worker knows of a body, and may be lost."""
+        is_forgotten = id in self.bodies_without_marker & self.pruned
+        return is_forgotten and any(self.losses[part] for part in self.chords[id])
 
     def check(self):
-        for id, state, losses in self.world.rows(_CALLS):
+        calls = self.world.rows(_CALLS)
+        self.pruned |= self.stored.keys() - {id for id, *_ in calls}
+        for id, state, losses in calls:
             self.stored[id] = state
             self.require(losses <= self.losses[id], "a live worker keeps its claims", id)
-        plain = {task_id_of(message) for message in self.world.queue() if not header_of(message)}
-        self.bodies_without_row |= plain & self.chords.keys()
+        unstored = {task_id_of(each) for each in self.world.queue() if "id" not in header_of(each)}
+        self.bodies_without_row |= unstored & self.chords.keys()
         for (id, _), count in runs.items():
             invariant = "a body runs once" if id in self.chords else "a call runs once"
             allowed = 1 + self.losses[id] + self._may_be_sent_again(id)

@@ -16,6 +16,7 @@ __all__ = ["new_drill", "rabbit_server"]
 
 #: For the tests that wait for a claim to expire.
 SHORT_CLAIMS = {"CLAIM_TTL": "6"}
+TICKS = "record", "record_once", "record_in_order"
 
 
 @in_ci_on("redis", "new_drill")
@@ -78,13 +79,38 @@ def test_a_database_restart_loses_and_repeats_nothing(new_drill, postgres):
     postgres.shut_down()
     drill.shop.open("down")
     wait_until(lambda: not {"held-link", "held-part"} & set(drill.missing()))
-    drill.send("single('sent-meanwhile')")
+    assert drill.shop.evaluate("shop.outage_canvases", "is_refused('sent-meanwhile')")
     postgres.start()
     drill.shop.open("restarted")
 
     drill.check()
     assert worker.is_running
     assert drill.chord_result("held") == ["held-part", "other-part"]
+
+
+@in_ci_on("redis", "new_drill")
+def test_an_outage_loses_no_link_body_errback_or_tick(new_drill, postgres):
+    """Each of them writes a row, and so would fail if it ran during the outage."""
+    drill = new_drill(DJANGO_SETTINGS_MODULE="mysite.chord_settings", TASKS="shop.outage_canvases")
+    shop = drill.shop
+    shop.env["RESULTS"] = shop.env["REDIS_URL"]
+    worker = shop.worker("-c 7")
+    expected = shop.evaluate("shop.outage_canvases", "send()")
+    wait_until(lambda: len(shop.notes("held")) == 7)
+
+    postgres.shut_down()
+    shop.open("down")
+    beat = shop.project.start("-m celery -A mysite beat -l INFO", ready="beat: Starting")
+    wait_until(lambda: {name for (name,) in shop.notes("tick")} == set(TICKS))
+    beat.kill()
+    wait_until(lambda: worker.output().count("attempt_not_settled") >= 6)
+    wait_until(lambda: "Hard time limit" in worker.output())
+    postgres.start()
+
+    wait_until(lambda: len(shop.notes("recorded")) >= len(expected) + len(TICKS))
+    shop.wait_until_settled()
+    assert sorted(name for (name,) in shop.notes("recorded")) == sorted([*expected, *TICKS])
+    assert {task for task, state in shop.stored_calls() if state != "done"} == {"hold"}
 
 
 @in_ci_on("redis", "new_drill")
@@ -124,7 +150,7 @@ def test_random_faults_under_load(new_drill, postgres):
 
     def restart_database():
         postgres.restart()
-        # What tasks sent during the outage is only in the broker, and so not safe from the others.
+        # The links of the outage are only in the broker, and so not safe from the other faults.
         drill.wait_for_ends()
 
     faults = [kill_worker, kill_child, drill.wipe, restart_database] * 3

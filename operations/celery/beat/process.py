@@ -10,8 +10,9 @@ several beats can run.
 
 import atexit
 import time
+import uuid
 from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
@@ -202,16 +203,15 @@ class Diary:
     def _apply(self, apply_async: Callable[..., Any], entry: Any, *args: Any, **kwargs: Any) -> Any:
         now = datetime.now(UTC)
         (due, key), self._due = self._due, (None, None)
-        tick = ticks.Tick(None, keys=key) if key and due is entry else None
+        tick = ticks.Tick(None, keys=key if key and due is entry else str(uuid.uuid4()))
         try:
-            with tick.entered() if tick else nullcontext():
+            with tick.entered():
                 result = apply_async(entry, *args, **kwargs)
         except Exception as error:
             # Record only the error's type, because its message may quote the task's arguments.
             self._note(entry, now, error=type(error.__context__ or error).__name__)
             raise
-        if tick:
-            tick.log_joined(entry)
+        tick.log_joined(entry)
         self._note(entry, now, last_at=now, last_task_id=str(getattr(result, "id", "")))
         return result
 

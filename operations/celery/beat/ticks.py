@@ -34,7 +34,6 @@ _KNOWN_TO_ALL_BEATS = timedelta(minutes=8.5)
 class Tick(Origin):
     """Gives idempotency keys to the calls that a scheduler makes for one tick of an entry."""
 
-    calls_once: bool = True
     is_new_work: bool = True
     made: list[Any] = field(default_factory=list)
 

@@ -24,6 +24,7 @@ task. Start with ``call_path``, which leads from ``delay()`` to the row and the 
 4. The call is stored:
 
    - ``inserting`` writes the rows, and ``database`` chooses the connection and the deadline.
+   - ``outages`` decides what becomes of a call that the database has not confirmed.
    - ``non_transactional`` takes a call with ``transactional=False`` out of its transaction.
    - ``blocking`` runs the queries of a caller that is in an event loop.
    - ``many_calls`` keeps state for each transaction, so that a loop needs fewer round trips.

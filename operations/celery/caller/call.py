@@ -14,11 +14,10 @@ from typing import Any
 from operations.celery.caller import causes
 from operations.celery.caller.causes import Cause
 from operations.celery.caller.kept_messages import KeptMessages
-from operations.celery.calls import addresses, canvas_position, publishing, running
+from operations.celery.calls import canvas_position, publishing, running
 from operations.celery.calls.message import Message, request_id_of
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import renewal
-from operations.celery.tasks.durability import options_needing_row
 from operations.kinds import Kind
 from operations.observability import logs, traces
 from operations.submission import Submission, check_key, check_scope, key_text, owner_id
@@ -55,9 +54,6 @@ class OutgoingCall:
 
     cause: Cause = field(init=False)
     submission: Submission = field(init=False)
-    #: Whether the call must not run without a row. In a database outage, such a call raises an
-    #: error, unless a worker can store it later.
-    needs_row: bool = field(init=False)
     #: The call's task id. After a merge, this is the task id of the earlier call.
     task_id: str = field(init=False)
     #: Whether the INSERT was sent. The row may then exist even after an error, if only the response
@@ -94,7 +90,7 @@ class OutgoingCall:
             has_automatic_key=bool(automatic_key and not key),
             scope=scope,
             owner=owner_id(self.own.get("owner")),
-            priority=self._rank(),
+            priority=self.message.rank(self.task.app),
             canvas=canvas_position.place_of(headers, self.options),
             queue=self.message.queue,
             variant=self._variant() if self.kind.unique else "",
@@ -114,7 +110,6 @@ class OutgoingCall:
                 stored.note(is_next=True)
         if adjust := before_storing.get():
             adjust(self)
-        self.needs_row = self._needs_row()
 
     @property
     def queue(self) -> str | None:
@@ -138,6 +133,16 @@ class OutgoingCall:
         is_link = bool(self.options.get("parent_id"))
         return self.cause is Cause.CODE and not (is_link or self.kept.on_commit)
 
+    @property
+    def is_made_by_celery(self) -> bool:
+        """Whether the call is a follow-up, a retry or beat's, so no code could handle an error."""
+        if self.cause is not Cause.CODE or not self._begins_new_work():
+            return True
+        if not (parent := self.task.app.current_worker_task):
+            return False
+        # Only Celery's request shows that a task which is not stored sends its chord's body.
+        return causes.is_chord_body(parent, parent.request.args, parent.request, self.options)
+
     def can_be_held(self) -> bool:
         """Return whether ``delay()`` may return before the call is stored, as in a group.
 
@@ -145,17 +150,6 @@ class OutgoingCall:
         """
         may_join = self.has_own_key or (self.kind.unique and not self._is_awaited())
         return not (may_join or self.kept.on_commit)
-
-    def can_be_stored_by_worker(self) -> bool:
-        """Return whether, in a database outage, the call may be sent for a worker to store.
-
-        That is allowed if the sender, such as beat, never repeats a call after an error, and the
-        message has all that the row needs. ``unique``, ``expires`` and ``fifo`` rule it out: a
-        worker neither merges calls, nor knows when and in which order they were made.
-        """
-        kind, origin = self.kind, canvas_position.origin.get()
-        needs_caller = kind.unique or kind.expires or kind.fifo or self._has_callers_values()
-        return bool(origin and origin.calls_once and not needs_caller)
 
     def note_stored(self, created_at: datetime, *, is_due: bool) -> None:
         self.is_new, self.ticket = True, None
@@ -183,18 +177,6 @@ class OutgoingCall:
         if run and self.cause.is_follow_up and not (self.kind.unique or self.has_own_key):
             return causes.key_of_follow_up(run, self.kind.name)
         return None
-
-    def _needs_row(self) -> bool:
-        return bool(
-            options_needing_row(self.task)
-            or self._has_callers_values()
-            or ((origin := canvas_position.origin.get()) and origin.needs_row)
-        )
-
-    def _has_callers_values(self) -> bool:
-        """Return whether the call has a key, scope, owner or context, which its message lacks."""
-        has_own = any(value is not None for value in self.own.values())
-        return bool(has_own or self.submission.captured or self.submission.scope)
 
     def _begins_new_work(self) -> bool:
         """Return whether the call is new work, and not a retry or a follow-up of an earlier call.
@@ -233,14 +215,3 @@ class OutgoingCall:
         if self.cause is Cause.LINK:
             return not is_in_group and self.task_id != task_id_of(self.id)
         return is_in_group or self.cause.is_follow_up
-
-    def _rank(self) -> int:
-        """Return the priority for the call's row, where a higher number starts first.
-
-        On Redis, Celery starts the lowest number first, so the sign is reversed.
-        """
-        if not (priority := self.message.options.get("priority")):
-            return 0
-        url = addresses.urls_of(self.task.app)[0]
-        rank = int(priority) * (-1 if url.startswith(("redis", "sentinel")) else 1)
-        return max(-(2**15), min(rank, 2**15 - 1))

@@ -5,8 +5,8 @@
    commit, or when the calling task ends.
 3. :func:`_store` inserts the row, in the caller's transaction if there is one and the task is
    ``transactional``.
-4. After the commit the message is published. If the database is unavailable, the message is sent
-   without a row, as plain Celery would send it, unless the call needs its row.
+4. After the commit the message is published. ``outages`` says what happens if the database is
+   unavailable.
 """
 
 import weakref
@@ -28,6 +28,7 @@ from operations.celery.caller import (
     keyed_views,
     left_out,
     non_transactional,
+    outages,
     retries,
     rollbacks,
     uncommitted,
@@ -36,7 +37,7 @@ from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.causes import Cause
 from operations.celery.caller.kept_messages import KeptMessages
 from operations.celery.caller.uncommitted import Uncommitted
-from operations.celery.calls import addresses, publishing, routes, running
+from operations.celery.calls import addresses, routes, running
 from operations.celery.calls.message import OWN, Message, arguments_in
 from operations.celery.tasks import declaration
 from operations.database import DatabaseUnavailable
@@ -240,7 +241,7 @@ def _store_separately(calls: Sequence[OutgoingCall], producer: Any) -> None:
     """
     try:
         with database.second_connection():
-            _store_on_connection(calls, producer, block=non_transactional.without_waiting)
+            _store_on_connection(calls, producer, is_separate=True)
     except non_transactional.NeedsCallersTransaction as why:
         for call in calls:
             log.warning("task_waits_for_commit", extra={"task": call.task.name, "reason": str(why)})
@@ -252,7 +253,7 @@ def _store_on_connection(
     producer: Any,
     *,
     has_returned: bool = False,
-    block: inserting.Block = nullcontext,
+    is_separate: bool = False,
 ) -> None:
     """Do the work of :func:`_store` on the thread's default connection."""
     if database.is_doomed():
@@ -264,9 +265,12 @@ def _store_on_connection(
     # Compress a long loop's earlier calls first, so that this doesn't count against the INSERT's
     # deadline.
     uncommitted.pack_if_many(calls)
+    block: inserting.Block = non_transactional.without_waiting if is_separate else nullcontext
+    is_committed = False
 
     def insert() -> list[OutgoingCall]:
         """Insert the calls, and return those that can be published now."""
+        nonlocal is_committed
         # With autocommit off and outside ``atomic()``, leave publishing to the dispatcher. Django
         # has no ``on_commit`` for a commit that the project makes by hand.
         db = connections[DEFAULT_DB_ALIAS]
@@ -278,22 +282,17 @@ def _store_on_connection(
         return new if is_committed else []
 
     def send_unstored(error: DatabaseUnavailable) -> list[OutgoingCall]:
-        for call in calls:
-            if has_returned or (call.needs_row and not call.can_be_stored_by_worker()):
-                raise error
-            left_out.report(call.task.name, f"the database is unavailable: {error}")
-            if call.needs_row:
-                headers = publishing.unconfirmed(call.id, call.submission.key)
-            else:
-                headers = publishing.unconfirmed(call.id) if call.may_be_stored else {}
-            call.kept.as_before(producer, headers)
+        is_in_doubt = is_committed and any(call.may_be_stored for call in calls)
+        outages.send_or_raise(calls, producer, error, must_go=is_separate or is_in_doubt)
         return []
 
+    if outages.lacks_context():
+        send_unstored(DatabaseUnavailable("It did not respond a moment ago."))
+        return
     committed = database.write(
         calls[0].task.app,
         insert,
         in_outage=send_unstored,
-        needs_row=any(call.needs_row for call in calls),
         is_checked=all(call.kept.on_commit for call in calls),
         is_insert=True,
     )

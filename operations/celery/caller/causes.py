@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Any
 
-from operations.celery.calls import canvas_position, running
+from operations.celery.calls import canvas_position, errbacks, running
 
 
 class Cause(Enum):
@@ -44,7 +44,7 @@ def cause_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> Cause:
         return Cause.CODE
     if _has_grown("replaced_task_nesting", run, headers):
         return Cause.REPLACEMENT
-    if _is_chord_body(run, options):
+    if is_chord_body(run.task, run.args, run.request, options):
         return Cause.BODY
     return Cause.LINK if options.get("parent_id") == run.request["id"] else Cause.CODE
 
@@ -55,9 +55,11 @@ def key_of_follow_up(run: running.Run, kind: str) -> str:
     The key stays the same if the call runs again after a lost worker, so the follow-up is stored
     once. The key changes after a retry or a replay.
     """
-    claim = run.claim
+    claim, retries = run.claim, run.request.get("retries")
+    if run.is_failing:
+        keys = errbacks.keys_of(claim.id, running.replays(claim), retries)
+        return errbacks.next_key(keys, kind, run.follow_ups)
     run.follow_ups[kind] += 1
-    retries = run.request.get("retries")
     return key_at(str(claim.id), running.replays(claim), retries, run.follow_ups[kind])
 
 
@@ -82,8 +84,9 @@ def _has_grown(counter: str, run: running.Run, headers: Mapping[str, Any]) -> bo
     return (headers.get(counter) or 0) > (run.request.get(counter) or 0)
 
 
-def _is_chord_body(run: running.Run, options: Mapping[str, Any]) -> bool:
-    body = run.args if run.task.name == "celery.chord_unlock" else run.request.get("chord")
+def is_chord_body(parent: Any, args: Any, request: Any, options: Mapping[str, Any]) -> bool:
+    """Return whether the options are those of the body that the running task ``parent`` sends."""
+    body = args if parent.name == "celery.chord_unlock" else request.get("chord")
     return bool(body and options.get("task_id")) and repr(options["task_id"]) in _as_text(body)
 
 

@@ -5,16 +5,19 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from django.db import IntegrityError, transaction
+from psycopg import errors
 
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls import publishing
+from operations.celery.calls.message import Message
 from operations.database import DatabaseUnavailable, fetch_one, is_outage, is_read_only
 from operations.errors import KeyReused
 from operations.kinds.payload import Input
 from operations.states import acceptance, plain_calls
-from operations.submission import warn_if_unsuccessful
+from operations.submission import Submission, warn_if_unsuccessful
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
@@ -52,6 +55,7 @@ def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
     paused = {app: publishing.paused_queues(app) for app in {call.task.app for call in calls}}
     reachable = {app for app in paused if can_send and not publishing.breaker_of(app).is_open}
     publish_by = time.monotonic() + conf.SEKALI_LOST_MESSAGE_AGE
+    first_tries = [call for call in calls if not call.may_be_stored]
     for call in calls:
         app, queue = call.task.app, call.submission.queue
         call.submission.send = queue is not None and app in reachable and queue not in paused[app]
@@ -65,7 +69,7 @@ def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
                     _submit(call)
     except Exception as error:
         if _is_refusal(error):
-            for call in calls:
+            for call in first_tries:
                 call.may_be_stored = False
         raise
 
@@ -74,6 +78,8 @@ def _is_refusal(error: BaseException) -> bool:
     """Return whether the error proves that nothing was stored, unlike a lost connection."""
     if isinstance(error, DatabaseUnavailable) and error.__cause__:
         error = error.__cause__
+    if isinstance(error.__cause__, errors.LockNotAvailable | errors.QueryCanceled):
+        return True
     return is_read_only(error) or not (is_outage(error) or isinstance(error, IntegrityError))
 
 
@@ -88,7 +94,7 @@ def _was_stored(call: OutgoingCall) -> bool:
 
 
 def _insert_plain(calls: Sequence[OutgoingCall]) -> bool:
-    rows = [call.submission.plain_row(*_durations(call)) for call in calls]
+    rows = [call.submission.plain_row(*_durations(call.message, call.task.app)) for call in calls]
     if (created_at := plain_calls.accept(rows)) is None:
         return False
     crash_point("accept.stored")
@@ -97,12 +103,12 @@ def _insert_plain(calls: Sequence[OutgoingCall]) -> bool:
     return True
 
 
-def _durations(call: OutgoingCall) -> tuple[timedelta | None, timedelta | None]:
+def _durations(message: Message, app: Any) -> tuple[timedelta | None, timedelta | None]:
     """Return the time from now until ``eta`` and until ``expires``.
 
     The row gets durations and not times, because the database's clock may differ from this one.
     """
-    now, message, app = datetime.now(UTC), call.message, call.task.app
+    now = datetime.now(UTC)
     eta, expires = message.time("eta", app), message.time("expires", app)
     return (
         min(eta, _LATEST) - now if eta else None,
@@ -110,14 +116,19 @@ def _durations(call: OutgoingCall) -> tuple[timedelta | None, timedelta | None]:
     )
 
 
-def _submit(call: OutgoingCall) -> None:
-    submission = call.submission
-    submission.run_after, submission.expires = delay, expires = _durations(call)
+def complete(submission: Submission, message: Message, app: Any) -> None:
+    """Give the submission its input and the message's times, just before it is stored."""
+    submission.run_after, submission.expires = delay, expires = _durations(message, app)
     if delay and expires:  # ``Submission.expires`` counts from the end of the delay
         submission.expires = (expires - max(delay, timedelta(0))) or timedelta.resolution
     data = submission.sent or {}
     # Bypass the size limit for payloads, because the broker would have accepted the message.
     submission.input = Input(data, json.dumps(data), "", data)
+
+
+def _submit(call: OutgoingCall) -> None:
+    submission = call.submission
+    complete(submission, call.message, call.task.app)
     try:
         row = submission.accept(lambda: None).operation
     except KeyReused as error:

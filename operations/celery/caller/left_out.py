@@ -35,6 +35,10 @@ SELECT FROM pg_attribute WHERE attname = 'canvas' AND attrelid IN (
 """
 
 
+class NotMigrated(DatabaseUnavailable):
+    """Sekali's tables are missing or out of date, as they may be during a data migration."""
+
+
 def why_not_stored(app: Any) -> str:
     """Return why ``delay()`` stores no call in this process, including eager mode, or ""."""
     return IS_EAGER if app.conf.task_always_eager else why_without_store(app)
@@ -92,11 +96,11 @@ def require_tables() -> None:
 
     A data migration may call a task. A missing table must not break its transaction.
 
-    :raises DatabaseUnavailable: Sekali's migrations are not applied yet
+    :raises NotMigrated: Sekali's migrations are not applied yet
     """
     if (name := connection.settings_dict["NAME"]) not in _migrated:
         if not persistently(lambda: execute(_IS_MIGRATED, {})):
-            raise DatabaseUnavailable("Sekali's tables are missing. Run manage.py migrate.")
+            raise NotMigrated("Sekali's tables are missing. Run manage.py migrate.")
         _migrated.add(name)
 
 

@@ -27,6 +27,7 @@ from operations.celery.caller import (
     database,
     left_out,
     many_calls,
+    outages,
     packing,
     rollbacks,
     uncommitted,
@@ -347,7 +348,7 @@ class _CallOnCommit(PublishingHook):
             self.publish_with_following(hooks)
             return
         if not self._is_made():
-            self._context.run(self._apply, {})
+            self._context.run(outages.after_commit, partial(self._apply, {}))
         elif self._error:
             raise self._error
         for hook in self._hooks:

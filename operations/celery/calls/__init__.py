@@ -5,7 +5,7 @@ it. This package imports no other part of ``operations.celery``.
 
 - The call's contents: ``message``, ``codec``, ``arguments`` and ``hiding``. The stored keys are in
   ``sekali.stored_call``, since the core reads them too.
-- The call's canvas: ``signatures`` and ``canvas_position``.
+- The call's canvas: ``signatures``, ``canvas_position`` and ``errbacks``.
 - The way through the broker: ``routes``, ``addresses``, ``connections``, ``publishing``,
   ``refusals`` and ``receipts``.
 - The running attempt: ``running``, and ``own_connection`` for Sekali's statements during it.

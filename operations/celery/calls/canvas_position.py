@@ -58,10 +58,7 @@ class Origin:
     unsent: frozenset[str] = frozenset()
     #: Whether calls raise ``DatabaseUnavailable`` in an outage, since the sender will make them
     #: again.
-    needs_row: bool = False
-    #: Whether the sender never repeats a call after an error. In a database outage, the worker that
-    #: receives the message should then store the call.
-    calls_once: bool = False
+    tries_again: bool = False
     #: Whether the calls continue no earlier call, so an operator or load shedding may reject them.
     is_new_work: bool = False
     calls: Counter[str] = field(default_factory=Counter)

@@ -13,7 +13,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu import serialization
 from kombu.exceptions import EncodeError
 
-from operations.celery.calls import codec
+from operations.celery.calls import addresses, codec
 from operations.errors import BadPayload
 from operations.states import map_calls
 from sekali.celery_kinds import CELERY_PREFIX
@@ -99,7 +99,8 @@ class Message:
         # kombu has decompressed the body, so a copy of the message must be compressed again.
         if compression := headers.pop("compression", None):
             options["compression"] = compression
-        if "task" not in headers:  # protocol 1
+        # Protocol 1 has no such header, and some other libraries send its body with the headers.
+        if "task" not in headers or received.body[:1] in ("{", b"{"):
             options["serializer"] = serialization.registry.type_to_name[received.content_type]
             return cls.of(app, received.payload, options | {"headers": headers}, queue)
         body, content_type = received.body, received.content_type
@@ -201,7 +202,25 @@ class Message:
             raise BadPayload("args must be a list, and kwargs and celery must be objects.")
         properties = {name: self.options.get(name) for name in _PROPERTIES}
         delivery = {name: self.options.get(name) for name in _DELIVERY}
-        return args, kwargs, {**self.headers, **properties, **canvas, "delivery_info": delivery}
+        request = {**self.headers, **properties, **(canvas or {}), "delivery_info": delivery}
+        return args, kwargs, request
+
+    def note_arguments(self, app: Any, args: Any, kwargs: Any) -> None:
+        """Note for a received message what :meth:`of` learns from the arguments."""
+        self.loops_over = _loops_over(self.headers.get("task"), {"kwargs": kwargs})
+        reprs = *_reprs(app, args, kwargs).items(), *_reprs(app, tuple(args), kwargs).items()
+        self.default_reprs = tuple(name for name, text in reprs if self.headers.get(name) == text)
+
+    def rank(self, app: Any) -> int:
+        """Return the priority for the call's row, where a higher number starts first.
+
+        On Redis, Celery starts the lowest number first, so the sign is reversed.
+        """
+        if not (priority := self.options.get("priority")):
+            return 0
+        url = addresses.urls_of(app)[0]
+        rank = int(priority) * (-1 if url.startswith(("redis", "sentinel")) else 1)
+        return max(-(2**15), min(rank, 2**15 - 1))
 
     def canvas(self) -> dict[str, Any]:
         """Return the message's links, chain and chord.

@@ -1,10 +1,11 @@
 """Publishes a stored call to the project's broker, with a *ticket*: a header that names its row."""
 
+import json
 import re
 import time
 import uuid
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -98,18 +99,30 @@ def is_redelivered(received: Any) -> bool:
     return bool((received.delivery_info or {}).get("redelivered"))
 
 
-def unconfirmed(id: uuid.UUID, key: str | None = None) -> dict[str, Any]:
-    """Return the header for a call that may have been stored, without the database's confirmation.
+@dataclass(frozen=True)
+class Unconfirmed:
+    """The message header of a call whose row may not exist. The worker stores the call first."""
 
-    :param key: the worker stores the call under this idempotency key, unless another call has it
-    """
-    return {OWN: {"unconfirmed": str(id)} | ({"key": key} if key else {})}
+    id: uuid.UUID
+    #: The worker stores the call under this idempotency key, unless another call has it.
+    key: str | None = None
+    #: What the row needs and the message lacks, such as the call's tenant.
+    values: dict[str, Any] = field(default_factory=dict)
+    #: The sender has sent a plain message, to which a worker has added this header.
+    is_plain: bool = False
 
+    def header(self) -> dict[str, Any]:
+        values = json.dumps(self.values, default=str)
+        header = {"unconfirmed": str(self.id), "key": self.key, "is_plain": self.is_plain}
+        return {name: value for name, value in header.items() if value} | {"values": values}
 
-def unconfirmed_id(headers: Any) -> uuid.UUID | None:
-    with suppress(KeyError, TypeError, ValueError, AttributeError):
-        return uuid.UUID(headers[OWN]["unconfirmed"])
-    return None
+    @classmethod
+    def read(cls, headers: Any) -> "Unconfirmed | None":
+        with suppress(KeyError, TypeError, ValueError, AttributeError):
+            header = headers[OWN]
+            id, values = uuid.UUID(header["unconfirmed"]), json.loads(header.get("values", "{}"))
+            return cls(id, header.get("key"), dict(values), bool(header.get("is_plain")))
+        return None
 
 
 def route_of(queue: str, priority: Any) -> str:

@@ -43,7 +43,7 @@ class Body:
         """Send the chord's body with the header's results, unless another process does so."""
         if not self._reserve(chords.begin_sending):
             return
-        sender = Origin(self._canvas, keys=self._id, chord=self._id, needs_row=self._is_complete)
+        sender = Origin(self._canvas, keys=self._id, chord=self._id, tries_again=self._is_complete)
         try:
             with sender.entered():
                 self.signature.apply_async((results,), **options)
@@ -73,7 +73,8 @@ class Body:
         """Copy the chord's outcome from the result backend, and return whether there was one.
 
         :meth:`_record` leaves the outcome there during a database outage. PostgreSQL lacks it if
-        that worker was lost before the outage ended.
+        that worker was lost before the outage ended. No key would keep an inline errback, or a body
+        that is not durable, from running again.
         """
         ending = self._backend.get_task_meta(self._marker_id(), cache=False)["result"]
         # Ignore a recorded failure if all parts have succeeded since: a replay has repaired the

@@ -19,8 +19,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from operations.attempts.claim import Claim
 from operations.celery.caller import results
-from operations.celery.calls import publishing, report, running, servers
-from operations.celery.calls.canvas_position import Origin
+from operations.celery.calls import errbacks, publishing, report, running, servers
 from operations.celery.calls.message import Message
 from operations.celery.canvas import chords
 from operations.celery.dispatcher import events
@@ -31,7 +30,7 @@ from operations.dispatch.helper_threads import with_progress
 from operations.errors import NotReady
 from operations.middleware import chain
 from operations.observability import logs
-from operations.states import announcements, rescue
+from operations.states import announcements, rescue, task_payloads
 from sekali import lazy
 from sekali.conf import conf
 from sekali.stored_call import StoredCall
@@ -77,7 +76,7 @@ def _try_to_tell(row: Row) -> bool:
         if report.is_unreachable(task.backend, error):
             return False
         success = None
-    sender = Origin(row["canvas"], keys=str(uuid.uuid5(row["id"], f"ending {row['epoch']}")))
+    sender = _sender(row)
     with chain.inheriting(row["captured"], row["scope"]):
         send_signal = None
         try:
@@ -94,6 +93,18 @@ def _try_to_tell(row: Row) -> bool:
             # twice.
             send_signal()
     return True
+
+
+def _sender(row: Row) -> errbacks.Failure:
+    call = StoredCall(running.next_call(row["payload"], row["note"]))
+    return errbacks.Failure(
+        row["canvas"],
+        keys=str(uuid.uuid5(row["id"], f"ending {row['epoch']}")),
+        call_id=row["id"],
+        task_id=call.task_id or str(row["id"]),
+        retries=call.request.get("retries"),
+        replays=persistently(partial(task_payloads.count_replays, row["id"])),
+    )
 
 
 def _responds(task: Any, row: Row) -> bool:

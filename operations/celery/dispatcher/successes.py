@@ -127,7 +127,7 @@ def _as_sender(task: Any, row: Row, left: Report) -> Iterator[tuple[_EndedTask, 
     sender = _EndedTask(
         left.canvas,
         keys=str(row["id"]),
-        needs_row=True,
+        tries_again=True,
         calls=Counter(left.follow_ups),
         replays=left.replays,
         retries=left.retries,

@@ -5,7 +5,8 @@ Start with ``consuming``, which every message passes before Celery handles it.
 1. A message arrives:
 
    - ``verdicts`` decides whether the message goes on to Celery, or is a duplicate.
-   - ``missing_rows`` stores the message's call if the call has no row.
+   - ``missing_rows`` stores the message's call if the row that it names is missing.
+   - ``unconfirmed`` stores the call of a message that names no row.
 
 2. The pool has the message:
 

@@ -3,6 +3,7 @@
 The check wraps each task's *strategy*, Celery's function that passes a message to the pool.
 """
 
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -15,9 +16,10 @@ from kombu.exceptions import ContentDisallowed, DecodeError
 
 from operations.celery.caller import left_out
 from operations.celery.calls import receipts
-from operations.celery.calls.publishing import Ticket, unconfirmed_id
+from operations.celery.calls.message import OWN
+from operations.celery.calls.publishing import Ticket, Unconfirmed
 from operations.celery.child import claiming
-from operations.celery.main import requests, requeueing, verdicts, writes
+from operations.celery.main import requests, requeueing, unconfirmed, verdicts, writes
 from operations.celery.main.verdicts import Verdict
 from operations.celery.tasks import durability
 from operations.observability import logs
@@ -27,6 +29,8 @@ log = logs.get_logger(__name__)
 
 #: Seconds between two checks of a message that waits for the database.
 _POLL = 0.5
+#: Seconds between two tries to store a call that the database rejects.
+_AFTER_REJECTION = 10.0
 
 
 class Claims(bootsteps.Step):
@@ -84,6 +88,8 @@ def _judging(task: Any, strategy: Callable[..., Any], consumer: Any) -> Callable
 
 def _verdict(task: Any, message: Any, consumer: Any) -> Verdict:
     """Return what to do with a message. That is ``LATER`` while it waits for a database write."""
+    if time.monotonic() < vars(message).get("sekali_rejected_until", 0):
+        return Verdict.LATER
     verdict = vars(message).pop("sekali_write", None) or verdicts.judge(task, message)
     write = None
     if isinstance(verdict, writes.Write):
@@ -101,13 +107,17 @@ def _verdict(task: Any, message: Any, consumer: Any) -> Verdict:
 
 
 def _after_failed_write(task: Any, message: Any) -> Verdict:
-    """Return what to do with a message whose database write has failed for good.
+    """Return what to do with a message whose database write was rejected, as before ``migrate``.
 
-    The message runs, unless its call has no row and the task has options that need one. ``writes``
-    has already logged the failure.
+    A call that must not run without its row waits. ``writes`` has already logged the error.
     """
-    lacks_row = unconfirmed_id(message.headers) and durability.options_needing_row(task)
-    return Verdict.DROP if lacks_row else Verdict.RUN
+    if (sent := Unconfirmed.read(message.headers)) is None:
+        return Verdict.RUN
+    if unconfirmed.may_run_unstored(task, sent):
+        del message.headers[OWN]
+        return Verdict.RUN
+    message.sekali_rejected_until = time.monotonic() + _AFTER_REJECTION
+    return Verdict.LATER
 
 
 def _on_unknown_task(

@@ -6,7 +6,6 @@ signals and events for them. An ordinary message needs no query.
 """
 
 import enum
-import uuid
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -17,11 +16,11 @@ from django.db import transaction
 
 from operations.celery.calls import addresses, publishing, receipts
 from operations.celery.calls.message import OWN
-from operations.celery.calls.publishing import Ticket
-from operations.celery.main import missing_rows, requeueing, writes
+from operations.celery.calls.publishing import Ticket, Unconfirmed
+from operations.celery.main import missing_rows, requeueing, unconfirmed, writes
+from operations.celery.tasks import declaration
 from operations.database import fetch_one
 from operations.states import dead_letters, delivery
-from operations.states.delivery import Stage
 
 _RETURNED = "The broker has returned its rejected message."
 _LETTERS = """
@@ -49,8 +48,8 @@ def judge(task: Any, message: Any) -> Verdict | writes.Write:
     if ticket is None:
         if receipts.note_probe(message.headers):
             return Verdict.DROP
-        if id := publishing.unconfirmed_id(message.headers):
-            return write(task.name, partial(_confirm, task, message, id))
+        if sent := Unconfirmed.read(message.headers) or unconfirmed.adopt(task, message):
+            return write(task.name, partial(_confirm, task, message, sent))
         return Verdict.RUN
     if rejections := _rejections(message.headers):
         receipts.note(ticket)
@@ -80,18 +79,17 @@ def _is_awaited(task: Any, message: Any, ticket: Ticket) -> bool:
     return bool((call := delivery.find(ticket.id)) and call.awaits(0))
 
 
-def _confirm(task: Any, message: Any, id: uuid.UUID) -> Verdict:
-    """Give a row and a ticket to a message whose caller could not confirm that it is stored.
-
-    The call is then claimed like any other.
-    """
+def _confirm(task: Any, message: Any, sent: Unconfirmed) -> Verdict:
+    """Give a row and a ticket to a message that has neither. The call is then claimed as usual."""
     can_have_ticket = "task" in message.headers  # Celery ignores the headers of protocol 1
-    missing_rows.store_unconfirmed(task, message, id, is_sent=can_have_ticket)
+    id = unconfirmed.store(task, message, sent, is_sent=can_have_ticket)
     call = delivery.find(id)
-    if not (can_have_ticket and call and call.awaits(0)) or call.stage is Stage.DELAYED:
+    # The dispatcher sends a call that has to wait, as for its countdown or its rate.
+    if not (can_have_ticket and call and call.awaits(0) and call.sent):
         return Verdict.DROP
     route = publishing.route_of(call.queue or "", message.properties.get("priority"))
-    ticket = Ticket(id, call.sent, 0, route, deployment=addresses.deployment_of(task.app))
+    kind, deployment = declaration.kind_of(task).name, addresses.deployment_of(task.app)
+    ticket = Ticket(id, call.sent, 0, route, kind=kind, deployment=deployment)
     message.headers[OWN] = ticket.header()
     return Verdict.RUN
 

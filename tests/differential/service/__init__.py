@@ -49,6 +49,12 @@ def note(self, text, _padding="", *, retries=0):
     return text
 
 
+@app.task(name="alert", sekali=False)
+def alert(text):
+    """Its calls need no database."""
+    _append("runs", OPTIONS["name"], text)
+
+
 def error_of(call):
     try:
         call()

@@ -165,6 +165,15 @@ class TwinSite(ABC):
         self._disconnect()
         self.postgres.restart()
 
+    @contextmanager
+    def database_down(self):
+        self._disconnect()
+        self.postgres.shut_down()
+        try:
+            yield
+        finally:
+            self.postgres.start()
+
     def _disconnect(self):
         if self._session:
             self._session.close()

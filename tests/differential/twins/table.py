@@ -4,7 +4,15 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.differential.twins.harm import Harm
-from tests.differential.twins.scenarios import cache, leases, lost_workers, readme, requests, stock
+from tests.differential.twins.scenarios import (
+    cache,
+    leases,
+    lost_workers,
+    outages,
+    readme,
+    requests,
+    stock,
+)
 from tests.differential.twins.scenarios.faults import (
     cold_shutdown,
     database_restart,
@@ -60,9 +68,9 @@ SILENT_WORKER_RUNS_BOTH = """Nobody can tell a silent worker from a dead one, af
 need their errbacks. Without a stored result, or after a freeze, both the link and the errback can
 run. Plain Celery runs no errback, even if the whole worker has died."""
 
-UNSTORED_FAILURE_IS_REPORTED_AGAIN = """A worker sends its errback without waiting for the
-database, as on plain Celery. If the worker is killed before it can store the failure, the call
-counts as lost, and a lost call gets its errback too. Nothing durable says that one was sent."""
+UNSTORED_CALL_IS_REFUSED = """A `delay()` that returns has stored its call, so it raises while the
+database is down, even if the task needs no database. The caller knows that nothing was accepted,
+and a task that is the caller becomes a dead letter. `sekali=False` lets such a task go out."""
 
 UNREAD_SUCCESS_TIMES_OUT = """Celery reads no result while it reconnects to its broker, and then
 enforces time limits first. Only a success in the database could correct that. So both twins run
@@ -112,13 +120,19 @@ TABLE = [
     *twins(lost_workers.charge_without_database_or_result, is_long=True,
            plain=NONE, sekali=Harm(repeated=1, failed=1), exception=SILENT_WORKER_RUNS_BOTH),
     *twins(lost_workers.declined_charge_without_database, is_long=True,
-           plain=Harm(failed=1), sekali=Harm(repeated=1, failed=1),
-           exception=UNSTORED_FAILURE_IS_REPORTED_AGAIN),
+           plain=Harm(failed=1), sekali=Harm(failed=1)),
     *twins(lost_workers.charge_without_broker_or_database, is_long=True,
            plain=Harm(repeated=1), sekali=Harm(repeated=1, failed=1),
            exception=UNREAD_SUCCESS_TIMES_OUT),
     *twins(lost_workers.frozen_charge, is_long=True,
            plain=NONE, sekali=Harm(repeated=1, failed=1), exception=SILENT_WORKER_RUNS_BOTH),
+
+    *twins(outages.call_from_view, is_long=True,
+           plain=NONE, sekali=Harm(lost=1, failed=1), exception=UNSTORED_CALL_IS_REFUSED),
+    *twins(outages.call_from_task, is_long=True,
+           plain=NONE, sekali=Harm(lost=1, failed=1), exception=UNSTORED_CALL_IS_REFUSED),
+    *twins(outages.link_needs_database, is_long=True,
+           plain=Harm(lost=1, failed=1), sekali=NONE),
 
     *twins(leases.lease_on_task,
            plain=NONE, sekali=NONE),

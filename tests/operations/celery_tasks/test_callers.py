@@ -407,23 +407,24 @@ def test_a_group_whose_response_is_lost_is_stored_once(app, echo, proxy):
 
 
 @pytest.mark.parametrize("is_connected", [True, False])
-def test_callers_stop_trying_a_database_that_hangs(either, proxy, monkeypatch, is_connected):
-    if is_connected:
-        either.delay(0)
-        take(either.app)
+def test_callers_stop_trying_a_database_that_hangs(app, echo, proxy, monkeypatch, is_connected):
+    first = echo.delay(0)
+    take(app)
+    if not is_connected:
+        connection.close()
     monkeypatch.setattr(caller_database, "PATIENCE", 0.1)
     monkeypatch.setattr(caller_database, "PAUSE", PATIENCE)
     monkeypatch.setattr(deadline, "TO_CONNECT", 1)
+    monkeypatch.setattr(deadline, "TO_RESPOND", 0.1)
     proxy.black_hole()
-    first = either.delay(1)
+    # An INSERT that has gone into the open connection may have committed.
+    with nullcontext() if is_connected else pytest.raises(DatabaseUnavailable):
+        echo.delay(1)
     with mock.patch("psycopg.connect", side_effect=AssertionError("it tries again")):
-        group(either.s(2), either.s(3)).delay()
-        if either.sekali:
-            first.revoke()
-            with pytest.raises(DatabaseUnavailable):
-                either.apply_async([4], key="k")
-    is_in_doubt = is_connected and either.sekali  # its INSERT has gone into the open connection
-    assert ["sekali" in each.headers for each in take(either.app)] == [is_in_doubt, False, False]
+        first.revoke()
+        with pytest.raises(DatabaseUnavailable):
+            group(echo.s(2), echo.s(3)).delay()
+    assert ["unconfirmed" in each.headers["sekali"] for each in take(app)] == [True] * is_connected
 
 
 def test_a_call_that_may_have_been_stored_says_so(app, echo, proxy, monkeypatch):
@@ -446,7 +447,7 @@ def test_a_call_that_may_have_been_stored_says_so(app, echo, proxy, monkeypatch)
 def test_a_call_behind_a_pooler_without_a_server_is_not_in_doubt(
     app, echo, pooler, postgres, monkeypatch, is_connected
 ):
-    """The pooler still lets its clients in. An unconfirmed call would wait for the database."""
+    """The pooler still lets its clients in. An unconfirmed call would run after all."""
     with connected_with(HOST="127.0.0.1", PORT=pooler(2).port, OPTIONS={}) as own:
         echo.delay(1)
         if not is_connected:
@@ -455,8 +456,9 @@ def test_a_call_behind_a_pooler_without_a_server_is_not_in_doubt(
         monkeypatch.setattr(caller_database, "PATIENCE", 0.5)
         monkeypatch.setattr(caller_database, "PAUSE", 0)
         for number in (2, 3):
-            echo.delay(number)
-    assert ["sekali" in each.headers for each in take(app)] == [True, False, False]
+            with pytest.raises(DatabaseUnavailable):
+                echo.delay(number)
+    assert sent(app) == [1]
 
 
 @pytest.mark.new_database

@@ -460,16 +460,16 @@ def test_while_the_broker_is_down_a_call_is_stored_and_nothing_waits_for_it(app,
 
 
 @pytest.mark.new_database
-def test_while_the_database_is_down_a_call_is_sent_as_before(app, echo, postgres, caplog):
+def test_while_the_database_is_down_only_a_task_that_is_not_durable_is_sent(app, echo, postgres):
     echo.delay()
     inherited = take(app)[0].headers["sekali"]
     postgres.kill()
-    echo.apply_async(headers={"sekali": inherited})  # as a retry does
-    for task, options in (echo, {"key": "k"}), (declare(app, "a", sekali={"atomic": True}), {}):
-        with pytest.raises(DatabaseUnavailable):
-            task.apply_async(**options)
-    assert ["sekali" in each.headers for each in take(app)] == [False]
-    assert "task_left_to_celery" in caplog.text
+    with pytest.raises(DatabaseUnavailable):
+        echo.delay()
+    declare(app, "alert", sekali=False).apply_async(headers={"sekali": inherited})  # as a retry
+    assert [(each.headers["task"], "sekali" in each.headers) for each in take(app)] == [
+        ("alert", False)
+    ]
 
 
 def test_a_callback_that_is_left_to_celery_is_published_again_after_an_error(app, echo):

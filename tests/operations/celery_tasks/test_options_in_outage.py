@@ -1,4 +1,4 @@
-"""Whether a task may run without its row, when the database is down, depends on its options."""
+"""Whether a plain message may run without being stored depends on its task's options."""
 
 from operations.celery.tasks import durability
 from operations.celery.tasks.declaration import OPTIONS

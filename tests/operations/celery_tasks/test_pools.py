@@ -9,6 +9,7 @@ import pytest
 from celery.exceptions import TimeLimitExceeded
 from django.db import OperationalError, connection
 
+from operations.celery.caller import left_out
 from operations.models import Operation
 from operations.states import plain_calls
 from tests.lab.waiting import PATIENCE, wait_until
@@ -179,8 +180,10 @@ def test_a_call_whose_commit_is_in_doubt_runs_once(site, postgres):
                 results.append(tell.delay(name=name))
         worker = site.worker("-c 1 --prefetch-multiplier 1")
         wait_until(lambda: worker.output().count("database_unavailable") >= 2)
-        # A call that has never reached the database waits neither for it nor behind the others.
-        assert app.tasks["echo"].delay(1).get(timeout=PATIENCE) == 1
+        # A plain message waits neither for the database nor behind the others.
+        with mock.patch.object(left_out, "why_without_store", return_value="it is a script"):
+            plain = app.tasks["echo"].delay(1)
+        assert plain.get(timeout=PATIENCE) == 1
 
         postgres.start()
         for result in results:

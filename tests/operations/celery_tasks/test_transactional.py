@@ -1,7 +1,7 @@
 """``transactional=False`` lets a call outlive a rollback. Without it, the loss is logged."""
 
 import uuid
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from unittest import mock
 
 import pytest
@@ -12,7 +12,7 @@ from django.db import DataError, transaction
 from kombu import Producer
 from kombu.exceptions import OperationalError
 
-from operations import operation, testing
+from operations import DatabaseUnavailable, operation, testing
 from operations.attempts import executor
 from operations.celery import make_durable
 from operations.celery.caller import database as caller_database
@@ -74,12 +74,13 @@ def test_a_full_pool_affects_only_calls_that_need_a_second_connection(
     with connected_with(HOST="127.0.0.1", PORT=pooler(1).port, OPTIONS={}):
         with transaction.atomic():
             sql(f"SET TRANSACTION {access}")
-            task.delay(1)
+            with pytest.raises(DatabaseUnavailable) if task is echo else nullcontext():
+                task.delay(1)
         echo.delay(2)
         audit.delay(3)
         with transaction.atomic(), mock.patch("psycopg.connect", side_effect=AssertionError):
             audit.delay(4)  # it does not wait for the pool again
-    assert (stored(), sent(app)) == ([2, 3], [1, 2, 3, 4])
+    assert (stored(), sent(app)) == ([2, 3], [2, 3, 4] if task is echo else [1, 2, 3, 4])
 
 
 def test_a_task_overrides_the_default_of_its_application(app, echo):

@@ -25,7 +25,6 @@ from operations.celery.main.verdicts import Verdict
 from operations.controls import kind_controls
 from operations.models import Operation
 from operations.models.node import BeatEntry
-from operations.states import delivery
 from operations.submission import Submission
 from tests.lab.accepting import operator
 from tests.operations.celery_tasks import declare
@@ -249,7 +248,15 @@ def tick_in_outage(app, options, /, **entry):
 
 
 @pytest.mark.parametrize(
-    "options", [{"steps": True}, {"atomic": True}, {"resource": "import", "rate": "1/m"}]
+    "options",
+    [
+        {},
+        {"steps": True},
+        {"atomic": True},
+        {"expires": YEAR},
+        {"resource": "import", "rate": "1/m"},
+        {"resource": "import", "order": "fifo"},
+    ],
 )
 def test_a_worker_stores_the_tick_of_an_outage(app, options):
     task = tick_in_outage(app, options)
@@ -281,29 +288,40 @@ def test_a_tick_is_not_repeated_if_only_one_beat_has_reached_the_database(app):
     assert Operation.objects.count() == 1
 
 
-def test_a_tick_that_the_worker_can_never_store_does_not_run_without_its_options(app, caplog):
+def test_a_tick_that_the_database_rejects_waits_instead_of_losing_its_options(
+    app, caplog, monkeypatch
+):
+    monkeypatch.setattr(consuming, "_AFTER_REJECTION", 0)
     task = tick_in_outage(app, {"atomic": True})
     (message,) = take(app)
-    with mock.patch.object(delivery, "insert_missing", side_effect=ProgrammingError):
+    with mock.patch.object(Submission, "accept", side_effect=ProgrammingError):
         assert consuming._verdict(task, message, mock.Mock()) is Verdict.LATER
         writes.catch_up()
-    assert consuming._verdict(task, message, None) is Verdict.DROP
+        assert consuming._verdict(task, message, mock.Mock()) is Verdict.LATER
     assert "call_not_stored" in caplog.text
+    assert consuming._verdict(task, message, None) is Verdict.RUN
+    assert Operation.objects.count() == 1
 
 
-@pytest.mark.parametrize(
-    ("options", "of_entry"),
-    [
-        ({"unique": "import"}, {}),
-        ({"expires": YEAR}, {}),
-        ({"resource": "import", "order": "fifo"}, {}),
-        ({"steps": True}, {"scope": "acme"}),
-    ],
-)
-def test_a_tick_that_only_beat_could_store_is_reported_as_missed(app, options, of_entry):
-    tick_in_outage(app, options, options=of_entry)
-    assert (len(take(app)), Operation.objects.count()) == (0, 0)
-    assert BeatEntry.objects.get().error == "DatabaseUnavailable"
+def test_the_ticks_of_a_unique_task_merge_after_an_outage(app):
+    task = tick_in_outage(app, {"unique": "import"})
+    with mock.patch.object(inserting, "insert", side_effect=DatabaseUnavailable):
+        start_beat(app, YEARLY, YEAR, task=task.name)
+    verdicts = [consuming._verdict(task, message, None) for message in take(app)]
+    assert (verdicts, Operation.objects.count()) == ([Verdict.RUN, Verdict.DROP], 1)
+
+
+def test_a_tick_of_an_outage_keeps_its_scope(app):
+    task = tick_in_outage(app, {}, options={"scope": "acme"})
+    assert consuming._verdict(task, *take(app), None) is Verdict.RUN
+    assert Operation.objects.get().scope == "acme"
+
+
+def test_a_tick_on_which_beats_cannot_agree_is_sent_in_an_outage_too(app, monkeypatch):
+    monkeypatch.setattr(ticks, "key_of", lambda *_: None)  # as for a solar schedule
+    task = tick_in_outage(app, {"steps": True})
+    assert consuming._verdict(task, *take(app), None) is Verdict.RUN
+    assert Operation.objects.count() == 1
 
 
 @pytest.mark.parametrize("day", [(3, 29), (10, 25), (6, 1)], ids=["spring", "autumn", "summer"])

@@ -87,6 +87,19 @@ def place_urgent_order(time_limit):
     charge.apply_async(time_limit=time_limit, link_error=close_order.si("refunded"))
 
 
+# Outages of the database
+
+
+@shared_task(queue="payments")
+def charge_and_mail(address):
+    world.gate("charging")
+    send_mails.delay([address])
+
+
+def charge_and_remind(pk):
+    charge.apply_async(link=send_reminders.si([pk]))
+
+
 # Requests. These views get the request itself.
 
 export = export_for_client = work.export
