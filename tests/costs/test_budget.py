@@ -53,7 +53,7 @@ class Installation(ExitStack):
         self.client.post(url, json={"sku": "pen"}, headers=headers).raise_for_status()
         unfinished = "SELECT state FROM operations_operation WHERE state <> 'done'"
         wait_until(lambda: not self.db.execute(unfinished).fetchall())
-        wait_until(lambda: not self.broker.exists("sekali.unacked"))  # the child has returned
+        wait_until(lambda: not self.broker.exists("unacked"))  # the child has returned
         return self.web.take(), self.child.take()
 
     def loop(self, method, calls):
@@ -62,8 +62,8 @@ class Installation(ExitStack):
         url = f"http://127.0.0.1:{self.ports[MAX_AGES[-1]]}/loop/{method}"
         to_redis = self.client.post(url, json={"calls": calls}).raise_for_status().json()
         stored = self.db.execute("DELETE FROM operations_operation WHERE queue = 'unread'").rowcount
-        assert (stored, self.broker.llen("sekali.unread")) == (calls, calls)
-        self.broker.delete("sekali.unread")
+        assert (stored, self.broker.llen("unread")) == (calls, calls)
+        self.broker.delete("unread")
         self.web.take()
         return self.web.postgres.round_trips, to_redis
 
