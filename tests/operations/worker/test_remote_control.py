@@ -159,7 +159,7 @@ def test_a_message_can_start_nothing_but_attempts(stack: Stack) -> None:
         app.send_task(
             KIND,
             args=[str(id)],
-            queue=registry.get(KIND).queue,
+            queue=f"sekali.{registry.get(KIND).queue}",
             headers={REVOKED: True},
             connection=connection,
         )
