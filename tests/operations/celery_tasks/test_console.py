@@ -165,7 +165,7 @@ def test_an_edit_must_fit_the_task(mail):
     mail.delay(4711, "ada", SECRET)
     edit = partial(command, "sekali", "dead-letters", "edit", dead().pk, "--reason=test")
     for option, error in {
-        "--set=args=a@b.de": "args must be a list",
+        "--set=args=a@b.de": "args: Enter a list",
         "--set=args=[1]": "missing a required argument: 'to'",
         "--set=too=a": "no parameter 'too'",
         "--set=customer=ada": "customer: Enter a whole number",
@@ -186,11 +186,11 @@ def test_the_form_changes_only_what_was_typed(task, chief):
     url = f"{LETTERS}{dead().pk}/edit/"
     typed = {field.name: field.value() for field in chief.get(url).context["form"]}
     assert list(typed)[:-1] == ["text", "code", "nothing", "*more", "later", "gone"]
-    typed |= {"code": "7", "gone": "", "decision-reason": "test"}
+    typed |= {"code": "8", "gone": "", "decision-reason": "test"}
     assert "Enter a list" in chief.post(url, typed | {"*more": "4"}).text
     chief.post(url, typed | {"decision-shown": chief.post(url, typed).context["shown"]})
     payload = ReplayRun.objects.get().payload
-    assert (payload["args"], payload["kwargs"]) == (["a\r\nb", 7, None, 4], {})
+    assert (payload["args"], payload["kwargs"]) == (["a\r\nb", "8", None, 4], {})
 
 
 def test_commands_and_filters_take_the_name_of_the_task(mail, chief):

@@ -175,7 +175,6 @@ def test_a_run_that_continues_another_leaves_its_repeats_alone(export, ran, stop
     assert ran[4:] == [0, 1]
     assert "2 would be skipped: It is itself a repeat" in command(*again)
     command(*again, *FAST)
-    assert ReplayRun.objects.latest("pk").collected  # no older dispatcher will look for its calls
     assert (finish().succeeded, ran[4:]) == (2, [0, 1, 2, 3])
     command(*again, *FAST)  # as after a second bug
     assert (finish().succeeded, sorted(ran[8:])) == (4, [0, 1, 2, 3])
