@@ -3,15 +3,17 @@
 Celery lets async code call ``delay()`` and read results, but Django forbids queries there.
 """
 
+import asyncio
 import os
 import time
 from collections.abc import Callable
 from concurrent.futures import wait
 from typing import TypeVar
 
+from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db import DEFAULT_DB_ALIAS, connection, connections
 
-from locks.leases import side_thread
+from locks.leases import jobs, side_thread
 from operations.attempts import awaiting, event_loop
 from operations.database import forks, left_loop
 from operations.middleware import chain
@@ -32,15 +34,42 @@ def query(function: Callable[[], T]) -> T:
     In an event loop, the function usually runs on another thread. The loop is blocked meanwhile, as
     it is by Celery's own ``delay()``.
     """
-    if not side_thread.has_event_loop() or _has_transaction_in_loop():
+    has_loop = side_thread.has_event_loop()
+    if not has_loop and (loop := _loop_in_jobs_transaction()):
+        return asyncio.run_coroutine_threadsafe(_in_loop(function), loop).result()
+    if not has_loop or _has_transaction_in_loop():
         with forks.avoiding_inherited():
             return function()
     if connection.in_atomic_block:  # an attempt's transaction, beside a loop that a job has left
         with left_loop.hidden(connections[DEFAULT_DB_ALIAS]):
             return function()
-    if event_loop.is_current():
+    with left_loop.hidden():
+        if connection.in_atomic_block:  # a transaction around ``asyncio.run()``
+            with forks.avoiding_inherited():
+                return function()
+    is_awaited_by_job = _is_in_jobs_transaction() and hasattr(AsyncToSync.executors, "current")
+    if event_loop.is_current() or is_awaited_by_job:
         return _on_own_thread(function)
     return _on_new_thread(function)
+
+
+async def _in_loop(function: Callable[[], T]) -> T:
+    return query(function)
+
+
+def _is_in_jobs_transaction() -> bool:
+    job = jobs.current.get()
+    return job is not None and job.is_in_own_transaction
+
+
+def _loop_in_jobs_transaction() -> asyncio.AbstractEventLoop | None:
+    """Return the loop of a ``sync_to_async()`` that has left the thread of an atomic call.
+
+    Under ``asyncio.run()``, that function uses another thread, which has another connection.
+    """
+    loop = getattr(SyncToAsync.threadlocal, "main_event_loop", None)
+    has_left = loop and _is_in_jobs_transaction() and not connection.in_atomic_block
+    return loop if has_left and loop.is_running() else None
 
 
 def _has_transaction_in_loop() -> bool:
@@ -61,7 +90,7 @@ def _on_new_thread(function: Callable[[], T]) -> T:
 
 
 def _on_own_thread(function: Callable[[], T]) -> T:
-    """Call the function on the thread of an ``async def`` handler's attempt, if possible.
+    """Call the function on the attempt's thread, which waits in ``async_to_sync()``, if possible.
 
     That thread has the attempt's transaction and its tenant.
     """

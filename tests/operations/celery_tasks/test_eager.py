@@ -9,7 +9,9 @@ from decimal import Decimal
 import pytest
 from celery import Celery, Task
 from django.contrib.auth.models import Group
-from django.db import InternalError, ProgrammingError, connection, transaction
+from django.db import ProgrammingError, connection, transaction
+from django.db.transaction import TransactionManagementError
+from django.test import TestCase
 
 from locks.cache import CacheEntry
 from locks.cache.definition import definitions
@@ -122,9 +124,10 @@ def test_a_caught_error_of_raw_sql_fails_an_atomic_task(app, database):
         with suppress(ProgrammingError):
             connection.cursor().execute("SELECT nothing")
 
-    assert (type(add.delay().result), count()) == (InternalError, 0)
+    assert (type(add.delay().result), count()) == (TransactionManagementError, 0)
 
 
+@pytest.mark.filterwarnings("ignore:A transaction has rolled back")
 def test_an_invalidation_hides_no_error(app, database, reds):
     @task(app, sekali={"invalidates": [reds.on()]})
     def broken():
@@ -346,4 +349,43 @@ def test_a_rollback_after_a_child_has_run_warns(app, recwarn, send, end, warns):
         end()
 
     parent.delay()
-    assert any("rolled back after count had run" in str(each.message) for each in recwarn) == warns
+    assert has_warned_of_rollback(recwarn) == warns
+
+
+def has_warned_of_rollback(recwarn):
+    texts = [str(each.message) for each in recwarn]
+    return any("rolled back after count had run" in t and "transactional" in t for t in texts)
+
+
+@pytest.mark.parametrize("fixture", ["db", "database"])
+@pytest.mark.parametrize(
+    ("options", "rolls_back", "warns"),
+    [
+        ({}, True, True),
+        ({}, False, False),
+        ({"transactional": False}, True, False),
+        (False, True, False),
+    ],
+)
+def test_a_view_that_rolls_back_after_a_call_warns(
+    request, app, recwarn, fixture, options, rolls_back, warns
+):
+    request.getfixturevalue(fixture)
+    with transaction.atomic():
+        with transaction.atomic():
+            task(app, name="count", sekali=options)(count).delay()
+        with transaction.atomic():
+            transaction.set_rollback(True)  # this doesn't undo the call
+        assert not has_warned_of_rollback(recwarn)
+        transaction.set_rollback(rolls_back)
+    assert has_warned_of_rollback(recwarn) == warns
+
+
+@pytest.mark.parametrize("fixture", ["db", "database"])
+def test_the_rollback_of_a_test_case_stays_quiet(request, app, recwarn, fixture):
+    request.getfixturevalue(fixture)
+    blocks = TestCase._enter_atomics()
+    with transaction.atomic():
+        task(app, name="count")(count).delay()
+    TestCase._rollback_atomics(blocks)
+    assert not has_warned_of_rollback(recwarn)

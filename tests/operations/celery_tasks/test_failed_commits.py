@@ -5,7 +5,6 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db import OperationalError, transaction
 
-from operations.celery.child.session import ProjectSession
 from operations.dead_letters import finished
 from operations.models import DeadLetter, Operation
 from operations.states import dead_letters
@@ -51,19 +50,6 @@ def test_the_limit_of_retries_holds(child):
     assert attempts()[-1] == ("dead", "IntegrityError")
     assert finished.described(DeadLetter.objects.get()) == ""
     assert "had committed" not in command("discard", "--all", "--dry-run", "--reason=test")
-
-
-def test_autoretry_for_covers_the_beginning(child, monkeypatch):
-    begin, errors = ProjectSession.transaction, [OperationalError("too many connections")]
-
-    def fail_once(session, step):
-        if errors:
-            raise errors.pop()
-        return begin(session, step)
-
-    monkeypatch.setattr(ProjectSession, "transaction", fail_once)
-    assert len(run(child, **RETRYING)) == 1
-    assert outcomes() == ["retry", "done"]
 
 
 @pytest.mark.parametrize("has_hook", [False, True])

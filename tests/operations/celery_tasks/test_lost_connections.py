@@ -2,15 +2,17 @@
 
 from contextlib import suppress
 from functools import partial
+from io import StringIO
 
 import psycopg
 import pytest
 from celery.exceptions import Ignore
 from django.contrib.auth.models import Group
+from django.core.management import call_command
 from django.db import Error, OperationalError, close_old_connections, connection, transaction
 
 from locks import leased
-from operations import operation, testing
+from operations import NotReady, operation, testing
 from operations.attempts import executor
 from operations.celery import make_durable
 from operations.celery.child import claiming
@@ -128,15 +130,24 @@ def test_rerun_lost_forbids_the_rerun(child, react):
     assert (outcomes(), DeadLetter.objects.get().error_type) == (["dead"], "OperationalError")
 
 
-def test_a_transaction_that_could_not_begin_runs_again(child, monkeypatch):
-    begin = ProjectSession.transaction
+@pytest.mark.parametrize("options", [{}, RETRYING, {"autoretry_for": (NotReady,)}])
+def test_a_call_that_cannot_connect_waits_and_shows_the_error(child, monkeypatch, options):
+    def refuse(*_):
+        raise OperationalError("password authentication failed")
 
-    def fail_once(*_):
-        monkeypatch.setattr(ProjectSession, "transaction", begin)
-        raise OperationalError("the database system is shutting down")
-
-    monkeypatch.setattr(ProjectSession, "transaction", fail_once)
-    assert (len(run(child)), outcomes()) == (1, ["lost", "done"])
+    make_durable(child.app, rerun_lost=False)
+    with monkeypatch.context() as rotated:
+        rotated.setattr(ProjectSession, "transaction", refuse)
+        runs = run(child, **options)
+        for _ in range(5):
+            child.skip_wait()
+            child.work()
+    row = Operation.objects.get()
+    assert (runs, row.state, row.attempts, row.losses) == ([], "pending", 0, 0)
+    call_command("sekali", "calls", "show", str(row.pk), stdout=(shown := StringIO()))
+    assert "password authentication failed" in shown.getvalue()
+    child.skip_wait()
+    assert (child.attempt(row).state, rows()) == ("done", 1)
 
 
 @pytest.mark.parametrize("has_hook", [False, True])

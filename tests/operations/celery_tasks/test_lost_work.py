@@ -1,22 +1,21 @@
 """An atomic call catches an error that has broken its transaction."""
 
-import logging
+import asyncio
 from contextlib import suppress
 
 import pytest
+from asgiref.sync import async_to_sync, sync_to_async
 from celery import current_task
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import Ignore
 from django.contrib.auth.models import Group
 from django.db import Error, IntegrityError, connection, transaction
 from django.db.transaction import TransactionManagementError
-from psycopg import sql
 
-from locks import leased
-from operations import current_claim, operation, testing
-from operations.celery.child.lost_work import MESSAGE
+from operations import current_claim, testing
+from operations.celery.tasks import broken_transactions
 from operations.models import Attempt, DeadLetter, Operation
-from tests.contract.jobs import HOUR, Operations, fresh
+from tests.contract.jobs import Operations, fresh
 from tests.lab.waiting import wait_until
 from tests.operations.celery_tasks import shop_project
 from tests.operations.celery_tasks.worker_child import child
@@ -32,7 +31,6 @@ class Worker:
     def __init__(self, child):
         self.app, self.jobs = child.app, child
         self.other = self.declare("other", lambda: None)
-        self.operation = operation("t.other")(lambda: None)
         Group.objects.create(name="taken")
 
     def declare(self, name, function, **options):
@@ -57,10 +55,6 @@ def worker(child):
 
 def names():
     return {*Group.objects.filter(name__startswith="new").values_list("name", flat=True)}
-
-
-def logged(caplog):
-    return [each.levelno for each in caplog.records if getattr(each, "reason", "") == MESSAGE]
 
 
 def raw(text):
@@ -111,123 +105,91 @@ def undone(action):
     return in_savepoint(lambda worker: (action(worker), transaction.set_rollback(True)))
 
 
-def undone_by_hand(_):
-    savepoint = transaction.savepoint()
-    write()
-    transaction.savepoint_rollback(savepoint)
+def copy(_):
+    with connection.cursor() as cursor, cursor.copy("COPY auth_group (name) FROM STDIN") as rows:
+        rows.write_row(["new"])
 
 
 def call(worker):
     worker.other.delay()
 
 
-def callback(_):
-    transaction.on_commit(print)
-
-
 def roll_back(_):
     transaction.set_rollback(True)
 
 
-INSERT = "INSERT INTO auth_group (name) VALUES ('new')"
 LOSSES = {
     "write": (write, duplicate),
+    "nothing else": (duplicate,),
     "bad value": (write, bad_value),
     "raw error": (write, raw_error),
-    "released savepoint": (in_savepoint(write), duplicate),
-    "before an undone write": (write, undone(raw("DELETE FROM auth_group")), duplicate),
-    "after an undone write": (undone(write), write, duplicate),
+    "COPY": (copy, duplicate),
+    "function": (raw("SELECT lo_create(0)"), duplicate),
     "rollback of a savepoint only": (write, undone(print), duplicate),
-    "write in WITH": (raw(f"WITH new AS ({INSERT} RETURNING id) SELECT * FROM new"), duplicate),
-    "second statement": (raw(f"SET LOCAL work_mem = '8MB'; {INSERT}"), duplicate),
-    "DDL": (raw("CREATE TABLE new ()"), duplicate),
     "refused query": (duplicate, refused_query),
     "call": (call, duplicate),
     "later call": (duplicate, call),
-    "call on commit": (lambda worker: worker.other.delay_on_commit(), duplicate),
-    "later call on commit": (duplicate, lambda worker: worker.other.delay_on_commit()),
-    "call with a key": (lambda worker: worker.other.apply_async(key="k", countdown=9), duplicate),
-    "operation": (lambda worker: worker.operation.using(run_after=HOUR).enqueue(), duplicate),
-    "callback": (callback, duplicate),
-    "later callback": (duplicate, callback),
     "ignore": (write, duplicate, ignore),
     "replace": (write, duplicate, replace),
-}
-NO_LOSSES = {
-    "nothing": (),
-    "locked row": (lambda _: Group.objects.select_for_update().get(name="taken"),),
-    "no row": (lambda _: Group.objects.filter(pk=-1).update(name="new"),),
-    "iterator": (lambda _: list(Group.objects.iterator()),),
-    "comment": (raw("/* UPDATE */ -- and\n (SELECT 1)"),),
-    "WITH": (raw("WITH one AS (SELECT id FROM auth_group FOR UPDATE) SELECT * FROM one"),),
-    "composed": (raw(sql.SQL("SELECT {}").format(1)),),
-    "undone write": (undone(write),),
-    "undone by hand": (undone_by_hand,),
-    "undone call": (undone(call),),
-    "undone callback": (undone(callback),),
-    "progress": (lambda _: current_task.update_state(state="PROGRESS", meta={"done": 1}),),
 }
 
 
 @pytest.mark.parametrize(
     "case", [pytest.param(n, marks=[pytest.mark.quick] * (n == "write")) for n in LOSSES]
 )
-def test_a_call_that_has_lost_work_fails(worker, case):
+def test_a_call_whose_transaction_is_broken_fails(worker, case):
     row = worker.run(*LOSSES[case])
     letter = DeadLetter.objects.get()
     assert (row.state, letter.error_type) == ("dead", "TransactionManagementError")
-    assert "put the query into its own atomic()" in letter.message
+    assert "its own 'with transaction.atomic():'" in letter.message
+    assert "get_or_create()" in letter.message
     assert (names(), Operation.objects.count()) == (set(), 1)
 
 
 @pytest.mark.parametrize("case", ["write", "later call", "ignore"])
 def test_control_an_unnoticed_loss_is_done_without_its_rows(worker, monkeypatch, case):
-    monkeypatch.setattr("operations.celery.child.lost_work.LossWatch._has_work", lambda _: False)
+    monkeypatch.setattr(broken_transactions, "error_of", lambda *_: None)
     assert (worker.run(*LOSSES[case]).state, names()) == ("done", set())
 
 
-@pytest.mark.parametrize("case", NO_LOSSES)
-def test_a_call_that_has_lost_nothing_is_done(worker, caplog, case):
-    assert worker.run(*NO_LOSSES[case], duplicate).state == "done"
-    assert logged(caplog) == [logging.WARNING]
-
-
-def test_a_lease_is_no_work(worker, locks):
-    assert worker.run(leased("report", ttl=600)(duplicate)).state == "done"
-
-
 @pytest.mark.parametrize("actions", [(write, roll_back), (write, duplicate, roll_back)])
-def test_a_call_may_ask_for_its_rollback(worker, caplog, actions):
-    assert (worker.run(*actions).state, names(), logged(caplog)) == ("done", set(), [])
+def test_a_call_may_ask_for_its_rollback(worker, actions):
+    assert (worker.run(*actions).state, names()) == ("done", set())
 
 
-def test_a_savepoint_around_the_query_keeps_the_other_work(worker, caplog):
+def test_a_savepoint_around_the_query_keeps_the_other_work(worker):
     def carefully(_):
         with suppress(IntegrityError), transaction.atomic():
             Group.objects.create(name="taken")
 
-    assert (worker.run(write, carefully).state, names(), logged(caplog)) == ("done", {"new"}, [])
+    assert (worker.run(write, carefully).state, names()) == ("done", {"new"})
 
 
-def copy(_):
-    with connection.cursor() as cursor, cursor.copy("COPY auth_group (name) FROM STDIN") as rows:
-        rows.write_row(["new"])
+def test_django_silently_undoes_an_inner_block_in_which_an_error_is_caught(worker):
+    inner = in_savepoint(lambda _: (write(), duplicate()))
+    assert (worker.run(inner).state, names()) == ("done", set())
 
 
-def through_function(_):
-    connection.cursor().execute("SELECT lo_create(0)")
+async def directly(task):
+    task.delay()
 
 
-@pytest.mark.parametrize(
-    ("actions", "levels"),
-    [
-        ((copy, duplicate), [logging.WARNING]),
-        ((through_function, duplicate), [logging.WARNING]),
-        ((in_savepoint(lambda _: (write(), duplicate())),), []),
-    ],
-)
-def test_the_losses_that_the_reference_calls_unnoticed(worker, caplog, actions, levels):
-    assert (worker.run(*actions).state, names(), logged(caplog)) == ("done", set(), levels)
+async def on_a_thread(task):
+    await sync_to_async(task.delay)()
+
+
+@pytest.mark.parametrize("commits", [True, False])
+@pytest.mark.parametrize("send", [directly, on_a_thread])
+@pytest.mark.parametrize("runner", ["asyncio.run", "async_to_sync"])
+def test_a_call_from_a_coroutine_shares_the_tasks_transaction(worker, runner, send, commits):
+    def in_loop(worker):
+        if runner == "asyncio.run":
+            asyncio.run(send(worker.other))
+        else:
+            async_to_sync(send)(worker.other)
+
+    assert worker.run(in_loop, write if commits else roll_back).state == "done"
+    assert Operation.objects.filter(kind="celery:other").count() == commits
 
 
 def test_half_a_bulk_create_is_a_loss(worker):
@@ -282,14 +244,9 @@ def test_a_call_that_has_asked_for_a_retry_gets_it(worker, throw):
     assert not DeadLetter.objects.exists()
 
 
-def test_without_a_loss_the_replacement_is_sent(worker):
-    assert worker.run(duplicate, replace).state == "done"
-    assert Operation.objects.get(state="pending").kind == "celery:other"
-
-
-@pytest.mark.parametrize(("actions", "is_sent"), [((), True), ((write,), False)])
-def test_the_link_follows_only_a_call_without_a_loss(worker, actions, is_sent):
-    worker.run(*actions, duplicate, link=worker.other.si())
+@pytest.mark.parametrize(("actions", "is_sent"), [((), True), ((duplicate,), False)])
+def test_the_link_follows_only_a_call_that_has_committed(worker, actions, is_sent):
+    worker.run(write, *actions, link=worker.other.si())
     assert Operation.objects.filter(kind="celery:other").exists() == is_sent
 
 
@@ -312,13 +269,7 @@ def test_a_direct_call_of_the_task_itself_is_not_judged(worker):
 
 def test_under_drain_the_error_has_the_same_message(worker):
     worker.declare("work", lambda: write() or duplicate()).delay()
-    with pytest.raises(TransactionManagementError, match="into its own atomic"):
-        testing.drain()
-
-
-def test_under_drain_a_task_fails_even_without_a_loss(worker):
-    worker.declare("work", duplicate).delay()
-    with pytest.raises(TransactionManagementError):
+    with pytest.raises(TransactionManagementError, match="get_or_create"):
         testing.drain()
 
 
