@@ -1,8 +1,11 @@
 """The code that both twins share, because it needs neither Celery, a lock nor a cache."""
 
+import asyncio
 import json
+from contextlib import suppress
 
 import httpx
+from django.db import IntegrityError
 from django.http import JsonResponse
 
 from tests.differential.twins.project.models import Account, Order
@@ -12,6 +15,19 @@ from tests.differential.twins.world import world
 def mail(text):
     world.note("mail", text)
     world.gate(f"mailed {text}")
+
+
+def open_account(pk):
+    with suppress(IntegrityError):
+        Account.objects.create(pk=pk)
+
+
+def sign_up(send_mails):
+    async def talk_to_services():
+        send_mails.delay(["welcome"])
+
+    asyncio.run(talk_to_services())
+    raise PermissionError("The customer is banned.")
 
 
 def remind(pks):
