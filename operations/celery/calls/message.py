@@ -136,7 +136,7 @@ class Message:
         message.loops_over = _loops_over(task.name, payload)
         return message
 
-    def payload(self) -> dict[str, Any]:
+    def payload(self, *, is_opaque: bool = False) -> dict[str, Any]:
         options = dict(self.options)
         request = {
             name: value
@@ -155,7 +155,7 @@ class Message:
         )
         if self.loops_over:
             notes |= Notes(loops_over=self.loops_over)
-        if data := self._as_json():
+        if data := None if is_opaque else self._as_json():
             args, kwargs, canvas = data
             if str(request.get("argsrepr")).startswith("["):
                 notes |= Notes(list=True)  # ``args`` was a list, while ``delay()`` passes a tuple

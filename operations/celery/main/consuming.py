@@ -19,11 +19,19 @@ from operations.celery.calls import receipts
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket, Unconfirmed
 from operations.celery.child import claiming
-from operations.celery.main import requests, requeueing, unconfirmed, verdicts, writes
+from operations.celery.main import (
+    deep_messages,
+    requests,
+    requeueing,
+    unconfirmed,
+    verdicts,
+    writes,
+)
 from operations.celery.main.verdicts import Verdict
 from operations.celery.tasks import durability
 from operations.observability import logs
 from operations.states import delivery, unknown_kinds
+from sekali import nesting
 
 log = logs.get_logger(__name__)
 
@@ -77,6 +85,8 @@ def _judging(task: Any, strategy: Callable[..., Any], consumer: Any) -> Callable
         if verdict is not Verdict.RUN:
             return ack(get_logger(__name__), (Exception,))
         try:
+            if (ticket or durability.is_durable(task)) and deep_messages.is_too_deep(message):
+                raise DecodeError(nesting.TOO_DEEP)
             return strategy(message, body, ack, *args, **options)
         except (ContentDisallowed, DecodeError, InvalidTaskError) as error:
             if ticket:

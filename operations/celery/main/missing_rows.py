@@ -13,6 +13,8 @@ import uuid
 from datetime import timedelta
 from typing import Any
 
+from kombu.exceptions import DecodeError
+
 from operations.celery.calls import addresses, canvas_position, routes
 from operations.celery.calls.message import Message, request_id_of, task_id_of
 from operations.celery.calls.publishing import Ticket
@@ -22,8 +24,9 @@ from operations.kinds import Kind
 from operations.kinds.payload import Input, derived_columns
 from operations.observability import logs
 from operations.states import delivery, deployments
+from sekali import nesting
 from sekali.conf import conf
-from sekali.stored_call import StoredCall
+from sekali.stored_call import CANVAS, StoredCall
 from sekali.task_ids import timestamp_of
 
 log = logs.get_logger(__name__)
@@ -81,11 +84,23 @@ def retention_of(kind: Kind) -> timedelta:
     return kind.retention or timedelta(seconds=conf.SEKALI_OPERATION_RETENTION)
 
 
+def decoded(task: Any, message: Message) -> tuple[Any, Any, Row] | None:
+    """Return ``args``, ``kwargs`` and the request, or None if they are unreadable or too deep."""
+    try:
+        args, kwargs, request = call = message.request(task.app)
+    except DecodeError:
+        return None
+    return None if nesting.is_call_too_deep(args, kwargs, map(request.get, CANVAS)) else call
+
+
 def read(task: Any, kind: Kind, id: uuid.UUID, message: Message) -> Row:
     """Return ``payload``, ``canvas`` and ``request_id`` for the row of a received message."""
-    args, kwargs, request = message.request(task.app)
-    message.note_arguments(task.app, args, kwargs)
-    payload = declaration.named_arguments(task, args, kwargs) | message.payload()
+    if call := decoded(task, message):
+        args, kwargs, request = call
+        message.note_arguments(task.app, args, kwargs)
+        payload = declaration.named_arguments(task, args, kwargs) | message.payload()
+    else:  # keep the body as it is, for the dead letter
+        request, payload = {}, message.payload(is_opaque=True)
     if StoredCall(payload).copies:
         StoredCall(payload).note_personal(kind.personal)
     canvas = canvas_position.place_of(message.headers, request | {"link": request.get("callbacks")})

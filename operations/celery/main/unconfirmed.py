@@ -17,7 +17,7 @@ from operations.celery.caller import inserting
 from operations.celery.calls import addresses, errbacks, running
 from operations.celery.calls.message import OWN, Message
 from operations.celery.calls.publishing import Unconfirmed, is_redelivered
-from operations.celery.main import missing_rows
+from operations.celery.main import deep_messages, missing_rows
 from operations.celery.tasks import declaration, durability
 from operations.choices import State
 from operations.database import Row, fetch_one
@@ -50,8 +50,12 @@ ORDER BY seq DESC LIMIT 1
 
 
 def adopt(task: Any, received: Any) -> Unconfirmed | None:
-    """Make a plain message an unconfirmed one if its task needs a row. A broadcast stays plain."""
-    if not (durability.options_needing_row(task) and durability.is_durable(task)):
+    """Make a plain message an unconfirmed one if its task needs a row. A broadcast stays plain.
+
+    A call that is too deep to run needs a row too, to become a dead letter.
+    """
+    needs_row = durability.options_needing_row(task) or deep_messages.is_too_deep(received)
+    if not (needs_row and durability.is_durable(task)):
         return None
     if missing_rows.destination_of(task.app, received) is None:
         return None
@@ -142,7 +146,9 @@ def _submission(task: Any, kind: Kind, message: Message, sent: Unconfirmed) -> S
 
 def _variant(task: Any, message: Message) -> str:
     """Keep ``unique`` from merging a call that has links, or whose result may be awaited."""
-    *_, request = message.request(task.app)
+    if (call := missing_rows.decoded(task, message)) is None:
+        return str(message.headers["id"])
+    *_, request = call
     is_linked = any(map(request.get, ("callbacks", "errbacks", "chain", "chord")))
     has_result = running.has_backend(task) and not running.ignores_result(task, request)
     return str(message.headers["id"]) if is_linked or has_result else ""

@@ -1,5 +1,6 @@
 """``make_durable()`` on the project's own prefork worker, with a result backend."""
 
+import json
 import uuid
 from decimal import Decimal
 from fractions import Fraction
@@ -18,6 +19,7 @@ from operations.celery.dispatcher import stored_calls
 from operations.controls.audit import Author
 from operations.models import DeadLetter, Operation
 from operations.states import dead_letters, outbox
+from sekali import nesting
 from sekali.task_ids import task_id_of
 from tests.lab.waiting import PATIENCE, wait_until
 
@@ -94,6 +96,30 @@ def test_a_call_that_the_worker_cannot_read_becomes_a_dead_letter(tasks):
     result = tasks.echo.apply_async([Moved()], serializer="pickle")
     assert (ended(result).state, ended(result).history.get().error_type) == ("dead", "DecodeError")
     assert type(get(result, propagate=False)).__name__ == "DecodeError"
+
+
+@pytest.mark.parametrize("levels", [201, 600, 100_000])
+@pytest.mark.parametrize("task", ["echo", "unique_echo"])
+def test_another_senders_call_that_is_too_deep_becomes_a_dead_letter(app, name, task, levels):
+    with app.producer_or_acquire() as producer:
+        producer.publish(
+            f"[[{'[' * levels}{']' * levels}], {{}}, {{}}]",
+            content_type="application/json",
+            routing_key="celery",
+            headers={"task": task, "id": name},
+        )
+    row = ended(app.AsyncResult(name))
+    assert (row.state, row.history.get().error_type) == ("dead", "DecodeError")
+    assert "nested more than 200 levels" in DeadLetter.objects.get(operation=row).message
+    assert get(app.tasks["echo"].delay("next")) == "next"
+
+
+def test_a_stored_call_that_is_too_deep_becomes_a_dead_letter(tasks, monkeypatch):
+    deepest = json.loads("[" * 200 + "]" * 200)
+    assert get(tasks.echo.delay(deepest)) == deepest
+    monkeypatch.setattr(nesting, "is_too_deep", lambda *_: False)
+    result = tasks.echo.delay(json.loads("[" * 600 + "]" * 600))
+    assert (ended(result).state, result.state) == ("dead", "FAILURE")
 
 
 def test_the_whole_canvas_is_durable(tasks):

@@ -106,7 +106,7 @@ def test_all_reports_name_the_missing_import(project):
     project.write("mysite/__init__.py", "")
     ((code, text),) = project.warnings(status=1)
     assert code == "E063"
-    assert "shop.tasks.credit (shop/tasks.py:5)" in text
+    assert "shop.tasks.credit (shop/tasks.py:4)" in text
     cause, hint = text.split("\n\tHINT: ")
     assert hint == f"Add '{IMPORT}' to mysite/__init__.py."
 
