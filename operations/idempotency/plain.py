@@ -16,7 +16,7 @@ from operations.idempotency.request import KeyedRequest
 from operations.models import StoredResponse
 
 #: Django turns these into a response with this status, once they have left the view.
-_REFUSALS = {
+_REFUSALS: dict[type[Exception], int] = {
     Http404: 404,
     PermissionDenied: 403,
     BadRequest: 400,
