@@ -125,7 +125,7 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
     if task is not None and task.name in left_out.LOOPS and "task" in (kwargs or ()):
         # For ``map()`` and ``starmap()``, decide by the task that the loop calls.
         task = discovery.find(app, kwargs["task"]["task"])
-        ignored_options.warn_of_loop(task)
+        ignored_options.refuse_loop(task)
     if task is None:
         return "this project does not define the task"
     if not groups.once(durability.is_durable, task):

@@ -15,6 +15,7 @@ from django.db.models.fields.json import KT
 from django.db.models.functions import Coalesce
 from django.db.models.lookups import In
 
+from operations.kinds import Kind, registry
 from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.stored_call import LOOP_PATHS
@@ -38,6 +39,15 @@ def inner_kind(kind: str, payload: Any) -> str:
         with suppress(LookupError, TypeError):
             return f"{CELERY_PREFIX}{reduce(getitem, path, payload)}"
     return ""
+
+
+def deciding_reruns(kind: Kind, payload: Any) -> Kind:
+    """Return the task whose ``rerun_lost`` applies to a call: for a loop, the task that it runs.
+
+    That task's ``acks_late`` doesn't count, since Celery acknowledges the loop's message.
+    """
+    inner = registry.find(name) if (name := inner_kind(kind.name, payload)) else None
+    return inner if inner and inner.task and not inner.task.relies_on_acks_late else kind
 
 
 def over(kinds: Iterable[str]) -> Q:

@@ -71,14 +71,12 @@ def create_team(name):
     raise ConnectionError
 
 
-def test_atomic_applies_neither_to_a_direct_call_nor_to_a_chunk(db, durable_app):
+def test_atomic_does_not_apply_to_a_direct_call(db, durable_app):
     task = declare(durable_app, create_team, name="create_team", sekali={"atomic": True})
     task.delay("stored")
-    with pytest.warns(RuntimeWarning, match="ignores atomic inside chunks"):
-        task.chunks([["chunk"]], 1).apply_async()
     task.apply(["eager"])
     with pytest.raises(ConnectionError):
         task("direct")
     testing.drain(raise_errors=False)
-    teams = Group.objects.filter(name__in=["stored", "chunk", "eager", "direct"])
-    assert {team.name for team in teams} == {"chunk", "direct"}
+    teams = Group.objects.filter(name__in=["stored", "eager", "direct"])
+    assert {team.name for team in teams} == {"direct"}

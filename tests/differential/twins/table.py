@@ -8,6 +8,7 @@ from tests.differential.twins.scenarios import (
     cache,
     leases,
     lost_workers,
+    options,
     outages,
     readme,
     requests,
@@ -87,6 +88,13 @@ OTHER_CLIENTS_RESEND = """After a lost lease the status stays 503, which program
 response invites no repeat, but a client that resends every 5xx repeats what the view did outside
 the database."""
 
+LOOP_IS_REFUSED = """A loop calls its task as a function, which `sekali=` doesn't reach. So
+`chunks()` raises for an `atomic` task, instead of running the task without its transaction."""
+
+DEEP_ARGUMENT_IS_REFUSED = """An argument of about 500 levels crashes a prefork worker, and a stored
+call would crash every next worker too. The limit of 200 levels leaves room for Sekali's own code,
+and so refuses some arguments that plain Celery can run."""
+
 NONE = Harm()
 LOST_WORKER = kill, cold_shutdown
 
@@ -133,6 +141,13 @@ TABLE = [
            plain=NONE, sekali=Harm(lost=1, failed=1), exception=UNSTORED_CALL_IS_REFUSED),
     *twins(outages.link_needs_database, is_long=True,
            plain=Harm(lost=1, failed=1), sekali=NONE),
+
+    *twins(options.repeatable_task_in_chunks, kill,
+           plain=Harm(lost=2, failed=1), sekali=NONE),
+    *twins(options.atomic_task_in_chunks,
+           plain=NONE, sekali=Harm(lost=1, failed=1), exception=LOOP_IS_REFUSED),
+    *twins(options.deeply_nested_argument,
+           plain=NONE, sekali=Harm(lost=1, failed=1), exception=DEEP_ARGUMENT_IS_REFUSED),
 
     *twins(leases.lease_on_task,
            plain=NONE, sekali=NONE),

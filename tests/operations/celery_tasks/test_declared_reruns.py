@@ -12,9 +12,11 @@ from inventory import tasks as inventory
 from operations import testing
 from operations.attempts import repeats
 from operations.celery import make_durable
+from operations.celery.calls.publishing import Ticket
+from operations.celery.main.requests import _for_worker
 from operations.celery.tasks import declaration, durability
 from operations.models import DeadLetter, Operation
-from operations.states import rescue
+from operations.states import claims, rescue
 from operations.states.deferral import DEADLOCK
 from purchases.tasks import handle_stripe_event
 from tests.operations.celery_tasks import declare
@@ -29,6 +31,30 @@ __all__ = ["child"]
 @pytest.fixture
 def app(durable_app):
     return durable_app
+
+
+@pytest.mark.parametrize(
+    ("default", "options", "state"),
+    [
+        ({}, {}, "dead"),
+        ({}, {"sekali": {"rerun_lost": True}}, "done"),
+        ({}, {"acks_late": True}, "dead"),
+        ({"rerun_lost": True}, {}, "done"),
+        ({"rerun_lost": True}, {"sekali": {"rerun_lost": False}}, "dead"),
+    ],
+)
+def test_a_loop_takes_the_rule_of_its_task(db, durable_app, default, options, state):
+    make_durable(durable_app, **default)
+    task = declare(durable_app, lambda: None, name="pay", **options)
+    declaration.kind_of(task)
+    task.chunks([(), ()], 2).delay()
+    row = Operation.objects.get()
+    headers = {"task": "celery.starmap"}
+    ticket = _for_worker(Ticket(row.id, 0.0, 0, "celery"), headers, "gone", row.payload["kwargs"])
+    assert claims.claim(row.id, row.kind, claimed_by=ticket.claimed_by, fifo=False)
+    rescue.rescue_claims_of(ticket.claimed_by)
+    testing.drain()
+    assert Operation.objects.get().state == state
 
 
 def listed(*options):

@@ -7,7 +7,7 @@ from contextlib import suppress
 from decimal import Decimal
 
 import pytest
-from celery import Celery, Task
+from celery import Celery, Task, chunks
 from django.contrib.auth.models import Group
 from django.db import ProgrammingError, connection, transaction
 from django.db.transaction import TransactionManagementError
@@ -20,6 +20,7 @@ from operations.celery import make_durable
 from operations.celery.eager import applying
 from operations.celery.tasks import declaration
 from operations.errors import BadResult, OperationNotFound
+from operations.models import Operation
 from tests.contract.site import SubmitViewSite
 from tests.lab.tenants import SEPARATE, tenant
 from tests.locks.cache.cached_function import declare
@@ -211,12 +212,26 @@ def test_other_options_warn_once(app, db):
 
 
 @pytest.mark.parametrize("is_eager", [True, False])
-def test_chunks_warn_once(durable_app, db, is_eager):
+@pytest.mark.parametrize("option", [{"atomic": True}, {"resource": "all"}])
+def test_a_loop_refuses_an_option_that_changes_how_a_call_runs(durable_app, db, is_eager, option):
     durable_app.conf.task_always_eager = is_eager
-    read = task(durable_app, sekali={"atomic": True})(count)
-    with pytest.warns(RuntimeWarning, match="ignores atomic inside chunks") as warned:
-        read.chunks([()] * 4, 2).apply_async()
-    assert len(warned) == 1
+    read = task(durable_app, sekali=option)(count)
+    for loop in (
+        lambda: read.chunks([()] * 4, 2),
+        lambda: read.map([]),
+        lambda: read.starmap([()]),
+        lambda: chunks(read.s(), [()] * 4, 2, app=durable_app).apply_async(),
+    ):
+        with pytest.raises(TypeError, match=rf"without {min(option)} inside chunks.*group\(\)"):
+            loop()
+    assert not Operation.objects.exists()
+
+
+def test_a_loop_takes_other_options(durable_app, db):
+    options = {"atomic": False, "cancellable": True, "rerun_lost": True, "keep_arguments": True}
+    result = task(durable_app, sekali=options)(count).starmap([()]).delay()
+    testing.drain()
+    assert result.get() == [0]
 
 
 @pytest.mark.quick

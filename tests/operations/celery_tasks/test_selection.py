@@ -206,7 +206,7 @@ def test_a_discard_covers_dead_loops_and_spares_a_mixed_one(deliver):
 
 
 def test_a_step_that_is_out_of_time_compares_one_call_and_misses_none(export, monkeypatch):
-    deep = json.loads('{"a":' * 400 + "1" + "}" * 400)
+    deep = json.loads('{"a":' * 200 + "1" + "}" * 200)
     export.delay(1), export.delay(1, deep), export.delay(2, 1), export.delay(1)
     command("calls", "bulk-cancel", "shop.*", "--where=customer_id=1", "--no-wait", "--reason=r")
     run, compared = ReplayRun.objects.get(), []

@@ -1,7 +1,6 @@
 """Puts a different marker into each place at which users' text enters Sekali."""
 
 import re
-import warnings
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -45,6 +44,10 @@ def _tasks(task, stack):
         except KeyError as error:
             raise OSError(f"zqerror\nzqsecondline: {to[0][:6]}") from error
 
+    @task(name="shop.mail_in_loop")
+    def mail_in_loop(order, subject, to):
+        mail(order, subject, to)
+
     @task(name="shop.greet", sekali={"steps": True, "resource": "{name}:card"})
     def greet(name):
         current_claim().step(f"greet {name}", lambda: None)
@@ -60,9 +63,7 @@ def _tasks(task, stack):
 
     context = {"name": "zqnested", "zqkey@example.com": 1}
     mail.delay(90417, "zqargument", ["zqitem@example.com"], context, reply_to="zqkeyword")
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*ignores resource inside chunks")
-        mail.chunks([(1, "zqchunk", ["x"])], 1).apply_async()
+    mail_in_loop.chunks([(1, "zqchunk", ["x"])], 1).apply_async()
     (greet.si("zqerased") | mail.si(2, "zqlink", ["x"])).delay()
     (mail.si(3, "zqwaiting", ["x"]) | greet.si("x")).apply_async(countdown=3600)
     stack.enter_context(Lease("feed:zqskipped", ttl=600, fenced=False))

@@ -41,6 +41,32 @@ def charge_order(pk):
     work.pay(pk)
 
 
+# Options
+
+
+def import_in_chunks(pk):
+    import_entries.chunks([(pk, ["a"], None)], 1).delay()
+
+
+def upgrade_in_chunks(pks):
+    make_paid.chunks([(pk,) for pk in pks], len(pks)).delay()
+
+
+@shared_task(sekali={"rerun_lost": True})
+def make_paid(pk):
+    world.gate(f"upgrading {pk}")
+    Account.objects.filter(pk=pk).update(plan="paid")
+
+
+def receive_event(event):
+    handle_event.delay(event)
+
+
+@shared_task
+def handle_event(_event):
+    world.note("event", "handled")
+
+
 # Lost workers
 
 
