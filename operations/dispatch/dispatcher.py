@@ -264,7 +264,7 @@ class Dispatcher:
             return
         if self._presence and not accepts_connections():
             # Treat a database that rejects new connections as an outage. The heartbeat of a live
-            # ``sekali_worker`` connects only when first needed, so it may be unable to renew
+            # operation connects only when first needed, so it may be unable to renew
             # claims.
             self._presence.note_outage()
             return

@@ -1,6 +1,6 @@
 """Sends wake-ups for due calls of operations that no worker is about to take.
 
-A wake-up is a message that makes ``sekali_worker`` look for work in the table. Callers send
+A wake-up is a message that makes a worker look for work in the table. Callers send
 wake-ups for what they enqueue, and workers wake each other. That leaves three cases to the
 dispatcher: calls that became due later, such as retries, calls that a limit or a dependency has
 held back, and calls whose wake-up was lost.
@@ -29,7 +29,7 @@ from operations.states.rates import SHORTEST_PAUSE
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
-#: The name under which ``helper_threads`` runs steps that need ``SEKALI_BROKER_URL``.
+#: The name under which ``helper_threads`` runs steps that need the operations' broker.
 OWN_BROKER = "Sekali's broker"
 
 

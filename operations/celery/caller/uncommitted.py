@@ -71,7 +71,7 @@ class Uncommitted(PublishingHook, rollbacks.WatchedHook):
         super().__init__()
         self.calls, self.watched = calls, watched
         if calls:
-            #: Tells ``sekali_worker`` to commit with Django's ``commit()``, and not in SQL. Sekali
+            #: Tells an operation to commit with Django's ``commit()``, and not in SQL. Sekali
             #: wraps that method to prepare the calls for publishing.
             self.needs_djangos_commit = True
 

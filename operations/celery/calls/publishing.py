@@ -243,13 +243,18 @@ def _spare_redis(producer: Any, options: dict[str, Any]) -> None:
     Skipping the declaration is safe even after a reconnect, because Redis needs none for a message
     that goes straight to its queue.
     """
-    channel, declared = producer.channel, producer.connection.declared_entities
-    if type(channel).__module__ == "kombu.transport.redis":
-        vars(channel).setdefault("conn_or_acquire", partial(_kept_client, channel))
+    keep_client(producer.channel)
+    declared = producer.connection.declared_entities
     if options.get("exchange") == "":
         options["declare"] = [
             each for each in options.get("declare") or () if hash(each) not in declared
         ]
+
+
+def keep_client(channel: Any) -> None:
+    """Make a channel to Redis reuse its client. Any other channel stays as it is."""
+    if type(channel).__module__ == "kombu.transport.redis":
+        vars(channel).setdefault("conn_or_acquire", partial(_kept_client, channel))
 
 
 def _kept_client(channel: Any, client: Any = None) -> AbstractContextManager[Any]:

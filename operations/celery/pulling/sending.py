@@ -81,7 +81,7 @@ class CeleryBroker(Broker):
 
     def _call(self, function: Callable[[Any], T], producer: Any, closing: ExitStack) -> T:
         try:
-            publishing._spare_redis(producer, {})
+            publishing.keep_client(producer.channel)
             result = function(producer)
         except BaseException:
             # Drop the connection without the closing handshake, which a dead server won't answer.

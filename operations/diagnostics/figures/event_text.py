@@ -56,10 +56,9 @@ def shown(name: str, value: Any) -> str:
             return duration(value)
         case str() if name in ("worker", "claimed_by"):
             node, _, rest = value.partition("#")[0].partition("/")
-            # A child of sekali_worker names itself "pid.time". A bare pid is a worker's main
-            # process.
-            pid, _, created = rest.partition(".")
-            process = "process" if created else "main process"
+            # An operation's turn is named "pid.id". A bare pid is a worker's main process.
+            pid, _, turn = rest.partition(".")
+            process = "process" if turn else "main process"
             return f"{node} ({process} {pid})" if pid.isdigit() else node
         case str() if name == "category":
             return value.replace("_", " ")
