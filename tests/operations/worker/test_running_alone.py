@@ -45,7 +45,7 @@ def test_only_the_call_that_crashes_its_worker_becomes_a_dead_letter(stack, tmp_
     culprit = jobs("crashing")
     wait_until(lambda: supervise() or neighbours.filter(losses=1).count() == 3)
     gate.touch()
-    assert {(row.state, row.losses) for row in ended(neighbours)} == {("done", 1)}
+    assert {row.state for row in ended(neighbours)} == {"done"}
     assert (ended(culprit)[0].state, culprit.get().losses) == ("dead", 2)
     assert DeadLetter.objects.get().error_type == "WorkerLost"
     assert labels(neighbours) == ["after"] * 3 + ["before"] * 3

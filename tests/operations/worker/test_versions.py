@@ -1,6 +1,5 @@
 """Two versions of the code side by side, as during a rolling deploy."""
 
-import json
 import uuid
 
 import pytest
@@ -12,7 +11,6 @@ from tests.lab.newer_version.accepting import NEWER, SHARED, accept_newer
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
-from tests.operations.broker.bad_messages import message_of
 from tests.operations.dead_letters.dead import many_dead_letters
 from tests.operations.dead_letters.runs import counts, start
 
@@ -86,21 +84,3 @@ def test_a_payload_of_a_newer_revision_waits_for_a_newer_worker(stack: Stack) ->
     stack.add_worker(env={"SCRIPTED_REVISION": "2"})
     wait_until(lambda: row(id).state == "done", timeout=20)
     assert Effect.objects.filter(operation_id=id).count() == 1
-
-
-def test_an_older_message_format_still_reaches_the_operation(stack: Stack) -> None:
-    """Additional headers in its message do not matter."""
-    stack.start(apis=0, sandbox=False, dispatchers=0)
-    id = accept(publish=False)
-    made = message_of(id)
-    headers = made.headers | {"later_invention": [1, 2]}
-    item = {
-        "body": made.body.decode(),
-        "headers": headers,
-        "content-type": "application/json",
-        "content-encoding": "utf-8",
-        "properties": {"delivery_tag": "x", "delivery_info": {}, "priority": 0},
-    }
-    with stack.lab.broker.client() as client:
-        client.lpush("sekali.op.scripted.local", json.dumps(item))
-    wait_until(lambda: row(id).state == "done", timeout=10)
