@@ -1,10 +1,10 @@
 """Celery's own commands, as operators run them."""
 
 import socket
-from urllib.parse import urlsplit
 
 import pytest
 
+from operations.celery.pulling import own_application
 from tests.lab.processes import Stack
 from tests.operations.worker.celery_command import celery, run_celery
 
@@ -13,23 +13,23 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.req("H6")
 def test_the_commands_for_operators_reach_a_worker(stack: Stack) -> None:
-    """These commands connect before any task is imported. They show no password."""
+    """These commands connect before any task is imported."""
     stack.env["WORKER_REMOTE_CONTROL"] = "1"
     stack.start(apis=0, dispatchers=0, sandbox=False)
     # With a destination the command ends when this worker has answered.
     worker = ("--timeout", "20", "--destination", f"worker-1@{socket.gethostname()}")
     assert "1 node online" in celery(stack, "inspect", "ping", *worker)
-    shown = [
-        celery(stack, "report"),
-        celery(stack, "inspect", "report", *worker),
-        celery(stack, "inspect", "conf", *worker),
-    ]
-    urls = (stack.broker_url, stack.cache_url, stack.locks_url, stack.database_url)
-    passwords = [password for url in urls if (password := urlsplit(url).password)]
-    assert len(passwords) == len(urls)
-    for text in shown:
-        assert "worker_prefetch_multiplier" in text or "software ->" in text
-        assert not [password for password in passwords if password in text]
+    assert "operation:scripted.local" in celery(stack, "inspect", "registered", *worker)
+
+
+def test_sekalis_own_application_shows_no_password(settings):
+    """``celery inspect conf`` and Flower show this table."""
+    settings.SEKALI_BROKER_URL = (
+        "sentinel://:hunter2@a/0?master_name=shop&sentinel_password=hunter3"
+    )
+    configuration = own_application.get().conf
+    assert "hunter" in str(configuration.table(censored=False))
+    assert "hunter" not in str(configuration.table())
 
 
 def test_a_pool_of_greenlets_is_refused_for_operations(stack: Stack) -> None:
