@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Callable
 from concurrent.futures import wait
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db import DEFAULT_DB_ALIAS, connection, connections
@@ -67,7 +67,7 @@ def _loop_in_jobs_transaction() -> asyncio.AbstractEventLoop | None:
 
     Under ``asyncio.run()``, that function uses another thread, which has another connection.
     """
-    loop = getattr(SyncToAsync.threadlocal, "main_event_loop", None)
+    loop: Any = getattr(SyncToAsync.threadlocal, "main_event_loop", None)
     has_left = loop and _is_in_jobs_transaction() and not connection.in_atomic_block
     return loop if has_left and loop.is_running() else None
 
