@@ -13,6 +13,7 @@ from tests.differential.twins.scenarios import (
     readme,
     requests,
     stock,
+    transactions,
 )
 from tests.differential.twins.scenarios.faults import (
     cold_shutdown,
@@ -95,6 +96,9 @@ DEEP_ARGUMENT_IS_REFUSED = """An argument of about 500 levels crashes a prefork 
 call would crash every next worker too. The limit of 200 levels leaves room for Sekali's own code,
 and so refuses some arguments that plain Celery can run."""
 
+BROKEN_TRANSACTION_FAILS = """Django silently rolls back after a caught database error. Nothing tells
+whether the task had written before, so an atomic task fails unless it has asked for the rollback."""
+
 NONE = Harm()
 LOST_WORKER = kill, cold_shutdown
 
@@ -148,6 +152,11 @@ TABLE = [
            plain=NONE, sekali=Harm(lost=1, failed=1), exception=LOOP_IS_REFUSED),
     *twins(options.deeply_nested_argument,
            plain=NONE, sekali=Harm(lost=1, failed=1), exception=DEEP_ARGUMENT_IS_REFUSED),
+
+    *twins(transactions.caught_duplicate,
+           plain=NONE, sekali=Harm(failed=1), exception=BROKEN_TRANSACTION_FAILS),
+    *twins(transactions.call_from_event_loop,
+           plain=Harm(repeated=1, failed=1), sekali=Harm(failed=1)),
 
     *twins(leases.lease_on_task,
            plain=NONE, sekali=NONE),

@@ -66,6 +66,21 @@ def handle_event(_event):
     world.note("event", "handled")
 
 
+# Transactions
+
+
+@shared_task
+@transaction.atomic
+def open_account(pk):
+    work.open_account(pk)
+
+
+@shared_task
+@transaction.atomic
+def sign_up():
+    work.sign_up(send_mails)
+
+
 # Lost workers
 
 

@@ -67,6 +67,19 @@ def handle_event(_event):
     world.note("event", "handled")
 
 
+# Transactions
+
+
+@shared_task(sekali={"atomic": True})
+def open_account(pk):
+    work.open_account(pk)
+
+
+@shared_task(sekali={"atomic": True})
+def sign_up():
+    work.sign_up(send_mails)
+
+
 # Lost workers
 
 
