@@ -96,8 +96,9 @@ DEEP_ARGUMENT_IS_REFUSED = """An argument of about 500 levels crashes a prefork 
 call would crash every next worker too. The limit of 200 levels leaves room for Sekali's own code,
 and so refuses some arguments that plain Celery can run."""
 
-BROKEN_TRANSACTION_FAILS = """Django silently rolls back after a caught database error. Nothing tells
-whether the task had written before, so an atomic task fails unless it has asked for the rollback."""
+BROKEN_TRANSACTION_FAILS = """Django silently rolls back after a caught database error. Nothing
+tells whether the task had written before, so an atomic task fails unless it has asked for the
+rollback."""
 
 NONE = Harm()
 LOST_WORKER = kill, cold_shutdown

@@ -37,10 +37,10 @@ def test_all_ways_agree_unless_the_eager_call_warns(site):
     # A caught database error loses the writes everywhere, and the call fails.
     swallowed = [way["atomic.swallows"]["rows"] for way in (eager, drained, real)]
     assert swallowed == [["0 TransactionManagementError"]] * 3
-    assert "put the query into its own atomic()" in worker.output()
+    assert "use get_or_create()" in worker.output()
     assert differing(drained, real) == set()
     warned = {name for name in eager if eager[name]["warned"]}
-    assert warned == {"unique", "atomic.waits", "plain.waits", "retries_refusal", "atomic.swallows"}
+    assert warned == {"unique", "atomic.waits", "plain.waits", "retries_refusal"}
     assert {name: (eager[name], real[name]) for name in differing(eager, real) - warned} == {}
     assert real["atomic.fails"]["cached"] == ["0 KeyError"]
     assert (real["forgets"]["rows"], real["forgets"]["cached"]) == (["0 row"], [])
