@@ -7,6 +7,7 @@ Start with ``consuming``, which every message passes before Celery handles it.
    - ``verdicts`` decides whether the message goes on to Celery, or is a duplicate.
    - ``missing_rows`` stores the message's call if the row that it names is missing.
    - ``unconfirmed`` stores the call of a message that names no row.
+   - ``deep_messages`` recognizes arguments that are nested too deeply for the pool.
 
 2. The pool has the message:
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from decimal import Decimal
 
 import pytest
-from celery import Celery, Task, chunks
+from celery import Celery, Task
 from django.contrib.auth.models import Group
 from django.db import ProgrammingError, connection, transaction
 from django.db.transaction import TransactionManagementError
@@ -20,7 +20,7 @@ from operations.celery import make_durable
 from operations.celery.eager import applying
 from operations.celery.tasks import declaration
 from operations.errors import BadResult, OperationNotFound
-from operations.models import Operation
+from operations.models import DeadLetter, Operation
 from tests.contract.site import SubmitViewSite
 from tests.lab.tenants import SEPARATE, tenant
 from tests.locks.cache.cached_function import declare
@@ -216,15 +216,17 @@ def test_other_options_warn_once(app, db):
 def test_a_loop_refuses_an_option_that_changes_how_a_call_runs(durable_app, db, is_eager, option):
     durable_app.conf.task_always_eager = is_eager
     read = task(durable_app, sekali=option)(count)
-    for loop in (
-        lambda: read.chunks([()] * 4, 2),
-        lambda: read.map([]),
-        lambda: read.starmap([()]),
-        lambda: chunks(read.s(), [()] * 4, 2, app=durable_app).apply_async(),
-    ):
+    for loop in read.chunks([()] * 4, 2), read.map([]), read.starmap([()]):
         with pytest.raises(TypeError, match=rf"without {min(option)} inside chunks.*group\(\)"):
-            loop()
+            loop.apply_async()
     assert not Operation.objects.exists()
+
+
+def test_a_refused_loop_in_a_chain_leaves_a_dead_letter(durable_app, db):
+    read = task(durable_app, sekali={"atomic": True})(count)
+    (read.si() | read.starmap([()])).delay()
+    testing.drain(raise_errors=False)
+    assert "Use a group()" in DeadLetter.objects.get().message
 
 
 def test_a_loop_takes_other_options(durable_app, db):
