@@ -4,6 +4,7 @@ import json
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
+from types import SimpleNamespace
 from unittest import mock
 
 import psycopg
@@ -20,6 +21,7 @@ from operations.celery.caller import database as caller_database
 from operations.celery.caller import inserting, left_out
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main import consuming, unconfirmed, writes
+from operations.celery.main.requests import StoredRequest
 from operations.celery.main.verdicts import Verdict
 from operations.models import DeadLetter, Operation
 from operations.submission import Submission
@@ -195,6 +197,23 @@ def test_a_link_of_an_outage_is_stored_once(app, echo):
     message.headers["sekali"] = header | {"unconfirmed": str(new_operation_id())}
     assert receive(last, message) == [Verdict.DROP]
     assert Operation.objects.filter(kind="celery:last").count() == 1
+
+
+def test_an_errback_gets_the_tenant_and_key_that_its_sender_could_not_read(app, echo, settings):
+    """The main process reports a hard time limit, and has only the call's message."""
+    settings.SEKALI_MIDDLEWARE = [f"{__name__}.Tenants"]
+    refund = declare(app, "refund")
+    with tenant("acme"):
+        result = echo.apply_async(link_error=refund.si())
+    (message,) = take(app)
+    failed = Ticket.read(message.headers)
+    request = SimpleNamespace(ticket=failed, request_dict=message.headers, task=echo)
+    for is_outage in (True, False):  # the second report reaches the database, and joins the first
+        with StoredRequest._reporting_failure(request, is_outage=is_outage):
+            refund.apply_async(parent_id=result.id)
+        assert receive(refund) == [Verdict.RUN] * is_outage
+    row = Operation.objects.get(kind="celery:refund")
+    assert (row.scope, row.captured) == ("acme", {"Tenants": "acme"})
 
 
 @pytest.mark.parametrize("what", ["link", "body", "retry"])
