@@ -140,7 +140,7 @@ def _platform(
             Program(platform_commands.sekali_worker(env, name, *options), ready_line="ready.")
             for name, options in workers.items()
         ),
-        Program(platform_commands.restocking(env, "celery"), ready_line="ready."),
+        Program(platform_commands.worker(env, "celery"), ready_line="ready."),
         # For the periodic Celery tasks of EXTRA_APPS.
         Program(platform_commands.beat(env, local.path / "beat")),
         Program(

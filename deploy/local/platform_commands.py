@@ -31,14 +31,15 @@ def sekali_worker(env: Mapping[str, str], name: str, *options: str) -> Command:
     return _command(name, "worker", env, *arguments, stage=2, grace_s=15)
 
 
-def restocking(env: Mapping[str, str], name: str = "restocking") -> Command:
-    """A stock Celery worker, for the shop's tasks."""
+def worker(env: Mapping[str, str], name: str, *options: str) -> Command:
+    """A stock Celery worker, for tasks and operations. ``options`` are added or replace its own."""
     return _command(
         name,
         "worker",
         env,
         *_module("celery", "-A", "config", "worker", "-n", f"{name}@%h"),
         *("--concurrency", "4", "--loglevel", "INFO", "--without-gossip", "--without-mingle"),
+        *options,
         stage=2,
         grace_s=15,
     )

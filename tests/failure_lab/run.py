@@ -13,13 +13,13 @@ from statistics import quantiles
 from django.db import connection
 from django.db.models import QuerySet
 
+from config.celery_defaults import VISIBILITY_TIMEOUT
 from deploy.local import platform_commands
 from locks.models import InvalidationRecord
 from operations import schedules
 from operations.choices import OPEN
 from operations.dead_letters import review
 from operations.models import Attempt, DeadLetter, Operation
-from sekali.conf import conf
 from tests.failure_lab import background_work, checker
 from tests.failure_lab.bad_jobs import CONNECTIONS, CULPRIT, BadJobs
 from tests.failure_lab.clients import Habits
@@ -247,7 +247,7 @@ def _start(stack: Stack, plan: Plan, opened: ExitStack) -> dict[str, Proxy]:
         if threads:
             _add_worker_with_threads(stack, env, threads)
         else:
-            stack.add_worker(env=env, concurrency=plan.children, wait=False)
+            stack.add_celery_worker(f"--concurrency={plan.children}", env=env, wait=False)
     stack.add_api(env=badly | safely, wait=False)
     stack.add_dispatcher(env=safely, wait=False)
     stack.start(apis=2, workers=2, dispatchers=2)
@@ -321,7 +321,7 @@ def _unfinished() -> QuerySet[Operation]:
 
 def _unacknowledged(broker: ValkeyServer | RabbitServer) -> int:
     """Messages that workers hold. Redis takes those of a dead worker back after a time-out."""
-    limit = time.monotonic() + conf.SEKALI_VISIBILITY_TIMEOUT + 10
+    limit = time.monotonic() + VISIBILITY_TIMEOUT + 10
     while (count := broker.unacknowledged()) and time.monotonic() < limit:
         time.sleep(1)
     return count

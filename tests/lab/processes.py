@@ -125,7 +125,7 @@ class Stack:
         queues: str = "",
         wait: bool = True,
     ) -> Process:
-        """Start one more ``sekali_worker``, which runs operations. It has no dispatcher."""
+        """Start one more worker that runs only operations, and does not dispatch."""
         options = ("--no-dispatcher", "--concurrency", str(concurrency), "--queues", queues)
         command = platform_commands.sekali_worker(
             {**self.env, **(env or {})}, self._next_worker_name(), *options
@@ -133,11 +133,11 @@ class Stack:
         return self._add_worker(command, wait)
 
     def add_celery_worker(
-        self, *, env: Mapping[str, str] | None = None, wait: bool = True
+        self, *options: str, env: Mapping[str, str] | None = None, wait: bool = True
     ) -> Process:
-        """Start one more worker for the shop's Celery tasks: syncs, reviews and Stripe's events."""
-        command = platform_commands.restocking(
-            {**self.env, **(env or {})}, self._next_worker_name()
+        """Start one more ``celery worker``, which runs tasks and operations, and dispatches."""
+        command = platform_commands.worker(
+            {**self.env, **(env or {})}, self._next_worker_name(), *options
         )
         return self._add_worker(command, wait)
 

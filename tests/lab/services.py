@@ -189,9 +189,9 @@ class ValkeyServer(Server):
         )
 
     def unacknowledged(self) -> int:
-        """Messages that workers have taken and not acknowledged."""
+        """Messages that the shop's workers have taken and not acknowledged."""
         with self.client() as client:
-            return int(client.hlen("sekali.unacked"))
+            return int(client.hlen("restocking.unacked"))
 
     def flush(self) -> None:
         """Delete all keys."""
