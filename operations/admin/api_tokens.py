@@ -11,9 +11,13 @@ from django.http import HttpRequest
 from operations.admin.plain_number import WholeNumber
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.controls import audit
-from operations.http import tokens
 from operations.models import ApiToken
 from operations.models.api_token import digest
+from sekali import lazy
+
+# That module imports Django REST framework, which most commands don't need.
+_issue = lazy.function("operations.http.tokens:issue")
+_revoke = lazy.function("operations.http.tokens:revoke")
 
 
 class TokenForm(forms.ModelForm):  # type: ignore[type-arg]
@@ -62,7 +66,7 @@ class ApiTokenAdmin(ReadOnlyAdmin):
         return super().get_fields(request, obj) if obj else ("user", "name", "days")
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:  # noqa: ARG002
-        token = tokens.issue(obj.user, obj.name, timedelta(days=form.cleaned_data["days"]))
+        token = _issue(obj.user, obj.name, timedelta(days=form.cleaned_data["days"]))
         obj.pk = ApiToken.objects.get(digest=digest(token)).pk
         _record(request, "token.issue", obj)
         self.message_user(
@@ -71,7 +75,7 @@ class ApiTokenAdmin(ReadOnlyAdmin):
 
     @admin.action(description="Revoke the selected tokens", permissions=["revoke"])
     def revoke(self, request: HttpRequest, chosen: QuerySet[Any]) -> None:
-        revoked = [token for token in chosen if tokens.revoke(token.pk)]
+        revoked = [token for token in chosen if _revoke(token.pk)]
         for token in revoked:
             _record(request, "token.revoke", token)
         self.message_user(request, f"Tokens revoked: {len(revoked)}.")

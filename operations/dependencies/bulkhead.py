@@ -49,8 +49,8 @@ _TIME = struct.Struct("d")
 
 class _Pool(NamedTuple):
     file: int
-    processes: int
-    threads: int
+    size: int
+    on_threads: bool
     worker: str
     runs_operations: bool
 
@@ -59,16 +59,15 @@ class _Pool(NamedTuple):
 _pool: _Pool | None = None
 
 
-def set_pool(size: int, threads: int = 1, *, runs_operations: bool = True) -> None:
+def set_pool(size: int, *, on_threads: bool = False, runs_operations: bool = True) -> None:
     """Prepare a worker's bulkheads. Call this before forking, so that the children inherit them.
 
-    :param size: how many processes make attempts
-    :param threads: how many attempts each process makes at once
+    :param size: how many processes or threads make attempts
     :param runs_operations: the worker reads a queue of operations
     """
     global _pool  # noqa: PLW0603
     with tempfile.TemporaryFile() as file:
-        _pool = _Pool(os.dup(file.fileno()), size, threads, _this_process(), runs_operations)
+        _pool = _Pool(os.dup(file.fileno()), size, on_threads, _this_process(), runs_operations)
 
 
 def is_in_worker() -> bool:
@@ -107,12 +106,7 @@ class Bulkhead:
         """How many attempts of this worker may call the dependency at once, or 0 for no limit."""
         if _pool is None or self._share >= 1:
             return 0
-        if _pool.threads > 1:
-            return _pool.processes * self._share_of(_pool.threads)
-        return self._share_of(_pool.processes)
-
-    def _share_of(self, whole: int) -> int:
-        return math.ceil(round(whole * self._share, 6))
+        return math.ceil(round(_pool.size * self._share, 6))
 
     @contextmanager
     def place(
@@ -127,8 +121,8 @@ class Bulkhead:
         if _pool is None or self._share >= 1 or (is_task and not (can_wait and self._given_share)):
             yield True
             return
-        if _pool.threads > 1:
-            with self._threads.place(holder, self._share_of(_pool.threads)) as has_place:
+        if _pool.on_threads:
+            with self._threads.place(holder, self.places) as has_place:
                 yield has_place
             return
         file, places = _pool.file, self.places

@@ -212,7 +212,7 @@ def test_only_the_requests_of_declared_retries_spend_the_budget(crm, either):
 @feature("Bulkheads")
 def test_a_declared_call_needs_a_place_for_its_whole_attempt(crm):
     places, free = crm.declare(share=0.5)._bulkhead, []
-    bulkhead.set_pool(1, threads=2)
+    bulkhead.set_pool(2, on_threads=True)
 
     def look(_):
         with places.place("another call") as has_place:

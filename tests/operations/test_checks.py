@@ -16,19 +16,16 @@ def test_the_default_timeouts_are_in_order() -> None:
 @pytest.mark.parametrize(
     ("setting", "seconds", "id"),
     [
-        ("SEKALI_VISIBILITY_TIMEOUT", 1, "E001"),
         ("SEKALI_SOFT_TIME_LIMIT", 10_000, "E002"),
         ("SEKALI_DATABASE_IDLE_IN_TRANSACTION_TIMEOUT", 10_000, "E003"),
         ("SEKALI_DATABASE_LOCK_TIMEOUT", 10_000, "E004"),
         ("SEKALI_LOCKS_TIMEOUT", 10_000, "E005"),
         ("SEKALI_LEASE_TTL", 0.1, "E007"),
-        ("SEKALI_CONSUMER_TIMEOUT", 1, "E008"),
     ],
 )
 def test_a_timeout_that_would_interrupt_another_is_an_error(
     settings: Settings, setting: str, seconds: float, id: str
 ) -> None:
-    settings.SEKALI_BROKER_URL = "amqp://never-connected"
     setattr(settings, setting, seconds)
     assert f"operations.{id}" in [problem.id for problem in check_order_of_timeouts()]
 

@@ -68,7 +68,7 @@ def test_a_caller_that_rolls_back_has_submitted_nothing(user: int, broker: Valke
         raise ZeroDivisionError
     assert Operation.objects.count() == IdempotencyRecord.objects.count() == 0
     with broker.client() as client:
-        assert client.llen(f"sekali.{KIND}") == 0
+        assert client.llen(f"sekali.op.{KIND}") == 0
 
 
 @pytest.mark.quick
@@ -78,8 +78,8 @@ def test_in_a_transaction_the_message_is_published_after_the_commit(
     with broker.client() as client:
         with transaction.atomic():
             accepted = submit_one(user)
-            assert client.llen(f"sekali.{KIND}") == 0
-        assert client.llen(f"sekali.{KIND}") == 1
+            assert client.llen(f"sekali.op.{KIND}") == 0
+        assert client.llen(f"sekali.op.{KIND}") == 1
     assert not accepted.replayed
     assert submit_one(user).replayed
 

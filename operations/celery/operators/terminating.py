@@ -10,7 +10,6 @@ from operations.broker import selection
 from operations.bulk_actions import interventions
 from operations.celery.calls import connections
 from operations.celery.operators.describing import Call
-from operations.celery.pulling import own_application
 from operations.celery.tasks import declaration, durability
 from operations.choices import State
 from operations.controls import workers
@@ -18,6 +17,9 @@ from operations.controls.audit import Author
 from operations.kinds import registry
 from operations.models import Operation
 from operations.observability.redaction import redact
+from sekali import lazy
+
+_own_application = lazy.function("operations.celery.pulling.own_application:get")
 
 #: Seconds to wait for the worker's reply.
 REPLY_TIME = 5
@@ -110,4 +112,4 @@ def _address(operation: Operation) -> tuple[Any, str]:
         return durability.app_of(declaration.tasks[operation.kind]), Call(operation).task_id
     # The worker knows only the request of the turn; see ``pulling.wake_up.process_name()``.
     request_id = operation.claimed_by.rpartition("/")[2].partition(".")[2][:36]
-    return selection.application() or own_application.get(), request_id
+    return selection.application() or _own_application(), request_id

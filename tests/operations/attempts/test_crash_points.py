@@ -33,9 +33,7 @@ WORKER_POINTS = (
 )
 KINDS = ("scripted.local", "scripted.split")
 
-short_ttls = pytest.mark.short_timeouts(
-    SEKALI_SOFT_TIME_LIMIT=60, SEKALI_TIME_LIMIT=90, SEKALI_VISIBILITY_TIMEOUT=300
-)
+short_ttls = pytest.mark.short_timeouts(SEKALI_SOFT_TIME_LIMIT=60, SEKALI_TIME_LIMIT=90)
 
 
 def done_once(id: uuid.UUID) -> None:

@@ -5,7 +5,6 @@ from datetime import timedelta
 import pytest
 from django.contrib.auth.models import Group
 
-from operations.broker import get_broker
 from operations.models import Attempt, DeadLetter, Operation
 from tests.lab.waiting import wait_until
 from tests.operations.batches.app.kinds import declare
@@ -18,8 +17,7 @@ PROJECT = {"DJANGO_SETTINGS_MODULE": "tests.operations.batches.app.settings"}
 
 
 @pytest.fixture
-def kinds(stack, monkeypatch):
-    monkeypatch.setattr(get_broker(), "prefix", "sekali.")
+def kinds(stack):
     return declare()
 
 
@@ -67,9 +65,9 @@ def test_a_batch_starts_when_it_is_full_or_has_waited_without_a_dispatcher(stack
 
 
 @pytest.mark.release
-def test_a_worker_that_needs_a_message_for_each_attempt_runs_and_renews_whole_batches(stack, kinds):
+def test_a_worker_renews_the_claims_of_whole_batches(stack, kinds):
     handles = kinds.prompt.enqueue_many(["lasts", *"abcdefg"])
-    start(stack, REMOTE_CONTROL="1", **PROJECT)
+    start(stack, **PROJECT)
     assert [row.result for row in ended(handles)] == [4] * 8
 
 

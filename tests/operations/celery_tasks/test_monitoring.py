@@ -101,4 +101,4 @@ def test_a_queues_length_needs_no_database(
 def test_an_outage_of_the_projects_broker_hides_no_queue_of_operations(app, echo, broker):
     app.conf.broker_url = f"redis://127.0.0.1:{CLOSED_PORT}/0"
     with mock.patch.object(queue_metrics, "needs_own_broker", return_value=True):
-        assert "dead_letter" in lengths()
+        assert "scripted.local" in lengths()

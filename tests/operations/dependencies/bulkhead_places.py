@@ -10,10 +10,10 @@ from operations.dependencies import Dependency, bulkhead
 
 
 @contextmanager
-def a_pool(size: int, threads: int = 1) -> Iterator[None]:
-    """Make this process part of a worker with so many processes."""
+def a_pool(size: int, *, on_threads: bool = False) -> Iterator[None]:
+    """Make this process part of a worker with so many processes or threads."""
     before = bulkhead._pool
-    bulkhead.set_pool(size, threads)
+    bulkhead.set_pool(size, on_threads=on_threads)
     try:
         yield
     finally:

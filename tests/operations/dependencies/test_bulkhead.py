@@ -77,18 +77,18 @@ def test_each_attempt_on_a_thread_needs_a_place(locks, share, places):
                 all_have_tried.wait(120)
             return True
 
-    with a_pool(2, threads=40):
+    with a_pool(40, on_threads=True):
         assert sum(together(40, attempt)) == places
         assert dependency.refusal(0) is None
     ((worker,),) = [status.workers for status in seen]
-    assert (worker.calls, worker.places) == (places, 60 if share < 1 else 0)
+    assert (worker.calls, worker.places) == (places, 30 if share < 1 else 0)
     assert dependency.status().calls_under_way == 0
 
 
 def test_the_calls_of_one_attempt_share_its_place(locks):
     name = f"test-{secrets.token_hex(4)}"
     dependency = Dependency(name, connect_timeout=1, total_timeout=60, share=0.5)
-    with a_pool(1, threads=2), listed_call(dependency):
+    with a_pool(2, on_threads=True), listed_call(dependency):
         with dependency.call():
             pass
         with calling(retry=False, waited=0):

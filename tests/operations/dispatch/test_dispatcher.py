@@ -45,7 +45,7 @@ def client(broker: ValkeyServer) -> Iterator[redis.Redis]:
 
 
 def messages(client: redis.Redis, queue: str = QUEUE) -> int:
-    return int(client.llen(f"sekali.{queue}"))
+    return int(client.llen(f"sekali.op.{queue}"))
 
 
 @pytest.fixture
@@ -80,9 +80,11 @@ def test_a_backlog_without_workers_keeps_its_queue_short(client: redis.Redis) ->
 @database_only
 def test_callers_wake_workers_until_messages_wait(client: redis.Redis) -> None:
     handles = [local.enqueue() for _ in range(20)]
-    named = [json.loads(item)["headers"]["id"] for item in client.lrange(f"sekali.{QUEUE}", 0, -1)]
+    named = [
+        json.loads(item)["headers"]["id"] for item in client.lrange(f"sekali.op.{QUEUE}", 0, -1)
+    ]
     assert named[::-1] == [str(handle.id) for handle in handles[:FEW]]
-    client.delete(f"sekali.{QUEUE}")
+    client.delete(f"sekali.op.{QUEUE}")
     local.enqueue()
     assert messages(client) == 1
 
@@ -94,8 +96,10 @@ def test_a_full_queue_has_a_place_for_each_further_kind(client, monkeypatch):
     for job in jobs:
         for _ in range(10):
             job.enqueue()
-    kinds = [json.loads(item)["headers"]["task"] for item in client.lrange("sekali.shared", 0, -1)]
-    assert kinds[::-1] == [*["t.a"] * FEW, "t.b", "t.c"]
+    kinds = [
+        json.loads(item)["headers"]["task"] for item in client.lrange("sekali.op.shared", 0, -1)
+    ]
+    assert kinds[::-1] == [f"operation:t.{name}" for name in "a" * FEW + "bc"]
 
 
 @database_only
@@ -108,7 +112,7 @@ def test_a_busy_kind_does_not_fill_the_places_of_idle_ones(client, monkeypatch):
     assert messages(client, "shared") == FEW
     dispatcher = Dispatcher(get_broker())
     for _ in range(10):  # a worker takes a message, runs a long job, and sends the message on
-        client.rpop("sekali.shared")
+        client.rpop("sekali.op.shared")
         row = pull("t.0")
         get_broker().wake([Envelope(row.id, "t.0")] * FEW)
         rounds(dispatcher)
@@ -116,7 +120,7 @@ def test_a_busy_kind_does_not_fill_the_places_of_idle_ones(client, monkeypatch):
     assert messages(client, "shared") <= FEW + 1
     other.enqueue()
     rounds(dispatcher)
-    assert any(b"t.1" in item for item in client.lrange("sekali.shared", -FEW - 2, -1))
+    assert any(b"t.1" in item for item in client.lrange("sekali.op.shared", -FEW - 2, -1))
 
 
 @database_only
@@ -129,7 +133,7 @@ def test_a_kind_that_loses_its_place_gets_another_whichever_tenant_was_served(
     busy, job = (operation(name, queue="shared")(lambda: None) for name in ("t.busy", "t.job"))
     busy.enqueue_many([{}] * 10)
     _, (second,) = (job.using(scope=scope).enqueue_many([{}]) for scope in "ab")
-    client.lpush("sekali.shared", "of another sender")
+    client.lpush("sekali.op.shared", "of another sender")
     dispatcher = Dispatcher(get_broker())
     assert rounds(dispatcher) == 2
     assert claims.claim(second.id, "t.job", claimed_by="w", fifo=False)
@@ -140,7 +144,7 @@ def test_a_kind_that_loses_its_place_gets_another_whichever_tenant_was_served(
 def test_operations_with_their_own_messages_are_left_to_them(client: redis.Redis) -> None:
     """Until those are overdue. Earlier releases send such messages."""
     ids = [accept(publish=True) for _ in range(3)]
-    client.delete(f"sekali.{QUEUE}")
+    client.delete(f"sekali.op.{QUEUE}")
     dispatcher = Dispatcher(get_broker())
     assert (rounds(dispatcher), pull()) == (0, None)
     hours_later(1)
@@ -156,7 +160,7 @@ def test_only_the_first_operation_on_a_resource_is_sent(client: redis.Redis) -> 
     assert rounds(dispatcher) == 1
     row = claims.claim(ids[0], QUEUE, claimed_by="n/1.1#a", fifo=False)
     assert row is not None
-    client.delete(f"sekali.{QUEUE}")
+    client.delete(f"sekali.op.{QUEUE}")
     assert rounds(dispatcher) == 0
     woken = settlement.settle(row, Done(None), retention=registry.get(QUEUE).key_retention)
     assert [envelope.id for envelope in woken] == [ids[1]]
@@ -170,17 +174,17 @@ def test_a_message_lost_in_a_shared_queue_is_sent_again_ever_more_rarely(client,
     for name in ("t.busy", "t.lost"):
         operation(name, queue="shared")(lambda: None)
         backlog(30, name)
-    client.lpush("sekali.shared", "of another sender")
+    client.lpush("sekali.op.shared", "of another sender")
     dispatcher = Dispatcher(get_broker())
     assert rounds(dispatcher) == 2
 
     def resent_after(seconds, *, with_workers):
-        client.ltrim("sekali.shared", -1, -1)
+        client.ltrim("sekali.op.shared", -1, -1)
         clock.now += seconds
         if with_workers:
             assert pull("t.busy")
         dispatcher.round()
-        return any(b"t.lost" in item for item in client.lrange("sekali.shared", 0, -1))
+        return any(b"t.lost" in item for item in client.lrange("sekali.op.shared", 0, -1))
 
     assert not resent_after(10_000, with_workers=False)
     found = [resent_after(seconds, with_workers=True) for seconds in (1, 1799, 1, 1)]
@@ -192,11 +196,11 @@ def test_a_rate_that_has_room_again_gets_a_message_in_a_shared_queue(client):
     """The front of its line need not have moved, since lanes take turns."""
     job = operation("t.rated", queue="shared", rate="1/h")(lambda: None)
     _, other = (job.using(scope=scope).enqueue() for scope in "ab")
-    client.delete("sekali.shared")
-    client.lpush("sekali.shared", "of another sender")
+    client.delete("sekali.op.shared")
+    client.lpush("sekali.op.shared", "of another sender")
     dispatcher = Dispatcher(get_broker())
     assert rounds(dispatcher) == 1
-    client.ltrim("sekali.shared", -1, -1)
+    client.ltrim("sekali.op.shared", -1, -1)
     assert claims.claim(other.id, "t.rated", claimed_by="w", fifo=False)
     assert dispatcher.round() == 0
     RateStart.objects.update(until=F("until") - timedelta(hours=1))
@@ -247,7 +251,7 @@ def test_operations_are_rescued_while_the_broker_is_down(broker: ValkeyServer) -
         broker.start()
         with broker.client() as client:
             wait_until(
-                lambda: str(id).encode() in b"".join(client.lrange(f"sekali.{QUEUE}", 0, -1))
+                lambda: str(id).encode() in b"".join(client.lrange(f"sekali.op.{QUEUE}", 0, -1))
             )
     finally:
         stop.set()
@@ -280,7 +284,7 @@ def test_one_missing_message_is_sent_again(stack: Stack) -> None:
     stack.start(apis=0, sandbox=False, workers=0)
     ids = [accept(publish=True, label="x") for _ in range(3)]
     with stack.lab.broker.client() as client:
-        assert client.rpop(f"sekali.{QUEUE}") is not None
+        assert client.rpop(f"sekali.op.{QUEUE}") is not None
     stack.scale_workers(1)
     all_done(ids, timeout=20)
 

@@ -105,11 +105,7 @@ def test_with_on_dead_continue_the_next_one_runs(stack: Stack) -> None:
 @pytest.mark.release
 def test_a_busy_resource_does_not_delay_others(stack: Stack) -> None:
     """Its operations leave the queue and do not occupy a worker."""
-    stack.env |= {
-        "SEKALI_SOFT_TIME_LIMIT": "600",
-        "SEKALI_TIME_LIMIT": "610",
-        "SEKALI_VISIBILITY_TIMEOUT": "1300",
-    }
+    stack.env |= {"SEKALI_SOFT_TIME_LIMIT": "600", "SEKALI_TIME_LIMIT": "610"}
     stack.start(apis=0, sandbox=False)
     busy = [accept(on="busy", label="busy", script=["sleep:500"]) for _ in range(20)]
     wait_until(Operation.objects.filter(state="running").exists)

@@ -5,5 +5,4 @@ from tests.operations.worker.guest.settings import INSTALLED_APPS
 
 INSTALLED_APPS = [*INSTALLED_APPS, __package__]
 SEKALI_MAX_LOSSES, SEKALI_PARK_DELAY = 2, 0.2
-SEKALI_WORKER_REMOTE_CONTROL = "REMOTE_CONTROL" in os.environ
 SEKALI_DATABASE_POOLED = "POOLED" in os.environ
