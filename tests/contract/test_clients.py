@@ -9,6 +9,7 @@ from rest_framework.permissions import AllowAny, BasePermission
 
 from operations import Refused, operation
 from operations.models import ApiToken, IdempotencyRecord, Operation
+from tests.contract import feature
 from tests.contract.jobs import Operations
 
 pytestmark = pytest.mark.slow
@@ -186,11 +187,13 @@ def test_a_user_may_renew_her_own_token(site, restock):
     assert (site.post().json()["id"], reached(site, id)) == (id, {True})
 
 
+@feature("Endpoints")
 def test_every_client_of_a_user_reaches_a_call_that_code_has_made_for_her(jobs, site, restock):
     site.auth = SimpleNamespace(application_id=1)
     assert reached(site, str(jobs.call(restock, "pen", using={"owner": site.user}).pk)) == {True}
 
 
+@feature("Endpoints")
 def test_the_calls_that_a_call_makes_for_its_owner_keep_its_client(jobs, site, restock):
     @operation("contract.refuse", on_failure=lambda **_: None)
     def refuse(sku: str):

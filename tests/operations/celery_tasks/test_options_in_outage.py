@@ -1,7 +1,7 @@
 """Whether a plain message may run without being stored depends on its task's options."""
 
-from operations.celery.tasks import durability
 from operations.celery.tasks.declaration import OPTIONS
+from sekali import task_options
 
 #: A task with one of these would run wrongly if its call were not stored.
 NEEDING_ROW = {
@@ -12,5 +12,5 @@ NEEDING_ROW = {
 
 
 def test_each_option_is_classified():
-    assert OPTIONS - durability._HARMLESS == NEEDING_ROW, "Add it here, or to _HARMLESS."
-    assert durability._HARMLESS <= OPTIONS
+    assert OPTIONS - task_options._HARMLESS == NEEDING_ROW, "Add it here, or to _HARMLESS."
+    assert task_options._HARMLESS <= OPTIONS

@@ -20,6 +20,7 @@ from django.db.models.functions import Now
 
 from operations import operation, testing
 from operations.broker import BrokerUnavailable, get_broker, selection
+from operations.broker.messages import queue_name
 from operations.celery import make_durable
 from operations.celery.calls import servers
 from operations.celery.dispatcher import dispatching
@@ -166,7 +167,7 @@ def assert_other_duties_are_done(site, silent):
     lost(id, row(id).kind)
     wait_until(lambda: row(id).state == "pending")
     if silent != "own_broker":
-        wait_until(lambda: site.broker.llen(row(id).kind))
+        wait_until(lambda: site.broker.llen(queue_name(row(id).kind)))
     for name, task in (("celery_broker", site.remind), ("other_broker", site.other)):
         if silent != name:
             countdown(task, name)
