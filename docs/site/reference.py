@@ -37,7 +37,7 @@ PUBLIC = {
 INTERNAL = {
     *("check_precondition", "declared_by", "declared_in", "handle_exception"),
     *("is_operation", "load_from_source", "longest_ttl", "never_hides", "post", "refusal"),
-    *("drop_tracebacks", "note_raised", "retry_step_of", "version_key"),
+    *("drop_tracebacks", "note_raised", "retry_step_of", "steps_skipped_after", "version_key"),
     *("check_throttles", "serializer_of_kind", "task_endpoint"),
 }
 #: The page of settings explains these types once.

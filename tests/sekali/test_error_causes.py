@@ -55,5 +55,5 @@ def test_the_questions_about_an_error_are_answered(length):
 @pytest.mark.parametrize("length", LENGTHS)
 def test_the_stored_error_of_a_step_is_found_behind_them(length):
     errors, caught = circle(length, ValueError), CaughtErrors()
-    caught.stored = {"behind": errors[-1], "apart": ValueError()}
-    assert caught.behind(errors[0]) == ["behind"]
+    caught.stored = {"behind": ("a", errors[-1]), "apart": ("b", ValueError())}
+    assert caught.named_by(errors[0]) == ["behind"]

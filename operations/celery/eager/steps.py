@@ -75,7 +75,7 @@ class EagerClaim(CurrentClaim):
         except Exception as error:
             if self._history.bad_result and isinstance(error, Retry):
                 raise self._history.bad_result from None
-            for row in self._errors.behind(error):
+            for row in self._errors.named_by(error):
                 del self._history.steps[row]  # a retry runs that step again
             raise
         finally:
@@ -122,7 +122,7 @@ class EagerClaim(CurrentClaim):
             raise used_twice(name)
         if not durability.options_of(self._task).get("retry_failed_steps"):
             while self._errors.unstored:
-                row, (_, error) = self._errors.unstored.popitem()
+                row, (step, error) = self._errors.unstored.popitem()
                 history.add(row, steps.ERROR, stored_errors.describe(error))
-                self._errors.stored[row] = error
+                self._errors.stored[row] = step, error
             self._errors.raise_stored(name, history.steps)

@@ -135,22 +135,56 @@ def test_an_error_that_is_raised_again_is_retried_up_to_the_limit(wrapped, faili
 
 
 @pytest.mark.parametrize("ending", [DependencyError("bank"), NotReady(1), KeyError()])
-@pytest.mark.parametrize("hides_context", [False, True])
-def test_a_step_is_tried_again_if_the_handler_gives_up_on_its_error(ending, hides_context):
+def test_a_step_is_tried_again_if_the_handler_names_its_error(ending):
     errors = [ConnectionError(), ConnectionError()]
 
     def body(claim):
         try:
             pay(claim, "call", "card", errors)
-        except ConnectionError:
+        except ConnectionError as error:
             claim.step("tell", write, claim, "told")
-            if hides_context:
-                raise copy(ending) from None
-            raise copy(ending)  # noqa: B904
+            raise copy(ending) from error
 
     handle = start(body)
     drain(skip_waits=True)
     assert (row(handle).state, written()) == ("done", ["told", "card"]), failures()
+
+
+@pytest.mark.parametrize("ending", [DependencyError("mail"), NotReady(1), KeyError()])
+def test_an_error_after_the_fallback_in_the_except_block_pays_once(ending):
+    errors, then = [ConnectionError()], fail_once(copy(ending))
+
+    def body(claim):
+        try:
+            pay(claim, "call", "card", errors)
+        except ConnectionError:
+            pay(claim, "call", "debit", [])
+            then(claim)
+
+    handle = start(body)
+    drain(skip_waits=True)
+    assert (row(handle).state, written()) == ("done", ["debit"]), failures()
+
+
+def test_the_dead_letter_names_a_skipped_step_and_corrected_code_finishes_the_call():
+    errors, is_corrected = [ConnectionError()], False
+
+    def body(claim):
+        try:
+            pay(claim, "call", "card", errors)
+        except ConnectionError as error:
+            claim.step("tell", write, claim, "told")
+            raise DependencyError("bank") from (error if is_corrected else None)
+
+    handle = start(body)
+    drain(skip_waits=True, raise_errors=False)
+    message = DeadLetter.objects.get().message
+    for words in "skips the step 'card'", "`raise`", "from error", "retry(exc=error)":
+        assert words in message
+    is_corrected = True
+    replay()
+    drain(skip_waits=True)
+    assert (row(handle).state, written()) == ("done", ["told", "card"])
 
 
 def test_a_replay_calls_again_after_the_handler_gave_up():
@@ -163,13 +197,14 @@ def test_a_replay_calls_again_after_the_handler_gave_up():
 
         try:
             await claim.acall("card", charge)
-        except ConnectionError:
+        except ConnectionError as error:
             await claim.astep("tell", write, claim, "told")
-            raise DependencyError("bank")  # noqa: B904
+            raise DependencyError("bank") from error
 
     handle = start(body)
     drain(skip_waits=True, raise_errors=False)
     assert (row(handle).state, errors) == ("dead", [])
+    assert "skips the step" not in DeadLetter.objects.get().message
     replay()
     drain()
     assert (row(handle).state, written()) == ("done", ["told"])
@@ -178,9 +213,9 @@ def test_a_replay_calls_again_after_the_handler_gave_up():
 def wrapped_call(claim, errors):
     try:
         pay(claim, "call", "debit", errors)
-    except ConnectionError:
+    except ConnectionError as error:
         claim.step("tell", int)
-        raise DependencyError("bank")  # noqa: B904
+        raise DependencyError("bank") from error
 
 
 def call_with_a_cause(claim, errors):

@@ -162,7 +162,7 @@ def test_celerys_rules_decide_about_a_result_that_cannot_be_stored(task):
 
 
 @pytest.mark.parametrize("how", ["waits", "waits by retry", "retries", "reports a failure"])
-def test_a_step_is_tried_again_if_the_task_raises_while_handling_its_error(task, settings, how):
+def test_a_step_is_tried_again_if_the_task_raises_from_its_error(task, settings, how):
     settings.SEKALI_DEFER_LIMIT = 2000
     answers = iter(["down", "1"])
 
@@ -176,8 +176,10 @@ def test_a_step_is_tried_again_if_the_task_raises_while_handling_its_error(task,
                 raise NotReady(600) from error
             if how == "reports a failure":
                 self.update_state(state="FAILURE", meta=OSError())
-                raise Ignore from None
-            return self.retry(exc=OSError() if how == "retries" else NotReady(600))
+                raise Ignore from error
+            other = OSError() if how == "retries" else NotReady(600)
+            other.__cause__ = error
+            return self.retry(exc=other)
 
     fetch.delay()
     drain(skip_waits=True, raise_errors=False)
@@ -276,3 +278,59 @@ def test_a_request_whose_result_cannot_be_stored_is_not_retried(task, wraps_erro
     assert len(keys) == 2
     assert "such as an id" in message
     assert "A replay repeats" in message
+
+
+class Declined(ConnectionError):
+    """Celery cannot pickle this error, and so gives ``Retry`` a copy."""
+
+    def __init__(self, *, code):
+        super().__init__(code, lambda: None)
+
+
+@pytest.mark.parametrize("is_eager", [False, True])
+@pytest.mark.parametrize(
+    ("way", "tries"), [("raise", 2), ("from", 2), ("exc", 2), ("other", 1), ("retry", 1)]
+)
+def test_a_step_is_tried_again_only_if_the_task_names_its_error(task, way, tries, is_eager):
+    keys = []
+
+    def charge(key):
+        keys.append(key)
+        raise Declined(code=5)
+
+    def pay(self):
+        try:
+            current_claim().call("card", charge)
+        except Declined as error:
+            current_claim().step("tell", int)
+            if way == "raise":
+                raise
+            if way in ("exc", "retry"):
+                self.retry(exc=error if way == "exc" else None)
+            raise OSError from (error if way == "from" else None)
+
+    declared = task(pay, autoretry_for=(OSError,), max_retries=1)
+    (declared.apply if is_eager else declared.delay)()
+    drain(skip_waits=True, raise_errors=False)
+    assert len(keys) == tries
+
+
+def test_the_last_retry_with_another_error_names_no_step(task):
+    keys = []
+
+    def charge(key):
+        keys.append(key)
+        raise LookupError
+
+    def pay(self):
+        try:
+            current_claim().call("card", charge)
+        except LookupError:
+            current_claim().call("wallet", str)
+            self.retry(exc=OSError("The mail server is down."))
+
+    task(pay, max_retries=0).delay()
+    assert "A replay skips the step 'card'" in error_of_only_call()
+    dead_letters.replay(DeadLetter.objects.get().pk, by=None)
+    drain(raise_errors=False)
+    assert len(keys) == 1
