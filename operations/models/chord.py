@@ -51,7 +51,7 @@ class ChordPart(PinnedModel):
     succeeded = models.BooleanField()
     repaired = models.BooleanField(db_default=False, help_text="It had failed before.")
     result = models.BinaryField(null=True, help_text="As the result backend encodes it.")
-    result_until = models.DateTimeField(null=True, help_text="When a failed chord loses it.")
+    result_until = models.DateTimeField(null=True, help_text="When forget() was called.")
 
     class Meta(PinnedModel.Meta):
         default_permissions = ()

@@ -45,8 +45,7 @@ class DeadLetter(PinnedModel):
     decided_at = models.DateTimeField(null=True)
     reason = models.TextField(blank=True, default="")
     replaced_payload = models.JSONField(
-        null=True,
-        help_text="The payload that the client sent, if an operator has edited it.",
+        null=True, help_text="The payload before an edit, or before a retry changed it."
     )
     function_finished = models.BooleanField(
         null=True, help_text="True: its writes have stayed, and a replay runs it again."

@@ -71,7 +71,6 @@ class Chord:
 class Part:
     """The outcome of one call in a chord's header.
 
-    :param keep_result: the seconds for which a chord that has failed keeps the result
     :param context: what the body inherits
     :param body: the body's serialized signature. Only the last part of the header supplies it
     """
@@ -80,7 +79,6 @@ class Part:
     position: int
     succeeded: bool
     result: bytes
-    keep_result: float | None = None
     context: dict[str, Any] | None = None
     body: bytes | None = None
     serializer: str = "json"
@@ -91,14 +89,11 @@ class Part:
 #: part succeeds after an earlier failure, because Celery will not hear of that.
 _COUNT = f"""
 WITH part AS (
-    INSERT INTO operations_chordpart AS p
-        (chord, position, task_id, succeeded, result, result_until)
-    SELECT %(id)s::uuid, %(position)s::int, %(task_id)s, %(succeeded)s, %(result)s::bytea,
-        statement_timestamp() + %(keep_result)s::float8 * interval '1 second'
+    INSERT INTO operations_chordpart AS p (chord, position, task_id, succeeded, result)
+    SELECT %(id)s::uuid, %(position)s::int, %(task_id)s, %(succeeded)s, %(result)s::bytea
     WHERE NOT EXISTS (SELECT FROM operations_chord AS c WHERE id = %(id)s::uuid AND {_IS_CLOSED})
     ON CONFLICT (chord, position, task_id) DO UPDATE
-    SET succeeded = true, repaired = true, result = excluded.result,
-        result_until = excluded.result_until
+    SET succeeded = true, repaired = true, result = excluded.result, result_until = NULL
     WHERE excluded.succeeded AND NOT p.succeeded
     RETURNING succeeded, NOT repaired AS is_first
 )
@@ -275,8 +270,8 @@ def postpone(id: uuid.UUID | str) -> None:
 _IS_UNDER_WAY = f"c.state = 'sending' OR {_IS_UNFINISHED} OR " + _HAS_CALL.format(
     f"o.state IN ('pending', 'running') AND (c.state <> 'failed' OR {_IS_PART})"
 )
-#: Erases the expired results of chords that are stuck. A successful part is no longer counted once
-#: its result is erased, so that the body never gets incomplete results.
+#: Erases the forgotten results of chords that are stuck. A successful part is no longer counted
+#: once its result is erased, so that the body never gets incomplete results.
 _ERASE = f"""
 WITH halted AS (
     SELECT id FROM operations_chord AS c
@@ -300,8 +295,8 @@ WHERE task_id = %(task_id)s AND result IS NOT NULL RETURNING chord
 """
 
 
-def erase_expired_results() -> int:
-    """Erase expired results in chords that only a replay could finish. Return how many chords."""
+def erase_forgotten_results() -> int:
+    """Erase what :func:`forget_result` has marked, in chords that are now stuck. Count those."""
     if not finds(f"SELECT {_EXPIRED_PARTS} LIMIT 1", {}):
         return 0
     return execute(_ERASE_EXPIRED, {}, indexed=True)

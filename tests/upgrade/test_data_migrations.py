@@ -15,6 +15,7 @@ from django.utils import timezone
 from operations import models
 from operations.celery.tasks.declaration import kind_name
 from operations.controls.pause_set import key_of
+from operations.database import execute
 from operations.kinds import encoding, step_secrets
 from operations.models import IdempotencyRecord, KindControl, Operation, Pause, Step
 from operations.python_api.handles import Handle, Progress
@@ -221,3 +222,12 @@ def test_stored_results_with_a_credential_are_encrypted_once():
         assert not Step.objects.filter(result__contains="sesame").exists()
         assert [step_secrets.decrypted(json.loads(each.result)) for each in secret] == results
         assert plain.result == '{"plan":"gold"}'
+
+
+def test_a_chord_keeps_its_results_unless_they_were_forgotten():
+    for position, until in enumerate([NOW - HOUR, NOW + 24 * HOUR]):
+        models.ChordPart.objects.create(
+            chord=uuid4(), position=position, task_id="a", succeeded=True, result_until=until
+        )
+    execute(import_module("operations.migrations.0103_chord_results").KEEP, {})
+    assert values(models.ChordPart, "position", "result_until") == [(0, NOW - HOUR), (1, None)]

@@ -22,7 +22,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from operations.celery.caller import left_out
-from operations.celery.calls import canvas_position, report, running, signatures
+from operations.celery.calls import canvas_position, running, signatures
 from operations.celery.calls.addresses import deployment_of
 from operations.celery.canvas import recording
 from operations.celery.canvas.body import Body
@@ -205,8 +205,7 @@ def _part(
         context = {"captured": call["captured"], "scope": call["scope"], "ids": ids}
     encoded = ensure_bytes(backend.encode([backend.encode_result(result, state)]))
     succeeded = state not in states.EXCEPTION_STATES
-    position, lifetime = request.group_index or 0, report.lifetime_of_results(task)
-    part = chords.Part(str(request.id), position, succeeded, encoded, lifetime, context)
+    part = chords.Part(str(request.id), request.group_index or 0, succeeded, encoded, context)
     if "size" in signatures.mark_of(request.chord):
         # A body that is a ``Signature`` object is pickled, since no other serializer restores its
         # class.

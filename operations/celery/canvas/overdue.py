@@ -21,8 +21,8 @@ log = logs.get_logger(__name__)
 
 
 def review() -> None:
-    """Erase expired results and delete chords, each for about a second at most."""
-    for step in (chords.erase_expired_results, chords.prune):
+    """Erase forgotten results and delete chords, each for about a second at most."""
+    for step in (chords.erase_forgotten_results, chords.prune):
         until = time.monotonic() + 1
         while step() == chords.BATCH and time.monotonic() < until:
             pass

@@ -70,8 +70,8 @@ def _of_chord(outline: Outline, join: Join, replayed: Collection[uuid.UUID] = ()
         )
     if count and ChordPart.objects.filter(chord=count.pk, succeeded=True, result=None).exists():
         return Prospect(
-            f"{body} cannot run, even after a replay: the result of a part was erased by "
-            "forget() or after result_expires."
+            f"{body} cannot run, even after a replay: the result of a part was erased, "
+            "as by forget()."
         )
     if not _can_count(join, count):
         return _of_uncounted(outline, join, body)

@@ -1,6 +1,5 @@
 """When every part of a chord has succeeded, its body runs once, with the results in order."""
 
-from datetime import timedelta
 from io import StringIO
 from unittest import mock
 from uuid import uuid4
@@ -10,7 +9,6 @@ from celery import chain, chord, group
 from celery.app.task import Context
 from celery.exceptions import ChordError
 from django.core.management import call_command
-from django.db.models import F
 from django.db.models.functions import Now
 from django.utils import translation
 
@@ -360,21 +358,28 @@ def test_a_chord_that_is_under_way_keeps_a_forgotten_result_for_its_body(tasks, 
 
 
 @pytest.mark.parametrize("shape", ["flat", "nested"])
-def test_a_failed_chord_loses_its_results_after_result_expires(tasks, shape):
+def test_a_failed_chord_keeps_its_results_while_a_part_can_be_replayed(tasks, shape, broker):
+    tasks.app.conf.result_expires = 0.001
     tasks.broken = {"b"}
     chord(SHAPES[shape][0](tasks), tasks.body.s()).delay()
+    testing.drain(raise_errors=False)
+    broker.flush()
+    review()
+    tasks.replay("b")
     tasks.work()
-    ChordPart.objects.update(result_until=F("result_until") - timedelta(hours=23))
-    review()
-    assert not ChordPart.objects.filter(result=None).exists()
-    ChordPart.objects.update(result_until=F("result_until") - timedelta(hours=1))
-    review()
-    assert kept_results()[0] == 0
-    assert "after result_expires" in str(status_text.after_replay(DeadLetter.objects.all()))
+    assert (tasks.bodies, ChordPart.objects.count()) == ([SHAPES[shape][1]], 0)
+
+
+def test_a_failed_chord_cannot_be_finished_without_a_forgotten_result(tasks):
+    tasks.broken = {"b"}
+    result = chord(tasks.parts("ab"), tasks.body.s()).delay()
+    tasks.work()
+    result.parent[0].forget()
+    assert "was erased" in str(status_text.after_replay(DeadLetter.objects.all()))
     call_command(
         "sekali", "dead-letters", "replay", DeadLetter.objects.get().pk, stderr=(said := StringIO())
     )
-    assert "after result_expires" in said.getvalue()
+    assert "was erased" in said.getvalue()
     tasks.replay("b")
     tasks.work()
     assert (tasks.bodies, tasks.runs["['b']"]) == ([], 0)
