@@ -1,11 +1,12 @@
-"""``revoke()`` reaches the workers at once, while its cancellation waits for the commit."""
+"""``revoke()`` of a stored call reaches the workers only if its transaction commits."""
 
 from contextlib import nullcontext
+from unittest import mock
 
 import pytest
 from django.db import transaction
+from kombu.exceptions import OperationalError
 
-from operations import Handle
 from operations.models import Operation
 from tests.operations.celery_tasks import declare
 
@@ -19,33 +20,48 @@ def remind(durable_app, broker):
     return declare(durable_app, send_reminder, name="shop.remind")
 
 
-def warned(caplog):
-    return [each.task_id for each in caplog.records if each.msg == "revoke_rolled_back"]
+@pytest.fixture
+def broadcast(remind):
+    with mock.patch.object(remind.app.control, "broadcast") as broadcast:
+        yield broadcast
+
+
+def revoked(broadcast):
+    return [each.kwargs["arguments"]["task_id"] for each in broadcast.call_args_list]
 
 
 @pytest.mark.parametrize("outer", [nullcontext, transaction.atomic], ids=["whole", "savepoint"])
 @pytest.mark.parametrize("commits", [False, True])
-def test_a_rollback_is_logged(database, remind, caplog, outer, commits):
+def test_the_broadcast_waits_for_the_commit(database, remind, broadcast, outer, commits):
     call = remind.apply_async(countdown=600)
     with outer(), transaction.atomic():
         call.revoke()
+        assert revoked(broadcast) == []
         transaction.set_rollback(not commits)
-    expected = ("cancelled", []) if commits else ("pending", [call.id])
-    assert (Operation.objects.get().state, warned(caplog)) == expected
+    expected = ("cancelled", [[call.id]]) if commits else ("pending", [])
+    assert (Operation.objects.get().state, revoked(broadcast)) == expected
 
 
-def test_cancel_and_an_id_without_a_call_log_nothing(database, remind, caplog):
+def test_an_id_without_a_stored_call_is_broadcast_at_once(database, remind, broadcast):
     call = remind.apply_async(countdown=600)
     with transaction.atomic():
-        Handle(call.id).cancel()
-        remind.app.control.revoke("not-stored")
-        transaction.set_rollback(True)
-    assert (Operation.objects.get().state, warned(caplog)) == ("pending", [])
+        remind.app.control.revoke([call.id, "not-stored"], terminate=True)
+        assert revoked(broadcast) == [["not-stored"]]
+    assert revoked(broadcast) == [["not-stored"], [call.id]]
+    assert broadcast.call_args.kwargs["arguments"]["terminate"]
 
 
-def test_the_rollback_of_a_test_case_logs_nothing(db, remind, caplog):
-    call = remind.apply_async(countdown=600)
+def test_a_broker_that_is_down_stops_no_other_callback(database, remind, broadcast, caplog):
+    call, ran = remind.apply_async(countdown=600), []
+    broadcast.side_effect = OperationalError
     with transaction.atomic():
         call.revoke()
-        transaction.set_rollback(True)
-    assert warned(caplog) == []
+        transaction.on_commit(lambda: ran.append(True))
+    assert (Operation.objects.get().state, ran) == ("cancelled", [True])
+    assert "revoke_not_broadcast" in caplog.text
+
+
+def test_a_test_case_broadcasts_at_once(db, remind, broadcast):
+    call = remind.apply_async(countdown=600)
+    call.revoke()
+    assert revoked(broadcast) == [call.id]

@@ -54,11 +54,15 @@ def test_a_call_on_commit_that_was_stored_in_the_savepoint_is_stored_again(app, 
     assert stored() == [1]
 
 
-def test_a_revocation_that_it_undoes_is_logged(echo, caplog):
-    result = echo.apply_async([1], countdown=60)
+def test_a_revocation_that_it_undoes_is_not_broadcast(app, echo, monkeypatch):
+    result, told = echo.apply_async([1], countdown=60), []
+    monkeypatch.setattr(app.control, "broadcast", lambda command, **_: told.append(command))
     with transaction.atomic(), undone_by_hand():
         result.revoke()
-    assert "revoke_rolled_back" in caplog.text
+    assert told == []
+    with transaction.atomic():
+        result.revoke()
+    assert told == ["revoke"]
 
 
 def test_savepoints_can_be_nested_released_and_used_again(app, echo, caplog):
