@@ -77,6 +77,9 @@ class StoredCall:
     def kwargs(self) -> Any:
         return self.payload.get("kwargs")
 
+    def arguments_as_text(self) -> str:
+        return json.dumps([self.args, self.kwargs], sort_keys=True)
+
     @property
     def has_request(self) -> bool:
         """Whether the payload has a Celery request. An operation's or an emptied one has none."""
@@ -227,6 +230,21 @@ class StoredCall:
 
     def with_request(self, request: Payload) -> Self:
         return type(self)(self.payload | {REQUEST: request})
+
+    def with_arguments_of(self, other: "StoredCall") -> Self:
+        """Return this call with the other's message body, which has the arguments and the links."""
+
+        def taking(own: Mapping[str, Any], theirs: Mapping[str, Any], *names: str) -> Payload:
+            return _without(own, names) | {name: theirs[name] for name in names if name in theirs}
+
+        of_body = (*CANVAS, "argsrepr", "kwargsrepr")
+        notes = taking(self._notes, other._notes, "format", "opaque", "order", "list")
+        if self.packed or other.packed:
+            notes["packed"] = taking(self.packed, other.packed, *of_body)
+        request = taking(self.request, other.request, *of_body) | {"sekali": notes}
+        return type(self)(taking(self.payload, other.payload, "args", "kwargs")).with_request(
+            request
+        )
 
     def changes_for(self, time_limits: list[float | None], queue: str | None) -> dict[str, Any]:
         """Return the updates to Celery's request that set these time limits and this queue."""

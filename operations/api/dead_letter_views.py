@@ -16,7 +16,7 @@ from operations.bulk_actions import letter_filter
 from operations.bulk_actions.filter_fields import InvalidFilter, single_values
 from operations.bulk_actions.letter_filter import FilterForm, LetterFilter
 from operations.choices import LetterState
-from operations.dead_letters import access, groups
+from operations.dead_letters import access, groups, retried_arguments
 from operations.dead_letters.representation import (
     GroupRepresentation,
     LetterDetails,
@@ -118,6 +118,7 @@ class LetterDetail(StaffView):
         letter = known.filter(pk=id).first()
         if letter is None:
             raise ApiProblem(404, "not_found", f"There is no dead letter {id}.")
+        retried_arguments.load(letter)
         sensitive = request.user.has_perm(access.VIEW_SENSITIVE)
         return Response(LetterDetails(letter, context={"sensitive": sensitive}).data)
 

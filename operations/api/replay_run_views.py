@@ -24,7 +24,7 @@ from operations.bulk_actions.representation import RunDetails, RunRepresentation
 from operations.bulk_actions.run_preview import COUNTED, OF_LETTERS, preview
 from operations.bulk_actions.runs import KeyReused, Pace, WrongState
 from operations.choices import LetterState, RunAction
-from operations.dead_letters import access, payload_edit
+from operations.dead_letters import access, payload_edit, retried_arguments
 from operations.dead_letters.skip_reasons import CannotReplay
 from operations.errors import InvalidKey
 from operations.http import idempotency_key, schema
@@ -330,7 +330,7 @@ def _payload(letters: LetterFilter, values: dict[str, Any]) -> Payload | None:
     if call := letter.operation:
         with payload_edit.fitting():
             data = restored(data, Filter.of(call).payload(personal=True), call.payload)
-    return payload_edit.edited(letter, data)
+    return payload_edit.edited(retried_arguments.load(letter), data)
 
 
 def _runs() -> QuerySet[ReplayRun]:

@@ -117,7 +117,7 @@ class LetterDetails(LetterSummary):
         help_text="The input of the operation, without secrets. Personal fields need a permission."
     )
     replaced_payload = serializers.SerializerMethodField(
-        help_text="The input that the client sent, if an operator has edited it."
+        help_text="The earlier input, if an operator's edit or a task's retry has changed it."
     )
     fingerprint = serializers.CharField(
         source="operation.record.fingerprint", default="", help_text="Of the client's request."

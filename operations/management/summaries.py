@@ -40,7 +40,7 @@ def of_letter(letter: DeadLetter, details: Mapping[str, Any], *, sensitive: bool
     facts = {
         "Task": kind_names.label(letter.kind),
         **(_facts_of(call, key) if call else {}),
-        "Before the edit": edited and arguments_line(edited),
+        "Earlier input": edited and arguments_line(edited),
         "Owner": details["owner"],
         "Cause": f"{letter.signature[: groups.SHORT_SIGNATURE]} ({cause})",
         "Arrived": local_text(letter.created_at),
@@ -51,7 +51,7 @@ def of_letter(letter: DeadLetter, details: Mapping[str, Any], *, sensitive: bool
         "Reason": letter.reason,
     }
     if sensitive:
-        for label, name in (("Payload", "payload"), ("Before the edit", "replaced_payload")):
+        for label, name in (("Payload", "payload"), ("Earlier input", "replaced_payload")):
             facts[label] = details[name] and json.dumps(details[name], ensure_ascii=False)
     yield from _table(facts | {"Message": details["body"]})
     if details["traceback"]:

@@ -10,7 +10,9 @@ from django.db import transaction
 from operations.choices import LetterState
 from operations.database import execute, fetch_one
 from operations.errors import ClaimLost
-from operations.states import new_rows
+from operations.kinds import registry
+from operations.kinds.payload import Input, derived_columns
+from operations.states import last_arguments, new_rows
 from operations.states.next_up import wake_on_commit
 from operations.states.shared_sql import KEEP_KEYS
 
@@ -31,17 +33,46 @@ SET state = 'pending', error = NULL, finished_at = NULL, version = version + 1,
     sent_at = NULL, not_before = statement_timestamp(), due_at = statement_timestamp()
 FROM letter WHERE o.id = letter.operation_id AND o.state = 'dead'
 """
+_CALL = """
+SELECT o.id, o.kind, o.owner_id, o.payload, o.payload_revision, o.validated, o.resource, o.rate_key
+FROM operations_deadletter AS letter JOIN operations_operation AS o ON o.id = letter.operation_id
+WHERE letter.id = %(letter)s
+"""
 
 
 def replay(letter: int, *, by: int | None, reason: str = "") -> bool:
     """Make a dead call pending again, and reset its count of attempts.
 
-    Calls that the dead call has blocked stay blocked until it has ended.
+    A Celery call gets the arguments of its last retry. Calls that the dead call has blocked stay
+    blocked until it has ended.
 
     :param letter: primary key of the dead letter
     :param by: primary key of the user who decided, or None for the command line
     :returns: False if the dead letter is not open
     """
+    call = fetch_one(_CALL, {"letter": letter})
+    payload = call and last_arguments.payload_for_replay(call["id"], call["kind"], call["payload"])
+    if not (call and payload):
+        return _reopen(letter, by, reason)
+    columns = {name: call[name] for name in ("validated", "resource", "rate_key")}
+    # A task that this process doesn't know, or whose options have changed, keeps its resource.
+    if (kind := registry.find(call["kind"])) and kind.template_names & kind.field_names <= {
+        *payload
+    }:
+        input = Input(payload, json.dumps(payload), "", payload)
+        columns |= derived_columns(kind, input, id=call["id"], owner=call["owner_id"])
+    return replay_edited(
+        letter,
+        payload,
+        revision=call["payload_revision"],
+        after_effects=True,
+        by=by,
+        reason=reason,
+        **columns,
+    )
+
+
+def _reopen(letter: int, by: int | None, reason: str) -> bool:
     return execute(REPLAY, {"letter": letter, "by": by, "reason": reason}) == 1
 
 
@@ -120,7 +151,7 @@ def replay_edited(
         )
         if edited is None:
             return False
-        replayed = replay(letter, by=by, reason=reason)
+        replayed = _reopen(letter, by, reason)
         if edited["old_resource"] != resource:
             wake_on_commit([edited["old_resource"]])
     return replayed

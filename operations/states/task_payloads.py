@@ -20,8 +20,8 @@ SELECT details ->> 'celery' AS note FROM operations_attempt
 WHERE operation_id = {id} AND details -> 'celery' IS NOT NULL ORDER BY epoch DESC LIMIT 1
 """
 _REPLAYS = "SELECT FROM operations_deadletter WHERE operation_id = {id} AND state = 'replayed'"
-#: Selects the last note of the call ``o`` as ``note``. That is NULL after a replay, which starts
-#: again with the arguments of the payload.
+#: Selects the last note of the call ``o`` as ``note``. That is NULL after a replay, which has
+#: stored the last arguments in the payload.
 NOTE = f"CASE WHEN attempts > 0 THEN ({LAST_NOTE.format(id='o.id')}) END AS note"
 #: Whether the call ``o`` has just been replayed. An epoch without attempts doesn't prove that,
 #: because a stopping worker gives calls back in the same state.
@@ -89,6 +89,9 @@ WITH held AS (
         %(call)s::jsonb -> 'celery' || jsonb_strip_nulls(
             jsonb_build_object('sekali_returned', payload #> '{{celery,sekali_returned}}')))
     WHERE {CLAIM_IS_HELD} RETURNING id
+), replaced AS (
+    UPDATE operations_deadletter SET replaced_payload = NULL
+    WHERE operation_id = (SELECT id FROM held) AND replaced_payload IS NOT NULL
 )
 UPDATE operations_attempt SET details = details - 'celery'
 WHERE operation_id = (SELECT id FROM held) AND details -> 'celery' IS NOT NULL
@@ -96,7 +99,7 @@ WHERE operation_id = (SELECT id FROM held) AND details -> 'celery' IS NOT NULL
 
 
 def erase_retries(claim: ClaimedRow, last_call: Row) -> None:
-    """Erase the arguments that ``retry()`` has left in the attempts of a task that has ended.
+    """Erase the arguments that retries and replays have left behind, for a task that has ended.
 
     ``last_call`` has the latest arguments, and is written to the call's payload.
 
@@ -123,7 +126,7 @@ ERASE_STEPS = f"""step_results AS (
     DELETE FROM operations_step WHERE operation_id = ANY({{ids}}) AND type = '{ERROR}'
 )"""
 #: Erases every copy of the calls' arguments. Besides the payload and the steps, each retry has left
-#: a copy in a note, and each operator's edit has left one in a dead letter.
+#: a copy in a note, and each replay with other arguments has left one in a dead letter.
 _ERASE = f"""
 WITH retries AS (
     UPDATE operations_attempt SET details = details - 'celery'

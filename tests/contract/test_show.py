@@ -77,7 +77,7 @@ def test_an_edited_letter_has_its_first_arguments_without_secrets(jobs):
     row, letter = kill(jobs)
     DeadLetter.objects.update(replaced_payload=row.payload)
     text = sekali(f"dead-letters show {letter.pk}")
-    assert "Before the edit  order=7" in text
+    assert "Earlier input order=7" in " ".join(text.split())
     assert "open-sesame" not in text
 
 

@@ -20,7 +20,7 @@ from operations.celery.calls import arguments, codec
 from operations.celery.canvas import status_text
 from operations.celery.tasks import declaration
 from operations.choices import LetterState, RunAction
-from operations.dead_letters import access, effects, finished, payload_edit
+from operations.dead_letters import access, effects, finished, payload_edit, retried_arguments
 from operations.dead_letters.skip_reasons import CannotReplay
 from operations.kinds import Payload, drf
 from operations.kinds.compensation import COMPENSATION_SUFFIX
@@ -43,6 +43,7 @@ def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
     found = DeadLetter.objects.select_related("operation").filter(pk=letter).first()
     if found is None or found.operation is None:
         raise Http404
+    retried_arguments.load(found)
     editor = ArgumentFields(found.operation)
     obstacle = _obstacle(found)
     form = _form(found, request, editor)

@@ -22,7 +22,7 @@ from operations.celery.operators.describing import Call
 from operations.celery.tasks import declaration
 from operations.choices import RunAction
 from operations.controls.users import find_user
-from operations.dead_letters import groups, newer_calls, payload_edit
+from operations.dead_letters import groups, newer_calls, payload_edit, retried_arguments
 from operations.dead_letters.representation import (
     GroupRepresentation,
     LetterDetails,
@@ -292,7 +292,7 @@ def _letter(id: int) -> DeadLetter:
             f"There is no dead letter {id}. "
             "'manage.py sekali dead-letters list --state any' shows all."
         )
-    return letter
+    return retried_arguments.load(letter)
 
 
 def _members(texts: list[str]) -> dict[str, str]:

@@ -144,23 +144,3 @@ def test_the_preview_of_a_discard_names_what_will_not_go_on(tasks, chief):
             read(chief, f"{LETTERS}decide/?action=discard&id={letter.pk}"),
         ):
             assert ["body does not run" in text, "does not send them" in text] == expected
-
-
-@pytest.mark.parametrize(("charge", "is_warned"), [("ch_1", True), (None, False)])
-def test_a_preview_says_that_a_replay_loses_the_arguments_of_a_retry(
-    tasks, chief, charge, is_warned
-):
-    def pay(self, order, charge_id=None):
-        if not self.request.retries:
-            raise self.retry(kwargs={"charge_id": charge}, countdown=0)
-        raise ZeroDivisionError
-
-    declare(tasks.app, pay, bind=True).delay(7, charge_id=None)
-    letter = only_letter()
-    reports = [
-        command("replay", letter.pk, "--dry-run"),
-        read(chief, f"{LETTERS}decide/?action=replay&id={letter.pk}"),
-        command("replay", letter.pk),
-    ]
-    warning = f"be compared, for dead letter {letter.pk}. A replay starts with the first ones"
-    assert [warning in text for text in reports] == [is_warned] * 3
