@@ -278,7 +278,7 @@ class PlainSite(TwinSite):
     uses_sekali = False
 
     def open_calls(self):
-        ended = {*self.world.noted("SUCCESS", "FAILURE"), *self._vanished}
+        ended = {*self.world.noted("SUCCESS", "FAILURE", "REVOKED"), *self._vanished}
         return set(self.world.noted("sent")) - ended
 
     def failed_calls(self):

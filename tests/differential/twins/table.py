@@ -100,6 +100,12 @@ BROKEN_TRANSACTION_FAILS = """Django silently rolls back after a caught database
 tells whether the task had written before, so an atomic task fails unless it has asked for the
 rollback."""
 
+FIFO_WAITS_FOR_OPERATOR = """`fifo` promises an order, which a replay would break if later calls had
+run. So they wait until the dead letter is replayed or discarded. `on_dead="continue"` runs them."""
+
+TERMINATE_WAITS_FOR_COMMIT = """Workers can't take a revocation back, so they hear of it only after
+the commit; see `revoke_and_rollback`. A running task goes on until then."""
+
 NONE = Harm()
 LOST_WORKER = kill, cold_shutdown
 
@@ -153,11 +159,18 @@ TABLE = [
            plain=NONE, sekali=Harm(lost=1, failed=1), exception=LOOP_IS_REFUSED),
     *twins(options.deeply_nested_argument,
            plain=NONE, sekali=Harm(lost=1, failed=1), exception=DEEP_ARGUMENT_IS_REFUSED),
+    *twins(options.call_behind_dead_letter,
+           plain=Harm(lost=1, failed=1), sekali=Harm(lost=2, failed=2),
+           exception=FIFO_WAITS_FOR_OPERATOR),
 
     *twins(transactions.caught_duplicate,
            plain=NONE, sekali=Harm(failed=1), exception=BROKEN_TRANSACTION_FAILS),
     *twins(transactions.call_from_event_loop,
            plain=Harm(repeated=1, failed=1), sekali=Harm(failed=1)),
+    *twins(transactions.revoke_and_rollback, is_long=True,
+           plain=Harm(lost=1, failed=2), sekali=Harm(failed=1)),
+    *twins(transactions.terminate_before_commit,
+           plain=NONE, sekali=Harm(repeated=1), exception=TERMINATE_WAITS_FOR_COMMIT),
 
     *twins(leases.lease_on_task,
            plain=NONE, sekali=NONE),

@@ -25,3 +25,7 @@ else:
     @signals.task_postrun.connect
     def note_ending(task_id, state, **_):
         world.note(state, task_id)
+
+    @signals.task_revoked.connect
+    def note_revocation(request, **_):
+        world.note("REVOKED", request.id)

@@ -66,7 +66,36 @@ def handle_event(_event):
     world.note("event", "handled")
 
 
+@shared_task
+def publish_price(price):
+    world.note("price", int(price))
+
+
 # Transactions
+
+
+def schedule_reminder(countdown):
+    return send_mails.apply_async([["reminder"]], countdown=countdown).id
+
+
+def replace_reminder(task_id):
+    send_mails.AsyncResult(task_id).revoke()
+    send_mails.apply_async_on_commit([["new reminder"]])
+    raise PermissionError("The appointment can't be moved.")
+
+
+@shared_task
+def draw_preview():
+    work.render(1)
+
+
+def start_drawing():
+    return draw_preview.delay().id
+
+
+def stop_drawing(task_id):
+    draw_preview.AsyncResult(task_id).revoke(terminate=True)
+    world.gate("revoked")
 
 
 @shared_task

@@ -2,7 +2,8 @@
 
 import json
 
-from tests.differential.twins.harm import harm_of
+from tests.differential.twins.harm import Harm, harm_of
+from tests.lab.waiting import wait_until
 
 
 def repeatable_task_in_chunks(site, fault):
@@ -24,3 +25,14 @@ def deeply_nested_argument(site):
     site.request("receive_event", json.loads("[" * 250 + "]" * 250))
     site.finish()
     return harm_of(site, wanted=["handled"], happened=site.world.noted("event"))
+
+
+def call_behind_dead_letter(site):
+    """The first price is unreadable, and no operator looks. A call without an order comes last."""
+    site.use_only_once()
+    site.delay("publish_price", "ten")
+    site.finish()
+    site.delay("publish_price", "12")
+    site.delay("send_mails", ["last"])
+    wait_until(lambda: site.world.noted("mail") and len(site.open_calls()) == site.uses_sekali)
+    return Harm(lost=2 - len(site.world.noted("price")), failed=site.failed_calls())
