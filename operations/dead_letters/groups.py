@@ -23,6 +23,7 @@ from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, LetterGroup, LetterGroupHour, Operation
 from operations.states import dependency_names
+from operations.states.shared_sql import last_to_run
 from sekali.database import sql_cursor
 
 #: The most changes that one ``count_changes()`` adds to the counters.
@@ -118,14 +119,16 @@ def trends(signatures: Iterable[str]) -> dict[str, list[int]]:
     return found
 
 
-_BLOCKED = """
+_BLOCKED = f"""
 SELECT signature, (
     SELECT count(*) FROM (
-        SELECT dead.resource, min(dead.seq) AS seq FROM (
+        SELECT own.resource, min(own.seq) AS seq FROM (
             SELECT operation_id FROM operations_deadletter
-            WHERE signature = wanted.signature AND state = 'open' ORDER BY id DESC LIMIT %(sample)s
-        ) AS letter JOIN operations_operation AS dead ON dead.id = letter.operation_id
-        WHERE dead.resource <> '' GROUP BY dead.resource
+            WHERE signature = wanted.signature AND state = 'open'
+              AND kind = COALESCE(%(kind)s, kind) ORDER BY id DESC LIMIT %(sample)s
+        ) AS letter JOIN operations_operation AS own ON own.id = letter.operation_id
+        WHERE own.resource <> '' AND own.seq >= COALESCE({last_to_run("own.resource")}, 0)
+        GROUP BY own.resource
     ) AS first CROSS JOIN LATERAL (
         SELECT 1 FROM operations_operation AS o
         WHERE o.resource = first.resource AND o.state = 'pending' AND o.seq > first.seq
@@ -136,10 +139,12 @@ FROM unnest(%(signatures)s::text[]) AS wanted(signature)
 """
 
 
-def blocked_operations(signatures: Iterable[str]) -> dict[str, int]:
+def blocked_operations(signatures: Iterable[str], kind: str | None = None) -> dict[str, int]:
     """Return a lower bound for the number of calls that each group's dead letters block.
 
     Only the newest :data:`SAMPLE` dead letters of a group are looked at.
+
+    :param kind: look only at the dead letters of this task or operation
     """
     blockable_kinds = registry.blockable()
     wanted = list(signatures)
@@ -148,7 +153,12 @@ def blocked_operations(signatures: Iterable[str]) -> dict[str, int]:
     with sql_cursor() as cursor:
         cursor.execute(
             _BLOCKED,
-            {"signatures": wanted, "blockable_kinds": blockable_kinds, "sample": SAMPLE},
+            {
+                "signatures": wanted,
+                "blockable_kinds": blockable_kinds,
+                "sample": SAMPLE,
+                "kind": kind,
+            },
         )
         return dict(cursor.fetchall())
 

@@ -23,6 +23,7 @@ from locks.leases.backends import postgres as leases
 from operations.housekeeping import further, ledger_totals
 from operations.kinds import registry
 from operations.states import dropped_messages, removal, unreported
+from operations.states.shared_sql import last_to_run
 from sekali.celery_kinds import CELERY_PREFIX, FOLLOW_UP_KEY
 from sekali.conf import conf
 from sekali.database import sql_cursor
@@ -103,11 +104,15 @@ SELECT kind FROM found WHERE kind > ''
 _DONE = "state = 'done' AND kind = ANY(%(kinds)s) ORDER BY kind, id"
 _NOT_DONE = "state = ANY(%(states)s) AND kind = ANY(%(kinds)s) ORDER BY state, id"
 _OTHER_NOT_DONE = "state = ANY(%(states)s) AND kind <> ALL(%(kinds)s) ORDER BY state, id"
+# Keeps the last call that has passed a dead call, which would otherwise block its resource again.
+_UNBLOCKS_NOTHING = f"""(
+    kind <> ALL(%(blockable_kinds)s::text[]) OR seq IS DISTINCT FROM {last_to_run("o.resource")}
+)"""
 # Matches calls whose retention has passed. Used only with final states, which never change again.
 _HAS_EXPIRED = f"""
 id > %(after)s AND id < %(accepted_before)s
 AND finished_at < statement_timestamp() - %(retention)s * interval '1 second'
-AND {_NO_PARENT_NEEDS_IT}
+AND {_NO_PARENT_NEEDS_IT} AND {_UNBLOCKS_NOTHING}
 """
 # Selects the next batch of expired calls, and whether each still has an idempotency record. That is
 # a subquery, because with a join PostgreSQL might read both whole tables for each batch.
@@ -262,6 +267,7 @@ def _searches(grace: float = 0) -> Iterator[tuple[str, dict[str, Any]]]:
     def older_than(retention: float, **parameters: list[str]) -> dict[str, Any]:
         retention += grace
         ids = {"after": uuid.UUID(int=0), "accepted_before": _first_id_at(time.time() - retention)}
+        parameters["blockable_kinds"] = registry.blockable()
         return {**ids, "retention": retention, "batch": BATCH, **parameters}
 
     for (kind,) in _fetch(_KINDS_DONE, {}):

@@ -115,8 +115,8 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
         parameters or fields, ``{owner}`` and ``{id}``
     :param concurrency: how many calls may run at once on each resource; by default 1
     :param order: ``fifo`` runs the calls of one resource in the order of their acceptance
-    :param on_dead: with ``fifo``: ``block`` keeps a call pending while an earlier one on its
-        resource is dead; ``continue``, the default, runs it
+    :param on_dead: with ``fifo``: ``block``, the default, keeps a call pending while an earlier
+        one on its resource is dead; ``continue`` runs it
     :param unique: a template. While a call with the same value, owner and scope has not
         started, new calls merge into it. An idempotency key always gets its own call
     :param debounce: with ``unique``: start only after this long without another call. The last

@@ -15,18 +15,15 @@ no row to pass would sort all waiting calls.
 
 from operations.states.bookmarks import FIRST_SEQ, FIRST_SLOT
 from operations.states.rates import HELD
-from operations.states.shared_sql import IS_READY, START_ORDER
+from operations.states.shared_sql import BLOCKER_SEQ, IS_READY, START_ORDER
 
 #: Selects the calls that wait for the resource, except those that an earlier dead call blocks. A
 #: call that was asked to cancel does no more work, so neither a dead call nor ``fifo`` holds it.
 _WAITING = f"""
 SELECT * FROM operations_operation
 WHERE resource = o.resource AND resource <> '' AND {IS_READY} AND seq >= {FIRST_SEQ}
-  AND COALESCE(kind <> ALL(%(blockable_kinds)s::text[]) OR cancel_requested OR (
-      SELECT dead.seq FROM operations_operation AS dead
-      WHERE dead.resource = o.resource AND dead.resource <> '' AND dead.state = 'dead'
-      ORDER BY dead.seq LIMIT 1
-  ) >= seq, true)
+  AND COALESCE(kind <> ALL(%(blockable_kinds)s::text[]) OR cancel_requested
+      OR {BLOCKER_SEQ} >= seq, true)
 """
 
 #: An SQL condition: later calls on the resource must let this call go first. That holds if a worker

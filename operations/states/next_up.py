@@ -34,6 +34,7 @@ from operations.states.messages import Envelope
 from operations.states.rates import HELD
 from operations.states.shared_sql import (
     BLOCKED_BY_DEAD,
+    BLOCKER_SEQ,
     IS_DUE,
     IS_READY,
     START_ORDER,
@@ -194,11 +195,7 @@ WITH RECURSIVE walk(resource, kind, cancel_requested, seq) AS (
 )
 SELECT resource, kind, cancel_requested OR (NOT {BLOCKED_BY_DEAD} AND (
     kind <> ALL(%(fifo_kinds)s::text[]) OR (
-        SELECT parked OR (
-            SELECT dead.seq FROM operations_operation AS dead
-            WHERE dead.resource = o.resource AND dead.resource <> '' AND dead.state = 'dead'
-            ORDER BY dead.seq LIMIT 1
-        ) < seq FROM operations_operation
+        SELECT parked OR {BLOCKER_SEQ} < seq FROM operations_operation
         WHERE resource = o.resource AND resource <> '' AND {IS_READY} AND seq >= {FIRST_SEQ}
         ORDER BY {START_ORDER} LIMIT 1
     )

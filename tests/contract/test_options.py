@@ -86,9 +86,9 @@ def test_a_resource_admits_so_many_calls_at_once(jobs, concurrency, second):
 
 @pytest.mark.quick
 @feature("`order` and `on_dead`")
-@pytest.mark.parametrize(("on_dead", "later"), [("continue", "done"), ("block", "pending")])
-def test_fifo_keeps_the_order_also_behind_a_dead_call(jobs, on_dead, later):
-    job = jobs.declare(resource="{value}", order="fifo", on_dead=on_dead, **NO_RETRY)(echo)
+@pytest.mark.parametrize(("options", "later"), [({"on_dead": "continue"}, "done"), ({}, "pending")])
+def test_fifo_keeps_the_order_also_behind_a_dead_call(jobs, options, later):
+    job = jobs.declare(resource="{value}", order="fifo", **options, **NO_RETRY)(echo)
     jobs.call(job, "pen", "fail")
     assert jobs.attempt(jobs.call(job, "pen")).attempts == 0
     jobs.work()

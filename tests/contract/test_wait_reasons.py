@@ -91,7 +91,7 @@ class Waits:
         return Operation.objects.get(state="pending")
 
     def held_value_in_order(self):
-        return self.held_value(resource="r", order="fifo")
+        return self.held_value(resource="r", order="fifo", on_dead="continue")
 
     def rate_key(self, **options):
         self._try(rate="1/h", rate_key="{sku}", **options)

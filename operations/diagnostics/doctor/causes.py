@@ -67,7 +67,7 @@ WITH counted AS MATERIALIZED (
 SELECT name, error, CASE WHEN is_separate THEN signature END AS signature,
     CASE WHEN is_separate THEN own_subject ELSE shared_subject END AS subject,
     sum(letters)::bigint AS letters, bool_or(has_several_kinds AND letters = {COUNTED}) AS has_more,
-    min(kind) AS kind, is_muted
+    min(kind) AS kind, array_agg(DISTINCT divided.signature) AS signatures, is_muted
 FROM divided GROUP BY 1, 2, 3, 4, is_muted ORDER BY letters DESC, 1, 2, 3
 """  # noqa: S608
 #: Selects the subjects whose replayed calls haven't ended. An open dead letter counts too, since a
@@ -126,13 +126,25 @@ def _muted(cause: Row) -> Finding:
     )
 
 
+def _blocking(cause: Row) -> str:
+    """Return a sentence on the calls that wait behind the cause's dead letters, if any do."""
+    if not (calls := max(groups.blocked_operations(cause["signatures"], cause["kind"]).values())):
+        return ""
+    is_exact = cause["signature"] and max(calls, cause["letters"]) < groups.SAMPLE
+    return (
+        f" {pluralize(cause['letters'], 'It blocks,They block')} {'' if is_exact else 'at least '}"
+        f"{calls:,} later call{pluralize(calls)}."
+    )
+
+
 def _finding(cause: Row) -> Finding:
     signature, count = cause["signature"], cause["letters"]
     short = (signature or "")[: groups.SHORT_SIGNATURE]
     return Finding(
         f"{cause['error']} in {cause['name']} has left {'at least ' * cause['has_more']}"
         f"{count:,} dead letter{pluralize(count)}"
-        + (f" (cause {short})." if signature else " with further messages."),
+        + (f" (cause {short})." if signature else " with further messages.")
+        + _blocking(cause),
         "Fix the cause, then replay or discard: manage.py sekali dead-letters causes",
         "dead-letters",
         action_on_page="Fix the cause, then replay or discard.",

@@ -236,7 +236,7 @@ def trusting(claim: Claim, payload: Payload) -> None:
 
 
 @operation("scripted.strict", serializer=Script, resource="{on}", order="fifo", on_dead="block")
-@operation("scripted.fifo", serializer=Script, resource="{on}", order="fifo")
+@operation("scripted.fifo", serializer=Script, resource="{on}", order="fifo", on_dead="continue")
 def fifo(claim: Claim, payload: Payload) -> Payload:
     """Runs in the order of acceptance on one resource."""
     _play(claim, payload)

@@ -1,17 +1,21 @@
 """Operations that a dead one blocks (``on_dead="block"``), statement by statement."""
 
+import uuid
 from datetime import timedelta
 
 import pytest
 from django.contrib.auth.models import User
 from django.db.models.functions import Now
 from django.test import Client
+from django.utils import timezone
 
 from operations.controls.load_shedding import LoadShedding
 from operations.dead_letters.blocked_operations import with_blocked
+from operations.diagnostics.doctor import causes
 from operations.diagnostics.figures import kind_status
+from operations.housekeeping import prune
 from operations.kinds import registry
-from operations.models import DeadLetter, Operation
+from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.states import (
     acceptance,
     deferral,
@@ -54,6 +58,35 @@ def test_control_with_on_dead_continue_the_next_is_woken() -> None:
     first, second = accept_one("scripted.fifo"), accept_one("scripted.fifo")
     assert [envelope.id for envelope in kill(first, "scripted.fifo")] == [second]
     assert claim(second, "scripted.fifo") is not None
+
+
+def test_a_dead_call_that_a_later_one_has_passed_blocks_nothing() -> None:
+    first, second = accept_one(), accept_one()
+    kill(first)
+    long_ago = timezone.now() - timedelta(days=400)
+    passed = uuid.UUID(int=int(long_ago.timestamp() * 1000) << 80)
+    IdempotencyRecord.objects.all().delete()
+    Operation.objects.filter(pk=second).update(
+        id=passed, state="done", epoch=1, finished_at=long_ago, due_at=None, parked=False
+    )
+    prune.prune()  # must keep the call that has passed
+    third, fourth = accept_one(), accept_one()
+    assert (due(), blocked()) == ([third], [0])
+    assert "block" not in problems()
+    kill(third)
+    assert (claim(fourth), blocked()) == (None, [0, 1])
+    assert "They block 1 later call." in problems()
+    discard(first)
+    prune.prune()
+    assert not Operation.objects.filter(pk=passed).exists()
+
+
+def blocked():
+    return [letter.blocked for letter in with_blocked(DeadLetter.objects.order_by("pk"))]
+
+
+def problems():
+    return " ".join(finding.problem for finding in causes.check_causes())
 
 
 def test_control_without_its_guard_the_claim_breaks_the_order(
