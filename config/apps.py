@@ -1,3 +1,6 @@
+from typing import Any
+
+from celery import signals
 from django.apps import AppConfig
 from django.conf import settings
 from django.contrib.admin.apps import AdminConfig
@@ -6,6 +9,7 @@ from django.core.checks import Tags, register
 from config import deploy_checks, telemetry
 from locks.leases.process_identity import set_process_name
 from operations import housekeeping
+from operations.observability.readiness import tell_ready
 from sekali.conf import conf
 
 
@@ -23,8 +27,18 @@ class ConfigApp(AppConfig):
             register(check, Tags.security, deploy=True)
         # As operators read it in the list of leases; a worker gives its node name instead.
         set_process_name(conf.SEKALI_ROLE)
+        signals.celeryd_init.connect(_name_worker)
+        signals.worker_ready.connect(_tell_systemd)
         housekeeping.further.add("config.pruning.prune")
         if settings.SENTRY_DSN:
             telemetry.start_sentry()
         if settings.OTEL_EXPORTER_OTLP_ENDPOINT:
             telemetry.start_open_telemetry()
+
+
+def _name_worker(sender: str, **_: Any) -> None:
+    set_process_name(sender)
+
+
+def _tell_systemd(**_: Any) -> None:
+    tell_ready()

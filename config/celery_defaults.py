@@ -34,6 +34,7 @@ def for_tasks() -> dict[str, Any]:
         "task_queues": [Queue(name, Exchange(name), name) for name in ("celery", "restocking")],
         # A message that waits in a busy worker could be running in another one.
         "worker_prefetch_multiplier": 1,
+        "worker_max_memory_per_child": conf.SEKALI_CHILD_MEMORY * 1024,
     }
 
 

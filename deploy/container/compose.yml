@@ -67,8 +67,8 @@ services:
   worker:
     <<: *platform
     command: [worker, --concurrency, "4"]
-    # Longer than SEKALI_SHUTDOWN_GRACE, and 3 s for handing operations back.
-    stop_grace_period: 20s
+    # Longer than the longest time limit, since Celery lets running calls end.
+    stop_grace_period: 120s
     healthcheck: &alive
       test: [CMD-SHELL, 'test "$$(find "$$SEKALI_ALIVE_PATH" -mmin -2)"']
       interval: 30s

@@ -1,4 +1,4 @@
-# A stock `celery worker` under make_durable(). Its probes need SEKALI_ALIVE_PATH, which the image sets.
+# Workers for the shop's tasks alone. Its probes need SEKALI_ALIVE_PATH, which the image sets.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: restocking}

@@ -1,5 +1,5 @@
 # For a group of queues of its own, copy the Deployment and add the arguments --queues NAME,NAME.
-# For kinds that mostly wait, also add --threads 50.
+# An operation's queue is sekali.op.NAME. If its calls mostly wait, add --pool threads --concurrency 50.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: worker}
@@ -11,13 +11,11 @@ spec:
   template:
     metadata: {labels: {app: sekali, role: worker}}
     spec:
-      # Attempts may end: longer than the longest time limit, and than the grace below.
+      # Longer than the longest time limit, since Celery lets running calls end.
       terminationGracePeriodSeconds: 120
       containers:
         - name: sekali
           args: [worker, --concurrency, "4"]
-          env:
-            - {name: SEKALI_SHUTDOWN_GRACE, value: "100"}
           startupProbe:
             exec: {command: [sh, -c, 'test "$(find "$SEKALI_ALIVE_PATH" -mmin -1)"']}
             periodSeconds: 5
@@ -55,5 +53,5 @@ spec:
         metric: {name: sekali_operations_worker_wait_seconds}
         target: {type: Value, value: "30"}
   behavior:
-    # A worker that ends hands its operations back, so do not end them too eagerly.
+    # A new worker takes time to start, so do not end workers too eagerly.
     scaleDown: {stabilizationWindowSeconds: 600}

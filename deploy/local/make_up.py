@@ -126,21 +126,15 @@ def _platform(
         ports["api"],
         ports["gunicorn"],
     )
-    threads = ("--concurrency", "1", "--threads", "50")
-    workers: dict[str, tuple[str, ...]] = {"worker-1": threads, "worker-2": threads}
-    if env.get("EXTRA_APPS"):  # their code may not be thread-safe
-        queues = ("--queues", "purchases.purchase,inventory.sync")
-        workers = {"worker-1": (*threads, *queues), "worker-2": ()}
+    purchases = ("--queues=sekali.op.purchases.purchase", "--pool=threads", "--concurrency=50")
     return [
         Program(
             platform_commands.sandbox(env, ports["sandbox"], local.path / "sandbox.sqlite3"),
             partial(_responds, ports["sandbox"], "/healthz"),
         ),
-        *(
-            Program(platform_commands.sekali_worker(env, name, *options), ready_line="ready.")
-            for name, options in workers.items()
-        ),
         Program(platform_commands.worker(env, "celery"), ready_line="ready."),
+        # Purchases mostly wait for Stripe, so threads suit them.
+        Program(platform_commands.worker(env, "purchases", *purchases), ready_line="ready."),
         # For the periodic Celery tasks of EXTRA_APPS.
         Program(platform_commands.beat(env, local.path / "beat")),
         Program(

@@ -25,14 +25,8 @@ def api(env: Mapping[str, str], port: int, *, processes: int = 2, name: str = "a
     )
 
 
-def sekali_worker(env: Mapping[str, str], name: str, *options: str) -> Command:
-    """A worker with its own dispatcher. ``options`` are added to its own, or replace them."""
-    arguments = ("manage.py", "sekali_worker", "-n", f"{name}@%h", "--concurrency", "2", *options)
-    return _command(name, "worker", env, *arguments, stage=2, grace_s=15)
-
-
 def worker(env: Mapping[str, str], name: str, *options: str) -> Command:
-    """A stock Celery worker, for tasks and operations. ``options`` are added or replace its own."""
+    """``celery worker``, for tasks and operations. ``options`` are added or replace its own."""
     return _command(
         name,
         "worker",

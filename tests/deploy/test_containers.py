@@ -15,9 +15,9 @@ import yaml
 from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.django_checks import PRODUCTION
-from operations.celery.pulling.dedicated import RECOVERY_PATIENCE
 from sekali.conf import Conf
 from tests.deploy.container_image import FILE, Image, read_image
+from tests.deploy.time_limits import longest_time_limit
 from tests.lab.process import Process
 from tests.lab.services import Lab, PostgresServer, ValkeyServer
 from tests.lab.waiting import wait_until
@@ -75,7 +75,7 @@ def test_servers_start_before_the_platform_and_end_after_it() -> None:
 def test_the_time_to_stop_is_longer_than_that_of_the_processes() -> None:
     grace = vars(Conf)["SEKALI_SHUTDOWN_GRACE"].default
     assert seconds(SERVICES["api"]["stop_grace_period"]) > grace + 1
-    assert seconds(SERVICES["worker"]["stop_grace_period"]) > grace + RECOVERY_PATIENCE + 1
+    assert seconds(SERVICES["worker"]["stop_grace_period"]) > longest_time_limit() + 1
 
 
 def test_mounted_files_exist_and_passwords_are_never_written_down() -> None:

@@ -11,11 +11,10 @@ import pytest
 import yaml
 
 from deploy.local import TREE
-from operations.celery.pulling.dedicated import RECOVERY_PATIENCE
-from operations.kinds import registry
 from operations.observability.metrics import METRICS
 from sekali import env
 from sekali.conf import Conf, conf
+from tests.deploy.time_limits import longest_time_limit
 
 FOLDER = TREE / "deploy" / "kubernetes"
 #: The version whose published schemas the manifests must match.
@@ -102,15 +101,7 @@ def test_a_scaled_deployment_names_no_number_of_pods() -> None:
 
 
 def test_a_worker_may_end_its_attempts() -> None:
-    pod = PODS["worker"]
-    (given,) = pod["containers"][0]["env"]
-    assert given["name"] == "SEKALI_SHUTDOWN_GRACE"
-    longest = max(
-        vars(Conf)["SEKALI_TIME_LIMIT"].default,
-        *(kind.time_limit for kind in registry.pulled_kinds()),
-    )
-    assert longest < float(given["value"])
-    assert float(given["value"]) + RECOVERY_PATIENCE < pod["terminationGracePeriodSeconds"]
+    assert longest_time_limit() + 1 < PODS["worker"]["terminationGracePeriodSeconds"]
 
 
 def test_an_api_may_answer_its_requests() -> None:

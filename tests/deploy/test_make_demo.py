@@ -83,7 +83,7 @@ def test_each_purchase_is_paid_once(stack: Stack, tmp_path: Path) -> None:
     tokens = json.loads(stack.manage("demo"))
     stack.start(workers=0)
     add_role(stack, "worker")
-    stack.add_celery_worker()
+    add_role(stack, "restocking")
     run_env = tmp_path / "run.env"
     variables = {**tokens, "API_URL": stack.api_url, "SANDBOX_URL": stack.sandbox_url}
     variables |= {"FLOWER_URL": stack.add_flower(), "FLOWER_BASIC_AUTH": ":".join(FLOWER_LOGIN)}

@@ -236,7 +236,7 @@ def test_the_output_is_one_screen_with_a_command_that_works(tree):
     assert len(screen.splitlines()) <= 24
     assert tree.addresses["ADMIN_PASSWORD"] in screen
     assert "/admin/operations/overview/ " in screen
-    assert "ready." in (tree.path / ".local/logs/worker-1.log").read_text()
+    assert "ready." in (tree.path / ".local/logs/celery.log").read_text()
     review, curl = re.findall(r"curl .*?\n\n", screen, re.DOTALL)
     (id,) = {json.loads(tree.run("sh", "-c", review).stdout)["id"] for _ in range(2)}
     (task,) = wait_until(lambda: tree.succeeded_in_flower(id), every=0.5)

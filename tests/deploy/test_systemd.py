@@ -17,12 +17,17 @@ from pathlib import Path
 import httpx
 import pytest
 
+from config import celery_app
 from deploy.local import TREE, platform_commands
 from deploy.local.ports import HOST
 from deploy.local.private_files import private_directory
 from deploy.local.server_account import server_account
-from operations.celery.pulling.dedicated import RECOVERY_PATIENCE
+from operations.broker.messages import queue_name
+from operations.kinds import registry
+from operations.models import Node
 from sekali.conf import Conf
+from tests.deploy.time_limits import longest_time_limit
+from tests.inventory.shop_tasks import add_role
 from tests.lab.certificates import readable_certificate
 from tests.lab.process import Process
 from tests.lab.processes import Stack
@@ -42,7 +47,7 @@ def test_the_time_to_stop_is_longer_than_that_of_the_processes() -> None:
     grace = vars(Conf)["SEKALI_SHUTDOWN_GRACE"].default
     assert float(option("sekali-api.service", "TimeoutStopSec")) > grace + 1
     worker = float(option("sekali-worker@.service", "TimeoutStopSec"))
-    assert worker > grace + RECOVERY_PATIENCE + 1
+    assert worker > longest_time_limit() + 1
 
 
 def test_each_service_starts_a_role_and_the_target_starts_services() -> None:
@@ -72,7 +77,7 @@ def test_services_tell_when_they_are_ready(stack: Stack, tmp_path: Path) -> None
         "sekali-api.service": stack.add_api,
         "sekali-dispatcher.service": stack.add_dispatcher,
         "sekali-exporter.service": stack.add_exporter,
-        "sekali-worker@.service": stack.add_worker,
+        "sekali-worker@.service": stack.add_celery_worker,
     }
     assert notifying == sorted(starts)
     for unit, start in starts.items():
@@ -92,9 +97,9 @@ def test_the_worker_role_with_threads_is_ready_alive_and_stops(
     address, alive = f"@{tmp_path.name}-threads", tmp_path / "alive"
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     env = {**stack.env, "PATH": path, "NOTIFY_SOCKET": address, "SEKALI_ALIVE_PATH": str(alive)}
-    options = ["--hostname", "mail@%h", "--concurrency", "1", "--threads", "4"]
-    argv = [str(TREE / "deploy" / "start"), "worker", *options]
-    worker = stack.process(replace(platform_commands.sekali_worker(env, "worker"), argv=argv))
+    (options,) = re.findall("OPTIONS=(.*)", (FOLDER / "sekali-worker@.service").read_text())
+    argv = [str(TREE / "deploy" / "start"), "worker", "--hostname", "mail@%h", *options.split()]
+    worker = stack.process(replace(platform_commands.worker(env, "worker"), argv=argv))
     stack.workers.append(worker)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(address.replace("@", "\0", 1))
@@ -102,8 +107,21 @@ def test_the_worker_role_with_threads_is_ready_alive_and_stops(
         worker.start()
         assert systemd.recv(100).splitlines()[0] == b"READY=1"
     wait_until(alive.exists)
-    assert "mail-1@" in worker.output()
+    of_mail = Node.objects.filter(name__startswith="mail@", pool="threads")
+    wait_until(of_mail.filter(queues=["sekali.op.purchases.purchase"]).exists)
     assert worker.terminate() == 0
+
+
+@pytest.mark.slow
+def test_the_role_worker_reads_every_queue_and_restocking_only_those_of_tasks(stack):
+    def queues_of(role):
+        name = add_role(stack, role).name
+        nodes = Node.objects.filter(name__startswith=f"{name}@", role="celery_worker")
+        return set(wait_until(nodes.values_list("queues", flat=True).first))
+
+    of_tasks = set(celery_app.amqp.queues)
+    assert queues_of("restocking") == of_tasks
+    assert queues_of("worker") == {*of_tasks, *map(queue_name, registry.queues())}
 
 
 def socket_unit(port: int, *command: str) -> list[str]:

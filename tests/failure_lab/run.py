@@ -14,7 +14,6 @@ from django.db import connection
 from django.db.models import QuerySet
 
 from config.celery_defaults import VISIBILITY_TIMEOUT
-from deploy.local import platform_commands
 from locks.models import InvalidationRecord
 from operations import schedules
 from operations.choices import OPEN
@@ -29,7 +28,7 @@ from tests.failure_lab.load import Load
 from tests.failure_lab.mixed import callers, calm, kinds, witness
 from tests.lab.accepting import operator
 from tests.lab.crash import Crash
-from tests.lab.processes import Stack
+from tests.lab.processes import Stack, sekali_worker
 from tests.lab.proxy import Proxy
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.services import ValkeyServer
@@ -257,7 +256,7 @@ def _start(stack: Stack, plan: Plan, opened: ExitStack) -> dict[str, Proxy]:
 
 
 def _add_worker_with_threads(stack: Stack, env: dict[str, str], threads: int) -> None:
-    command = platform_commands.sekali_worker(stack.env | env, f"worker-{len(stack.workers) + 1}")
+    command = sekali_worker(stack.env | env, f"worker-{len(stack.workers) + 1}")
     sizes = ("--threads", str(threads), "--connections", str(CONNECTIONS))
     command = replace(command, argv=[*command.argv, *sizes, "--no-dispatcher"])
     worker = stack.process(command, lambda started: "ready." in started.output())

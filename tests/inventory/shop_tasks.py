@@ -24,7 +24,7 @@ def add_role(stack, role):
     name = f"worker-{len(stack.workers) + 1}"
     env = stack.env | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     argv = [str(TREE / "deploy" / "start"), role, "--hostname", f"{name}@%h", "--concurrency", "2"]
-    command = replace(platform_commands.sekali_worker(env, name), argv=argv)
+    command = replace(platform_commands.worker(env, name), argv=argv)
     stack.workers.append(stack.process(command, lambda worker: "ready." in worker.output()))
     return stack.workers[-1].start()
 

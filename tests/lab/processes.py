@@ -4,6 +4,7 @@ import os
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Self
 
 from deploy.local import platform_commands
@@ -127,9 +128,7 @@ class Stack:
     ) -> Process:
         """Start one more worker that runs only operations, and does not dispatch."""
         options = ("--no-dispatcher", "--concurrency", str(concurrency), "--queues", queues)
-        command = platform_commands.sekali_worker(
-            {**self.env, **(env or {})}, self._next_worker_name(), *options
-        )
+        command = sekali_worker({**self.env, **(env or {})}, self._next_worker_name(), *options)
         return self._add_worker(command, wait)
 
     def add_celery_worker(
@@ -228,6 +227,13 @@ class Stack:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def sekali_worker(env: Mapping[str, str], name: str, *options: str) -> Command:
+    """``manage.py sekali_worker``. ``options`` are added to its own, or replace them."""
+    arguments = ("sekali_worker", "-n", f"{name}@%h", "--concurrency", "2", *options)
+    argv = platform_commands.manage(env, *arguments).argv
+    return replace(platform_commands.worker(env, name), argv=argv)
 
 
 def answers(url: str, *, timeout: float = 5.0) -> bool:

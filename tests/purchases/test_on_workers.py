@@ -7,9 +7,9 @@ import uuid
 import pytest
 from django.utils import timezone
 
-from deploy.local import platform_commands
 from locks.leases.process_identity import HOST
 from operations.broker import get_broker
+from operations.broker.messages import queue_name
 from operations.models import Attempt, Node, Operation
 from operations.states.messages import Envelope
 from purchases.gateway_dependency import PAYMENTS
@@ -17,7 +17,7 @@ from purchases.models import Purchase
 from purchases.reconciliation.repair_operation import submit_repair
 from tests.lab.crash import Crash
 from tests.lab.process import Process
-from tests.lab.processes import Stack
+from tests.lab.processes import Stack, sekali_worker
 from tests.lab.waiting import wait_until
 from tests.purchases.market import KIND, PRICE, Market, settle_down
 from tests.sandbox.controls import SandboxControls
@@ -240,7 +240,7 @@ def revive(process: Process) -> None:
 
 def broker_is_empty(stack: Stack) -> bool:
     with stack.lab.broker.client() as client:
-        return not client.llen(f"sekali.{KIND}") and not client.hlen("sekali.unacked")
+        return not client.llen(queue_name(KIND)) and not stack.lab.broker.unacknowledged()
 
 
 @pytest.mark.release
@@ -250,7 +250,7 @@ def test_purchases_on_threads_wait_for_the_gateway_without_a_connection(
     """Handlers have one connection between them, and five of them wait at once."""
     stack.start(apis=0, workers=0, dispatchers=0)
     options = ("--concurrency", "1", "--threads", "8", "--connections", "2")
-    command = platform_commands.sekali_worker(stack.env, "threads", *options)
+    command = sekali_worker(stack.env, "threads", *options)
     stack.workers.append(stack.process(command, lambda worker: "ready." in worker.output()))
     stack.workers[0].start()
     wait_until(Node.objects.filter(name=f"threads@{HOST}", pool="threads", capacity=8).exists)

@@ -15,7 +15,7 @@ import pytest
 
 from deploy.local import TREE, platform_commands
 from tests.host.installation import run
-from tests.lab.processes import Stack
+from tests.lab.processes import Stack, sekali_worker
 from tests.lab.waiting import wait_until
 from tests.upgrade.releases import APPS, COMMITS, PREVIOUS, check_out
 
@@ -91,9 +91,8 @@ class Release:
         self.manage("migrate", DATABASE_URL=self.stack.database_url)
 
     def start_worker(self):
-        command = platform_commands.sekali_worker(
-            self.env, f"{self.name}-{len(self.stack.workers)}"
-        )
+        start = platform_commands.worker if self.tree == TREE else sekali_worker
+        command = start(self.env, f"{self.name}-{len(self.stack.workers)}", "--concurrency=2")
         worker = self.stack.process(
             replace(command, cwd=self.tree), lambda w: "ready." in w.output()
         )

@@ -104,7 +104,7 @@ def upgraded(request, lab, tmp_path_factory):
             for key in client.scan_iter():
                 if 0 < client.ttl(key) <= 30:  # the lease of the process that was killed
                     client.expire(key, 2)
-        stack.start()
+        stack.start(workers=0, dispatchers=0).add_celery_worker("--concurrency=2")
         yield SimpleNamespace(
             release=release,
             stack=stack,
