@@ -1,7 +1,7 @@
 """What a rollback drops and logs, also one to a savepoint that the project has made by hand."""
 
 import uuid
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 from celery import group
@@ -132,3 +132,19 @@ def test_calls_after_a_hidden_error_are_logged_however_the_block_ends(echo, capl
             connection.close()
         call = echo.delay(1)
     assert warnings_in(caplog) == [("echo", call.id, 1)]
+
+
+@pytest.mark.parametrize("has_savepoint", [False, True])
+def test_the_commit_of_a_failed_transaction_drops_its_calls_and_callbacks(app, echo, has_savepoint):
+    ran = []
+    with transaction.atomic():
+        echo.delay(1)
+        echo.delay_on_commit(2)
+        transaction.on_commit(lambda: echo.delay(3))
+        transaction.on_commit(lambda: ran.append("callback"))
+        with suppress(DataError), transaction.atomic() if has_savepoint else nullcontext():
+            sql("SELECT 1 / 0")
+    with transaction.atomic():
+        echo.delay_on_commit(4)
+    calls = [1, 2, 3, 4] if has_savepoint else [4]
+    assert (sorted(stored()), sorted(sent(app)), bool(ran)) == (calls, calls, has_savepoint)
