@@ -177,7 +177,7 @@ def test_saving_and_deleting_invalidate_the_price(site):
     assert site("situations.price_saved_and_deleted()") == [150, None]
 
 
-def test_a_proxy_model_needs_its_own_receiver(site):
+def test_a_proxy_model_gets_the_receiver_too(site):
     assert site("situations.price_changed_through_a_proxy(has_receiver=False)") == [100, 100]
     assert site("situations.price_changed_through_a_proxy(has_receiver=True)") == [150, None]
 

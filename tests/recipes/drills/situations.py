@@ -19,7 +19,6 @@ from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage
 from django.db import connection, connections, transaction
 from django.db.models.signals import post_delete, post_save
-from django.dispatch import receiver
 from django.test.utils import isolate_apps
 from django.utils import timezone
 from drills import moments
@@ -199,8 +198,9 @@ def price_changed_through_a_proxy(*, has_receiver):
             app_label = "prices"
             proxy = True
 
-    if has_receiver:
-        receiver([post_save, post_delete], sender=Offer)(invalidate_price)
+    if not has_receiver:
+        post_save.disconnect(invalidate_price, sender=Offer)
+        post_delete.disconnect(invalidate_price, sender=Offer)
     return price_saved_and_deleted(Offer)
 
 
