@@ -145,6 +145,31 @@ def test_a_kept_lease_passes_to_a_named_owner(database, store, is_stolen):
     assert release("a", "other" if is_stolen else "task", backend=store)
 
 
+@pytest.mark.parametrize("store", ["valkey", "postgres", MemoryBackend()])
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_release_by_owner_keeps_an_older_lease_until_the_end(database, store, commits):
+    free = partial(release, "a", backend=store)
+    rival = Lease("a", ttl=600, backend=store)
+    assert Lease("a", ttl=600, owner="sender", backend=store).acquire()
+    with request() if store == "postgres" else transaction.atomic():
+        assert [free("another"), free("sender"), free("sender")] == [False, True, False]
+        assert not elsewhere(lambda: free("sender"))
+        assert not elsewhere(rival.acquire)
+        with Lease("a", ttl=600, backend=store):
+            pass
+        transaction.set_rollback(not commits)
+    assert rival.acquire()
+    assert rival.release()
+
+
+def test_a_release_by_a_wrong_owner_rolls_nothing_back(database):
+    assert Lease("a", ttl=600, owner="sender").acquire()
+    with transaction.atomic():
+        Group.objects.create(name="kept")
+        assert not release("a", "another")
+    assert (Group.objects.filter(name="kept").count(), held()) == (1, ["a"])
+
+
 def test_a_failed_try_to_take_it_again_does_not_release_it(database, monkeypatch):
     with transaction.atomic():
         block()
