@@ -38,7 +38,8 @@ class ProductForm(_ProductForm):
 
 
 @admin.register(Product)
-@method_decorator(idempotent, name="changeform_view")
+@method_decorator(idempotent(atomic=True), name="add_view")
+@method_decorator(idempotent(atomic=True), name="change_view")
 class ProductAdmin(_ProductAdmin):
     """Without the decorator, a double click on "Save" would restock twice."""
 

@@ -10,7 +10,7 @@ from inventory.tasks import verify_review
 from operations.api import idempotent
 
 
-@idempotent  # a request with a known Idempotency-Key gets the first response
+@idempotent(atomic=True)  # a request with a known Idempotency-Key gets the first response
 class ReviewViewSet(ReviewViewSetBase):
     """A review as its author sees it."""
 

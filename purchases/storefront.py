@@ -67,7 +67,7 @@ def reviews(request: HttpRequest) -> HttpResponse:
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
-@idempotent
+@idempotent(atomic=True)
 def write_review(request: HttpRequest) -> HttpResponse:
     """An ordinary form. Only the decorator keeps a double click from saving two reviews."""
     visitor = _visitor()

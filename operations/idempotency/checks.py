@@ -88,7 +88,7 @@ def _wrong_place(cls: Any) -> str:
             return (
                 f"A repeat would skip the access check on {method}(). "
                 "Take @idempotent from the class, and put it after that check: "
-                f'@method_decorator([login_required, idempotent], name="{method}").'
+                f'@method_decorator([login_required, idempotent(...)], name="{method}").'
             )
     return ""
 

@@ -34,10 +34,13 @@ def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
     """Make a view of DRF, Django or Django Ninja safe to resend.
 
     A request with an ``Idempotency-Key`` runs once, and duplicate requests get the stored response.
-    The key, the view's rows, its durable calls and the response commit in one transaction. Outside
-    DRF, a form that a browser submits needs no key. Subclasses inherit the decorator, and can
-    override options by using it again.
+    Outside DRF, a form that a browser submits needs no key. Subclasses inherit the decorator, and
+    can override options by using it again.
 
+    :param atomic: with True, the key, the view's rows, its durable calls and the response commit in
+        one transaction. With False, no transaction is opened, and the view runs at most once unless
+        it responds with 4xx, or a form counts as a new submission. Only a project with
+        ``ATOMIC_REQUESTS`` may omit this option, which then follows ``non_atomic_requests``
     :param required: an unsafe request without a key gets 400
     :param actions: the ViewSet actions or HTTP methods to protect. The default is all unsafe ones,
         and ``[]`` exempts a subclass
@@ -47,10 +50,8 @@ def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
     :param ignore: form fields that may differ in a duplicate request, such as a captcha
     :param key: a function of the request that replaces the header, and returns a string, an
         integer or None. Such a key names an event, so the content is not compared. It needs DRF
-    :param atomic: with False, no transaction is opened, and the view runs at most once unless it
-        responds with 4xx, or a form counts as a new submission. False is the default for a view
-        marked ``non_atomic_requests``
-    :raises TypeError: the view is async or a ``SubmitView``, or the decorator is misplaced
+    :raises TypeError: ``atomic`` is missing, the view is async or a ``SubmitView``, or the
+        decorator is misplaced
     """
     if unknown := options.keys() - _Given.__optional_keys__:
         known = ", ".join(_Given.__annotations__)
@@ -64,6 +65,7 @@ def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
     misuse.check_class(view, cls)
     inherited = getattr(cls, ATTRIBUTE, None)
     combined = replace(inherited or Options(), **options)
+    misuse.check_atomic(combined)
     if issubclass(cls, APIView):
         cls.schema = SchemaWithKey(cls)
     else:
@@ -82,6 +84,7 @@ def _class_of(function: Any) -> Any:
 def _protect_function(view: Callable[..., Any], options: Options) -> Callable[..., Any]:
     misuse.check_function(view)
     misuse.check_options_without_drf(options)
+    misuse.check_atomic(options)
     function = dispatching.Function(view, options)
     if misuse.is_method(view):
         return ninja.protect_controller_method(function)

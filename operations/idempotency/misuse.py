@@ -7,10 +7,11 @@ from typing import Any
 
 from asgiref.sync import iscoroutinefunction
 from django.apps import apps
+from django.db import connection
 from django.views import View
 from rest_framework.views import APIView
 
-from operations.idempotency.options import INSIDE_DRF, ON_DISPATCH, Options
+from operations.idempotency.options import INSIDE_DRF, NEEDS_CHOICE, ON_DISPATCH, Options
 from sekali import lazy
 
 IS_ASYNC = (
@@ -19,7 +20,7 @@ IS_ASYNC = (
 )
 _ON_METHOD = (
     '@idempotent cannot decorate the method {0}(). Put @idempotent(actions=["{0}"]) above its '
-    "class. In a ModelAdmin, write @method_decorator(idempotent)."
+    "class. In a ModelAdmin, write @method_decorator(idempotent(atomic=True))."
 )
 _BELOW_ROUTE = "In a Ninja Extra controller, put @idempotent on a method, below @route.post()."
 
@@ -40,7 +41,8 @@ def check_class(view: Any, cls: Any) -> None:
         raise TypeError(
             f"@idempotent needs a view, and {_name_of(view)} is none. Put it above a view function "
             "or a subclass of APIView or of View. For a ModelAdmin, write "
-            '@method_decorator(idempotent, name="changeform_view"). ' + _BELOW_ROUTE
+            '@method_decorator(idempotent(atomic=True), name="change_view"), and the same for '
+            f'"add_view". {_BELOW_ROUTE}'
         )
     if is_submit_view(cls):
         raise TypeError("A SubmitView takes an Idempotency-Key by itself. Remove @idempotent.")
@@ -96,6 +98,13 @@ def check_options_without_drf(options: Options) -> None:
             "key= needs a DRF view, whose permissions check the signature before the key is used. "
             "In a plain view, pass the event's id to apply_async(key=...) after your own check."
         )
+
+
+def check_atomic(options: Options) -> None:
+    """Refuse to give a view a transaction that neither the view nor the project has asked for."""
+    is_exempt = options.actions is not None and not options.actions
+    if options.atomic is None and not (is_exempt or connection.settings_dict["ATOMIC_REQUESTS"]):
+        raise TypeError(NEEDS_CHOICE)
 
 
 def instance_of(view: Callable[..., Any]) -> object:

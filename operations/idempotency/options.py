@@ -11,6 +11,14 @@ from django.http.request import HttpHeaders
 #: The attribute of a view class or function that has its options.
 ATTRIBUTE = "sekali_idempotent"
 UNSAFE_METHODS = ("post", "put", "patch", "delete")
+NEEDS_CHOICE = (
+    "Without ATOMIC_REQUESTS, @idempotent needs atomic=True or atomic=False.\n"
+    "With True, a request with a key runs in a transaction, so its key, rows, calls and response "
+    "commit together. Other requests see those rows only after the view has ended, so a lock in a "
+    "cache or a count of rows no longer keeps requests apart. Lock a row, or take a Lease.\n"
+    "With False, the view commits as it does without a key. If it fails or is killed, duplicates "
+    "get 409 until an operator frees the key."
+)
 NEEDS_MARK = (
     "With atomic=False the key must commit first, but the view runs in a transaction. Under "
     "ATOMIC_REQUESTS, mark it with transaction.non_atomic_requests. If middleware or a decorator "

@@ -19,15 +19,17 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import request_finished
-from django.db import Error
+from django.db import Error, connections
 from django.db.transaction import TransactionManagementError
 from django.http import HttpRequest, HttpResponseBase
 from django.template.response import SimpleTemplateResponse
 from psycopg.errors import InFailedSqlTransaction
 from rest_framework.exceptions import APIException
 
+from locks import transaction_end
+from locks.leases.keepers import Keeper
 from locks.leases.requests import keyed_request
-from locks.transactions import commit_hooks, is_in_own_block, is_in_test_case
+from locks.transactions import commit_hooks, has_failed, is_in_own_block, is_in_test_case
 from operations.http import idempotency_key, template_middleware
 from operations.http.middleware import add_log_fields
 from operations.http.problem import ApiProblem
@@ -83,6 +85,7 @@ class KeyedRequest(ABC):
         self._content = Content(request, options.ignore)
         self._transaction = ViewTransaction()
         self._until_response = ExitStack()
+        self._leases: Keeper | None = None
         #: ``_taken`` is set for a new key, ``_first`` for a repeat, and ``_problem`` for a rejected
         #: request.
         self._taken: TakenKey | None = None
@@ -129,9 +132,8 @@ class KeyedRequest(ABC):
         """Call the view, and commit its work together with its response."""
         transaction = self._transaction
         with self._until_response:
-            leases = None
             if self._is_atomic:
-                leases = self._until_response.enter_context(keyed_request())
+                self._leases = self._until_response.enter_context(keyed_request())
                 if self._may_nest:
                     transaction.open_outer()
             response = None
@@ -141,8 +143,8 @@ class KeyedRequest(ABC):
                     if self._taken:
                         response = self._rendered(response)
                         self._record(self._taken, response)
-                    if leases and transaction.is_pending:
-                        leases.confirm()
+                    if self._leases and transaction.is_pending:
+                        self._leases.confirm()
             except Exception as error:
                 is_late = response is not None and self._taken and self._is_atomic
                 if not (is_late and transaction.was_refused(error)):
@@ -256,6 +258,8 @@ class KeyedRequest(ABC):
             self._count(metrics.SUBMISSIONS.name, "replayed")
             return
         self._taken = found
+        if self._leases:
+            self._leases.has_old_snapshot = found.has_one_snapshot
         calls_of_request.set(found.calls)
         request.META[IS_RUNNING] = request.META[KEY_IS_USED] = "true"
         self._until_response.callback(request.META.pop, IS_RUNNING, None)
@@ -360,6 +364,11 @@ class KeyedRequest(ABC):
         db, stored = self._transaction.db, len(taken.calls)
         self._store_response(taken, response)
         self._count(metrics.SUBMISSIONS.name, "accepted")
+        for other in connections.all(initialized_only=True):
+            # A transaction that is already bound to roll back doesn't change the first response.
+            is_open = other is not db and transaction_end.is_ahead(other)
+            if is_open and not (other.needs_rollback or has_failed(other)):
+                transaction_end.on_end(other, partial(_withdraw_unless_committed, taken))
 
         def store_later_calls() -> None:
             if len(taken.calls) > stored:
@@ -381,6 +390,13 @@ class KeyedRequest(ABC):
     def _count(self, metric: str, label: str) -> None:
         match = self._request.resolver_match
         process_counts.add({(metric, match.route if match else "", label): 1})
+
+
+def _withdraw_unless_committed(taken: TakenKey, has_committed: bool) -> None:
+    """Withdraw the stored response if another database has not committed its part of the work."""
+    if not has_committed:
+        with suppress(Error):  # The client must get the other database's error.
+            taken.withdraw()
 
 
 def _follows_caught_error(error: Exception) -> bool:

@@ -60,7 +60,8 @@ INSERT INTO operations_storedresponse (
 SELECT %(id)s, %(key)s, %(owner)s, %(scope)s, %(caller)s, %(fingerprint)s, %(method)s, %(path)s,
     %(is_form)s, %(non_atomic)s, %(client)s, %(former_id)s, %(credentials)s,
     statement_timestamp(), statement_timestamp() + make_interval(secs => %(retention)s)
-WHERE pg_try_advisory_xact_lock(%(lock)s) ON CONFLICT DO NOTHING RETURNING created_at::text
+WHERE pg_try_advisory_xact_lock(%(lock)s) ON CONFLICT DO NOTHING
+RETURNING created_at::text, current_setting('transaction_isolation')
 """
 # Makes an idempotency key usable again, by moving its old row to another primary key. The new
 # primary key is the row's ``PUBLIC_ID``, so the admin still finds the row under the same id.
@@ -95,6 +96,13 @@ _SET_END = f"""
 UPDATE operations_storedresponse
 SET ended_at = CASE WHEN %s THEN clock_timestamp() ELSE ended_at END, busy_until = NULL
 FROM set_config('synchronous_commit', 'off', true) WHERE {_OWN_ROW}
+"""  # noqa: S608
+# Turns a success into an unknown outcome, which operators find through ``non_atomic``.
+_WITHDRAW = f"""
+UPDATE operations_storedresponse
+SET status = 500, non_atomic = true, headers = NULL, body = NULL, encrypted = NULL, messages = NULL,
+    is_page = false, content_expires_at = NULL
+WHERE {_OWN_ROW}
 """  # noqa: S608
 _SET_CALLS = f"UPDATE operations_storedresponse SET calls = %s WHERE {_OWN_ROW}"  # noqa: S608
 _FREE = f"DELETE FROM operations_storedresponse WHERE {_OWN_ROW} AND checked_at IS NULL"  # noqa: S608
@@ -265,9 +273,11 @@ def log_not_stored(reason: str) -> None:
 class TakenKey:
     """The row of a request that is running."""
 
-    def __init__(self, incoming: Incoming, created_at: str) -> None:
+    def __init__(self, incoming: Incoming, created_at: str, isolation: str) -> None:
         self._incoming, self.identity = incoming, incoming.identity
         self._own_row = incoming.identity.id, created_at
+        #: Whether all reads of the key's transaction use the snapshot of its first query.
+        self.has_one_snapshot = isolation in ("repeatable read", "serializable")
         #: The ids of the request's calls. Some of them may never get a row.
         self.calls: set[UUID] = set() if incoming.is_atomic else _StoredAtOnce(self.store_calls)
 
@@ -327,6 +337,10 @@ class TakenKey:
 
     def store_calls(self) -> None:
         _execute(_SET_CALLS, array(list(self.calls)), *self._own_row)
+
+    def withdraw(self) -> None:
+        """Delete the stored response, so that duplicate requests get ``outcome_unknown``."""
+        _execute(_WITHDRAW, *self._own_row)
 
     def free(self) -> None:
         """Delete the idempotency key's row, so that a corrected request can use the same key."""

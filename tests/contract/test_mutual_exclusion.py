@@ -86,7 +86,7 @@ def view(holder, *, atomic, headers=None):
         assert browser.submit(headers, f"/{holder.name}/{pk}").status_code == 302
         assert not headers or StoredResponse.objects.exists()
 
-    served = idempotent(act) if headers else act
+    served = idempotent(atomic=True)(act) if headers else act
     served = served if atomic else transaction.non_atomic_requests(served)
     holder.world.site.urlpatterns.append(path(f"{holder.name}/<pk>", served))
     clear_url_caches()

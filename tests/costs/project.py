@@ -89,7 +89,7 @@ def loop(request, method):
 urlpatterns = [
     path("loop/<method>", api_view(["POST"])(loop)),
     path("delay", api_view(["POST"])(delay)),
-    path("idempotent", idempotent(api_view(["POST"])(delay))),
+    path("idempotent", idempotent(atomic=True)(api_view(["POST"])(delay))),
     path("endpoint", SubmitView.as_view(kind=sell)),
     path("api/", include("operations.api.urls")),
 ]

@@ -51,7 +51,7 @@ from rest_framework.views import APIView
 from operations.api import idempotent
 from shop.tasks import count, note
 
-@idempotent(required=True)
+@idempotent(atomic=True, required=True)
 class GroupView(APIView):
     def post(self, request):
         count.delay(Group.objects.create(name="red").pk)

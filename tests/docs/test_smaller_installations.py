@@ -116,7 +116,7 @@ from django.http import JsonResponse
 from operations.api import idempotent
 from shop.tasks import greet
 
-@idempotent(required=True)
+@idempotent(atomic=True, required=True)
 def groups(request, method, status):
     group = Group.objects.create(name=f"{method}-{status}")
     getattr(greet, method)()

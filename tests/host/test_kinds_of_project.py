@@ -188,7 +188,7 @@ from django.contrib.auth.models import Group
 from operations.api import idempotent
 from parcels.operations import send
 
-@idempotent
+@idempotent(atomic=True)
 @api_view(["POST"])
 def order(request):
     Group.objects.create(name=f"order {uuid4()}")

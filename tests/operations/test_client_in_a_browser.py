@@ -42,7 +42,7 @@ def buy(site, browser):
         site.urlpatterns = [
             path("", lambda _: HttpResponse(PAGE)),
             path("login", lambda _: JsonResponse({"form": "login"})),
-            path("order", idempotent(**options)(lambda _: save() and respond())),
+            path("order", idempotent(**{"atomic": True} | options)(lambda _: save() and respond())),
         ]
         page = context.new_page()
         page.goto(f"http://127.0.0.1:{server.port}/")

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 RANDOM = "str(__import__('uuid').uuid4())"
 ATOMIC, NOT_ATOMIC = '"atomic": True', '"rerun_lost": True'
 EDITS = [
-    ("orders/views.py", "@idempotent(required=True)", ""),
+    ("orders/views.py", "@idempotent(atomic=True, required=True)", ""),
     ("refunds/tasks.py", 'key=f"refund-{pk}"', f"key={RANDOM}"),
     ("trips/tasks.py", 'raise Refused("no_room"', '    raise Refused("no_room"'),
     ("usage/tasks.py", "tenant=tenant, batch=None", "tenant=tenant"),

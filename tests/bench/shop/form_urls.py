@@ -39,11 +39,11 @@ def order_with_page(request):
 
 urlpatterns = [
     path("page/plain", login_required(order_with_page)),
-    path("page/sekali", login_required(idempotent(order_with_page))),
+    path("page/sekali", login_required(idempotent(atomic=True)(order_with_page))),
     *(
         path(f"{name}/{way}", login_required(view), {"starts_task": name == "task"})
         for name in ("row", "task")
-        for way, view in {"plain": order, "sekali": idempotent(order)}.items()
+        for way, view in {"plain": order, "sekali": idempotent(atomic=True)(order)}.items()
     ),
     *root_urls.urlpatterns,
 ]

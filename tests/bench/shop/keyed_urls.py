@@ -30,7 +30,7 @@ class StartTask(SaveRow):
 
 
 def _with_each_package(view):
-    @idempotent
+    @idempotent(atomic=True)
     class Ours(view):
         pass
 

@@ -26,7 +26,7 @@ from formtools.wizard.views import SessionWizardView
 
 from operations.api import idempotent
 
-protected = idempotent if os.environ["PROTECTED"] else lambda view: view
+protected = idempotent(atomic=True) if os.environ["PROTECTED"] else lambda view: view
 
 
 @receiver(pre_save, sender=Group)
@@ -95,7 +95,7 @@ class Apply(SessionWizardView):
         return show(self.request, " and ".join(step.cleaned_data["answer"] for step in steps))
 
 
-@method_decorator(protected, name="changeform_view")
+@method_decorator(protected, name="add_view")
 class GroupAdmin(admin.ModelAdmin):
     fields = ("name",)
 

@@ -19,7 +19,7 @@ _write_review = inspect.unwrap(storefront.write_review)
 _CART = '<p>Cart: {{ cart }}</p><form method="post">{% csrf_token %}<button>Pay</button></form>'
 
 
-@idempotent
+@idempotent(atomic=True)
 def review_with_photo(request):
     """The shop's form with an optional photo, and a count of photos that only a lease protects."""
     if request.method != "POST":
@@ -35,7 +35,7 @@ def review_with_photo(request):
     return response
 
 
-@idempotent
+@idempotent(atomic=True)
 def checkout(request):
     """Count a payment, empty the cart, and stop at the gate after the commit."""
     if request.method == "POST":

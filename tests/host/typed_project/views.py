@@ -10,17 +10,19 @@ from rest_framework.viewsets import ViewSet
 from operations.api import SubmitView, idempotent
 
 
-@idempotent
+@idempotent(atomic=True)
 class Orders(ViewSet):
     def total(self, order_id: int) -> int:
         return order_id
 
 
-@idempotent(required=True, actions=["create"], scope=lambda request: request.headers["Tenant"])
+@idempotent(
+    atomic=True, required=True, actions=["create"], scope=lambda request: request.headers["Tenant"]
+)
 class StrictOrders(Orders): ...
 
 
-@idempotent(key=lambda request: request.data["id"])
+@idempotent(atomic=True, key=lambda request: request.data["id"])
 @api_view(["POST"])
 def webhook(request: Request) -> Response:
     return Response(status=204)

@@ -218,7 +218,8 @@ from rest_framework.decorators import api_view
 def count(request):
     return HttpResponse(Group.objects.count())
 
-urlpatterns = [path("plain", count), path("keyed", idempotent(api_view(["POST"])(count)))]
+keyed = idempotent(atomic=True)(api_view(["POST"])(count))
+urlpatterns = [path("plain", count), path("keyed", keyed)]
 """
 _POSTS = """
 import django, django.test, uuid

@@ -175,7 +175,7 @@ def _form_decorator() -> None:
     from inventory.admin import ProductAdmin
     from purchases import storefront
 
-    del ProductAdmin.changeform_view
+    del ProductAdmin.add_view, ProductAdmin.change_view
     for pattern in storefront.urlpatterns:
         if pattern.callback is storefront.write_review:
             pattern.callback = inspect.unwrap(pattern.callback)

@@ -140,10 +140,10 @@ def test_a_test_can_hold_a_lease_to_see_the_409(send, locks):
     "wrap",
     [
         transaction.atomic,
-        idempotent,
+        idempotent(atomic=True),
         lambda view: in_drf(transaction.atomic(view)),
-        lambda view: idempotent(in_drf(view)),
-        lambda view: idempotent(in_drf(view, error_handlers.exception_handler)),
+        lambda view: idempotent(atomic=True)(in_drf(view)),
+        lambda view: idempotent(atomic=True)(in_drf(view, error_handlers.exception_handler)),
         lambda view: in_class(view, decorators=transaction.atomic),
     ],
 )
@@ -246,7 +246,7 @@ def test_a_request_that_has_committed_keeps_its_500(send, atomic_requests, view,
     ("wrap", "expected"),
     [
         (transaction.atomic, (503, None, False)),
-        (idempotent, (503, None, False)),
+        (idempotent(atomic=True), (503, None, False)),
         (lambda view: in_class(transaction.atomic(view)), (503, None, False)),
         (in_class, (500, None, True)),
     ],

@@ -18,7 +18,7 @@ from tests.operations.idempotent.site import closing
 KEY = "0f8fad5b-d9cb-469f-a165-70867728950e"
 INPUT = f'<input name="idempotency_key" value="{KEY}">'
 APP = NAVIGATION | {"X-Requested-With": "com.example.app"}
-keyed = idempotent(field="idempotency_key")
+keyed = idempotent(atomic=True, field="idempotency_key")
 
 
 def send(browser, headers=HTMX, **fields):
@@ -57,7 +57,7 @@ def first_click_running(browser, ending=add, sent=None, **options):
         assert may_end.wait(PATIENCE)
         return ending(request)
 
-    browser.serve(idempotent(**options)(view))
+    browser.serve(idempotent(**{"atomic": True} | options)(view))
     with ThreadPoolExecutor(8) as pool:
         try:
             pool.submit(closing, partial(browser.dropping_responses().submit, **sent))

@@ -18,12 +18,14 @@ WITHOUT_TOKEN = {"csrfmiddlewaretoken": ""}
 
 
 def function(respond, **options):
-    return lambda: idempotent(**options)(lambda request: save() and respond(request))
+    return lambda: idempotent(**{"atomic": True} | options)(
+        lambda request: save() and respond(request)
+    )
 
 
 def of_class(base=View, **methods):
     methods = {"post": lambda _self, _request: save() and HttpResponse()} | methods
-    return lambda: idempotent(type("Act", (base,), methods)).as_view()
+    return lambda: idempotent(atomic=True)(type("Act", (base,), methods)).as_view()
 
 
 def status(code):
@@ -58,7 +60,9 @@ EXITS = {
         *(NAVIGATION, {}, Unprotected.TOO_LARGE, 2),
     ),
     "no handler": (
-        lambda: idempotent(type("Act", (View,), {"dispatch": lambda _, each: add(each)})).as_view(),
+        lambda: idempotent(atomic=True)(
+            type("Act", (View,), {"dispatch": lambda _, each: add(each)})
+        ).as_view(),
         *(NAVIGATION, {}, Unprotected.IN_DISPATCH, 2),
     ),
     "in dispatch": (
@@ -88,7 +92,7 @@ def checkout(request):
 
 
 def shop(browser, view=checkout, **options):
-    browser.serve(idempotent(**options)(view), path("cart", fill_cart))
+    browser.serve(idempotent(**{"atomic": True} | options)(view), path("cart", fill_cart))
     browser.client.get("/cart?item=pen")
 
 

@@ -4,7 +4,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 from django.contrib.auth.models import Group, User
-from django.db import connections, transaction
+from django.db import connection, connections, transaction
 from django.urls import clear_url_caches, re_path
 from rest_framework import routers, serializers, viewsets
 from rest_framework.response import Response
@@ -88,6 +88,8 @@ class IdempotentSite:
     def serve(self, handler=create, *, base=Open, attributes=None, **options):
         """Serve a function of the request at every path, for every method."""
         methods = dict.fromkeys(("get", "post", "put"), lambda _, request: handler(request))
+        if not connection.settings_dict["ATOMIC_REQUESTS"]:
+            options.setdefault("atomic", True)
         view = idempotent(**options)(type("Act", (base,), methods | (attributes or {})))
         return self.route(view.as_view())
 

@@ -28,7 +28,7 @@ def serve(site, **options):
 
 
 def serve_plain_view(site, **options):
-    site.route(idempotent(**options)(lambda _: JsonResponse({"id": save().pk})))
+    site.route(idempotent(**{"atomic": True} | options)(lambda _: JsonResponse({"id": save().pk})))
 
 
 def send(site, *content, key=KEY, user=None, **meta):

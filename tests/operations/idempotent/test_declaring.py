@@ -3,6 +3,7 @@
 import pytest
 from django.db import transaction
 from django.urls import path
+from django.utils.decorators import method_decorator
 from django.views import View
 from drf_spectacular.generators import SchemaGenerator
 from drf_spectacular.utils import OpenApiParameter, extend_schema, extend_schema_view
@@ -39,17 +40,38 @@ class Async(APIView):
 )
 def test_a_wrong_use_says_what_to_write(view, options, advice):
     with pytest.raises(TypeError, match=advice):
-        idempotent(**options)(view)
+        idempotent(**{"atomic": True} | options)(view)
+
+
+BARE_USES = [
+    lambda: idempotent(create),
+    lambda: idempotent(required=True)(api_view(["POST"])(create)),
+    lambda: idempotent(type("View", (Groups,), {})),
+    lambda: method_decorator(idempotent, name="options")(type("Plain", (View,), {})),
+    lambda: idempotent(actions=["create"])(idempotent(actions=[])(type("View", (Groups,), {}))),
+]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("decorate", BARE_USES)
+def test_a_view_must_say_whether_it_wants_a_transaction(decorate):
+    with pytest.raises(TypeError, match="needs atomic=True or atomic=False"):
+        decorate()
+
+
+@pytest.mark.parametrize("decorate", BARE_USES)
+def test_atomic_requests_has_made_that_choice(atomic_requests, decorate):
+    assert callable(decorate())
 
 
 @pytest.mark.quick
 def test_a_function_is_protected(site):
-    site.route(idempotent(api_view(["POST"])(create)))
+    site.route(idempotent(atomic=True)(api_view(["POST"])(create)))
     assert (site.statuses(), saved()) == ([201, 201], 1)
 
 
 def test_subclasses_inherit_the_options_that_they_do_not_name(site):
-    @idempotent(required=True)
+    @idempotent(atomic=True, required=True)
     class Base(Open):
         def post(self, request):
             return create(request)
@@ -70,7 +92,7 @@ def test_subclasses_inherit_the_options_that_they_do_not_name(site):
 
 
 def test_actions_are_those_of_the_viewset(site):
-    site.register(idempotent(actions=["destroy"])(type("View", (Groups,), {})))
+    site.register(idempotent(atomic=True, actions=["destroy"])(type("View", (Groups,), {})))
     first, second = (site.send('{"name": "a"}', path="/groups") for _ in range(2))
     assert (first.status_code, second.status_code) == (201, 400)
     url = f"/groups/{first.json()['id']}"
@@ -78,7 +100,9 @@ def test_actions_are_those_of_the_viewset(site):
 
 
 def test_the_check_finds_a_misspelled_action(site):
-    site.register(idempotent(actions=["create", "destroy", "post"])(type("View", (Groups,), {})))
+    site.register(
+        idempotent(atomic=True, actions=["create", "destroy", "post"])(type("View", (Groups,), {}))
+    )
     assert [(each.id, "'post'" in each.msg) for each in check_views()] == [
         ("operations.E051", True)
     ]
@@ -104,12 +128,12 @@ def test_the_check_finds_a_key_that_cannot_commit_first(site, atomic_requests):
 
 @pytest.mark.quick
 def test_the_openapi_document_shows_the_header_where_it_applies(site):
-    @idempotent
+    @idempotent(atomic=True)
     class Base(Groups): ...
 
     @extend_schema(parameters=[OpenApiParameter("all")])
     @extend_schema_view(update=extend_schema(parameters=[OpenApiParameter("own")]))
-    @idempotent(actions=["create", "update", "copy"])
+    @idempotent(atomic=True, actions=["create", "update", "copy"])
     class Described(Base):
         @extend_schema(summary="Copy")
         @action(detail=False, methods=["post"])
@@ -117,7 +141,7 @@ def test_the_openapi_document_shows_the_header_where_it_applies(site):
 
     def function(**options):
         describe = extend_schema(request=GroupFields, responses=GroupFields)
-        return idempotent(**options)(describe(api_view(["POST"])(create)))
+        return idempotent(**{"atomic": True} | options)(describe(api_view(["POST"])(create)))
 
     site.register(Described)
     site.urlpatterns += [path("strict", function(required=True)), path("hook", function(key=str))]

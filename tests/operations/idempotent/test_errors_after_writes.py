@@ -65,7 +65,7 @@ def test_a_raised_error_uses_the_key_only_if_it_rolls_nothing_back(site, either_
 @pytest.mark.parametrize(("error", "status"), [(Http404, 404), (PermissionDenied, 403)])
 def test_the_duplicate_of_a_plain_views_exception_gets_its_status(site, error, status):
     site.handler403 = site.handler404 = lambda _request, **_: HttpResponse(status=status)
-    site.route(idempotent(raising_after_save(error)))
+    site.route(idempotent(atomic=True)(raising_after_save(error)))
     assert (site.statuses(key=LONG), saved()) == ([status, status], 1)
 
 

@@ -256,7 +256,8 @@ def click_twice(guest, fields, headers=NAVIGATION):
 
 @pytest.mark.parametrize("in_session", [False, True], ids=["cookie", "session"])
 @pytest.mark.parametrize(
-    ("decorator", "headers"), [(idempotent, NAVIGATION), (keyed, NAVIGATION), (keyed, HTMX)]
+    ("decorator", "headers"),
+    [(idempotent(atomic=True), NAVIGATION), (keyed, NAVIGATION), (keyed, HTMX)],
 )
 def test_each_guest_of_a_cached_page_has_her_own_form(
     guests, settings, decorator, headers, in_session
@@ -291,7 +292,7 @@ def test_a_projects_own_key_needs_no_csrf_token(guests):
 
 
 def test_a_required_key_does_not_refuse_a_guest_without_a_secret(guests):
-    first, second, _ = guests(idempotent(required=True))
+    first, second, _ = guests(idempotent(atomic=True, required=True))
     assert len(click_twice(second, hidden_fields(first.client.get("/form")))) == 2
 
 

@@ -82,7 +82,7 @@ def lazy_thanks(request):
 @pytest.mark.quick
 @pytest.mark.parametrize("options", [{}, {"field": "once"}, {"atomic": False}], ids=str)
 def test_a_page_is_repeated_for_ten_seconds(browser, options):
-    browser.serve(idempotent(**options)(thanks))
+    browser.serve(idempotent(**{"atomic": True} | options)(thanks))
     first, second = browser.submit(once="a"), browser.submit(once="a")
     assert (second.status_code, second.text, second["X-Own"], saved()) == (201, first.text, "1", 1)
     let_pass(11)
@@ -91,7 +91,9 @@ def test_a_page_is_repeated_for_ten_seconds(browser, options):
 
 @pytest.mark.parametrize("options", [{}, {"field": "once"}], ids=str)
 def test_the_form_on_that_page_can_be_sent_at_once_and_unchanged(browser, options):
-    browser.serve(idempotent(**options)(lambda request: save() and render(request, "form")))
+    browser.serve(
+        idempotent(**{"atomic": True} | options)(lambda request: save() and render(request, "form"))
+    )
     page = [browser.submit(once="a") for _ in range(2)][-1]
     assert ([is_replay(browser.submit(**hidden_fields(page))) for _ in range(2)], saved()) == (
         [False, True],
@@ -103,7 +105,7 @@ def test_middleware_and_outer_code_change_a_template_response_for_both_clicks(
     browser, settings, either_mode
 ):
     def outer(request):
-        response = idempotent(lazy_thanks)(request)
+        response = idempotent(atomic=True)(lazy_thanks)(request)
         response.context_data["title"] = response.template_name.title()
         if is_replay(response):
             response.context_data["row"].fields["name"].label += " (optional)"
@@ -120,7 +122,7 @@ def test_middleware_and_outer_code_change_a_template_response_for_both_clicks(
 
 def test_a_template_response_that_becomes_a_4xx_can_be_sent_again(browser):
     def outer(request):
-        response = idempotent(lazy_thanks)(request)
+        response = idempotent(atomic=True)(lazy_thanks)(request)
         response.status_code = 422
         return response
 
@@ -129,7 +131,9 @@ def test_a_template_response_that_becomes_a_4xx_can_be_sent_again(browser):
 
 
 def test_a_page_that_cannot_be_rendered_still_counts_once(browser):
-    browser.serve(idempotent(lambda request: save() and TemplateResponse(request, "broken")))
+    browser.serve(
+        idempotent(atomic=True)(lambda request: save() and TemplateResponse(request, "broken"))
+    )
     assert browser.submit().status_code == 500
     assert ("cannot be shown" in browser.submit().text, saved()) == (True, 1)
     let_pass(11)
@@ -178,7 +182,7 @@ def test_under_asgi_nothing_renders_the_template_of_a_dropped_click(
     rendered, is_lost = [], respond is TemplateResponse
     monkeypatch.setitem(connection.settings_dict, "CONN_MAX_AGE", 0)  # as ASGI needs it
     settings.MIDDLEWARE = [*outer, *MIDDLEWARE, MENU]
-    browser.serve(lambda request: [idempotent(view)(request) for _ in range(2)][-1])
+    browser.serve(lambda request: [idempotent(atomic=True)(view)(request) for _ in range(2)][-1])
     with ThreadPoolExecutor(1) as pool:
         pool.submit(closing, lambda: asyncio.run(hang_up(browser, has_begun, may_end))).result()
     assert [row.busy_until for row in StoredResponse.objects.all()] == [None] * 2
@@ -204,14 +208,16 @@ def test_the_next_page_shows_no_message_that_the_repeated_page_has_shown(browser
         messages.info(request, "Later")
         return response
 
-    browser.serve(idempotent(view))
+    browser.serve(idempotent(atomic=True)(view))
     browser.submit(earlier=1)
     browser.dropping_responses().submit()
     assert (browser.submit().text, browser.load()) == ("NewNew", [["Later", "info"]] * 2)
 
 
 def test_the_tokens_of_a_repeated_page_fit_a_renewed_csrf_secret(browser):
-    browser.serve(idempotent(lambda request: rotate_token(request) or render(request, "form")))
+    browser.serve(
+        idempotent(atomic=True)(lambda request: rotate_token(request) or render(request, "form"))
+    )
     browser.dropping_responses().submit()
     assert browser.submit(**hidden_fields(browser.submit())).status_code == 200
 
@@ -242,7 +248,7 @@ def test_the_policy_of_a_repeat_allows_its_script_and_its_frame(browser, setting
     settings.MIDDLEWARE = [*MIDDLEWARE, middleware, frames]
     browser.client.handler.load_middleware()
     view = xframe_options_exempt(policy(lambda request: respond(request, "script")))
-    browser.serve(idempotent(view))
+    browser.serve(idempotent(atomic=True)(view))
     first, second = browser.submit(), browser.submit()
     nonce = re.search('nonce="(.+)"', second.text)[1]
     assert (is_replay(second), "X-Frame-Options" in second) == (True, False)
@@ -265,7 +271,7 @@ def showing_secret(request):
 @pytest.mark.parametrize("fields", [{}, {"redirect": 1}], ids=["page", "redirect"])
 @pytest.mark.parametrize("headers", [{"Sec-Fetch-Mode": "navigate"}, {"HX-Request": "true"}])
 def test_a_backup_shows_nothing_of_the_result(browser, fields, headers):
-    browser.serve(idempotent(field="once")(showing_secret))
+    browser.serve(idempotent(atomic=True, field="once")(showing_secret))
     browser.dropping_responses().submit(headers, once="a", **fields)
     second = browser.submit(headers, once="a", **fields)
     assert (is_replay(second), SECRET in second.get("Location", second.text)) == (True, True)
@@ -281,7 +287,7 @@ def test_a_backup_shows_nothing_of_the_result(browser, fields, headers):
 @pytest.mark.parametrize("has_fallback", [True, False])
 def test_a_repeat_that_cannot_decrypt_its_row_does_not_run(browser, settings, has_fallback):
     guest = Browser(browser.site, is_guest=True)  # a new secret would end a user's session
-    guest.serve(idempotent(thanks))
+    guest.serve(idempotent(atomic=True)(thanks))
     guest.submit()
     old, settings.SECRET_KEY = settings.SECRET_KEY, "new"
     settings.SECRET_KEY_FALLBACKS = [old] * has_fallback
@@ -294,7 +300,7 @@ def test_a_repeat_that_cannot_decrypt_its_row_does_not_run(browser, settings, ha
 
 
 def test_pruning_deletes_a_pages_content_and_keeps_its_row(browser):
-    browser.serve(idempotent(showing_secret))
+    browser.serve(idempotent(atomic=True)(showing_secret))
     browser.submit()
     browser.submit(redirect=1)
     rows = StoredResponse.objects.order_by("created_at")
@@ -309,7 +315,7 @@ def test_pruning_deletes_a_pages_content_and_keeps_its_row(browser):
 
 
 def test_requests_calls_a_page_a_page(browser):
-    browser.serve(idempotent(thanks))
+    browser.serve(idempotent(atomic=True)(thanks))
     browser.submit()
     call_command("sekali", "requests", "find", "/act", "--json", stdout=(output := StringIO()))
     assert [each["state"] for each in json.loads(output.getvalue())] == ["page"]
@@ -318,14 +324,14 @@ def test_requests_calls_a_page_a_page(browser):
 
 @pytest.mark.parametrize(("text", "is_erased"), [(SECRET, True), ("csrf_secrets", False)])
 def test_erasing_by_text_searches_the_page_and_not_its_format(browser, text, is_erased):
-    browser.serve(idempotent(showing_secret))
+    browser.serve(idempotent(atomic=True)(showing_secret))
     browser.submit()
     call_command("erase_user", "--text", text, "--reason", "Asked", stdout=StringIO())
     assert (is_replay(browser.submit()), saved()) == (not is_erased, 1)
 
 
 def test_the_fixture_resends_a_template_response_once_it_is_rendered(browser, client):
-    browser.serve(idempotent(lazy_thanks))
+    browser.serve(idempotent(atomic=True)(lazy_thanks))
     with resend_requests() as resent:
         assert client.post("/act").context["row"]
     assert (resent, saved(), StoredResponse.objects.get().repeats) == (["POST /act"], 1, 1)

@@ -100,7 +100,7 @@ def test_each_action_of_a_viewset_is_reported(browser, caplog):
     def act(_self, _request):
         return HttpResponse()
 
-    cls = idempotent(type("Likes", (ViewSetMixin, Open), {"like": act, "share": act}))
+    cls = idempotent(atomic=True)(type("Likes", (ViewSetMixin, Open), {"like": act, "share": act}))
     for action in ("like", "share", "like"):
         browser.serve(cls.as_view({"post": action}))
         browser.submit(HTMX)
@@ -109,7 +109,7 @@ def test_each_action_of_a_viewset_is_reported(browser, caplog):
 
 
 def test_a_session_that_has_expired_is_not_blamed_on_the_view(browser, caplog):
-    browser.serve(idempotent(add))
+    browser.serve(idempotent(atomic=True)(add))
     browser.site.user.set_password("changed elsewhere")
     browser.site.user.save()
     browser.dropping_responses().submit()
@@ -135,7 +135,7 @@ def test_each_admin_is_reported_under_its_own_name(browser, caplog):
             name, (admin.ModelAdmin,), {"changeform_view": lambda _self, request: streamed(request)}
         )
         cls.changeform_view.__name__ = "changeform_view"
-        method_decorator(idempotent, name="changeform_view")(cls)
+        method_decorator(idempotent(atomic=True), name="changeform_view")(cls)
         browser.serve(cls(Group, admin.site).changeform_view)
         browser.submit()
         browser.submit()
@@ -151,7 +151,9 @@ def test_the_advice_of_the_check_keeps_a_public_get_public(browser):
         }
         return type("Comment", (View,), handlers)
 
-    browser.serve(idempotent(method_decorator(login_required, name="post")(make())).as_view())
+    browser.serve(
+        idempotent(atomic=True)(method_decorator(login_required, name="post")(make())).as_view()
+    )
     (error,) = check_views()
     assert '@method_decorator([login_required, idempotent], name="post")' in error.msg
     browser.serve(method_decorator([login_required, idempotent], name="post")(make()).as_view())

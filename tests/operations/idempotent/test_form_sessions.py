@@ -58,7 +58,7 @@ def test_a_guest_gets_her_first_session_from_the_second_click(visitor):
         return redirect("/page")
 
     guest = Browser(visitor.site, is_guest=True)
-    guest.serve(idempotent(choose))
+    guest.serve(idempotent(atomic=True)(choose))
     guest.dropping_responses().submit()
     assert (is_replay(guest.submit()), saved(), [*guest.session()]) == (True, 1, ["choice"])
 
@@ -73,7 +73,7 @@ def test_a_change_inside_a_value_and_before_the_handler_is_repeated_once(visitor
         def post(self, _request):
             return save() and redirect("/page")
 
-    visitor.serve(idempotent(Wizard).as_view(), path("cart", fill_cart))
+    visitor.serve(idempotent(atomic=True)(Wizard).as_view(), path("cart", fill_cart))
     visitor.client.get("/cart?item=pen")
     visitor.dropping_responses().submit()
     assert (is_replay(visitor.submit()), visitor.session()) == (True, {"cart": ["pen", "ink"]})
@@ -155,7 +155,7 @@ def test_a_session_in_a_cache_may_hold_what_json_cannot(site, settings):
     settings.MIDDLEWARE, settings.SESSION_SAVE_EVERY_REQUEST = MIDDLEWARE, True
     use_sessions(settings, "cache")
     browser = Browser(site)
-    browser.serve(idempotent(view), path("prepare", prepare))
+    browser.serve(idempotent(atomic=True)(view), path("prepare", prepare))
     browser.client.get("/prepare")
     assert [browser.submit().status_code for _ in range(2)] == [302, 302]
     assert (saved(), browser.client.session["cart"]) == (1, {7: (1, 2), 8: Decimal("1.5")})
@@ -172,7 +172,7 @@ def test_a_guest_gets_the_session_that_dispatch_has_made_for_her_first_click(vis
             return save() and redirect(f"/carts/{request.session.session_key}")
 
     guest = Browser(visitor.site, is_guest=True)
-    guest.serve(idempotent(AddToCart).as_view())
+    guest.serve(idempotent(atomic=True)(AddToCart).as_view())
     guest.dropping_responses().submit()
     second = guest.submit()
     assert (is_replay(second), saved()) == (True, 1)
@@ -186,7 +186,7 @@ def test_a_second_click_does_not_undo_a_logout(browser):
         request.session["seen"] = True
         if StoredResponse.objects.exists() and request.user.is_authenticated:
             browser.client.session.delete()  # in another tab, while this click waits
-        return idempotent(checkout)(request)
+        return idempotent(atomic=True)(checkout)(request)
 
     browser.serve(outer, path("cart", fill_cart))
     browser.client.get("/cart?item=pen")
@@ -216,7 +216,7 @@ def test_a_click_that_cannot_wait_for_the_session_still_gets_the_result(browser,
 
 def test_messages_in_the_session_appear_once(visitor, settings):
     settings.MESSAGE_STORAGE = "django.contrib.messages.storage.session.SessionStorage"
-    visitor.serve(idempotent(add))
+    visitor.serve(idempotent(atomic=True)(add))
     visitor.dropping_responses().submit()
     assert (is_replay(visitor.submit()), visitor.load()) == (True, [["Saved", "toast success"]])
 
@@ -267,7 +267,7 @@ def test_a_value_that_cannot_be_compared_or_copied_fails_no_request(site, settin
     def outer(request):
         request.session.setdefault("table", Awkward())
         request.session["lock"] = threading.Lock()  # which cannot even be pickled
-        response = idempotent(checkout)(request)
+        response = idempotent(atomic=True)(checkout)(request)
         del request.session["lock"]
         return response
 
@@ -305,6 +305,10 @@ def test_a_reload_without_a_stored_page_empties_the_paid_cart_but_no_later_one(
 
 def test_a_second_view_of_the_request_does_not_bring_the_cart_back(visitor):
     shop(visitor)
-    visitor.serve(lambda request: idempotent(checkout)(request) and idempotent(add)(request))
+    visitor.serve(
+        lambda request: (
+            idempotent(atomic=True)(checkout)(request) and idempotent(atomic=True)(add)(request)
+        )
+    )
     visitor.dropping_responses().submit()
     assert (is_replay(visitor.submit()), [*visitor.session()]) == (True, ["order"])

@@ -63,7 +63,7 @@ def comes_in_time(browser):
 
 
 def comes_later_without_a_key(browser):
-    browser.serve(idempotent(add))
+    browser.serve(idempotent(atomic=True)(add))
     for _ in range(5):
         browser.submit()
         let_pass(3)
@@ -114,7 +114,7 @@ def got_an_error(browser):
         transaction.set_rollback(status == 200)
         return HttpResponse(status=status)
 
-    browser.serve(idempotent(view))
+    browser.serve(idempotent(atomic=True)(view))
     assert [browser.submit().status_code for _ in range(7)] == [*statuses, 302]
 
 
@@ -162,7 +162,7 @@ def cannot_be_recognized(browser):
             browser.submit(headers, **fields)
     assert saved() == 6
     guest, statuses = Browser(browser.site, is_guest=True), iter([200, 201])
-    guest.serve(idempotent(lambda _: HttpResponse(status=next(statuses))))
+    guest.serve(idempotent(atomic=True)(lambda _: HttpResponse(status=next(statuses))))
     with on_sqlite():
         assert [guest.submit().status_code for _ in range(2)] == [200, 201]
 

@@ -33,7 +33,9 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize(("decorator", "rows"), [(idempotent, 1), (lambda view: view, 2)])
+@pytest.mark.parametrize(
+    ("decorator", "rows"), [(idempotent(atomic=True), 1), (lambda view: view, 2)]
+)
 def test_a_form_that_is_sent_twice_counts_once(browser, either_mode, decorator, rows):
     browser.serve(decorator(add))
     first, second = browser.dropping_responses().submit(name="a"), browser.submit(name="a")
@@ -105,7 +107,7 @@ def test_the_time_that_a_click_has_waited_does_not_make_it_a_new_action(browser,
 
 
 def test_after_ten_seconds_it_runs_again_and_both_requests_stay(browser, either_mode):
-    browser.serve(idempotent(add))
+    browser.serve(idempotent(atomic=True)(add))
     browser.submit()
     first = StoredResponse.objects.get().public_id
     let_pass(11)
@@ -120,7 +122,7 @@ def test_other_content_or_another_page_is_a_new_action(browser):
     def submit(name, text):
         return is_replay(browser.submit(name=name, file=SimpleUploadedFile("a.txt", text)))
 
-    browser.serve(idempotent(add))
+    browser.serve(idempotent(atomic=True)(add))
     assert [submit("a", b"1"), submit("b", b"1"), submit("a", b"2")] == [False] * 3
     assert submit("a", b"1")
     browser.load()
@@ -141,7 +143,7 @@ def test_other_content_or_another_page_is_a_new_action(browser):
     ],
 )
 def test_only_a_navigation_makes_the_token_a_key(browser, headers, rows):
-    browser.serve(idempotent(add))
+    browser.serve(idempotent(atomic=True)(add))
     assert ([browser.submit(headers).status_code for _ in range(2)], saved()) == ([302] * 2, rows)
 
 
@@ -152,7 +154,7 @@ def test_only_a_navigation_makes_the_token_a_key(browser, headers, rows):
 def test_an_upload_is_a_repeat_for_a_minute_and_a_second_for_each_20_kb(
     browser, size, seconds, is_repeat
 ):
-    browser.serve(idempotent(add))
+    browser.serve(idempotent(atomic=True)(add))
     browser.submit(file=SimpleUploadedFile("a", bytes(size)))
     let_pass(seconds)
     assert is_replay(browser.submit(file=SimpleUploadedFile("a", bytes(size)))) is is_repeat
@@ -161,7 +163,7 @@ def test_an_upload_is_a_repeat_for_a_minute_and_a_second_for_each_20_kb(
 @pytest.mark.parametrize("type", [MULTIPART_CONTENT, "application/x-www-form-urlencoded"])
 @pytest.mark.parametrize(("ignore", "rows"), [(["captcha"], 2), ([], 3)])
 def test_an_ignored_field_may_differ_between_two_clicks(browser, type, ignore, rows):
-    browser.serve(idempotent(ignore=ignore)(add))
+    browser.serve(idempotent(atomic=True, ignore=ignore)(add))
     for captcha, name in enumerate("aab"):
         fields = {"csrfmiddlewaretoken": browser.token, "name": name, "captcha": captcha}
         body = fields if type == MULTIPART_CONTENT else urlencode(fields)
@@ -174,11 +176,11 @@ def test_ignore_names_no_member_of_json_and_no_parameter_of_the_query(site):
     assert [site.send(f'{{"captcha": {n}}}').status_code for n in (1, 2)] == [201, 422]
     assert [site.send(key="2", path=f"/?captcha={n}").status_code for n in (1, 2)] == [201, 422]
     with pytest.raises(TypeError, match="ignore takes a list of names"):
-        idempotent(ignore="captcha")(add)
+        idempotent(atomic=True, ignore="captcha")(add)
 
 
 def test_a_token_from_the_cookie_is_no_key(browser):
-    browser.serve(idempotent(add))
+    browser.serve(idempotent(atomic=True)(add))
     browser.token = browser.client.cookies["csrftoken"].value
     assert ([browser.submit().status_code for _ in range(2)], saved()) == ([302] * 2, 2)
 
@@ -186,7 +188,7 @@ def test_a_token_from_the_cookie_is_no_key(browser):
 def test_a_change_of_the_session_before_the_view_is_kept_and_not_blamed_on_it(browser):
     def outer(request):
         request.session["seen"] = True
-        return idempotent(add)(request)
+        return idempotent(atomic=True)(add)(request)
 
     browser.serve(outer)
     browser.submit()
@@ -204,7 +206,7 @@ def test_a_raised_refusal_rolls_back_what_it_would_without_a_key(
         save()
         raise error
 
-    browser.serve(idempotent(view))
+    browser.serve(idempotent(atomic=True)(view))
     assert browser.submit({}).status_code == status
     kept = saved()
     assert browser.submit().status_code == status
@@ -218,7 +220,7 @@ def test_messages_keep_their_kind_and_appear_once(browser):
         messages.error(request, gettext_lazy("<i>Text</i>"))
         return redirect("/page")
 
-    browser.serve(idempotent(view))
+    browser.serve(idempotent(atomic=True)(view))
     for first in (browser.dropping_responses(), browser):
         first.token = browser.token
         first.submit()
@@ -229,7 +231,7 @@ def test_messages_keep_their_kind_and_appear_once(browser):
 
 def test_neither_the_token_nor_a_plain_hash_is_stored_or_logged(browser, caplog):
     caplog.set_level("DEBUG", "operations")
-    browser.serve(idempotent(add))
+    browser.serve(idempotent(atomic=True)(add))
     for _ in range(2):
         browser.submit(password="1234")
     row = StoredResponse.objects.values().get()
@@ -240,7 +242,7 @@ def test_neither_the_token_nor_a_plain_hash_is_stored_or_logged(browser, caplog)
 
 @pytest.mark.quick
 def test_a_field_replaces_the_token_and_the_ten_seconds(browser, settings):
-    browser.serve(idempotent(field="once")(add))
+    browser.serve(idempotent(atomic=True, field="once")(add))
     browser.submit(once="a", name="pen")
     browser.load()
     let_pass(3600)
@@ -263,7 +265,7 @@ def test_a_view_may_still_choose_its_upload_handlers(browser):
         request.upload_handlers = request.upload_handlers[1:]
         return redirect(f"/{type(request.FILES['file']).__name__}")
 
-    browser.serve(csrf_exempt(idempotent(view)))
+    browser.serve(csrf_exempt(idempotent(atomic=True)(view)))
     sent = [browser.submit(file=SimpleUploadedFile("a.txt", b"1")) for _ in range(2)]
     assert [(each.url, is_replay(each)) for each in sent] == [
         ("/TemporaryUploadedFile", False),
@@ -273,7 +275,7 @@ def test_a_view_may_still_choose_its_upload_handlers(browser):
 
 def test_a_click_whose_upload_was_cut_off_by_the_next_does_not_run(browser):
     """Django would call the view without the file, and other content would make a new action."""
-    browser.serve(idempotent(add))
+    browser.serve(idempotent(atomic=True)(add))
     fields = {"csrfmiddlewaretoken": browser.token, "file": SimpleUploadedFile("a", bytes(1000))}
     body, type = encode_multipart("line", fields), "multipart/form-data; boundary=line"
     statuses = [
@@ -293,7 +295,7 @@ def test_the_fixture_sends_a_tests_form_as_a_browser_would(browser, client):
         with request.FILES["file"]:
             return add(request)
 
-    browser.serve(idempotent(view))
+    browser.serve(idempotent(atomic=True)(view))
     with resend_requests() as resent:
         for _ in range(2):
             client.post("/act", {"name": "a", "file": SimpleUploadedFile("a.txt", b"1")})
@@ -309,7 +311,7 @@ def with_hook(hook):
         transaction.on_commit(hook)
         return add(request)
 
-    return idempotent(view)
+    return idempotent(atomic=True)(view)
 
 
 def test_the_ten_seconds_begin_after_the_hooks_of_the_view(browser, either_mode, monkeypatch):
@@ -343,7 +345,7 @@ def test_a_slow_commit_uses_none_of_them(browser, either_mode):
         let_pass(60)
         commit()
 
-    browser.serve(idempotent(add))
+    browser.serve(idempotent(atomic=True)(add))
     with mock.patch.object(connections[DEFAULT_DB_ALIAS], "commit", slow_commit):
         browser.submit()
     assert is_replay(browser.submit())
@@ -352,7 +354,7 @@ def test_a_slow_commit_uses_none_of_them(browser, either_mode):
 @pytest.mark.parametrize(("status", "is_renewed"), [(302, True), (200, False)])
 def test_each_click_renews_the_time_only_after_a_redirect(browser, monkeypatch, status, is_renewed):
     monkeypatch.setattr(forms, "REPLAY_FOR", timedelta(seconds=1000))
-    browser.serve(idempotent(lambda _: HttpResponse(status=status)))
+    browser.serve(idempotent(atomic=True)(lambda _: HttpResponse(status=status)))
     browser.submit()
     let_pass(600)
     assert is_replay(browser.submit())

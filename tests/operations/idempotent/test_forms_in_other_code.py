@@ -34,7 +34,7 @@ class WithSidebar(View):
 @pytest.fixture
 def with_sidebar(browser, settings):
     use_templates(settings, thanks="{{ sidebar }} {{ row }}")
-    browser.serve(idempotent(type("Act", (WithSidebar,), {})).as_view())
+    browser.serve(idempotent(atomic=True)(type("Act", (WithSidebar,), {})).as_view())
     return browser
 
 
@@ -49,7 +49,7 @@ def test_the_user_is_not_loaded_before_a_mixin_has_chosen_her_tenant(browser, mo
             finally:
                 tenants.clear()
 
-    @idempotent
+    @idempotent(atomic=True)
     class Act(InTenant, LoginRequiredMixin, View):
         def post(self, request):
             return add(request)
@@ -65,7 +65,7 @@ def test_a_session_that_a_new_password_has_ended_stays_empty(browser, caplog):
     session = browser.client.session
     session["address"] = "Her street"
     session.save()
-    browser.serve(idempotent(add))
+    browser.serve(idempotent(atomic=True)(add))
     browser.site.user.set_password("another")
     browser.site.user.save()
     browser.dropping_responses().submit()
@@ -85,7 +85,9 @@ def test_a_decorator_that_reads_the_context_does_not_break_the_repeat(browser, s
         seen.append((response.context_data.get("form").errors, response.context_data.get("n", 7)))
         return response
 
-    view = idempotent(lambda r: save() and TemplateResponse(r, "thanks", {"form": forms.Form()}))
+    view = idempotent(atomic=True)(
+        lambda r: save() and TemplateResponse(r, "thanks", {"form": forms.Form()})
+    )
     seen = []
     use_templates(settings, thanks="Thanks")
     browser.serve(outer)
@@ -102,14 +104,14 @@ def test_nor_the_page_of_a_click_that_could_not_wait(with_sidebar, monkeypatch):
 
 def test_such_an_error_of_the_first_click_is_still_raised(browser):
     view = type("Act", (WithSidebar,), {"post": lambda _self, request: add(request)})
-    browser.serve(idempotent(view).as_view())
+    browser.serve(idempotent(atomic=True)(view).as_view())
     assert (browser.submit().status_code, saved()) == (500, 0)
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize("is_resent", [False, True])
 def test_each_view_that_gets_one_request_runs_once(browser, is_resent):
-    @idempotent
+    @idempotent(atomic=True)
     def box(request, name):
         return HttpResponse(f"[{name} {save().pk if name in request.POST else 'empty'}]")
 
@@ -123,7 +125,7 @@ def test_each_view_that_gets_one_request_runs_once(browser, is_resent):
     assert (page.startswith("[a empty][b "), saved()) == (True, 1)
 
 
-@idempotent(field="once")
+@idempotent(atomic=True, field="once")
 def add_to_cart(request, place):
     save()
     response = redirect("/cart")
@@ -143,21 +145,25 @@ def no_waiting(monkeypatch):
 @pytest.mark.usefixtures("no_waiting")
 @pytest.mark.parametrize("place", ["session", "cookie", "database"])
 def test_another_view_runs_after_a_redirect(browser, place):
-    browser.serve(lambda request: add_to_cart(request, place) and idempotent(add)(request))
+    browser.serve(
+        lambda request: add_to_cart(request, place) and idempotent(atomic=True)(add)(request)
+    )
     first, second = browser.dropping_responses().submit(), browser.submit()
     assert (first.url.startswith("/rows/"), second.url, saved()) == (True, first.url, 2)
     assert browser.session() == ({"items": 1} if place == "session" else {})
 
 
 def test_two_views_of_one_name_are_told_apart(browser):
-    one, other = (idempotent(lambda _, to=to: save() and redirect(to)) for to in ("/a", "/b"))
+    one, other = (
+        idempotent(atomic=True)(lambda _, to=to: save() and redirect(to)) for to in ("/a", "/b")
+    )
     browser.serve(lambda request: one(request) and other(request))
     assert ([browser.submit().url for _ in range(2)], saved()) == (["/b"] * 2, 2)
 
 
 @pytest.mark.usefixtures("no_waiting")
 def test_a_scripts_key_runs_only_the_first_view_as_a_key_in_a_header_does(browser):
-    checkout = idempotent(field="once")(add)
+    checkout = idempotent(atomic=True, field="once")(add)
     browser.serve(lambda request: add_to_cart(request, "session") and checkout(request))
     assert [browser.submit(HTMX, once="a").url for _ in range(2)] == ["/cart"] * 2
     assert (saved(), browser.session()) == (1, {"items": 1})
@@ -185,7 +191,7 @@ def test_a_view_that_a_navigation_calls_for_each_item_runs_once_for_each(
 
 @pytest.mark.parametrize("has_context", [True, False])
 def test_the_context_of_a_repeat_has_only_the_views_names(browser, settings, has_context):
-    @idempotent
+    @idempotent(atomic=True)
     def view(request):
         context = {"rows": Group.objects.all(), "object": None}
         return TemplateResponse(request, "thanks", context if has_context else None)
@@ -218,7 +224,7 @@ def only_once(error):
 
 
 def around_post(before=lambda: None, after=lambda: None):
-    @idempotent
+    @idempotent(atomic=True)
     class Act(View):
         def dispatch(self, request):
             before()
@@ -259,7 +265,10 @@ def test_a_view_that_is_rolled_back_and_retried_counts_once(
     browser, either_mode, is_class, rollbacks
 ):
     act = type("Act", (View,), {"post": lambda _self, request: add(request)})
-    view, rollbacks = idempotent(act).as_view() if is_class else idempotent(add), iter(rollbacks)
+    view, rollbacks = (
+        idempotent(atomic=True)(act).as_view() if is_class else idempotent(atomic=True)(add),
+        iter(rollbacks),
+    )
 
     def retrying(request):
         while True:
@@ -276,13 +285,16 @@ def test_a_view_that_is_rolled_back_and_retried_counts_once(
 @pytest.mark.quick
 def test_a_view_that_is_retried_after_a_5xx_counts_once(browser):
     statuses = iter([503, 200, 200])
-    view = idempotent(lambda _: save() and HttpResponse(status=next(statuses)))
+    view = idempotent(atomic=True)(lambda _: save() and HttpResponse(status=next(statuses)))
     browser.serve(lambda r: first if (first := view(r)).status_code < 500 else view(r))
     assert ([browser.submit().status_code for _ in range(2)], saved()) == ([200, 200], 1)
 
 
 def test_a_view_with_other_arguments_is_no_retry(browser):
-    view, rollbacks = idempotent(lambda _, to: save() and redirect(to)), iter([True, False])
+    view, rollbacks = (
+        idempotent(atomic=True)(lambda _, to: save() and redirect(to)),
+        iter([True, False]),
+    )
 
     def both(request):
         with transaction.atomic():

@@ -11,8 +11,10 @@ from django.utils.decorators import method_decorator
 from django.views.decorators.http import etag
 from rest_framework.response import Response
 
+from locks import Lease
+from operations.controls import unknown_outcomes
 from tests.lab.waiting import wait_until
-from tests.operations.idempotent.site import Open, elsewhere, save, saved
+from tests.operations.idempotent.site import Open, code_of, elsewhere, save, saved
 
 pytestmark = pytest.mark.slow
 
@@ -61,6 +63,33 @@ def test_above_read_committed_the_snapshot_is_older_than_the_view(site):
         assert without_and_with_key(site) == [200, 404]
     finally:
         connection.close()
+
+
+@pytest.mark.parametrize(
+    ("level", "atomic", "status"),
+    [
+        ("repeatable read", True, 500),
+        ("serializable", True, 500),
+        ("repeatable read", False, 201),
+        ("read committed", True, 201),
+    ],
+)
+def test_a_lease_that_is_newer_than_the_snapshot_is_refused(site, locks, level, atomic, status):
+    def handler(_request):
+        with Lease("account", ttl=600), transaction.atomic():
+            save()
+        return Response(status=201)
+
+    site.serve(handler, atomic=atomic)
+    execute(f"SET default_transaction_isolation = '{level}'")
+    try:
+        assert site.send(key=None).status_code == 201
+        response = site.send()
+    finally:
+        connection.close()
+    assert (response.status_code, saved()) == (status, 1 + (status == 201))
+    if status == 500:
+        assert "atomic=False), or set" in str(response.exc_info[1])
 
 
 @pytest.mark.parametrize("has_savepoint", [False, True])
@@ -130,19 +159,35 @@ def transaction_middleware(get_response):
 
 def test_a_view_without_a_transaction_fails_in_that_of_a_middleware(site, settings):
     settings.MIDDLEWARE = [f"{__name__}.transaction_middleware"]
-    site.route(transaction.non_atomic_requests(site.serve()))
+    site.serve(atomic=False)
     assert without_and_with_key(site) == [201, 500]
 
 
-def test_a_second_database_can_fail_after_the_response_was_stored(site, atomic_requests):
+@pytest.fixture
+def second(site, atomic_requests):
+    connections.settings["second"] = dict(connection.settings_dict)
+    yield
+    connections["second"].close()
+    del connections["second"], connections.settings["second"]
+
+
+def test_a_success_is_withdrawn_if_a_second_database_refuses_its_commit(site, second):
     def handler(_request):
         User.groups.through.objects.using("second").create(user_id=0, group_id=0)
         return Response(status=201)
 
     site.serve(handler)
-    connections.settings["second"] = dict(connection.settings_dict)
-    try:
-        assert site.statuses() == [500, 201]
-    finally:
-        connections["second"].close()
-        del connections["second"], connections.settings["second"]
+    assert site.send().status_code == 500
+    assert code_of(site.send()) == (409, "outcome_unknown")
+    assert unknown_outcomes.summary().number == 1
+
+
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_a_success_stays_if_a_second_database_ends_as_the_view_wants(site, second, rolls_back):
+    def handler(_request):
+        Group.objects.using("second").create(name="row")
+        transaction.set_rollback(rolls_back, using="second")
+        return Response(status=201)
+
+    site.serve(handler)
+    assert (site.statuses(), saved()) == ([201, 201], int(not rolls_back))

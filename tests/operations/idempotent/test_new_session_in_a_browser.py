@@ -48,7 +48,7 @@ def test_she_orders_once_and_is_logged_in(browser, site, url, is_protected):
         return save() and redirect("/thanks")
 
     site.urlpatterns = [
-        path("buy", idempotent(buy) if is_protected else buy),
+        path("buy", idempotent(atomic=True)(buy) if is_protected else buy),
         path("", render, {"template_name": "form"}),
         path("thanks", render, {"template_name": "thanks"}),
     ]

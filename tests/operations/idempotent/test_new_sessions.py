@@ -114,7 +114,7 @@ def test_a_reload_of_the_waiting_page_gets_it_for_an_hour(
 
 @pytest.mark.parametrize("guest", ["db", "cache"], indirect=True)
 def test_a_second_click_does_not_bring_back_a_session_that_has_ended(guest):
-    guest.serve(idempotent(buy_and_log_in))
+    guest.serve(idempotent(atomic=True)(buy_and_log_in))
     first = guest.dropping_responses()
     first.submit()
     first.client.session.delete()
@@ -124,19 +124,24 @@ def test_a_second_click_does_not_bring_back_a_session_that_has_ended(guest):
 @pytest.mark.parametrize("guest", ["signed_cookies"], indirect=True)
 def test_the_second_click_of_a_logout_logs_out(guest):
     user = Browser(guest.site)
-    user.serve(idempotent(lambda request: logout(request) or add(request)))
+    user.serve(idempotent(atomic=True)(lambda request: logout(request) or add(request)))
     user.dropping_responses().submit()
     assert (is_replay(user.submit()), is_logged_in(user), saved()) == (True, False, 1)
 
 
 def test_a_later_view_of_the_request_knows_the_new_user(guest):
-    guest.serve(lambda request: idempotent(buy_and_log_in)(request) and idempotent(add)(request))
+    guest.serve(
+        lambda request: (
+            idempotent(atomic=True)(buy_and_log_in)(request)
+            and idempotent(atomic=True)(add)(request)
+        )
+    )
     guest.dropping_responses().submit()
     assert (is_replay(guest.submit()), saved(), is_logged_in(guest)) == (True, 2, True)
 
 
 def test_the_fixture_resends_a_login_without_a_warning(guest, recwarn):
-    guest.serve(idempotent(buy_and_log_in))
+    guest.serve(idempotent(atomic=True)(buy_and_log_in))
     with resend_requests(review=True) as resent:
         guest.submit({})
     assert (resent, saved(), is_logged_in(guest)) == (["POST /act"], 1, True)

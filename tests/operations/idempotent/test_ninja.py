@@ -55,7 +55,7 @@ def create(request, given: Given):
 def serve(site):
     def serve(auth=None, around=lambda function: function):
         api, router = NinjaAPI(auth=auth or AsUser()), Router()
-        router.post("/act", response=Shown)(around(idempotent(create)))
+        router.post("/act", response=Shown)(around(idempotent(atomic=True)(create)))
         api.add_router("", router)
         api.add_exception_handler(
             IntegrityError, lambda request, _: api.create_response(request, {}, status=409)
@@ -122,4 +122,4 @@ def test_ninjas_test_client_sends_keys_and_works_with_the_fixture(serve, kind):
 
 def test_above_ninjas_decorator_it_is_refused():
     with pytest.raises(TypeError, match=r"below @api\.post"):
-        idempotent(Router().post("/act")(lambda request: request.path))
+        idempotent(atomic=True)(Router().post("/act")(lambda request: request.path))

@@ -42,12 +42,12 @@ def _controller(site, settings):
     @api_controller(auth=AsUser(), permissions=[IsActive])
     class Rows:
         @route.post("/act", response=Shown)
-        @idempotent
+        @idempotent(atomic=True)
         def add(self, given: Given):
             return save(given.label)
 
         @route.post("/own/{int:number}")
-        @idempotent(required=True)
+        @idempotent(atomic=True, required=True)
         def with_request(self, request, number: int):
             return [save().pk, request.auth.username, number]
 
@@ -94,10 +94,10 @@ def test_each_wrong_place_names_the_right_one(site):
 
     for wrong in (Rows.add, Rows, api_controller(Rows)):
         with pytest.raises(TypeError, match=r"below @route\.post"):
-            idempotent(wrong)
+            idempotent(atomic=True)(wrong)
 
     class Plain(View):
-        @idempotent
+        @idempotent(atomic=True)
         def post(self, _request): ...
 
     site.route(Plain.as_view())

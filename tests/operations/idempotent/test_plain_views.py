@@ -43,14 +43,14 @@ def subclass(base, **attributes):
 
 
 VIEWS = {
-    "function": lambda **options: idempotent(**options)(create),
-    "class": lambda **options: idempotent(**options)(subclass(Create)).as_view(),
-    "own transaction": lambda **options: idempotent(**options)(
+    "function": lambda **options: idempotent(**{"atomic": True} | options)(create),
+    "class": lambda **options: idempotent(**{"atomic": True} | options)(subclass(Create)).as_view(),
+    "own transaction": lambda **options: idempotent(**{"atomic": True} | options)(
         subclass(InOwnTransaction)
     ).as_view(),
-    "handler": lambda **options: method_decorator(idempotent(**options), name="post")(
-        subclass(Create)
-    ).as_view(),
+    "handler": lambda **options: method_decorator(
+        idempotent(**{"atomic": True} | options), name="post"
+    )(subclass(Create)).as_view(),
 }
 
 
@@ -79,19 +79,19 @@ def test_the_options_are_the_same(site, make):
     assert site.send(key=None).status_code == 201
 
 
-def test_a_failure_rolls_back_and_a_marked_view_has_no_transaction(site):
+def test_a_failure_rolls_back_only_in_an_atomic_view(site):
     def fail(_request):
         save()
         return HttpResponse(status=503)
 
-    site.route(idempotent(fail))
+    site.route(idempotent(atomic=True)(fail))
     assert (site.statuses(key="k" * 32), saved()) == ([503, 503], 0)
-    site.route(transaction.non_atomic_requests(idempotent(fail)))
+    site.route(transaction.non_atomic_requests(idempotent(atomic=False)(fail)))
     assert (site.statuses(key="k" * 32), saved()) == ([503, 409], 1)
 
 
 def test_a_mixin_checks_a_repeat_too(browser):
-    @idempotent
+    @idempotent(atomic=True)
     class Add(UserPassesTestMixin, CreateView):
         model, fields, success_url = Group, ["name"], "/rows/{id}"
 
@@ -105,16 +105,18 @@ def test_a_mixin_checks_a_repeat_too(browser):
 
 
 def test_a_form_belongs_to_its_user(browser):
-    browser.serve(login_required(idempotent(add)))
+    browser.serve(login_required(idempotent(atomic=True)(add)))
     browser.submit()
     browser.client.force_login(User.objects.create(username="other"))
     assert (browser.submit().status_code, saved()) == (302, 2)
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize(("decorator", "status"), [(idempotent, 302), (lambda view: view, 200)])
+@pytest.mark.parametrize(
+    ("decorator", "status"), [(idempotent(atomic=True), 302), (lambda view: view, 200)]
+)
 def test_the_admins_save_counts_once(browser, decorator, status):
-    @method_decorator(decorator, name="changeform_view")
+    @method_decorator(decorator, name="add_view")
     class Groups(admin.ModelAdmin):
         def render_change_form(self, *_args, **_kwargs):
             return HttpResponse("That name exists.")
@@ -142,12 +144,12 @@ async def later(_request): ...
         (Create.as_view(), {}, "above your own class"),
         (CreateView, {}, "above your own class"),
         (Create.post, {}, "above its class"),
-        (admin.ModelAdmin, {}, 'name="changeform_view"'),
+        (admin.ModelAdmin, {}, 'name="change_view"'),
     ],
 )
 def test_a_wrong_place_is_refused_at_once(view, options, advice):
     with pytest.raises(TypeError, match=advice):
-        idempotent(**options)(view)
+        idempotent(**{"atomic": True} | options)(view)
 
 
 def on(name, base, *decorators):
@@ -157,11 +159,14 @@ def on(name, base, *decorators):
 @pytest.mark.parametrize(
     ("view", "advice"),
     [
-        (api_view(["POST"])(idempotent(create)), "above @api_view"),
-        (on("dispatch", subclass(Open, post=Create.post), idempotent), "above @api_view"),
-        (on("post", subclass(Open, post=Create.post), idempotent), "above @api_view"),
-        (on("dispatch", Create, idempotent), "above the class"),
-        (on("dispatch", Create, idempotent, transaction.atomic), "above the class"),
+        (api_view(["POST"])(idempotent(atomic=True)(create)), "above @api_view"),
+        (
+            on("dispatch", subclass(Open, post=Create.post), idempotent(atomic=True)),
+            "above @api_view",
+        ),
+        (on("post", subclass(Open, post=Create.post), idempotent(atomic=True)), "above @api_view"),
+        (on("dispatch", Create, idempotent(atomic=True)), "above the class"),
+        (on("dispatch", Create, idempotent(atomic=True), transaction.atomic), "above the class"),
     ],
 )
 def test_another_wrong_place_fails_the_check_and_each_request(site, view, advice):
@@ -176,7 +181,9 @@ def test_another_wrong_place_fails_the_check_and_each_request(site, view, advice
 
 def test_the_check_finds_an_access_check_that_a_repeat_would_skip(site):
     site.route(
-        idempotent(method_decorator(login_required, name="post")(subclass(Create))).as_view()
+        idempotent(atomic=True)(
+            method_decorator(login_required, name="post")(subclass(Create))
+        ).as_view()
     )
     assert [each.id for each in check_views()] == ["operations.E052"]
 

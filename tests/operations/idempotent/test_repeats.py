@@ -45,7 +45,7 @@ MISSING = 400, "idempotency_key_missing"
 
 @pytest.mark.quick
 def test_each_unsafe_action_of_a_viewset_runs_once(site, either_mode):
-    @idempotent
+    @idempotent(atomic=True)
     class View(Groups):
         @action(detail=True, methods=["post"])
         def copy(self, _request, pk):
@@ -291,7 +291,11 @@ def test_with_drfs_handler_an_error_is_a_problem_that_advises_no_new_key(site):
 
 
 def test_the_browsable_api_is_repeated(site):
-    site.register(idempotent(type("View", (Groups,), {"renderer_classes": [BrowsableAPIRenderer]})))
+    site.register(
+        idempotent(atomic=True)(
+            type("View", (Groups,), {"renderer_classes": [BrowsableAPIRenderer]})
+        )
+    )
     first, repeat = (site.send('{"name": "row"}', path="/groups") for _ in range(2))
     assert (first.status_code, repeat.content, saved()) == (201, first.content, 1)
 

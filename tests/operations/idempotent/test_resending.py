@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.quick
 def test_each_success_is_sent_again_and_the_test_sees_the_first(site, either_mode):
-    site.register(idempotent(type("View", (Groups,), {})))
+    site.register(idempotent(atomic=True)(type("View", (Groups,), {})))
     with resend_requests() as resent:
         first, refused = (site.send('{"name": "row"}', path="/groups", key=None) for _ in range(2))
         site.send(path="/groups", method="GET", key=None)
@@ -26,7 +26,7 @@ def test_each_success_is_sent_again_and_the_test_sees_the_first(site, either_mod
 
 
 def test_it_works_with_a_request_factory_in_a_test_case(db):
-    view = idempotent(type("View", (Groups,), {"permission_classes": []}))
+    view = idempotent(atomic=True)(type("View", (Groups,), {"permission_classes": []}))
     with resend_requests() as resent:
         request = APIRequestFactory().post("/groups", {"name": "row"})
         assert view.as_view({"post": "create"})(request).data["name"] == "row"

@@ -123,7 +123,7 @@ def test_a_test_case_that_runs_the_hooks_gets_the_warning(
 ):
     hook = partial(declare().delay)
 
-    @idempotent
+    @idempotent(atomic=True)
     class Publish(Open):
         def post(self, _request):
             transaction.on_commit(hook)

@@ -96,7 +96,7 @@ def test_a_malformed_body_gets_its_parse_error_and_not_a_missing_key(site):
     assert "JSON parse error" in site.send('{"once": "a",', key=None).json()["detail"]
     for body in ("{}", ""):
         assert code_of(site.send(body, key=None)) == (400, "idempotency_key_missing")
-    site.route(idempotent(required=True, field="once")(lambda _: HttpResponse()))
+    site.route(idempotent(atomic=True, required=True, field="once")(lambda _: HttpResponse()))
     assert code_of(site.send('{"once": "a",', key=None)) == (400, "malformed_body")
 
 
@@ -119,7 +119,7 @@ def test_a_required_key_may_be_in_any_place(site):
 )
 def test_wrong_options_are_refused(options):
     with pytest.raises(TypeError, match=r"header|field"):
-        idempotent(**options)(type("View", (Open,), {}))
+        idempotent(**{"atomic": True} | options)(type("View", (Open,), {}))
 
 
 def test_the_fixture_leaves_requests_with_such_keys_alone(site):

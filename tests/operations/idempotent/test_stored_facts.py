@@ -72,7 +72,7 @@ def test_a_first_request_has_two_statements_and_a_hot_update(site):
     ],
 )
 def test_the_stored_path_has_no_secret(site, route, sent, stored):
-    view = idempotent(type("View", (Open,), {"post": lambda *_, **__: Response()}))
+    view = idempotent(atomic=True)(type("View", (Open,), {"post": lambda *_, **__: Response()}))
     site.urlpatterns = [path(route, view.as_view())]
     clear_url_caches()
     assert site.send(path=sent).status_code == 200

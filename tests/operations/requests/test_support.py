@@ -150,7 +150,7 @@ def test_the_link_of_a_user_selects_only_that_user(chief, column):
 def test_a_form_shows_the_key_of_its_field(site, chief):
     with override_settings(ROOT_URLCONF=site, MIDDLEWARE=MIDDLEWARE):
         browser = Browser(site)
-        browser.serve(idempotent(field="key")(add))
+        browser.serve(idempotent(atomic=True, field="key")(add))
         assert browser.submit().status_code == browser.submit(key="form-7").status_code == 302
     assert listed(chief) == ["form-7", "Form"]
     assert re.findall(r"\(form\)|form-\w+", run("find", "/act")[0]) == ["form-7", "(form)"]

@@ -23,7 +23,9 @@ from operations.api import idempotent
 
 
 def view(status, **options):
-    return idempotent(**options)(api_view(["POST"])(lambda _request: Response({}, status)))
+    return idempotent(**{"atomic": True} | options)(
+        api_view(["POST"])(lambda _request: Response({}, status))
+    )
 
 
 settings.ROOT_URLCONF = __name__

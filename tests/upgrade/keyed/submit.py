@@ -29,7 +29,7 @@ def order(request):
     return HttpResponse("Thanks") if request.path == "/script" else redirect("/thanks")
 
 
-@idempotent
+@idempotent(atomic=True)
 def order_with_page(request):
     order(request)
     return TemplateResponse(request, engines["django"].from_string("{{ text }}"), {"text": "a"})
@@ -46,8 +46,11 @@ settings.TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplat
 settings.ROOT_URLCONF = __name__
 urlpatterns = [
     path("page", around_page),
-    path("token", idempotent(order)),
-    *(path(name, idempotent(field="once")(order)) for name in ("field", "app", "script")),
+    path("token", idempotent(atomic=True)(order)),
+    *(
+        path(name, idempotent(atomic=True, field="once")(order))
+        for name in ("field", "app", "script")
+    ),
 ]
 
 client = Client()

@@ -48,7 +48,7 @@ def bill(): ...
 
 def view(*authenticators, **options):
     respond = authentication_classes(authenticators)(lambda _request: Response({}, 201))
-    return idempotent(**options)(api_view(["POST"])(respond))
+    return idempotent(**{"atomic": True} | options)(api_view(["POST"])(respond))
 
 
 settings.ROOT_URLCONF = __name__

@@ -38,7 +38,7 @@ def revoke_ok(request, pk):
     return HttpResponse()
 
 
-@idempotent
+@idempotent(atomic=True)
 def idempotent_ok(request, pk):
     Item.objects.get_or_create(order_id=pk)
     return HttpResponse()

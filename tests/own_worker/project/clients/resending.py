@@ -14,7 +14,7 @@ from clients.tasks import look
 from operations.api import idempotent
 
 
-@idempotent(scope=lambda request: request.tenant)
+@idempotent(atomic=True, scope=lambda request: request.tenant)
 @api_view(["POST"])
 def create(_request):
     Group.objects.create(name="row")

@@ -10,7 +10,7 @@ urlpatterns = []
 if MINOR >= 10:
     from operations.api import idempotent
 
-    @idempotent()
+    @idempotent(atomic=True)
     @api_view(["POST"])
     def order(request):
         effect("order")
