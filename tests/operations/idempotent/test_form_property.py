@@ -164,7 +164,7 @@ def twice(story, key):
         return story.respond(request)
 
     def click(browser, serve):
-        serve(idempotent(**story.options)(view))
+        serve(idempotent(atomic=True, **story.options)(view))
         dropping = browser.dropping_responses()
         with ThreadPoolExecutor(2) as pool:
             first = pool.submit(closing, lambda: dropping.submit(once=key))

@@ -155,8 +155,8 @@ def test_the_advice_of_the_check_keeps_a_public_get_public(browser):
         idempotent(atomic=True)(method_decorator(login_required, name="post")(make())).as_view()
     )
     (error,) = check_views()
-    assert '@method_decorator([login_required, idempotent], name="post")' in error.msg
-    browser.serve(method_decorator([login_required, idempotent], name="post")(make()).as_view())
+    assert '@method_decorator([login_required, idempotent(...)], name="post")' in error.msg
+    browser.serve(method_decorator([login_required, idempotent(...)], name="post")(make()).as_view())
     assert (check_views(), [is_replay(browser.submit()) for _ in range(2)]) == ([], [False, True])
     assert Browser(browser.site, is_guest=True).client.get("/act").status_code == 200
 
