@@ -156,7 +156,8 @@ def test_the_advice_of_the_check_keeps_a_public_get_public(browser):
     )
     (error,) = check_views()
     assert '@method_decorator([login_required, idempotent(...)], name="post")' in error.msg
-    browser.serve(method_decorator([login_required, idempotent(...)], name="post")(make()).as_view())
+    protect = method_decorator([login_required, idempotent(atomic=True)], name="post")
+    browser.serve(protect(make()).as_view())
     assert (check_views(), [is_replay(browser.submit()) for _ in range(2)]) == ([], [False, True])
     assert Browser(browser.site, is_guest=True).client.get("/act").status_code == 200
 
