@@ -16,6 +16,11 @@ def needs_own_broker() -> bool:
     return not deployments.applications or bool(registry.queues() and not selection.application())
 
 
+def uses_broker_url() -> bool:
+    """Return whether wake-ups go to ``SEKALI_BROKER_URL``, which may be Celery's broker too."""
+    return needs_own_broker() or bool(registry.queues() and conf.is_given("BROKER_URL"))
+
+
 def uses_cache() -> bool:
     """Return whether the project has declared a cache entry."""
     return bool(definitions)

@@ -63,6 +63,7 @@ class Stack:
             "STRIPE_API_BASE": f"{self.sandbox_url}/gateway",
             **(env or {}),
         }
+        self.is_closed = False
         self.sandbox = self.process(
             platform_commands.sandbox(
                 self.env, self._sandbox_port, self.directory / "sandbox.sqlite3"
@@ -218,6 +219,7 @@ class Stack:
 
     def close(self) -> None:
         """Kill what still runs."""
+        self.is_closed = True
         for process in reversed(self.processes):
             process.discard()
         self.lab.returned_ports.append(self._sandbox_port)

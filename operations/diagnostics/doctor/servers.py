@@ -20,7 +20,12 @@ from locks.sentinel import client_for, place_of
 from operations.broker import get_broker
 from operations.celery.calls import connections
 from operations.controls import workers
-from operations.controls.needed_servers import needs_own_broker, uses_cache, uses_redis
+from operations.controls.needed_servers import (
+    needs_own_broker,
+    uses_broker_url,
+    uses_cache,
+    uses_redis,
+)
 from operations.diagnostics.checks import TAGS
 from operations.diagnostics.doctor.finding import BROKER, DATABASE, Finding
 from sekali.conf import conf
@@ -146,10 +151,10 @@ def check_role() -> Iterator[Finding]:
 
 
 def check_broker() -> Iterator[Finding]:
-    """Check that all brokers accept messages, and that Sekali's own broker doesn't evict them."""
+    """Check that all brokers accept messages, and that ``SEKALI_BROKER_URL`` evicts none."""
     for address, reason in connections.refusing_brokers():
         yield _refuses_writes(f"The broker {address}", reason)
-    if not needs_own_broker():
+    if not uses_broker_url():
         return
     get_broker().ping()
     if not _is_broker_redis():
@@ -157,7 +162,7 @@ def check_broker() -> Iterator[Finding]:
     with client_for(conf.BROKER_URL, socket_timeout=2, socket_connect_timeout=2) as client:
         policy = _memory(client).get("maxmemory_policy")
         reason = connections.why_no_writes(client)
-    if reason:
+    if reason and needs_own_broker():  # the project's brokers are reported above
         yield _refuses_writes("Sekali's own broker", reason)
     if policy is None:
         yield Finding(
@@ -256,7 +261,7 @@ def check_clocks() -> Iterator[Finding]:
     clocks = {"PostgreSQL": _database_time}
     if conf.LOCKS_URL and uses_redis() and not is_in_memory(conf.LOCKS_URL):
         clocks["the lease server"] = _lease_server_time
-    if needs_own_broker() and _is_broker_redis():
+    if uses_broker_url() and _is_broker_redis():
         clocks["the broker"] = _broker_time
     for server, read in clocks.items():
         read()  # connect first, so that connecting is not part of the measurement

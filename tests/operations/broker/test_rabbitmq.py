@@ -11,7 +11,6 @@ from django.utils import timezone
 from deploy.local.ports import HOST
 from operations.broker import BrokerUnavailable, get_broker
 from operations.broker.interface import Broker
-from operations.broker.messages import queue_name
 from operations.diagnostics.doctor.servers import check_broker
 from operations.models import Operation
 from operations.states.messages import Envelope
@@ -56,11 +55,10 @@ def test_a_kept_connection_that_the_broker_has_closed_is_replaced(rabbit, broker
 
 def test_sekalis_own_application_has_quorum_queues(rabbit, stack):
     """A classic queue would be unavailable while its node is down."""
-    with rabbit.connect() as connection:
-        start(stack, "--queues=guest.long", SEKALI_BROKER_URL=rabbit.url)
-        assert run("guest.long").state == "done"
-        with pytest.raises(PreconditionFailed, match="quorum"):
-            connection.channel().queue_declare(queue_name("guest.long"), durable=True)
+    start(stack, "--queues=guest.long", SEKALI_BROKER_URL=rabbit.url)
+    assert run("guest.long").state == "done"
+    with pytest.raises(PreconditionFailed, match="quorum"):
+        declare(rabbit, "guest.long")
 
 
 @pytest.mark.django_db(transaction=True)

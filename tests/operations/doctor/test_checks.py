@@ -121,11 +121,11 @@ def test_a_problem_is_found_and_only_then(
 
 
 @pytest.mark.parametrize("is_task", [True, False])
-def test_a_project_with_only_celery_tasks_needs_no_sekali_worker(monkeypatch, is_task):
+def test_a_project_with_only_celery_tasks_needs_no_worker_for_operations(monkeypatch, is_task):
     kind = replace(registry.get("scripted.local"), task=Mock() if is_task else None)
     monkeypatch.setattr(registry, "_kinds", {kind.name: kind})
     (found,) = work.check_workers()
-    assert ("sekali_worker" in found.action) != is_task
+    assert ("operations" in found.problem) != is_task
     assert [health.has_worker for health in examine_kinds()] == [is_task]
 
 
@@ -143,12 +143,12 @@ def test_a_process_that_finishes_nothing_is_found_unless_its_kinds_are_that_slow
     for number in range(2):
         claim(accept(publish=False))
         Operation.objects.filter(state="running").exclude(claimed_by__contains="frozen").update(
-            claimed_by=f"frozen@host/7.1#{number}"
+            claimed_by=f"frozen@host/7.turn{number}#1"
         )
     assert not list(work.check_progress())
     Operation.objects.update(started_at=Now() - timedelta(minutes=2))
     (found,) = work.check_progress()
-    assert ("frozen@host/7.1 has held 2 claims" in found.problem, found.advice) == (True, False)
+    assert ("frozen@host/7 has held 2 claims" in found.problem, found.advice) == (True, False)
     Attempt.objects.update(started_at=Now() - timedelta(minutes=5))
     assert not list(work.check_progress())
 

@@ -28,7 +28,7 @@ pytestmark = [
     pytest.mark.usefixtures("own_kinds", "database", "locks", "broker", "cache_server"),
 ]
 OVERVIEW = "/admin/operations/overview/"
-FOR_OTHER_SERVERS = ["broker", "queues", "cache", "servers", "clocks"]
+FOR_OTHER_SERVERS = ["broker", "cache", "servers", "clocks"]
 
 
 @pytest.fixture
@@ -133,7 +133,7 @@ def test_the_overview_asks_neither_the_broker_nor_the_cache(admin_client, broker
     broker.kill()
     cache_server.kill()
     assert "Cannot check" not in read(admin_client, OVERVIEW)
-    for name in ("broker", "queues", "cache", "clocks"):
+    for name in ("broker", "cache", "clocks"):
         assert "Cannot check" in dict(examine([name]))[name][0].problem
 
 
@@ -141,7 +141,7 @@ def test_the_overview_reports_a_lease_server_that_is_down_once(admin_client, loc
     locks.kill()
     page = read(admin_client, OVERVIEW)
     assert re.findall("Cannot check (.*?):", page) == ["leases"]
-    assert set(left_out(page)) == {*FOR_OTHER_SERVERS, "settings", "dependencies", "connections"}
+    assert set(left_out(page)) == {*FOR_OTHER_SERVERS, "settings", "dependencies"}
 
 
 def test_the_overview_names_leases_that_are_too_slow_to_find(admin_client, monkeypatch):

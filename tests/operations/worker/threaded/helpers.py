@@ -21,14 +21,14 @@ def start(stack, *arguments, processes=1, **env):
     command = platform_commands.manage(env, "sekali_worker", "-c", str(processes), *arguments)
     worker = stack.process(command, lambda it: "ready." in it.output())
     stack.workers.append(worker)
-    _supervised[:] = [worker] if "--threads" in arguments else []
+    _supervised[:] = [(stack, worker)] if "--threads" in arguments else []
     return worker.start()
 
 
 def supervise():
     """Start the latest worker with threads again if it has failed, as a supervisor does."""
-    for worker in _supervised:
-        if not worker.is_running and worker.returncode:
+    for stack, worker in _supervised:
+        if worker.returncode and not stack.is_closed:
             worker.discard()
             worker.start()
 
