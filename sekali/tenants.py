@@ -8,6 +8,7 @@ from urllib.parse import quote
 from uuid import UUID
 
 from django.conf import settings
+from django.contrib.auth import get_user_model
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.models import Model
 
@@ -55,6 +56,21 @@ def has_scopes() -> bool:
 def has_schemas() -> bool:
     """Return whether the project uses django-tenants."""
     return hasattr(_connection(), "schema_name")
+
+
+def have_own_users() -> bool:
+    """Return whether tenants have their own tables of users, so that an id names several people."""
+    types = getattr(settings, "TENANT_TYPES", {})
+    public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
+    listed = [app for name in types if name != public for app in types[name]["APPS"]]
+    config = get_user_model()._meta.app_config
+    names = {config.name, f"{type(config).__module__}.{type(config).__name__}"}
+    return not names.isdisjoint([*listed, *getattr(settings, "TENANT_APPS", ())])
+
+
+def of_users() -> str | None:
+    """Return the tenant whose user an id names here, or None if all tenants share their users."""
+    return str(current()) if has_schemas() and have_own_users() else None
 
 
 def as_scope(tenant: Any) -> Any:

@@ -9,30 +9,41 @@ from operations.kinds import registry, step_secrets
 from operations.kinds.hidden import Filter
 from operations.models.stored_response import PUBLIC_ID
 from operations.states import dependency_names, removal
-from sekali import hidden_text
+from sekali import hidden_text, tenants
 from sekali.database import sql_cursor
 from sekali.routing import primary_users
 from sekali.stored_call import StoredCall
 from sekali.stored_notes import ReportedState
 
+#: If each tenant has its own table of users, the same id in another tenant is another person.
+_IS_OF_TENANT = "starts_with(COALESCE(scope, '') || '/', %(tenant)s::text || '/') IS NOT FALSE"
+#: SQL for whether a call, an idempotency key or a schedule is the user's.
+IS_USERS = f"owner_id = %(owner)s AND {_IS_OF_TENANT}"
+IS_USERS_REQUEST = f"owner = %(owner_text)s AND {_IS_OF_TENANT}"
+#: A token of the public schema has no tenant, whatever middleware calls that schema.
+IS_ISSUED_TO_USER = """user_id = %(owner)s AND (
+    %(tenant)s::text IS NULL
+    OR COALESCE(tenant, '') = CASE WHEN %(schema)s = '' THEN '' ELSE %(tenant)s::text END
+)"""
+
 #: Finds the calls that stem from the user's calls but have no owner. Those are compensations, and
 #: the child calls and ``on_failure`` calls that follow from them.
-_WITHOUT_OWNER = """
+_WITHOUT_OWNER = f"""
 WITH RECURSIVE link AS MATERIALIZED (
     SELECT o.id, CASE WHEN kind LIKE '%%.compensate' THEN payload ->> 'operation'
-        ELSE COALESCE(step.operation_id::text, captured #>> '{(failure),operation}') END AS origin
+        ELSE COALESCE(step.operation_id::text, captured #>> '{{(failure),operation}}') END AS origin
     FROM operations_operation AS o LEFT JOIN operations_step AS step ON step.id = o.parent_step
     WHERE owner_id IS NULL
       AND (parent_step IS NOT NULL OR kind LIKE '%%.compensate' OR kind LIKE '%%.on_failure')
 ), found AS (
     SELECT id FROM link
-    WHERE origin IN (SELECT id::text FROM operations_operation WHERE owner_id = %(owner)s)
+    WHERE origin IN (SELECT id::text FROM operations_operation WHERE {IS_USERS})
     UNION SELECT link.id FROM link JOIN found ON link.origin = found.id::text
 )
 SELECT id FROM found
 """
-_THEIRS = """(
-    SELECT id FROM operations_operation WHERE owner_id = %(owner)s
+_THEIRS = f"""(
+    SELECT id FROM operations_operation WHERE {IS_USERS}
     UNION ALL SELECT unnest(%(without_owner)s::uuid[])
 )"""
 
@@ -52,7 +63,7 @@ IS_OPEN_REQUEST = """(
 )"""
 _OPEN_REQUESTS = f"""
 SELECT {PUBLIC_ID} AS id FROM operations_storedresponse
-WHERE owner = %(owner)s AND {IS_OPEN_REQUEST} ORDER BY created_at
+WHERE {IS_USERS_REQUEST} AND {IS_OPEN_REQUEST} ORDER BY created_at
 """
 
 #: Empties a row's message, and a message that is stored as a dependency's name.
@@ -98,28 +109,29 @@ _ERASE = (
     UPDATE operations_replayrun SET filter = filter || '{"owner": ""}'
     WHERE filter ->> 'owner' = %(username)s
     """,
-    "DELETE FROM operations_apitoken WHERE user_id = %(owner)s",
+    f"DELETE FROM operations_apitoken WHERE {IS_ISSUED_TO_USER}",
     f"""
     UPDATE operations_storedresponse
-    SET path = '{ERASED}', scope = CASE WHEN scope <> '' THEN '{ERASED}' ELSE scope END
-    WHERE owner = %(owner_text)s AND {IS_OPEN_REQUEST}
+    SET path = '{ERASED}', scope = CASE
+        WHEN scope <> '' THEN concat(%(tenant)s::text || '/', '{ERASED}') ELSE scope END
+    WHERE {IS_USERS_REQUEST} AND {IS_OPEN_REQUEST}
     """,
-    f"DELETE FROM operations_storedresponse WHERE owner = %(owner_text)s AND NOT {IS_OPEN_REQUEST}",
-    "DELETE FROM operations_storedschedule WHERE owner_id = %(owner)s",
+    f"DELETE FROM operations_storedresponse WHERE {IS_USERS_REQUEST} AND NOT {IS_OPEN_REQUEST}",
+    f"DELETE FROM operations_storedschedule WHERE {IS_USERS}",
 )
 
 _COUNT = f"""
 SELECT (SELECT count(*) FROM {_THEIRS} AS theirs) AS call,
     (SELECT count(*) FROM operations_storedresponse
-     WHERE owner = %(owner)s::text AND NOT {IS_OPEN_REQUEST}) AS request,
-    (SELECT count(*) FROM operations_storedschedule WHERE owner_id = %(owner)s) AS schedule,
-    (SELECT count(*) FROM operations_apitoken WHERE user_id = %(owner)s) AS token,
+     WHERE {IS_USERS_REQUEST} AND NOT {IS_OPEN_REQUEST}) AS request,
+    (SELECT count(*) FROM operations_storedschedule WHERE {IS_USERS}) AS schedule,
+    (SELECT count(*) FROM operations_apitoken WHERE {IS_ISSUED_TO_USER}) AS token,
     (SELECT count(*) FROM operations_operation WHERE owner_id IS NULL)
         - cardinality(%(without_owner)s::uuid[]) AS unowned_calls,
     (SELECT count(*) FROM operations_storedresponse WHERE owner = '') AS unowned_requests
 """
 
-_EXPORT = """
+_EXPORT = f"""
 SELECT o.id, o.kind, o.state, o.payload, o.result, o.error, o.created_at, o.finished_at,
     r.key AS idempotency_key, o.progress::json, o.captured, o.validated,
     (SELECT json_object_agg(name, result::json ORDER BY id) FROM operations_step
@@ -128,28 +140,38 @@ SELECT o.id, o.kind, o.state, o.payload, o.result, o.error, o.created_at, o.fini
      WHERE operation_id = o.id) AS signals
 FROM operations_operation AS o
 LEFT JOIN operations_idempotencyrecord AS r ON r.operation_id = o.id
-WHERE o.owner_id = %(owner)s ORDER BY o.seq
+WHERE o.id IN (SELECT id FROM operations_operation WHERE {IS_USERS}) ORDER BY o.seq
 """
-_EXPORT_TOKENS = """
+_EXPORT_TOKENS = f"""
 SELECT name, created_at, expires_at, revoked_at FROM operations_apitoken
-WHERE user_id = %(owner)s ORDER BY id
+WHERE {IS_ISSUED_TO_USER} ORDER BY id
 """
 #: Exports requests without their response bodies. A body is only a short-lived copy of what the
 #: user has received, and may contain a secret.
-_EXPORT_REQUESTS = """
+_EXPORT_REQUESTS = f"""
 SELECT key, scope, caller, method, path, status, messages::json, calls, created_at,
     repeats, repeated_at
-FROM operations_storedresponse WHERE owner = %(owner)s ORDER BY created_at
+FROM operations_storedresponse WHERE {IS_USERS_REQUEST} ORDER BY created_at
 """
-_EXPORT_SCHEDULES = """
+_EXPORT_SCHEDULES = f"""
 SELECT name, kind, cron, timezone, every, scope, payload, captured FROM operations_storedschedule
-WHERE owner_id = %(owner)s ORDER BY id
+WHERE {IS_USERS} ORDER BY id
 """
+
+
+def parameters_for(owner: Any) -> dict[str, Any]:
+    """Return the parameters of :data:`IS_USERS` and the like."""
+    return {
+        "owner": owner,
+        "owner_text": None if owner is None else str(owner),
+        "tenant": tenants.of_users(),
+        "schema": tenants.schema(),
+    }
 
 
 def _operations_of(owner: int) -> dict[str, Any]:
-    rows = fetch_all(_WITHOUT_OWNER, {"owner": owner})
-    return {"owner": owner, "without_owner": [row["id"] for row in rows]}
+    rows = fetch_all(_WITHOUT_OWNER, parameters_for(owner))
+    return {**parameters_for(owner), "without_owner": [row["id"] for row in rows]}
 
 
 def unsettled(owner: int) -> int:
@@ -164,7 +186,7 @@ def open_requests(owner: int) -> list[uuid.UUID]:
 
     An erasure leaves their idempotency keys in place.
     """
-    return [row["id"] for row in fetch_all(_OPEN_REQUESTS, {"owner": str(owner)})]
+    return [row["id"] for row in fetch_all(_OPEN_REQUESTS, parameters_for(owner))]
 
 
 def erase(owner: int) -> None:
@@ -173,7 +195,7 @@ def erase(owner: int) -> None:
     Those are idempotency keys, stored responses, API tokens and schedules.
     """
     username = primary_users().get(pk=owner).get_username()
-    parameters = {**_operations_of(owner), "username": username, "owner_text": str(owner)}
+    parameters = {**_operations_of(owner), "username": username}
     parameters["declared"] = list(dependency_names.declared())
     with sql_cursor() as cursor:
         for statement in _ERASE:
@@ -204,7 +226,7 @@ def count(owner: int) -> dict[str, int]:
 
 def export(owner: int) -> list[dict[str, Any]]:
     """Return a user's calls, oldest first, without secrets, which may be the project's."""
-    calls = fetch_all(_EXPORT, {"owner": owner})
+    calls = fetch_all(_EXPORT, parameters_for(owner))
     for call in calls:
         kind, payload, validated = (
             registry.find(call["kind"]),
@@ -224,13 +246,13 @@ def export(owner: int) -> list[dict[str, Any]]:
 
 def export_requests(owner: int) -> list[dict[str, Any]]:
     """Return a user's requests to ``@idempotent`` views, without the response bodies."""
-    return fetch_all(_EXPORT_REQUESTS, {"owner": str(owner)})
+    return fetch_all(_EXPORT_REQUESTS, parameters_for(owner))
 
 
 def export_schedules(owner: int) -> list[dict[str, Any]]:
-    return fetch_all(_EXPORT_SCHEDULES, {"owner": owner})
+    return fetch_all(_EXPORT_SCHEDULES, parameters_for(owner))
 
 
 def export_tokens(owner: int) -> list[dict[str, Any]]:
     """Return a user's API tokens, without their secrets, which are not stored."""
-    return fetch_all(_EXPORT_TOKENS, {"owner": owner})
+    return fetch_all(_EXPORT_TOKENS, parameters_for(owner))

@@ -181,7 +181,7 @@ def _context() -> dict[str, Any] | None:
     """
     names = {name for name, each in installed().items() if hasattr(each, "scope")}
     if not names:
-        return None if tenants_have_own_users() else {}
+        return None if tenants.have_own_users() else {}
     captured = json.loads(chain.capture() or "{}")
     return {name: captured[name] for name in names} if names <= captured.keys() else None
 
@@ -294,13 +294,3 @@ def _digest(texts: list[str]) -> str:
 
 def _has_tenants() -> bool:
     return tenants.has_schemas() or tenants.has_scopes()
-
-
-def tenants_have_own_users() -> bool:
-    """Return whether tenants have their own tables of users, so that an id names several people."""
-    types = getattr(settings, "TENANT_TYPES", {})
-    public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
-    listed = [app for name in types if name != public for app in types[name]["APPS"]]
-    config = get_user_model()._meta.app_config
-    names = {config.name, f"{type(config).__module__}.{type(config).__name__}"}
-    return not names.isdisjoint([*listed, *getattr(settings, "TENANT_APPS", ())])

@@ -19,6 +19,7 @@ from locks.cache.breaker import breaker_for
 from locks.shared_pool import shared_client
 from operations.http.clients import user_id_of
 from operations.observability import logs
+from sekali import tenants
 from sekali.conf import conf
 from sekali.in_memory import is_in_memory
 
@@ -101,12 +102,18 @@ class ProcessCounters:
 
 def count_write(owner: object, kind: str) -> float | None:
     """Count a write. Return the seconds to wait when the owner is over the limit, else None."""
-    return _count(f"sekali:limit:write:{owner}:{kind}", conf.SEKALI_RATE_LIMIT)
+    return _count(f"sekali:limit:write:{_named(owner)}:{kind}", conf.SEKALI_RATE_LIMIT)
 
 
 def count_read(owner: int) -> float | None:
     """Count a read. Return the seconds to wait when the owner is over the limit, else None."""
-    return _count(f"sekali:limit:read:{owner}", conf.SEKALI_READ_RATE_LIMIT)
+    return _count(f"sekali:limit:read:{_named(owner)}", conf.SEKALI_READ_RATE_LIMIT)
+
+
+def _named(owner: object) -> object:
+    """Add the schema to a user's id, if that id names another person in each schema."""
+    schema = tenants.schema()
+    return f"{schema}/{owner}" if schema and tenants.have_own_users() else owner
 
 
 class ReadLimit(BaseThrottle):

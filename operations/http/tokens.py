@@ -16,7 +16,6 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from operations.database import fetch_one
-from operations.http import clients
 from operations.models import ApiToken
 from operations.models.api_token import digest
 from sekali import tenants
@@ -70,7 +69,7 @@ def _is_valid_here(token: ApiToken) -> bool:
     """Return whether the token is this tenant's, or belongs to none while all share their users."""
     if token.tenant:
         return token.tenant == _tenant()
-    return not clients.tenants_have_own_users() or (token.tenant == "" and not tenants.schema())
+    return not tenants.have_own_users() or (token.tenant == "" and not tenants.schema())
 
 
 def _tenant() -> str:

@@ -310,6 +310,7 @@ from operations.models import IdempotencyRecord
 from rest_framework.test import APIRequestFactory, force_authenticate
 from shop.operations import stray
 
+__name__ = "shop.views"  # @idempotent refuses a view of Django's own modules, such as the shell
 SCHEMAS = "public", "a", "b"
 user = User.objects.create_user("user")
 
@@ -414,3 +415,72 @@ def test_unique_calls_without_a_scope_merge_only_within_their_tenant(migrated, p
     postgres.create("tenants", "tenants_migrated")
     with migrated as project:
         assert project.shell(MERGING).split() == ["2", "2"]
+
+
+OWN_USERS = """
+import json
+from datetime import timedelta
+from io import StringIO
+from django.core.management import call_command
+from django.test import override_settings
+from django_tenants.utils import schema_context
+from operations.api import idempotent
+from operations.http import rate_limits, tokens
+from operations.models import IdempotencyRecord
+from rest_framework.decorators import api_view
+from rest_framework.response import Response
+from rest_framework.test import APIRequestFactory, force_authenticate
+from shop.operations import stray
+
+__name__ = "shop.views"  # @idempotent refuses a view of Django's own modules, such as the shell
+SCHEMAS = "public", "a", "b"
+user = User.objects.create_user("user")
+
+@idempotent
+@api_view(["POST"])
+def view(request):
+    return Response()
+
+def in_each(function):
+    return [schema_context(name)(function)() for name in SCHEMAS]
+
+def store():
+    stray.using(owner=user, key="k").enqueue().cancel()
+    tokens.issue(user, "name", timedelta(1))
+    request = APIRequestFactory().post("/", HTTP_IDEMPOTENCY_KEY="k")
+    force_authenticate(request, user)
+    view(request)
+
+def exported():
+    call_command("export_user", "user", stdout=(out := StringIO()))
+    data = json.loads(out.getvalue())
+    return "".join(str(len(data[topic])) for topic in ("operations", "requests", "tokens"))
+
+def show(kind):
+    print(*in_each(exported))
+    with override_settings(SEKALI_RATE_LIMIT=1):
+        print(*in_each(lambda: rate_limits.count_write(user.pk, kind) is None))
+
+in_each(store)
+show("shared")
+with override_settings(TENANT_APPS=["django.contrib.auth", "shop"]):
+    show("own")
+    with schema_context("a"):
+        call_command("erase_user", "user", reason="Asked", stdout=StringIO())
+    print(*(each[1:] for each in in_each(exported)))
+    print(*sorted(IdempotencyRecord.objects.values_list("operation__scope", flat=True)))
+"""
+
+
+def test_a_users_id_names_another_person_in_each_table_of_users(migrated, postgres, broker):
+    postgres.create("tenants", "tenants_migrated")
+    with migrated as project:
+        lines = project.shell(OWN_USERS).splitlines()
+    assert lines == [
+        "333 333 333",  # a shared user's export has her calls, requests and tokens of all tenants
+        "True False False",  # and she has one rate limit
+        "111 111 111",
+        "True True True",
+        "11 00 11",  # the erasure in "a" leaves the other tenants' requests, tokens
+        "b public",  # and keys
+    ]
