@@ -116,6 +116,16 @@ def unreported(is_expected: Callable[[BaseException], bool]) -> AbstractContextM
     return _in_each_sdk(lambda recorder: recorder.skip_errors(is_expected), [_SENTRY])
 
 
+def hiding(find_values: Callable[[], list[Any]]) -> AbstractContextManager[None]:
+    """Return a context manager in which Sentry's events lack these values, and any secret."""
+    return _in_each_sdk(lambda recorder: recorder.hide(find_values), [_SENTRY])
+
+
+def hide_messages() -> None:
+    """Keep the messages that this worker holds out of Sentry's events."""
+    _in_sentry(lambda sentry: sentry.hide_messages())
+
+
 @contextmanager
 def _in_each_sdk(
     block: Callable[[ModuleType], AbstractContextManager[None]], sdks: Iterable[str] = _RECORDERS

@@ -103,11 +103,13 @@ def test_sentry_gets_one_event_for_each_call_that_dies_with_its_worker(new_shop,
 
 INVITE = """
 import logging
+import sentry_sdk
 from celery import shared_task
 
 @shared_task(sekali={"personal": ["address"]})
 def invite(team, address, link_secret):
     logging.getLogger("shop").warning("Inviting %s", address)
+    sentry_sdk.capture_message("Inviting")
     raise ValueError(f"{team} cannot send {link_secret} to {address}")
 """
 
@@ -118,11 +120,51 @@ def test_sentry_gets_no_personal_or_secret_argument(new_shop, lab):
         shop.project.append("shop/tasks.py", INVITE)
         worker = shop.worker("-P solo")
         shop.evaluate("shop.tasks", "invite.delay('Rovers', 'zoe@example.com', 'Harbour').id")
-        wait_until(lambda: sentry.sentry_items("event"))
+        wait_until(lambda: len(sentry.sentry_items("event")) >= 2)
         worker.terminate()
-    events = sentry.sentry_items("event")
-    assert (
-        events[0]["exception"]["values"][-1]["value"] == "Rovers cannot send [hidden] to [hidden]"
-    )
-    assert "fingerprint" not in events[0]
+    message, error, *_ = events = sentry.sentry_items("event")
+    assert error["exception"]["values"][-1]["value"] == "Rovers cannot send [hidden] to [hidden]"
+    assert "fingerprint" not in error
+    frame = message["threads"]["values"][0]["stacktrace"]["frames"][-1]
+    assert (frame["function"], frame["vars"]["team"]) == ("invite", "'Rovers'")
     assert ("zoe@" in str(events), "Harbour" in str(events)) == (False, False)
+
+
+OUTSIDE_ATTEMPTS = """
+import signal, time
+from celery import Celery
+from sentry_sdk.integrations.logging import LoggingIntegration
+
+sentry_sdk.init(
+    sentry_sdk.get_client().dsn, integrations=[LoggingIntegration(event_level=logging.ERROR)]
+)
+
+@shared_task(sekali={"personal": ["address"]}, time_limit=1)
+def hangs(address):
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    time.sleep(300)
+
+def call_both(team, address, secret):
+    other = Celery(broker=invite.app.conf.broker_url, set_as_current=False)
+    other.send_task(invite.name, [team, address, secret])
+    hangs.delay(address)
+"""
+
+
+def test_sentry_gets_no_hidden_argument_of_a_plain_message_or_from_the_main_process(new_shop, lab):
+    def errors():
+        events = [each for each in sentry.sentry_items("event") if "exception" in each]
+        last = (each["exception"]["values"][-1] for each in events)
+        return {each["type"]: each["value"] for each in last}
+
+    with receiver(lab.port()) as sentry:
+        shop = new_shop("durable", ADD_ONS="sentry", SENTRY_DSN=sentry.env["SENTRY_DSN"])
+        shop.project.append("shop/tasks.py", INVITE + OUTSIDE_ATTEMPTS)
+        worker = shop.worker("-c 1 -l info")
+        shop.evaluate("shop.tasks", "call_both('Rovers', 'zoe@example.com', 'Harbour')")
+        wait_until(lambda: {"ValueError", "WorkerLost"} <= errors().keys())
+        wait_until(lambda: "Hard time limit" in str(sentry.sentry_items("event")))
+        worker.terminate()
+    events = str(sentry.sentry_items("event"))
+    assert errors()["ValueError"] == "Rovers cannot send [hidden] to [hidden]"
+    assert ("zoe@" in events, "Harbour" in events) == (False, False)

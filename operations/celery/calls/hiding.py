@@ -74,6 +74,13 @@ def hide_for_retry(task: Any, claim: Any, args: Any, kwargs: Any) -> None:
         _hide(task, claim, args, kwargs)
 
 
+def hidden_in_message(task: Any, personal: Collection[str], args: Any, kwargs: Any) -> list[Any]:
+    """Return the hidden arguments of a call that is not stored."""
+    call = StoredCall(StoredCall.payload_of(args, kwargs, {}))
+    seen = _without_hidden(task, personal, call, args, kwargs)
+    return redaction.hidden_in({"args": list(args), "kwargs": kwargs}, seen)
+
+
 def _hide(task: Any, claim: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
     stored = StoredCall(claim.payload)
     personal = _personal_in(stored, claim.kind.personal, claim.kind.task.members)
