@@ -140,7 +140,7 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
         the next attempt retries that step. Use this for independent items, never with a fallback
     :param soft_time_limit: seconds, or a timedelta, until ``SoftTimeLimitExceeded`` is raised in
         the handler
-    :param time_limit: seconds until ``sekali_worker`` kills the process. If you set one limit, the
+    :param time_limit: seconds until the worker kills the process. If you set one limit, the
         other is derived
     :param queue: by default the operation's name. A member of an enumeration stands for its value,
         and a ``kombu.Queue`` for its name
