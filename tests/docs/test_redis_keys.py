@@ -101,6 +101,6 @@ def test_each_key_of_a_running_project_is_named(lab, postgres, broker, migrated_
         with broker.client() as client:
             # kombu shares one key among all applications on a broker.
             names = {name.decode() for name in client.scan_iter()} - {"_kombu.binding_deadlines"}
-    for start in ("sekali:1:", "sekali:dependency:", "sekali.shop.", "locks:lease:"):
+    for start in ("sekali:1:", "sekali:dependency:", "sekali.op.shop.", "locks:lease:"):
         assert any(name.startswith(start) for name in names), (start, names)
     assert spared("reference/installation", names) == spared("runbook/restore", names) == []
