@@ -19,9 +19,9 @@ from operations.celery.caller import (
     keyed_views,
     left_out,
 )
-from operations.celery.calls import addresses
+from operations.celery.calls import addresses, signatures
 from operations.celery.canvas import chords
-from operations.celery.tasks import declaration, discovery, durability, other_applications
+from operations.celery.tasks import declaration, discovery, durability, missing, other_applications
 from operations.observability import logs
 from sekali import celery_hooks, in_memory, lazy, nesting
 
@@ -29,8 +29,6 @@ log = logs.get_logger(__name__)
 
 #: The options that ``send_task()`` also takes by position.
 _POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
-#: The options that hold the signatures of further calls.
-_CANVAS = ("link", "link_error", "chain", "chord")
 _misplaced_options = lazy.function("operations.celery.main.misplaced_options:misplaced_options")
 _check_versions = lazy.function("sekali.library_versions:check_versions")
 
@@ -102,10 +100,14 @@ def send_task(
     running_calls.before_call()
     own = call_path.take_own_options(options)
     call_path.strip_ticket(options)
-    task = options.get("task_type")
+    task, is_marked = options.get("task_type"), missing.is_marked(app, options)
+    options.pop(missing.MARK, None)
     with addresses.knowing(app, groups.once(addresses.url_of, app)):
         if not (why := groups.once(left_out.why_without_store, app)):
             task = task or discovery.find(app, name)
+            if task is None and is_marked:
+                task = missing.placeholder(app, name)
+            missing.mark_signatures(app, name, args, options)
             why = _why_left_to_celery(app, task, kwargs, options)
         if why:
             left_out.refuse_key(name, own, why)
@@ -113,7 +115,7 @@ def send_task(
             if held and not (options.get("connection") or _has_other_broker(app, options)):
                 options["producer"] = held
             return call(**options)
-        if nesting.is_call_too_deep(args, kwargs, map(options.get, _CANVAS)):
+        if nesting.is_call_too_deep(args, kwargs, map(options.get, signatures.CARRYING)):
             raise EncodeError(f"{name}: {nesting.TOO_DEEP}")
         if "key" in own:
             declaration.declare_old_names(task, app.tasks)
@@ -128,7 +130,7 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
         ignored_options.refuse_loop(task)
     if task is None:
         return "this project does not define the task"
-    if not groups.once(durability.is_durable, task):
+    if not (isinstance(task, missing.Placeholder) or groups.once(durability.is_durable, task)):
         return "the task is left to Celery"
     # Check ``task_always_eager`` only for a direct ``send_task()``. A call with ``task_type`` comes
     # from ``apply_async()``, which has already checked that setting.

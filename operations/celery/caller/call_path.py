@@ -39,11 +39,12 @@ from operations.celery.caller.kept_messages import KeptMessages
 from operations.celery.caller.uncommitted import Uncommitted
 from operations.celery.calls import addresses, routes, running
 from operations.celery.calls.message import OWN, Message, arguments_in
-from operations.celery.tasks import declaration
+from operations.celery.tasks import declaration, missing
 from operations.database import DatabaseUnavailable
 from operations.kinds import Kind
 from operations.observability import logs
 from sekali import task_ids
+from sekali.names import name_of
 
 log = logs.get_logger(__name__)
 
@@ -136,6 +137,10 @@ class StandIn(KeptMessages):
             keyed_views.publish(self, self.task, self._given)
             return
         message = Message.of(self.app, body, options, queue)
+        if isinstance(self.task, missing.Placeholder) and self._has_default_route(queue):
+            # Only newer code knows the task's own queue, so its dispatcher chooses the route.
+            message.queue = ""
+            message.options |= {"exchange": "", "routing_key": ""}
         named = declaration.named_arguments(self.task, *arguments_in(body))
         group = groups.current()
 
@@ -150,6 +155,10 @@ class StandIn(KeptMessages):
             return call.task_id
 
         self.task_id = blocking.query(take)
+
+    def _has_default_route(self, queue: str) -> bool:
+        is_chosen = any(map(self._options.get, ("queue", "exchange", "routing_key")))
+        return not is_chosen and queue == name_of(self.app.conf.task_default_queue)
 
 
 def _take(call: OutgoingCall, group: groups.Group | None, producer: Any, hold: Hold | None) -> None:

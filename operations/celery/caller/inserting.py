@@ -58,7 +58,8 @@ def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
     first_tries = [call for call in calls if not call.may_be_stored]
     for call in calls:
         app, queue = call.task.app, call.submission.queue
-        call.submission.send = queue is not None and app in reachable and queue not in paused[app]
+        has_route = bool(queue or call.message.options.get("exchange"))
+        call.submission.send = has_route and app in reachable and queue not in paused[app]
         call.publish_by, call.may_be_stored = publish_by, True
         # Reset what an earlier try has noted on the call, since that try may have rolled back.
         call.is_new, call.ticket = False, None

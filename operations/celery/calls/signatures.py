@@ -5,6 +5,8 @@ from typing import Any
 
 #: The option of a chord's body that identifies the chord. Celery copies the body to every part.
 MARK = "sekali_chord"
+#: The options that hold the signatures of further calls.
+CARRYING = ("link", "link_error", "chain", "chord")
 
 
 def mark_of(body: Any) -> dict[str, Any]:
@@ -47,6 +49,25 @@ def listed(signatures: Any) -> list[Any]:
     if isinstance(signatures, list | tuple):
         return [each for each in signatures if isinstance(each, dict)]
     return [signatures] if isinstance(signatures, dict) else []
+
+
+def carried_by(options: Mapping[str, Any]) -> list[Any]:
+    """Return the links, errbacks, rest of the chain and chord's body in a call's options."""
+    return [each for name in CARRYING if options.get(name) for each in listed(options[name])]
+
+
+def single_calls_in(canvases: list[Any]) -> Iterator[dict[str, Any]]:
+    """Yield the signature of each task in these canvases, including their links."""
+    left, seen = list(canvases), {}
+    while left:
+        if id(signature := left.pop()) in seen:  # many steps may share an errback
+            continue
+        seen[id(signature)] = signature
+        left += carried_by(options_of(signature))
+        if type_of(signature):
+            left += [*tasks_of(signature), body_of(signature)]
+        elif "task" in signature and "options" in signature:
+            yield signature
 
 
 def last_group(options: Mapping[str, Any]) -> str | None:

@@ -12,7 +12,7 @@ from celery.result import task_join_will_block
 
 from operations.celery.caller import call_path
 from operations.celery.calls import publishing, report, signatures
-from operations.celery.tasks import durability
+from operations.celery.tasks import durability, missing
 
 
 def check_servers(task: Any, link: Any) -> None:
@@ -27,6 +27,8 @@ def check_servers(task: Any, link: Any) -> None:
     while tasks := signatures.tasks_of(link) if signatures.type_of(link) else None:
         link = tasks[0]
     called = task.app.tasks.get(link.get("task"))
+    if called is None and missing.is_marked(task.app, signatures.options_of(link)):
+        return
     if called is not None and durability.is_durable(called):
         return
     is_ignored = signatures.options_of(link).get("ignore_result", called and called.ignore_result)

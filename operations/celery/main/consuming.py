@@ -28,7 +28,7 @@ from operations.celery.main import (
     writes,
 )
 from operations.celery.main.verdicts import Verdict
-from operations.celery.tasks import durability
+from operations.celery.tasks import durability, missing
 from operations.observability import logs
 from operations.states import delivery, unknown_kinds
 from sekali import nesting
@@ -134,6 +134,13 @@ def _on_unknown_task(
     consumer: Any, as_celery: Callable[..., Any], body: Any, message: Any, error: Any
 ) -> Any:
     """Let a stored call wait for a worker that knows its task, where Celery would fail it."""
+    if Unconfirmed.read(message.headers):
+
+        def when_stored(*_: Any) -> Any:
+            return _on_unknown_task(consumer, as_celery, body, message, error)
+
+        placeholder = missing.placeholder(consumer.app, error.args[0])
+        return _judging(placeholder, when_stored, consumer)(message, body, message.ack_log_error)
     if (ticket := Ticket.read(message.headers)) is None:
         return as_celery(body, message, error)
     task = message.headers.get("task")

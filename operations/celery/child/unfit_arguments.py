@@ -1,0 +1,47 @@
+"""Defers a call whose arguments don't fit its task, since newer code may take them."""
+
+import inspect
+from typing import Any
+
+from celery.exceptions import Retry
+
+from operations.celery.calls import arguments, running
+from operations.celery.tasks.wrapping import wrap_run
+from operations.errors import NotReady
+from sekali.conf import conf
+
+
+def watch(this: running.Run, args: Any, kwargs: Any) -> None:
+    """If the arguments don't fit, have them checked again just before the task's function starts.
+
+    A base class or a signal's receiver may still change them. A test gets the ``TypeError``.
+
+    :raises NotReady: the arguments don't fit an ``async def``, which must get no wrapper
+    """
+    if running.is_in_worker() and (wait := _wait_for(this.task, args, kwargs)):
+        if inspect.iscoroutinefunction(arguments.function_of(this.task)):
+            raise wait
+        this.has_unfit_arguments = True
+        wrap_run(this.task, "checks_arguments", _check_and_run)
+
+
+def _check_and_run(task: Any, function: Any) -> Any:
+    this = running.current.get()
+    if this and this.has_unfit_arguments and this.task.name == task.name:
+        this.has_unfit_arguments = False  # the task may call itself directly
+        is_method = bool(function.args) and function.args[0] is task
+        if wait := _wait_for(task, function.args[is_method:], function.keywords):
+            this.wait = wait
+            raise Retry(exc=wait, when=wait.delay)
+    return function()
+
+
+def _wait_for(task: Any, args: Any, kwargs: Any) -> NotReady | None:
+    if arguments.is_decorated(task):  # the decorator may add or remove arguments
+        return None
+    try:
+        arguments.parameters(task).bind(*args, **kwargs)
+    except TypeError as error:
+        why = f"The arguments don't fit the task on this worker: {error}."
+        return NotReady(conf.SEKALI_PARK_DELAY, why)
+    return None
