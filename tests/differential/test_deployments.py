@@ -9,6 +9,11 @@ from tests.lab.waiting import wait_until
 pytestmark = pytest.mark.slow
 
 
+def replay(service):
+    (id,) = service.column("SELECT id FROM operations_deadletter")
+    service.manage("sekali", "dead-letters", "replay", str(id), "--reason", "It is ours.")
+
+
 def test_a_restored_copy_runs_the_waiting_calls_only_after_adopting_them(
     new_service, broker, locks, postgres, is_durable
 ):
@@ -51,7 +56,10 @@ def test_two_services_share_a_broker_but_no_database(new_service, broker, is_dur
     if is_durable:
         shop.worker("-P solo -Q other")
         wait_until(lambda: shop.column("SELECT id FROM operations_operation WHERE unclaimed > 4"))
-        assert (billing.endings(1), shop.dead_letters()) == (["done"], [])
+        assert (billing.endings(1), shop.dead_letters(), shop.runs()) == (["dead"], [], [])
+        assert billing.dead_letters()[0].startswith("OtherDeployment")
+        replay(billing)
+        assert billing.endings(1) == ["done"]
         assert (
             billing.column("SELECT deployment FROM operations_receipt WHERE deployment <> receiver")
             == []
@@ -68,11 +76,14 @@ def test_a_call_of_another_service_does_not_run_again_once_it_is_pruned(new_serv
     billing.env["SEKALI_OPERATION_RETENTION"] = "3"
     billing.worker()
     shop.call("note.delay('once')")
+    assert billing.endings(1) == ["dead"]
+    replay(billing)
     billing.runs(1)
     young = "SELECT id FROM operations_operation WHERE (finished_at < now() - '3 s'::interval)"
     wait_until(lambda: not billing.column(f"{young} IS NOT TRUE"), every=0.1)
     with psycopg.connect(billing.database) as session:  # TRUNCATE may deadlock with the dispatcher
-        session.execute("DELETE FROM operations_attempt; DELETE FROM operations_operation")
+        for table in ("deadletter", "attempt", "operation"):
+            session.execute(f"DELETE FROM operations_{table}")  # noqa: S608
     with psycopg.connect(shop.database) as session:
         session.execute(  # as if its own workers read that queue too
             "INSERT INTO operations_receipt (receiver, deployment, line, sent_at) "

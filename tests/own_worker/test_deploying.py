@@ -5,7 +5,6 @@ from itertools import pairwise
 import pytest
 
 from tests.docs.pages import read
-from tests.lab.waiting import wait_until
 from tests.own_worker.drill import Drill
 
 pytestmark = pytest.mark.release
@@ -37,14 +36,3 @@ def test_no_task_is_lost_or_runs_twice_in_the_order_of_the_manual(new_shop):
     assert shop.stored_calls()
     assert shop.open_calls() == []
     assert drill.repeated() == []
-
-
-def test_a_stored_call_runs_twice_if_a_worker_lacks_the_line(new_shop):
-    """The negative control, and the reason for the first step."""
-    drill = Drill(shop := new_shop("durable", EARLY_RESEND="1"))
-    old_worker = shop.worker("-c 1", SEKALI="installed")
-    drill.send("single('too-early')")
-    drill.wait_for_ends()
-    old_worker.terminate()
-    shop.worker("-c 1")
-    wait_until(drill.repeated)

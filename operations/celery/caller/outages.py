@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from operations.celery.caller import left_out
 from operations.celery.caller.call import OutgoingCall
-from operations.celery.calls import canvas_position, errbacks
+from operations.celery.calls import addresses, canvas_position, errbacks
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Unconfirmed
 from operations.celery.tasks import durability
@@ -94,4 +94,6 @@ def _headers(call: OutgoingCall) -> dict[str, Any]:
         values["after_failure"] = {"id": sender.call_id, "retries": sender.retries}
     # A retry's payload has the masks of the first call; see ``retries``.
     masks = {name: stored.request[name] for name in stored.request.keys() & _MASKS}
-    return masks | {OWN: Unconfirmed(call.id, submission.key, values).header()}
+    deployment = addresses.deployment_of(call.task.app)
+    sent = Unconfirmed(call.id, submission.key, values, deployment=deployment)
+    return masks | {OWN: sent.header()}

@@ -7,7 +7,7 @@ it. This package imports no other part of ``operations.celery``.
   ``sekali.stored_call``, since the core reads them too.
 - The call's canvas: ``signatures``, ``canvas_position`` and ``errbacks``.
 - The way through the broker: ``routes``, ``addresses``, ``connections``, ``publishing``,
-  ``refusals`` and ``receipts``.
+  ``plain_workers``, ``refusals`` and ``receipts``.
 - The running attempt: ``running``, and ``own_connection`` for Sekali's statements during it.
 - The signals that must not interrupt a statement in a worker's main process: ``held_signals``.
 - A success that an outage has kept from reaching the result backend or the links: ``report``.

@@ -16,7 +16,7 @@ from kombu.exceptions import OperationalError
 from kombu.utils.url import url_to_parts
 
 from locks.cache.breaker import Breaker, breaker_for
-from operations.celery.calls import addresses, refusals
+from operations.celery.calls import addresses, plain_workers, refusals
 from operations.celery.calls.message import OWN, Message
 from operations.observability import logs, process_counts
 from operations.observability.metrics import PUBLISHED
@@ -110,10 +110,13 @@ class Unconfirmed:
     values: dict[str, Any] = field(default_factory=dict)
     #: The sender has sent a plain message, to which a worker has added this header.
     is_plain: bool = False
+    #: The sender's deployment. It is empty for a plain message, which any deployment may store.
+    deployment: str = ""
 
     def header(self) -> dict[str, Any]:
         values = json.dumps(self.values, default=str)
         header = {"unconfirmed": str(self.id), "key": self.key, "is_plain": self.is_plain}
+        header["deployment"] = self.deployment
         return {name: value for name, value in header.items() if value} | {"values": values}
 
     @classmethod
@@ -121,7 +124,8 @@ class Unconfirmed:
         with suppress(KeyError, TypeError, ValueError, AttributeError):
             header = headers[OWN]
             id, values = uuid.UUID(header["unconfirmed"]), json.loads(header.get("values", "{}"))
-            return cls(id, header.get("key"), dict(values), bool(header.get("is_plain")))
+            is_plain, deployment = bool(header.get("is_plain")), str(header.get("deployment", ""))
+            return cls(id, header.get("key"), dict(values), is_plain, deployment)
         return None
 
 
@@ -174,11 +178,12 @@ def publish(app: Any, producer: Any, message: Message, ticket: Ticket) -> None:
         headers["eta"] = None  # an operator has ended the delay
     if expires := message.time("expires", app):
         if ticket.is_replay:
-            headers["expires"] = None
+            headers["expires"] = expires = None
         # Set a time to live only if a second is left. RabbitMQ would drop a message with less, and
         # no worker would report that the call has expired.
         elif (left := (expires - now).total_seconds()) >= 1:
             options["expiration"] = left
+    plain_workers.hold(headers, now, expires, producer.connection.transport_options)
     send_message(app, producer, message, headers=headers, **options)
 
 

@@ -1,8 +1,9 @@
 """Stores the call of a received message that has no row. The primary key prevents a second row.
 
 A row may be missing because the caller has given up on an INSERT that is still committing. The
-database may also have lost the row in a failover, or the message may come from a service with
-another database. A missing row doesn't show whether the call has run, so no call runs without one.
+database may also have lost the row in a failover. A missing row doesn't show whether the call has
+run, so no call runs without one. Another deployment runs its call itself, so the call becomes a
+dead letter here.
 
 A row is also missing once it was pruned. Only ended calls are pruned, and only after their
 retention.
@@ -11,19 +12,23 @@ retention.
 import json
 import uuid
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
+from django.db import transaction
 from kombu.exceptions import DecodeError
 
 from operations.celery.calls import addresses, canvas_position, routes
 from operations.celery.calls.message import Message, request_id_of, task_id_of
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import declaration
+from operations.choices import State
 from operations.database import Row
 from operations.kinds import Kind
 from operations.kinds.payload import Input, derived_columns
 from operations.observability import logs
-from operations.states import delivery, deployments
+from operations.states import announcements, delivery, deployments, undeliverable
+from operations.states.ending_types import Failure
 from sekali import nesting
 from sekali.conf import conf
 from sekali.stored_call import CANVAS, StoredCall
@@ -33,8 +38,9 @@ log = logs.get_logger(__name__)
 
 _STORED = "Its row was not in this database, so the worker has stored it."
 _FROM_ELSEWHERE = (
-    " The deployment {!r} has sent it. If that is another environment, the call may run in both, "
-    "so give each a broker of its own."
+    "The deployment {!r} has sent this call, which has no row in this database. If that is another "
+    "environment, give each a broker of its own, and discard this dead letter. If it is another "
+    "service, name the task in that service's exclude=, and replay this dead letter."
 )
 _TOO_OLD = (
     "It has no row, and its message is older than the task's retention. It has probably run and "
@@ -50,22 +56,38 @@ def store(task: Any, received: Any, ticket: Ticket, *, is_sent: bool) -> None:
     :param is_sent: the worker goes on with this message. Otherwise the dispatcher sends another
     """
     kind = declaration.stored_kind(task, ticket.kind)
-    deployments.refresh()
-    had_row = ticket.may_be_repeated(received) or deployments.is_ours(ticket.deployment)
+    refusal = refusal_of(ticket.deployment)
+    had_row = ticket.may_be_repeated(received) or not refusal
     call = _columns(task, kind, ticket.id, Message.received(task.app, received, ticket.queue))
     retention = retention_of(kind) if had_row else None
     # Judge a resent message by the age of its call. A service with another database never learns
     # that the call has run here, and keeps sending new messages.
     sent = timestamp_of(ticket.id) if ticket.is_resent else ticket.sent
     about = {"task": task.name, "operation_id": str(ticket.id)}
-    if delivery.insert_missing(call, is_sent=is_sent, sent=sent, retention=retention):
-        reason = _STORED
-        if ticket.deployment not in ("", call["deployment"]):
-            reason += _FROM_ELSEWHERE.format(ticket.deployment)
-        sender = {"sender": ticket.deployment, "reason": reason}
-        log.warning("task_without_operation", extra=about | sender)
+    insert = partial(delivery.insert_missing, call, sent=sent, retention=retention)
+    with transaction.atomic():
+        if (is_new := insert(is_sent=is_sent and not refusal)) and refusal:
+            give_up(ticket.id, refusal)
+    if is_new:
+        reason = refusal.message if refusal else _STORED
+        log.warning("task_without_operation", extra=about | {"reason": reason})
     elif delivery.find(ticket.id) is None:
         log.warning("old_message_dropped", extra=about | {"reason": _TOO_OLD})
+
+
+def refusal_of(sender: str) -> Failure | None:
+    """Return why a call without a row must not run here, if another deployment has sent it."""
+    deployments.refresh()
+    if deployments.is_ours(sender):
+        return None
+    return undeliverable.failure("OtherDeployment", _FROM_ELSEWHERE.format(sender))
+
+
+def give_up(id: uuid.UUID, why: Failure) -> None:
+    """Make a dead letter of a call that the open transaction has stored."""
+    undeliverable.give_up("o.id = %(id)s", why, id=id)
+    # Don't report this dead letter to the result backend, which may hold the call's success.
+    announcements.take(id, State.DEAD)
 
 
 def destination_of(app: Any, received: Any) -> str | None:

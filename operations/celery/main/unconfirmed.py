@@ -19,13 +19,13 @@ from operations.celery.calls.message import OWN, Message
 from operations.celery.calls.publishing import Unconfirmed, is_redelivered
 from operations.celery.main import deep_messages, missing_rows
 from operations.celery.tasks import declaration, durability
-from operations.choices import State
 from operations.database import Row, fetch_one
 from operations.errors import KeyReused
 from operations.kinds import Kind
 from operations.middleware import chain
 from operations.observability import logs
-from operations.states import announcements, delivery, task_payloads, task_results, undeliverable
+from operations.states import delivery, task_payloads, task_results, undeliverable
+from operations.states.ending_types import Failure
 from operations.submission import Submission, owner_id
 from sekali import task_ids
 from sekali.celery_kinds import FOLLOW_UP_KEY
@@ -91,8 +91,10 @@ def store(task: Any, received: Any, sent: Unconfirmed, *, is_sent: bool) -> uuid
     submission = _submission(task, kind, message, sent)
     # The primary key is taken if the caller's own INSERT has committed just now.
     try:
-        if is_repeated and age > missing_rows.retention_of(kind):
-            _store_as_dead(submission, message)
+        if sent.deployment and (refusal := missing_rows.refusal_of(sent.deployment)):
+            _store_as_dead(submission, message, refusal)
+        elif is_repeated and age > missing_rows.retention_of(kind):
+            _store_as_dead(submission, message, undeliverable.failure("MayHaveRun", _MAY_HAVE_RUN))
         else:
             submission.send = is_sent
             _accept(submission)
@@ -177,11 +179,8 @@ def _accept(submission: Submission) -> None:
         log.info("call_joined", extra=about)
 
 
-def _store_as_dead(submission: Submission, message: Message) -> None:
+def _store_as_dead(submission: Submission, message: Message, why: Failure) -> None:
     submission.variant = str(message.headers["id"])
     with transaction.atomic():
         _accept(submission)
-        why = undeliverable.failure("MayHaveRun", _MAY_HAVE_RUN)
-        undeliverable.give_up("o.id = %(id)s", why, id=submission.id)
-        # Don't report this dead letter to the result backend, which may hold the call's success.
-        announcements.take(submission.id, State.DEAD)
+        missing_rows.give_up(submission.id, why)

@@ -14,7 +14,7 @@ from typing import Any
 from celery.worker import state
 from django.db import transaction
 
-from operations.celery.calls import addresses, publishing, receipts
+from operations.celery.calls import addresses, plain_workers, publishing, receipts
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket, Unconfirmed
 from operations.celery.main import missing_rows, requeueing, unconfirmed, writes
@@ -51,6 +51,7 @@ def judge(task: Any, message: Any) -> Verdict | writes.Write:
         if sent := Unconfirmed.read(message.headers) or unconfirmed.adopt(task, message):
             return write(task.name, partial(_confirm, task, message, sent))
         return Verdict.RUN
+    plain_workers.release(message.headers)
     if rejections := _rejections(message.headers):
         receipts.note(ticket)
         return write(task.name, partial(_reopen, ticket, message.headers, rejections))

@@ -264,6 +264,7 @@ def test_a_delay_waits_in_the_row_and_then_gives_the_same_message(app, protocol,
     assert second.decode() == first.decode()
     assert repr(second.decode()[:2]) == repr(first.decode()[:2])  # also the order of keys
     assert (second.headers["own"], second.properties["priority"]) == (b"\xff", 3)
+    assert announced([second]) == [second]
     assert second.headers["eta"] is None  # or the worker would wait for it
 
 
@@ -381,23 +382,6 @@ def test_a_message_without_a_row_runs_unless_it_is_old_which_is_logged(
         message.headers["sekali"]["sent"] = "1.0"
     assert verdicts.judge(echo, message).name == ("DROP" if is_old else "RUN")
     assert ("old_message_dropped" in caplog.text) is is_old
-
-
-@pytest.mark.parametrize("receiver", ["production", "staging"])
-def test_the_warning_about_a_missing_row_names_the_senders_deployment(
-    app, echo, caplog, monkeypatch, settings, receiver
-):
-    monkeypatch.setattr(own_connection, "BRIEF", PATIENCE)
-    settings.SEKALI_DEPLOYMENT = "staging"
-    echo.delay(1)
-    (message,) = take(app)
-    Operation.objects.all().delete()
-    message.delivery_info["redelivered"] = True
-    settings.SEKALI_DEPLOYMENT = receiver
-    verdicts.judge(echo, message)
-    (warning,) = (each for each in caplog.records if "task_without_operation" in each.getMessage())
-    assert warning.sender == "staging"
-    assert ("The deployment 'staging' has sent it" in warning.reason) is (receiver == "production")
 
 
 def test_only_the_dispatchers_message_starts_a_later_attempt(app):

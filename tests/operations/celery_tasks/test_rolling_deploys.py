@@ -61,7 +61,10 @@ def test_a_later_call_of_a_new_task_is_stored_and_goes_to_its_queue(app, child, 
     assert registry.find("celery:new") is None
     assert calls_of_new().get().state == "pending"
 
-    declaration.declare(declare(app, "new", queue="mail", sekali={"atomic": True}))
+    app.conf.task_routes = {"new": {"queue": "mail"}}
+    app.amqp.flush_routes()
+    app.amqp.router = app.amqp.Router()
+    declaration.declare(declare(app, "new", sekali={"atomic": True}))
     dispatching._send({"celery:new"})
     assert [each.payload[0] for each in take(app, "mail")] == [["it"]]
     child.work()
@@ -112,6 +115,7 @@ def test_a_new_tasks_message_from_an_outage_is_stored(app):
 
 
 def call_with_channel(app, function, **options):
+    function.__name__ = "notify"  # Celery can't take a lambda's name
     task = app.task(name="notify", shared=False, lazy=False, **options)(function)
     build_tracer(task.name, task, app=app)
     app.send_task("notify", [1], {"channel": "sms"})
@@ -211,3 +215,17 @@ def test_only_a_durable_worker_removes_the_eta_of_a_stored_call(app, echo, eta):
 def test_a_call_that_would_expire_meanwhile_is_not_held(app, echo):
     echo.apply_async(expires=300)
     assert [each.headers["eta"] for each in take(app)] == [None]
+
+
+@pytest.mark.parametrize(
+    ("options", "is_held"),
+    [
+        ({"visibility_timeout": 601}, True),
+        ({"visibility_timeout": 600}, False),
+        ({"predefined_queues": {"celery": {"url": "https://sqs.example/celery"}}}, False),
+    ],
+)
+def test_a_message_that_the_broker_may_deliver_again_is_not_held(app, echo, options, is_held):
+    app.conf.broker_transport_options = options
+    echo.delay()
+    assert [bool(each.headers["eta"]) for each in take(app)] == [is_held]
