@@ -59,6 +59,7 @@ def test_two_services_share_a_broker_but_no_database(new_service, broker, is_dur
         assert (billing.endings(1), shop.dead_letters(), shop.runs()) == (["dead"], [], [])
         assert billing.dead_letters()[0].startswith("OtherDeployment")
         replay(billing)
+        billing.runs(1)
         assert billing.endings(1) == ["done"]
         assert (
             billing.column("SELECT deployment FROM operations_receipt WHERE deployment <> receiver")
@@ -83,7 +84,7 @@ def test_a_call_of_another_service_does_not_run_again_once_it_is_pruned(new_serv
     wait_until(lambda: not billing.column(f"{young} IS NOT TRUE"), every=0.1)
     with psycopg.connect(billing.database) as session:  # TRUNCATE may deadlock with the dispatcher
         for table in ("deadletter", "attempt", "operation"):
-            session.execute(f"DELETE FROM operations_{table}")  # noqa: S608
+            session.execute(f"DELETE FROM operations_{table}")
     with psycopg.connect(shop.database) as session:
         session.execute(  # as if its own workers read that queue too
             "INSERT INTO operations_receipt (receiver, deployment, line, sent_at) "

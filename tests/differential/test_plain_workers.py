@@ -17,15 +17,15 @@ BROKERS = "redis", "rabbitmq", "quorum", "sqs"
 def new_releases(request, new_service):
     """Makes the old, plain release of a service and the new, durable one, on one queue."""
 
-    def make(broker, **transport):
+    def make(server, **transport):
         settings, env = {"task_default_queue": secrets.token_hex(8)}, {}
-        if broker == "sqs":
+        if server == "sqs":
             sqs = request.getfixturevalue("sqs")
             url, env = f"sqs://testing:testing@{sqs}", {"AWS_ENDPOINT_URL": f"http://{sqs}"}
             transport |= {"is_secure": False, "region": "us-east-1", "wait_time_seconds": 1}
         else:
-            url = request.getfixturevalue("broker" if broker == "redis" else "rabbit").url
-        if broker == "quorum":
+            url = request.getfixturevalue("broker" if server == "redis" else "rabbit").url
+        if server == "quorum":
             settings |= {"task_default_queue_type": "quorum", "task_default_exchange_type": "topic"}
             transport |= {"confirm_publish": True}
         settings["broker_transport_options"] = transport
@@ -50,9 +50,9 @@ def wait_for_messages(worker, count):
 
 
 @pytest.mark.in_ci("*redis*")
-@pytest.mark.parametrize("broker", BROKERS)
-def test_one_rolling_deploy_repeats_no_call(new_releases, broker):
-    old, new = new_releases(broker)
+@pytest.mark.parametrize("server", BROKERS)
+def test_one_rolling_deploy_repeats_no_call(new_releases, server):
+    old, new = new_releases(server)
     old_worker = old.worker("-c 1")
     new.call("note.delay('stored')", "alert.delay('plain')")
     assert old.runs(1) == [("old", "plain")]
@@ -91,9 +91,9 @@ def test_new_workers_take_over_from_a_plain_one_that_a_quorum_queue_has_filled(n
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("broker", BROKERS)
-def test_a_revert_to_plain_celery_strands_no_queued_call(new_releases, broker):
-    old, new = new_releases(broker)
+@pytest.mark.parametrize("server", BROKERS)
+def test_a_revert_to_plain_celery_strands_no_queued_call(new_releases, server):
+    old, new = new_releases(server)
     old.worker("-c 1")
     new.call(hold_for(3), "for number in range(6): note.delay(number)")
     assert old.runs(6) == [("old", number) for number in range(6)]
@@ -126,7 +126,7 @@ def test_flower_shows_the_hold_only_while_a_plain_worker_has_the_call(new_releas
         tasks = (each for each in ask("tasks").values() if each["name"] == "note")
         return [(each["state"], each["worker"], bool(each["eta"])) for each in tasks]
 
-    old_worker = old.worker("-c 1 -E --heartbeat-interval 0.5")
+    old_worker = old.worker("-c 1 -E --heartbeat-interval 1")
     wait_until(lambda: ask("workers?status=1"), every=0.5)
     new.call("note.delay('stored')")
     wait_until(lambda: shown() == [("RECEIVED", "old@test", True)], every=0.5)

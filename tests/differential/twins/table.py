@@ -6,6 +6,7 @@ from typing import NamedTuple
 from tests.differential.twins.harm import Harm
 from tests.differential.twins.scenarios import (
     cache,
+    deploys,
     leases,
     lost_workers,
     options,
@@ -106,6 +107,10 @@ run. So they wait until the dead letter is replayed or discarded. `on_dead="cont
 TERMINATE_WAITS_FOR_COMMIT = """Workers can't take a revocation back, so they hear of it only after
 the commit; see `revoke_and_rollback`. A running task goes on until then."""
 
+OTHER_DEPLOYMENT_IS_REFUSED = """Nothing tells another service from another environment on the same
+broker, whose own worker runs the call too. So a stored call without a row in the worker's database
+becomes a dead letter there. The sender names such a task in `exclude=`."""
+
 NONE = Harm()
 LOST_WORKER = kill, cold_shutdown
 
@@ -159,6 +164,15 @@ TABLE = [
            plain=NONE, sekali=Harm(lost=1, failed=1), exception=LOOP_IS_REFUSED),
     *twins(options.deeply_nested_argument,
            plain=NONE, sekali=Harm(lost=1, failed=1), exception=DEEP_ARGUMENT_IS_REFUSED),
+    *twins(options.atomic_task_from_celery_call, kill,
+           plain=Harm(lost=3, failed=1), sekali=NONE),
+
+    *twins(deploys.new_argument, is_long=True,
+           plain=Harm(lost=1, failed=1), sekali=NONE),
+    *twins(deploys.link_to_new_task, is_long=True,
+           plain=Harm(lost=1, failed=1), sekali=NONE),
+    *twins(deploys.call_of_another_service, is_long=True,
+           plain=NONE, sekali=Harm(lost=1, failed=1), exception=OTHER_DEPLOYMENT_IS_REFUSED),
     *twins(options.call_behind_dead_letter,
            plain=Harm(lost=1, failed=1), sekali=Harm(lost=2, failed=2),
            exception=FIFO_WAITS_FOR_OPERATOR),

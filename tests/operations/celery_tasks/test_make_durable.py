@@ -309,6 +309,7 @@ def test_run_again_in_the_admin_publishes_a_call_that_workers_accept(app, admin_
     message.accept = {message.content_type}
     new = task_id_of(Operation.objects.get(state="pending").pk)
     assert list(message.decode()[0]) == [1]
+    assert announced([message]) == [message]
     names = ("id", "root_id", "eta", "expires")
     assert [message.headers[name] for name in names] == [new, new, None, None]
     assert "expiration" not in message.properties

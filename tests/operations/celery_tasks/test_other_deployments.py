@@ -74,9 +74,8 @@ def test_another_deployments_call_runs_only_after_a_replay(app, child, task, set
 @pytest.mark.parametrize("how", ["first", "again", "in an outage"])
 def test_a_deployments_own_call_runs_although_it_has_no_row(child, task, how):
     receive(task, send(task, how), how)
-    dispatching.step()
-    child._deliver(Operation.objects.get().pk, "celery:echo")
-    assert (Operation.objects.get().state, DeadLetter.objects.count()) == ("done", 0)
+    assert child.attempt(Operation.objects.get()).state == "done"
+    assert not DeadLetter.objects.exists()
 
 
 def test_any_deployment_stores_and_runs_a_plain_message(task, settings):

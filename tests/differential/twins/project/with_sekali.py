@@ -3,8 +3,10 @@
 A function without ``@shared_task`` is a helper, or a view under ``ATOMIC_REQUESTS``.
 """
 
+import os
+
 import httpx
-from celery import shared_task
+from celery import Celery, shared_task
 from celery.exceptions import SoftTimeLimitExceeded
 from django.db import OperationalError, transaction
 from django.http import JsonResponse
@@ -70,6 +72,41 @@ def handle_event(_event):
 @shared_task(sekali={"resource": "prices", "order": "fifo"})
 def publish_price(price):
     world.note("price", int(price))
+
+
+def import_by_name(pk, entries):
+    """Send a plain message, as ``celery call`` in another project does."""
+    with Celery(set_as_current=False, fixups=[]) as other:
+        other.send_task(import_entries.name, [pk, entries, None])
+
+
+# Deploys
+
+
+def order_receipt_by_sms():
+    send_receipt.apply_async(kwargs={"channel": "sms"}, queue="receipts")
+
+
+def order_receipt_and_survey():
+    survey = send_survey.si().set(queue="receipts")
+    close_order.apply_async(["shipped"], queue="receipts", link=survey)
+
+
+if "OLD_CODE" in os.environ:
+
+    @shared_task
+    def send_receipt():
+        world.note("receipt", "old")
+
+else:
+
+    @shared_task
+    def send_receipt(channel="mail"):
+        world.note("receipt", "sent")
+
+    @shared_task
+    def send_survey():
+        world.note("receipt", "sent")
 
 
 # Transactions

@@ -36,3 +36,12 @@ def call_behind_dead_letter(site):
     site.delay("send_mails", ["last"])
     wait_until(lambda: site.world.noted("mail") and len(site.open_calls()) == site.uses_sekali)
     return Harm(lost=2 - len(site.world.noted("price")), failed=site.failed_calls())
+
+
+def atomic_task_from_celery_call(site, fault):
+    """Two of three entries are written, but not committed."""
+    pk, entries = site.create("account"), ["a", "b", "c"]
+    with site.paused_at("booking c", site.request, "import_by_name", pk, entries):
+        fault(site)
+    site.finish()
+    return harm_of(site, wanted=entries, happened=site.entries(pk))
