@@ -1,5 +1,8 @@
 """A worker meets a call that newer code has made, or a plain worker meets a stored call."""
 
+# The names of unused parameters matter here.
+# ruff: noqa: ARG002, ARG005
+
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
@@ -166,7 +169,7 @@ def test_unfit_arguments_wait_only_until_the_limit(app, child, settings):
 
 
 def test_a_type_error_of_the_function_fails_at_once(app, child):
-    call_with_channel(app, lambda pk, channel: (lambda: None)(channel=channel))
+    call_with_channel(app, lambda pk, channel: len(channel=channel))
     assert attempt(child).state == "dead"
     assert DeadLetter.objects.get().error_type == "TypeError"
 
