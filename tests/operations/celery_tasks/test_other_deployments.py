@@ -32,10 +32,11 @@ def task(app, broker, settings, monkeypatch):
 
 
 def receive(task, message, how):
-    if how == "first":  # the child has found no row
-        return missing_rows.store(task, message, Ticket.read(message.headers), is_sent=False)
     message.delivery_info["redelivered"] = how == "again"
-    return consuming._verdict(task, message, mock.Mock())
+    verdict = consuming._verdict(task, message, mock.Mock())
+    if how == "first":  # only the child finds that there is no row
+        return missing_rows.store(task, message, Ticket.read(message.headers), is_sent=False)
+    return verdict
 
 
 def send(task, how):
