@@ -11,6 +11,7 @@ from django.conf import settings
 from django.db import Error, connection
 from django.http.request import split_domain_port, validate_host
 from flower.api import BaseApiHandler
+from flower.api.control import TaskRevoke
 from flower.app import Flower
 from flower.events import Events
 from flower.views import BaseHandler
@@ -23,6 +24,7 @@ from operations.celery.calls import addresses, connections
 from operations.celery.pulling import own_application
 from operations.choices import LetterState
 from operations.controls.needed_servers import needs_own_broker
+from operations.diagnostics import flower_revoke
 from operations.diagnostics.figures.kind_status import list_kinds
 from operations.kinds import registry
 from operations.models import DeadLetter
@@ -37,13 +39,14 @@ _LOOPBACK = ("localhost", "127.0.0.1", "[::1]")
 
 
 def prepare() -> list[str]:
-    """Patch Flower to check each request's host and login, and to let Sekali count the queues.
+    """Patch Flower to check each request's host and login, to count queues and to cancel calls.
 
     Return the logins in ``FLOWER_BASIC_AUTH``, or else a random login, which is printed.
     """
     for handler in (BaseHandler, BaseApiHandler):
         handler.prepare = _after_checks(handler.prepare)
     BaseHandler.get_broker = lambda _: Queues()
+    TaskRevoke.post = flower_revoke.post
     logins = [part for part in env.secret("FLOWER_BASIC_AUTH").split(",") if part]
     if not logins:
         logins = [f"admin:{secrets.token_urlsafe(16)}"]

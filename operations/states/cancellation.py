@@ -1,6 +1,5 @@
 """Cancels calls. A call that was never claimed ends at once, and any other is asked to stop."""
 
-import json
 import uuid
 from collections.abc import Sequence
 from typing import Any
@@ -13,7 +12,7 @@ from operations.errors import ClaimLost
 from operations.kinds import Kind
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.on_failure import FAILURE
-from operations.states import new_rows, operation_errors, steps
+from operations.states import new_rows, steps
 from operations.states.claimed_row import ClaimedRow
 from operations.states.messages import Envelope
 from operations.states.next_up import wake_on_commit
@@ -74,17 +73,6 @@ def cancel(
     conditions = _CHOSEN, _NEVER_CLAIMED, IS_VISIBLE, _AS_THE_OWNER_EXPECTS
     rows = cancel_where(*conditions, ids=[id], owner=owner, versions=versions, **viewer._asdict())
     return (rows[0], wake_on_commit([rows[0]["resource"]])) if rows else None
-
-
-def revoke(id: uuid.UUID) -> list[Envelope] | None:
-    """Cancel a call that an operator has revoked through Celery's remote control.
-
-    :returns: messages to publish; or None if the call may have had effects, and so isn't cancelled
-    """
-    rows = cancel_where(
-        _CHOSEN, _NEVER_CLAIMED, ids=[id], error=json.dumps(operation_errors.of_revocation())
-    )
-    return wake_on_commit([rows[0]["resource"]]) if rows else None
 
 
 #: An SQL condition: the call is pending, with no effects or steps. Such a call can be cancelled at

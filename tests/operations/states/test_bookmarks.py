@@ -72,7 +72,7 @@ def test_an_operation_costs_at_most_five_times_as_much_and_does_not_grow(databas
             waiting[:] = [message.id for message in finish(*waiting, FIFO)]
 
     def enqueue():
-        cancellation.revoke(accept(FIFO, on="r"))
+        cancellation.cancel_for_operator([accept(FIFO, on="r")])
 
     def costs():
         return pages_of(run) / 100, pages_of(enqueue)

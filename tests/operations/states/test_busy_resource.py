@@ -27,10 +27,10 @@ LONG_AGO = Now() - timedelta(days=2)
     "end",
     [
         lambda id: (cancellation.cancel(id, owner=owner(), versions=None) or ({}, None))[1],
-        cancellation.revoke,
+        lambda id: cancellation.cancel_for_operator([id])[1],
         lambda id: unknown_kinds.give_up("", id, FAILURE).woken,
     ],
-    ids=["cancel", "revoke", "expire"],
+    ids=["cancel", "operator", "expire"],
 )
 def test_the_end_of_one_that_only_waited_wakes_none_while_another_runs(
     end: Callable[..., object],
