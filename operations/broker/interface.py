@@ -11,6 +11,7 @@ from operations.broker.wake_ups import WakeUps
 from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import PUBLISHED
+from operations.states import deployments
 from operations.states.messages import Envelope
 from sekali.conf import conf
 
@@ -79,9 +80,10 @@ class Broker(ABC):
         :raises BrokerUnavailable: all, some or no messages have arrived
         """
         outgoing, counts = [], Counter[tuple[str, ...]]()
+        sender = deployments.name_for(self.address)
         for id, name, sent_at in envelopes:
             if kind := registry.find_pulled(name):
-                outgoing.append(Outgoing(kind.queue, str(id), name, sent_at))
+                outgoing.append(Outgoing(kind.queue, str(id), name, sent_at, sender))
                 counts[PUBLISHED.name, name] += 1
             elif registry.find(name) is None:
                 log.warning(

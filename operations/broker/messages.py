@@ -9,6 +9,8 @@ TASK_PREFIX, QUEUE_PREFIX = "operation:", "sekali.op."
 BODY = b"[[], {}, {}]"
 #: The header that says when the message was sent, by the database's clock.
 SENT_AT = "sent_at"
+#: The header that names the sender's deployment.
+SENDER = "deployment"
 
 
 class Outgoing(NamedTuple):
@@ -18,6 +20,7 @@ class Outgoing(NamedTuple):
     id: str
     kind: str
     sent_at: datetime | None = None
+    sender: str = ""
 
     @property
     def headers(self) -> dict[str, Any]:
@@ -25,12 +28,21 @@ class Outgoing(NamedTuple):
             "task": TASK_PREFIX + self.kind,
             "id": self.id,
             SENT_AT: sent_at_header(self.sent_at),
+            SENDER: self.sender,
         }
 
 
 def queue_name(queue: str) -> str:
     """Return the name that an operation's queue has in the broker."""
     return QUEUE_PREFIX + queue
+
+
+def turn_of(claimed_by: str) -> str:
+    """Return the id of the request under which a worker knows a running operation.
+
+    ``pulling.wake_up.process_name()`` puts that id into the claim.
+    """
+    return claimed_by.rpartition("/")[2].partition(".")[2][:36]
 
 
 def sent_at_header(sent_at: datetime | None) -> str:

@@ -25,8 +25,6 @@ from sekali import celery_kinds
 
 Role = Node.Role
 
-#: Seconds after which a node that has not renewed its row counts as gone.
-EXPIRY = 20
 #: How many running calls are listed for each worker.
 TASKS_SHOWN = 20
 _UNITS = {"prefork": "process", "solo": "process", "gevent": "greenlet", "eventlet": "greenlet"}
@@ -35,7 +33,7 @@ _UNITS = {"prefork": "process", "solo": "process", "gevent": "greenlet", "eventl
 #: has started under its name.
 _NODES = f"""
 SELECT *, NOT stopped
-    AND seen_at > statement_timestamp() - interval '{EXPIRY} seconds'
+    AND seen_at > statement_timestamp() - interval '{deployments.NODE_EXPIRY} seconds'
     AND (started_at = latest_start OR seen_at > latest_start) AS is_live
 FROM (
     SELECT name, role, deployment, queues, pool, capacity, started_at, seen_at, stopped, dispatches,
@@ -214,7 +212,7 @@ def running_deployments() -> set[str]:
 
 def _of_node(row: Row) -> Worker:
     copied = "deployment", "pool", "capacity", "started_at", "seen_at", "dispatches"
-    is_bound = row["role"] != Role.SEKALI_WORKER  # operations belong to no deployment
+    is_bound = row["role"] != Role.SEKALI_WORKER  # that worker runs every deployment's calls
     hidden_prefix = QUEUE_PREFIX if row["role"] == Role.SEKALI_WORKER else ""
     return Worker(
         row["name"],

@@ -1,4 +1,4 @@
-"""Logs the Celery calls that wait for a deployment which is not running.
+"""Logs the calls that wait for a deployment which is not running.
 
 Such calls remain when a project sets or changes ``SEKALI_DEPLOYMENT``. This process doesn't take
 them over, because only a person can tell a renamed deployment from a copied database.

@@ -16,9 +16,10 @@ from operations.database import Row, execute, fetch_all, read_committed
 from operations.errors import ClaimLost
 from operations.kinds import Kind
 from operations.states import claim_parts as part
-from operations.states import claims, next_up
+from operations.states import claims, deployments, next_up
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
+from operations.states.deployments import IS_RUNNABLE
 from operations.states.next_up import TENANT, SearchResult
 from operations.states.shared_sql import (
     AFTER_DELAY,
@@ -43,14 +44,15 @@ _ALIKE = f"o.captured, o.payload_revision, {_EARLIER_TRIES}, {_MOST}"
 _WAITS_UNTIL = """o.not_before
     + CASE WHEN o.epoch IS NULL THEN %(batch_wait)s::float8 ELSE 0 END * interval '1 second'"""
 
-_DUE = f"operations_operation WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}"
+_DUE = f"operations_operation WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {IS_RUNNABLE}"
 
 
 def _parameters(kind: Kind) -> dict[str, Any]:
     # ``window`` caps the rows that are read for a tenant. Otherwise each claim would read them all
     # if their captured contexts differ, so that no batch fills.
     window = next_up.PAGE + 10 * kind.batch
-    return {"kind": kind.name, "batch": kind.batch, "batch_wait": kind.batch_wait, "window": window}
+    sizes = {"batch": kind.batch, "batch_wait": kind.batch_wait, "window": window}
+    return {"kind": kind.name, **sizes, **deployments.claim_parameters()}
 
 
 # --- When a batch may start -----------------------------------------------------------
@@ -96,7 +98,7 @@ class Ready(NamedTuple):
 
 def ready(kind: Kind, size: int) -> Ready:
     """Find the batches that are full, or have waited for ``batch_wait``. No row is locked."""
-    search = next_up.search(kind, size)
+    search = next_up.search(kind, size, deployments=deployments.runnable())
     if not (kind.batch_wait and search.rows):
         return Ready(search)
     parameters = {**_parameters(kind), "ids": [row["id"] for row in search.rows]}

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from operations.database import Pipelined, Row
 from operations.kinds import Kind
-from operations.states import claims, next_up, rates
+from operations.states import claims, deployments, next_up, rates
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
 from operations.states.cutoff import Cutoff
@@ -243,14 +243,17 @@ class Candidates:
         last = self._last_search
         if last.is_too_costly_to_repeat and last.is_complete and self._last_claimed:
             return next_up.search_behind(self.kind, self._last_claimed, size, self._cutoff)
-        search = next_up.search(self.kind, size, is_deep=not last.is_complete, cutoff=self._cutoff)
+        search = next_up.search(self.kind, size, is_deep=not last.is_complete, **self._bounds())
         return self._note_search(search)
 
     def _find_startable(self, size: int) -> list[Row]:
-        if not (rows := self._note_search(next_up.choose(self.kind, size, cutoff=self._cutoff))):
+        if not (rows := self._note_search(next_up.choose(self.kind, size, **self._bounds()))):
             # Don't reuse an empty result. A limit may hide a backlog, which must start first.
             self._last_search.expire()
         return rows
+
+    def _bounds(self) -> Row:
+        return {"cutoff": self._cutoff, "deployments": deployments.runnable()}
 
     def _note_search(self, search: next_up.SearchResult) -> list[Row]:
         self._last_search = LastSearch(time.monotonic(), search.pages, search.is_complete)

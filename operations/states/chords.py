@@ -218,7 +218,8 @@ _IS_ABANDONED = f"{_IS_UNFINISHED} AND NOT " + _HAS_CALL.format(
 _OVERDUE = f"""
 SELECT id, task FROM operations_chord AS c
 WHERE due_at <= statement_timestamp() AND task = ANY(%(tasks)s::text[])
-  AND (%(may_unpickle)s OR serializer <> 'pickle') AND {deployments.IS_OURS} AND {_IS_ABANDONED}
+  AND (%(may_unpickle)s OR serializer <> 'pickle') AND {deployments.HAS_OUR_NAME}
+  AND {_IS_ABANDONED}
 ORDER BY due_at LIMIT {BATCH}
 """
 _READ = f"""

@@ -6,6 +6,7 @@ is NULL or false switches its part off, which then costs nothing; see ``database
 """
 
 from operations.states.bookmarks import FIRST_SLOT, SLOTS
+from operations.states.deployments import IS_RUNNABLE
 from operations.states.rates import RATES
 from operations.states.shared_sql import CLAIMED_COLUMNS, IS_EXPIRED, RUNNING
 
@@ -13,11 +14,11 @@ from operations.states.shared_sql import CLAIMED_COLUMNS, IS_EXPIRED, RUNNING
 
 #: Locks the first call of ``kind`` among the ids in ``asking`` that is pending and not locked. The
 #: subquery for the ids and ``IS TRUE`` keep the planner on the primary key.
-FIRST_FREE = """
+FIRST_FREE = f"""
 SELECT prior.* FROM unnest((SELECT %(asking)s::uuid[])) AS candidate, LATERAL (
     SELECT id, kind, resource, rate_key, not_before, expires_at, epoch, started_at
     FROM operations_operation
-    WHERE id = candidate AND (state = 'pending' AND kind = %(kind)s) IS TRUE
+    WHERE id = candidate AND (state = 'pending' AND kind = %(kind)s AND {IS_RUNNABLE}) IS TRUE
     FOR NO KEY UPDATE SKIP LOCKED
 ) AS prior
 LIMIT 1

@@ -67,7 +67,7 @@ def defaults(*names: str) -> Values:
 #: The values for a call that is due at once, and has no deadline.
 DUE_NOW = defaults("run_after", "asleep", "expires_at") | {"not_before": NOW, "due_at": NOW}
 #: The values for a call that has no Celery message of its own.
-WITHOUT_MESSAGE = defaults("sent_at", "deployment", "queue", "canvas")
+WITHOUT_MESSAGE = defaults("sent_at", "queue", "canvas")
 #: The values for a Celery call that has no owner and no unique key.
 PLAIN_CALL = defaults("owner_id", "precondition", "unique_key", "on_failure", "parent_step")
 PLAIN_CALL |= {"validated": "''", "payload_revision": "1"}
@@ -80,5 +80,6 @@ COMPENSATION: Values = {
     **WITHOUT_MESSAGE,
     "payload": "jsonb_build_object('operation', original.id)",
     "payload_revision": "1",
+    "deployment": "original.deployment",
     "resource": "original.resource",
 }

@@ -30,6 +30,7 @@ from operations.states import claim_parts as part
 from operations.states.admission import ADMITTED
 from operations.states.bookmarks import FIRST_SEQ
 from operations.states.cutoff import FUTILE_VISITS, IS_WITHIN, Cutoff
+from operations.states.deployments import IS_RUNNABLE, claim_parameters
 from operations.states.messages import Envelope
 from operations.states.rates import HELD
 from operations.states.shared_sql import (
@@ -363,7 +364,7 @@ _BEHIND = f"""
 SELECT id, resource, seq, priority * -1 AS rank, {TENANT} AS tenant FROM operations_operation
 WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}
   AND priority * -1 = %(rank)s::int AND {TENANT} = %(tenant)s AND seq > %(seq)s::bigint
-  AND {IS_WITHIN}
+  AND {IS_WITHIN} AND {IS_RUNNABLE}
 ORDER BY seq LIMIT (SELECT %(size)s::int)
 """
 
@@ -375,7 +376,7 @@ def search_behind(kind: Kind, last: Row, size: int, cutoff: Cutoff) -> list[Row]
     """
     place = {name: last[name] for name in ("rank", "tenant", "seq")}
     parameters = {**place, "kind": kind.name, "size": size, "cutoff": cutoff.for_a_search()}
-    return fetch_all(_BEHIND, parameters, prepared=True)
+    return fetch_all(_BEHIND, parameters | claim_parameters(), prepared=True)
 
 
 def choose(

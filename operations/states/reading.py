@@ -45,7 +45,7 @@ def find(id: uuid.UUID, *, owner: int, viewer: Viewer = UNLIMITED) -> dict[str, 
 
 
 NAMED = f"""
-SELECT id, resource, seq, due_at, priority * -1 AS rank, {TENANT} AS tenant,
+SELECT id, resource, seq, due_at, deployment, priority * -1 AS rank, {TENANT} AS tenant,
     state = 'pending' AND sent_at IS NOT NULL AS is_marked,
     state = 'pending' AND NOT parked AND due_at <= statement_timestamp() AS is_due
 FROM operations_operation

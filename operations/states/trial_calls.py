@@ -52,7 +52,7 @@ def choose(
     size: int,
     *,
     newest_first: bool,
-    deployments: Collection[str],
+    deployments: Collection[str] | None,
     paused_queues: Collection[str],
 ) -> SearchResult:
     """Like ``next_up.choose()``, but in the order of trials."""

@@ -12,6 +12,7 @@ from celery.utils.imports import symbol_by_name
 from sekali import lazy
 
 _revoke = lazy.function("operations.celery.caller.revoking:revoke")
+_with_turns = lazy.function("operations.celery.caller.revoking:with_turns")
 
 
 class Cancelling:
@@ -19,7 +20,12 @@ class Cancelling:
 
     def revoke(self, task_id: Any, *args: Any, **options: Any) -> Any:
         broadcast = super().revoke  # type: ignore[misc]
-        return _revoke(self.app, task_id, lambda ids: broadcast(ids, *args, **options))
+
+        def tell_workers(ids: Any) -> Any:
+            terminate = args[1] if len(args) > 1 else options.get("terminate")
+            return broadcast(_with_turns(self.app, ids) if terminate else ids, *args, **options)
+
+        return _revoke(self.app, task_id, tell_workers)
 
 
 def _make_control(base: Any, app: Any) -> Any:

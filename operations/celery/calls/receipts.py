@@ -22,10 +22,6 @@ from operations.celery.calls.publishing import Ticket
 from operations.states import deployments, receipts
 from sekali.conf import conf
 
-#: How often a calling process checks whether it must send a probe, in seconds. A probe is a message
-#: that runs nothing, and only shows which workers read the queue.
-PROBE_INTERVAL = 60.0
-
 
 @dataclass
 class _Memory:
@@ -33,7 +29,7 @@ class _Memory:
     #: records it in the database. The key is the deployment, and the queue with its priority.
     taken: dict[tuple[str, str], Ticket] = field(default_factory=dict)
     write_at: float = 0
-    probe_at: dict[str, float] = field(default_factory=dict)
+    probes: deployments.Probes = field(default_factory=deployments.Probes)
 
 
 _memory = _Memory()
@@ -65,16 +61,7 @@ def write(app: Any) -> bool:
 
 
 def needs_probe(app: Any) -> bool:
-    """Return whether workers are running, but none is known to share this application's broker.
-
-    The database is asked once a minute, and the result is False in between.
-    """
-    name, now = addresses.deployment_of(app), time.monotonic()
-    if conf.SEKALI_DEPLOYMENT or now < _memory.probe_at.get(name, 0):
-        return False
-    _memory.probe_at[name] = now + PROBE_INTERVAL
-    alive = deployments.with_workers()
-    return bool(alive) and name not in alive
+    return _memory.probes.is_needed(addresses.deployment_of(app))
 
 
 def send_probe(

@@ -7,6 +7,7 @@ from typing import Any
 from django.db import transaction
 
 from operations.broker import selection
+from operations.broker.messages import turn_of
 from operations.bulk_actions import interventions
 from operations.celery.calls import connections
 from operations.celery.operators.describing import Call
@@ -110,6 +111,4 @@ def _address(operation: Operation) -> tuple[Any, str]:
     """Return the application whose worker runs the call, and the call's task id in that worker."""
     if registry.get(operation.kind).task:
         return durability.app_of(declaration.tasks[operation.kind]), Call(operation).task_id
-    # The worker knows only the request of the turn; see ``pulling.wake_up.process_name()``.
-    request_id = operation.claimed_by.rpartition("/")[2].partition(".")[2][:36]
-    return selection.application() or _own_application(), request_id
+    return selection.application() or _own_application(), turn_of(operation.claimed_by)

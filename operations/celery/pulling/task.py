@@ -26,6 +26,7 @@ from operations.kinds import Kind, registry
 from operations.kinds.kind import NO_LIMIT
 from operations.observability import logs, traces
 from operations.observability.stored_text import text_of
+from operations.states import deployments
 
 log = logs.get_logger(__name__)
 
@@ -79,6 +80,7 @@ class OperationTask(Task):
         order: wake_up.Order = request["sekali_order"]
         kind = self.kind
         selection.worker_application = self.app  # a spawned child has not inherited it
+        deployments.is_bound = order.is_bound
         name = wake_up.process_name(request["hostname"], os.getpid(), id)
         try:
             with slot.turn(name, kind) as (new_executor, seconds):

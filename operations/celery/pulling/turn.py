@@ -21,9 +21,9 @@ from operations.attempts import Claim, DeliveryOutcome
 from operations.attempts.executor import Executor, patiently, without_attempt
 from operations.broker import get_broker, wake_ups
 from operations.celery.pulling.batch_alarm import Alarm
-from operations.database import Pipelined
+from operations.database import Pipelined, Row
 from operations.kinds import Kind
-from operations.states import reading
+from operations.states import deployments, reading
 from operations.states.batch_candidates import BatchCandidates
 from operations.states.candidates import Candidates
 from operations.states.messages import Envelope
@@ -38,6 +38,16 @@ _known: dict[str, Candidates] = {}
 
 def _new_candidates(kind: Kind) -> Candidates:
     return BatchCandidates(kind, Alarm(kind).set) if kind.batch else Candidates(kind)
+
+
+def _read_named(id: uuid.UUID, kind: Kind) -> Row | None:
+    """Read the call that a message names. It isn't due here if another deployment must run it."""
+    row, names = reading.named(id, kind.name), deployments.runnable()
+    if row is None or names is None or row["deployment"] in (None, *names):
+        return row
+    deployments.refresh()  # the main process may just have learnt this name
+    is_ours = deployments.is_ours(row["deployment"])
+    return row if is_ours else row | {"is_marked": False, "is_due": False}
 
 
 class Turn:
@@ -74,7 +84,7 @@ class Turn:
         :returns: the outcome of the last attempt, or why there was none
         """
         self._until, kind, candidates = time.monotonic() + seconds, self._kind, self._candidates
-        named = patiently(lambda: reading.named(id, kind.name))
+        named = patiently(lambda: _read_named(id, kind))
         if named is None:
             return without_attempt(id, kind.name, DeliveryOutcome.UNKNOWN)
         candidates.has_news = True

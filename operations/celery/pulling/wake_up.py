@@ -5,6 +5,7 @@ result backend nor Celery's signals. Only its headers are read: nothing in a mes
 expire or chain an attempt.
 """
 
+import math
 import os
 import signal as signals
 import uuid
@@ -18,7 +19,9 @@ from celery.worker import state
 from celery.worker.request import Request, create_request_cls
 
 from operations.attempts import publish_woken
-from operations.broker.messages import SENT_AT, TASK_PREFIX
+from operations.broker.messages import SENDER, SENT_AT, TASK_PREFIX
+from operations.celery.calls import addresses, receipts
+from operations.celery.calls.publishing import Ticket
 from operations.celery.main import writes
 from operations.celery.main.tickets import snapshot
 from operations.celery.pulling import processes, slot, task_events
@@ -37,11 +40,13 @@ class Order(NamedTuple):
     :param call: the id of the call that the message names
     :param sent_at: the message's header of that name
     :param events: where to write task events, or None while they are switched off
+    :param is_bound: the worker runs no operation of another deployment
     """
 
     call: uuid.UUID
     sent_at: object
     events: str | None
+    is_bound: bool
 
 
 def process_name(hostname: str, pid: int | None, request_id: str) -> str:
@@ -54,16 +59,23 @@ def strategy(task: Any, app: Any, consumer: Any, **_: Any) -> Callable[..., None
     hostname, eventer = consumer.hostname, consumer.event_dispatcher
     request_class = create_request_cls(WakeUp, task, consumer.pool, hostname, eventer, app=app)
     common = {"app": app, "task": task, "hostname": hostname, "eventer": eventer, "decoded": True}
+    is_bound, deployment = consumer.controller.sekali_is_bound, addresses.deployment_of(app)
 
     def receive(message: Any, _body: Any, ack: Any, reject: Any, callbacks: Any) -> None:
         crash_point("message.taken")
         if (call := _call_of(message)) is None:
             raise InvalidTaskError("A wake-up must have the id of a call.")
+        sender = message.headers.get(SENDER)
+        if is_bound and isinstance(sender, str) and sender not in ("", deployment):
+            # The sender has this worker's broker. If it has also stored the call in this database,
+            # the receipt shows that its name is another spelling of this deployment's.
+            receipts.note(Ticket(call, math.inf, 0, f"{task.name} ", deployment=sender))
         if not consumer.prefetch_multiplier and _count_waiting(task) >= consumer.pool.limit:
             # Without a prefetch limit, the queue is always empty, and so keeps getting wake-ups.
             ack(get_logger(__name__), consumer.connection_errors)
             return
-        order = Order(call, message.headers.get(SENT_AT), task_events.address_for(eventer))
+        events = task_events.address_for(eventer)
+        order = Order(call, message.headers.get(SENT_AT), events, is_bound)
         # Celery indexes requests by their ids, and several wake-ups may name one call.
         headers = {"task": task.name, "id": str(uuid.uuid4()), "sekali_order": order}
         request = request_class(

@@ -97,7 +97,7 @@ def _other_recent_caller() -> str:
     names = set(recent.order_by().values_list("deployment", flat=True).distinct())
     if others := sorted(name for name in names if name and name != conf.SEKALI_DEPLOYMENT):
         return f"The deployment {others[0]!r}"
-    # A call of an operation doesn't record its deployment. Count such a call as somebody else's if
+    # An operation may have no deployment. Count such a call as somebody else's if
     # a process of another deployment is recorded in this database.
     strangers = Node.objects.exclude(deployment=conf.SEKALI_DEPLOYMENT)
     return "Some process" if None in names and strangers.exists() else ""

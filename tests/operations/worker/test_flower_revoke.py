@@ -25,6 +25,7 @@ def state(id):
 
 
 def test_without_a_worker_a_stored_call_is_cancelled_and_any_other_is_an_error(stack):
+    stack.env["WORKER_REMOTE_CONTROL"] = "1"
     url, id, ended = stack.add_flower(), accept(), accept()
     assert revoke(url, id, auth=None).status_code == 401
     refused = revoke(url, id, terminate="true")
@@ -47,6 +48,7 @@ def test_without_a_worker_a_stored_call_is_cancelled_and_any_other_is_an_error(s
 
 
 def test_a_call_that_has_begun_is_cancelled_or_terminated(stack):
+    stack.env["WORKER_REMOTE_CONTROL"] = "1"
     url = stack.add_flower()
     start(stack)
     waiting = accept(script=["later:600", "ok"])

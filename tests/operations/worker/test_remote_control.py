@@ -27,6 +27,31 @@ def state(id: uuid.UUID) -> str:
     return str(Operation.objects.get(pk=id).state)
 
 
+def test_revoking_a_waiting_operation_cancels_it(stack: Stack) -> None:
+    """As with ``celery control``, which tells only the workers. The next call goes on."""
+    start(stack, WORKER_REMOTE_CONTROL="1")
+    first = accept(script=["later:600", "ok"], on="r")
+    wait_until(Operation.objects.filter(pk=first, state="pending", epoch__isnull=False).exists)
+    control("revoke", task_id=str(first))
+    wait_until(lambda: state(first) == "cancelled")
+    second = accept(on="r")
+    wait_until(lambda: state(second) == "done")
+    assert not Effect.objects.filter(operation_id=first).exists()
+
+
+def test_the_applications_revoke_cancels_and_terminates_operations(stack: Stack) -> None:
+    """A plain ``celery flower`` calls it."""
+    revoke, waiting = selection.application().control.revoke, accept()
+    revoke(str(waiting))
+    assert state(waiting) == "cancelled"
+    start(stack, WORKER_REMOTE_CONTROL="1")
+    running = accept(script=["sleep:600"])
+    wait_until(lambda: state(running) == "running")
+    revoke(str(running), terminate=True)
+    wait_until(lambda: state(running) == "cancelled")
+    assert not Effect.objects.exists()
+
+
 def test_a_terminated_attempt_is_made_again_and_not_counted(stack: Stack) -> None:
     """The history shows it. Attempts and losses do not count it."""
     start(stack, WORKER_REMOTE_CONTROL="1")
