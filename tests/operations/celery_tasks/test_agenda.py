@@ -13,6 +13,7 @@ from django.db.models.functions import Now
 
 from operations import operation, testing
 from operations.broker import get_broker
+from operations.broker.messages import queue_name
 from operations.celery.tasks import declaration
 from operations.controls import pauses
 from operations.database import agenda, execute, finds
@@ -80,19 +81,19 @@ def countdown(site):
 def delayed_operation(site):
     site.job.using(run_after=timedelta(hours=1)).enqueue()
     Operation.objects.update(not_before=Now(), due_at=Now())
-    return lambda: site.client.llen(registry.get("agenda.job").queue)
+    return lambda: site.client.llen(queue_name("agenda.job"))
 
 
 def operation_without_wake_up(site):
     site.job.enqueue()
     site.client.flushall()
-    return lambda: site.client.llen(registry.get("agenda.job").queue)
+    return lambda: site.client.llen(queue_name("agenda.job"))
 
 
 def schedule(site):
     site.job.schedule("daily", every=timedelta(days=1))
     StoredSchedule.objects.update(next_at=Now(), due_at=Now())
-    return lambda: site.client.llen(registry.get("agenda.job").queue)
+    return lambda: site.client.llen(queue_name("agenda.job"))
 
 
 def lost_worker(site):
@@ -107,7 +108,7 @@ def parent(site):
         testing.drain()
     waits = Operation.objects.filter(kind="agenda.parent", waiting__isnull=False, asleep=True)
     assert waits.exists()
-    return lambda: site.client.llen(registry.get("agenda.parent").queue) and not waits.exists()
+    return lambda: site.client.llen(queue_name("agenda.parent")) and not waits.exists()
 
 
 def expiry(site):
