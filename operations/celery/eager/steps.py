@@ -5,7 +5,8 @@ Results and errors are encoded as for a stored call, so a test meets the same ty
 
 import json
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, cast
@@ -66,6 +67,11 @@ class EagerClaim(CurrentClaim):
         self._requests, self._blocks = len(task.request_stack), len(open_blocks(connection))
         self._errors = CaughtErrors()
         self._used_names: set[str] = set()
+        #: The ``args`` and ``kwargs`` for a retry, as they were before the task could change them.
+        self.arguments: dict[str, Any] = {}
+        request = next(each for each in reversed(task.request_stack.stack) if each.id)
+        with suppress(Exception):  # ``apply()`` takes any object, such as an open file
+            self.arguments = deepcopy({"args": request.args, "kwargs": request.kwargs})
 
     def run(self, function: Callable[[], T]) -> T:
         """Run the task's function with this claim."""

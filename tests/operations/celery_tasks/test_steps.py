@@ -1,6 +1,7 @@
 """What only a Celery task can get wrong with steps. ``tests/contract`` has the rest."""
 
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from celery import Task
@@ -70,26 +71,40 @@ def test_a_retry_may_spell_out_its_arguments_and_be_asked_for_twice(task):
     assert (Operation.objects.get().state, len(keys)) == ("done", 1)
 
 
-@pytest.mark.parametrize("serializer", ["json", "pickle"])
-@pytest.mark.parametrize(
-    ("has_steps", "changes", "warnings"), [(True, True, 1), (True, False, 0), (False, True, 0)]
-)
-def test_a_retry_with_a_changed_list_warns_if_the_task_has_steps(
-    task, durable_app, caplog, serializer, has_steps, changes, warnings
-):
+@pytest.mark.parametrize("how", ["json", "pickle", "eagerly"])
+@pytest.mark.parametrize("spells_out", [False, True])
+def test_a_retry_has_the_arguments_that_its_steps_belong_to(task, durable_app, how, spells_out):
+    sent, errors = [], [OSError(), OSError()]
+
+    def send(address, _key):
+        if address == "b" and errors:
+            raise errors.pop()
+        sent.append(address)
+
+    def mail(self, addresses):
+        for number in range(len(addresses)):
+            try:
+                current_claim().call(f"mail {number}", partial(send, addresses.pop(0)))
+            except OSError as error:
+                self.retry([addresses] if spells_out else None, exc=error)
+
+    durable_app.conf.accept_content = ["json", "pickle"]
+    declared = task(mail, serializer="pickle" if how == "pickle" else "json")
+    (declared.apply if how == "eagerly" else declared.apply_async)([list("abc")])
+    drain(skip_waits=True)
+    assert sent == list("abc")
+
+
+def test_a_task_without_steps_retries_with_its_changed_list(task):
     def send(self, ids):
         if self.request.retries:
             return ids
-        if changes:
-            ids.pop(0)
+        ids.pop(0)
         raise OSError
 
-    durable_app.conf.accept_content = [serializer]
-    options = {"autoretry_for": (OSError,), "serializer": serializer}
-    task(send, sekali={"steps": has_steps}, **options).delay([1, 2])
+    task(send, sekali={}, autoretry_for=(OSError,)).delay([1, 2])
     drain(skip_waits=True)
-    assert Operation.objects.get().result == ([2] if changes else [1, 2])
-    assert [each.msg for each in caplog.records].count("task_arguments_changed") == warnings
+    assert Operation.objects.get().result == [2]
 
 
 @pytest.mark.parametrize("how", ["directly", "eagerly", "itself"])
