@@ -36,8 +36,9 @@ from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.held_calls import HeldCalls
 from operations.celery.caller.kept_messages import Hook
 from operations.celery.caller.uncommitted import Packed, PublishingHook, Uncommitted
-from operations.celery.tasks import durability
+from operations.celery.tasks import declaration, durability
 from operations.errors import NotAccepting, QuotaUsedUp
+from operations.kinds.payload import Input, template_values
 from operations.middleware import chain
 from operations.observability import logs
 from operations.states import acceptance, plain_calls
@@ -111,6 +112,8 @@ def store_calls_on_commit(db: Any) -> None:
     calls = _calls_on_commit(db)
     if not (calls and database.transaction_takes_calls()):
         return
+    if len(calls) > 1:
+        _store_unique(calls)
     if len(calls) > many_calls.FEW:
         _store_many(db)
     else:
@@ -118,6 +121,19 @@ def store_calls_on_commit(db: Any) -> None:
             call.store()
     for call in calls[:-1]:
         call.ignore_changes()
+
+
+def _store_unique(calls: list["_CallOnCommit"]) -> None:
+    """Store ``unique`` calls in the order of their values, so that no two commits block each other.
+
+    Calls with the same value keep their order, since a debounced call gets the last arguments. The
+    other orders don't depend on storing: a call on a resource has reserved its place, and the
+    hooks publish the messages.
+    """
+    values = {call: value for call in calls if (value := call.unique_value())}
+    # Leave any further calls to be compressed. They exceed the locks of a transaction anyway.
+    for call in sorted(values, key=values.__getitem__)[: packing.PAGE]:
+        call.store()
 
 
 def _store_many(db: Any) -> None:
@@ -257,6 +273,17 @@ class _CallOnCommit(PublishingHook):
         """Return the task id that the caller has passed, by name or as the third argument."""
         task_id = self._options.get("task_id") or next(iter(self._given[2:]), None)
         return str(task_id) if task_id else None
+
+    def unique_value(self) -> str | None:
+        """Return the value by which ``unique`` merges the call, or None if the call won't merge."""
+        given = dict(zip(("args", "kwargs"), self._given, strict=False)) | self._options
+        with suppress(Exception):  # making the call reports bad arguments
+            if (kind := declaration.kind_of(self._task)).unique and given.get("key") is None:
+                args, kwargs = given.get("args") or (), given.get("kwargs") or {}
+                named = declaration.named_arguments(self._task, args, kwargs)
+                values = template_values(kind, Input(named, "", "", named))
+                return kind.unique_key_of(owner=None, scope="", payload=values)
+        return None
 
     def store_early(self, db: Any) -> None:
         """Store the call now instead of at the commit, and watch for a rollback of its row.

@@ -452,3 +452,31 @@ def test_a_hook_changes_an_object_that_cannot_be_pickled(either):
         transaction.on_commit(lambda: setattr(basket, "total", 2))
         either.delay_on_commit(basket)
     assert sent(either.app) == [2]
+
+
+@pytest.mark.parametrize("others", [0, 20])
+def test_unique_calls_are_stored_in_one_order_and_sent_in_their_own(app, echo, others):
+    """Commits that lock the same values in opposite orders would make extra calls."""
+    options = {"name": "digest", "base": DjangoTask, "sekali": {"unique": "{user}"}}
+    task = celery_tasks.declare(app, lambda user: user, **options)
+    with transaction.atomic():
+        for user in "cab":
+            task.delay_on_commit(user)
+        for number in range(others):
+            echo.delay_on_commit(number)
+    rows = Operation.objects.filter(kind="celery:digest").order_by("seq")
+    assert [row.payload["user"] for row in rows] == list("abc")
+    assert [each.decode()[0][0] for each in take(app)] == [*"cab", *range(others)]
+
+
+def test_sorting_unique_calls_keeps_a_fifo_order_and_the_last_arguments(app):
+    def book(entry, version):
+        pass
+
+    options = {"unique": "{entry}", "debounce": 600, "resource": "ledger", "order": "fifo"}
+    task = celery_tasks.declare(app, book, base=DjangoTask, sekali=options)
+    with transaction.atomic():
+        for call in ["c", 1], ["a", 3], ["a", 2], ["b", 1]:
+            task.delay_on_commit(*call)
+    stored = [row.payload["args"] for row in Operation.objects.order_by("seq")]
+    assert stored == [["c", 1], ["a", 2], ["b", 1]]
