@@ -170,6 +170,58 @@ def test_a_debounced_retry_neither_takes_nor_delays_a_new_call(jobs):
     assert (attempt_now(jobs, jobs.call(render, 1)).result, fresh(first).state) == (1, "pending")
 
 
+def publishing(jobs, written, by="decorator", *, has_steps=False):
+    """Declare a debounced job whose first attempt fails, and whose version 0 is broken."""
+    errors = [ArithmeticError()]
+
+    def publish(version: int):
+        if has_steps:
+            current_claim().step("render", int)
+        if errors or not version:
+            raise errors.pop() if errors else ZeroDivisionError
+        written.append(version)
+        return version
+
+    options = both(autoretry_for=(ArithmeticError,))
+    if has_steps:
+        options = STEPS | options | {"for_task": options["for_task"] | STEPS["for_task"]}
+    declare = partial(jobs.declare, unique="page", debounce=600, **options)
+    if by == "resource":
+        return declare(resource="a")(publish)
+    return declare()(leased("a", ttl=600)(publish))
+
+
+@feature(HELD)
+@pytest.mark.parametrize("by", ["decorator", "resource"])
+@pytest.mark.parametrize("old", [0, 1], ids=["broken", "outage"])
+def test_a_debounced_retry_gets_the_newest_arguments(jobs, by, old):
+    job = publishing(jobs, written := [], by)
+    first = attempt_now(jobs, jobs.call(job, old))
+    for version in 2, 3:
+        assert attempt_now(jobs, jobs.call(job, version)).result == version
+    first = attempt_now(jobs, first)
+    assert (first.result, first.attempts, written) == (3, 2, [2, 3, 3])
+
+
+@feature(HELD)
+def test_control_without_its_guard_a_debounced_retry_overwrites(jobs, monkeypatch):
+    monkeypatch.setattr(debounced_order, "_supersede", lambda *_: True)
+    job = publishing(jobs, written := [])
+    first = attempt_now(jobs, jobs.call(job, 1))
+    attempt_now(jobs, jobs.call(job, 2))
+    attempt_now(jobs, first)
+    assert written == [2, 1]
+
+
+@feature(HELD)
+@pytest.mark.parametrize(("newer", "state"), [(1, "done"), (2, "cancelled")])
+def test_a_debounced_retry_with_outdated_steps_is_cancelled(jobs, newer, state):
+    job = publishing(jobs, written := [], has_steps=True)
+    first = attempt_now(jobs, jobs.call(job, 1))
+    assert attempt_now(jobs, jobs.call(job, newer)).result == newer
+    assert (attempt_now(jobs, first).state, set(written)) == (state, {newer})
+
+
 @pytest.mark.in_ci("*-own")
 @feature(COVERS)
 @pytest.mark.parametrize("options", [{}, {"resource": "a"}], ids=["own", "shared"])
