@@ -53,7 +53,7 @@ def values(model, *names):
 )
 def test_calls_of_a_further_queue_get_the_name_of_their_task(task):
     own = call(kind_name(task), task, queue="celery")
-    others = [call(kind_name(task, "urgent"), task) for _ in range(4)]
+    others = [call(kind_name(f"{task}@urgent"), task) for _ in range(4)]
     for _ in range(2):  # as after an interruption
         convert(QUEUES)
         stored = {row.pk: (row.kind, row.queue) for row in Operation.objects.all()}
