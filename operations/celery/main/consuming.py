@@ -28,7 +28,7 @@ from operations.celery.main import (
     writes,
 )
 from operations.celery.main.verdicts import Verdict
-from operations.celery.tasks import durability, missing
+from operations.celery.tasks import declaration, durability, missing
 from operations.observability import logs
 from operations.states import delivery, unknown_kinds
 from sekali import nesting
@@ -51,6 +51,7 @@ class Claims(bootsteps.Step):
         update = parent.update_strategies
 
         def update_strategies() -> None:
+            declaration.declare_all(parent.app.tasks)  # ``pool_restart`` may have imported more
             # Keep the registry's names, because a renamed task may be registered under its old name
             # too.
             tasks = {

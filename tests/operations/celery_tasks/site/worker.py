@@ -7,6 +7,7 @@ from tests.operations.celery_tasks.site.tasks import Notes, make_app
 
 notes = Notes(Path.cwd())
 app = make_app(os.environ["REDIS_URL"], notes, has_backend="NO_BACKEND" not in os.environ)
+app.conf.worker_pool_restarts = True
 if "RESULT_URL" in os.environ:
     app.conf.result_backend = os.environ["RESULT_URL"]
 if "SPAWN" in os.environ:
