@@ -5,19 +5,27 @@ to another place in the list, while calls wait.
 """
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
 
+from django.db import connection
+
+from locks.transactions import is_in_test_case
+from operations.database import deadline
+from operations.database.dedicated import dedicated
 from operations.errors import NotReady, Refused
 from operations.kinds.encoding import plain
 from operations.kinds.on_failure import FAILURE
 from operations.kinds.timetable import TICK
+from operations.observability import logs
 from sekali import tenants
 from sekali.conf import conf
 from sekali.middleware import installed
+
+log = logs.get_logger(__name__)
 
 #: The most that one middleware may capture, in bytes of JSON. Every attempt must load that data.
 CAPTURE_LIMIT = 4096
@@ -50,8 +58,8 @@ def capture() -> str | None:
 def inheriting(captured: dict[str, Any] | None, scope: str) -> Iterator[None]:
     """Give new calls in this block the captured values and the scope of a stored call.
 
-    This is for a process that reports the end of a call. No middleware is entered, since
-    ``around()`` could change the state of that process's database connection.
+    No middleware is entered. Code that may run the project's error callbacks needs
+    :func:`around_failure` instead.
     """
     own = {name: each for name, each in (captured or {}).items() if name not in (FAILURE, TICK)}
     token = _inherited.set(own)
@@ -93,10 +101,46 @@ def around(claim: Any) -> Iterator[None]:
 
 
 def around_stored(operation: Any) -> AbstractContextManager[None]:
-    """Enter each ``around()`` outside an attempt, to validate new input for a stored call."""
+    """Enter each ``around()`` outside an attempt, for a stored call."""
     shared = {name: getattr(operation, name) for name in ("id", "owner_id", "scope", "resource")}
     no_attempt = dict.fromkeys(("raise_interruption", "middleware_entered"), lambda: None)
     return around(SimpleNamespace(**shared, **no_attempt, row=operation))
+
+
+@contextmanager
+def around_failure(call: Any) -> Iterator[None]:
+    """Give a call's context to its error callbacks, in a process that is not running the call.
+
+    The block gets a connection of its own, because ``around()`` may leave a ``SET`` behind. A test
+    keeps its connection, since another would commit rows that outlast the test.
+
+    :param call: has ``id``, ``owner_id``, ``scope``, ``resource`` and ``captured``
+    """
+    with ExitStack() as stack:
+        if surrounds_attempts():
+            if not is_in_test_case(connection):
+                stack.enter_context(dedicated())
+            entered = ExitStack()
+            _try_briefly(call, lambda: entered.enter_context(around_stored(call)))
+            stack.callback(_try_briefly, call, entered.close)
+        with inheriting(call.captured, call.scope):
+            yield
+
+
+def _try_briefly(call: Any, step: Callable[[], object]) -> None:
+    """Enter or leave the middleware, and only log an error, since the failure must be reported.
+
+    The wait for the database is limited, because the failed task may still hold a lock.
+    """
+    try:
+        with deadline.within(deadline.TO_RESPOND, to_connect=deadline.TO_CONNECT):
+            step()
+    except Exception as error:
+        log.exception(
+            "middleware_failed", extra={"operation_id": str(call.id), "reason": str(error)}
+        )
+        if not connection.in_atomic_block:
+            connection.close()  # it may be broken, or have half of the middleware's settings
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 import time
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from celery.exceptions import ChordError
@@ -66,13 +67,18 @@ def _finish(app: Any, chord: Row) -> None:
     body = Body(app, marked, is_complete=is_complete)
     if body.catch_up():
         return
-    with chain.inheriting(context.get("captured"), context.get("scope", "")):
-        try:
-            if not is_complete:
-                cause = app.backend.exception_to_python(parts[0][1])
-                raise ChordError(f"Dependency {parts[0][0]} raised {cause!r}") from cause
+    captured, scope = context.get("captured"), context.get("scope", "")
+    try:
+        if not is_complete:
+            cause = app.backend.exception_to_python(parts[0][1])
+            raise ChordError(f"Dependency {parts[0][0]} raised {cause!r}") from cause
+        with chain.inheriting(captured, scope):
             _send(body, signatures.mark_of(marked), parts, context.get("ids", {}))
-        except ChordError as error:
+    except ChordError as error:
+        call = SimpleNamespace(
+            id=chord["id"], owner_id=None, resource="", scope=scope, captured=captured
+        )
+        with chain.around_failure(call):
             app.backend.chord_error_from_stack(body.signature, error)
 
 

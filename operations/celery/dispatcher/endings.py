@@ -7,8 +7,10 @@ backend, the call's chord and its ``link_error`` learn of that from the dispatch
 
 import uuid
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
@@ -76,9 +78,8 @@ def _try_to_tell(row: Row) -> bool:
         if report.is_unreachable(task.backend, error):
             return False
         success = None
-    sender = _sender(row)
-    with chain.inheriting(row["captured"], row["scope"]):
-        send_signal = None
+    sender, send_signal = _sender(row), None
+    with _context_of(row):
         try:
             with sender.entered():
                 send_signal = _tell_backend(task, row, success)
@@ -87,12 +88,20 @@ def _try_to_tell(row: Row) -> bool:
             log.exception("ending_not_announced", extra=about)
             if not _responds(task, row):
                 return False
-        persistently(partial(announcements.finish, row))
-        if send_signal:
-            # Send the signal only after the report is recorded, because receivers must not get it
-            # twice.
+    persistently(partial(announcements.finish, row))
+    if send_signal:
+        # Send the signal only after the report is recorded, because receivers must not get it
+        # twice.
+        with _context_of(row):
             send_signal()
     return True
+
+
+def _context_of(row: Row) -> AbstractContextManager[None]:
+    """Return the call's context. A cancellation runs error callbacks only by failing a chord."""
+    if row["state"] == State.DEAD or row["canvas"]:
+        return chain.around_failure(SimpleNamespace(**row))
+    return chain.inheriting(row["captured"], row["scope"])
 
 
 def _sender(row: Row) -> errbacks.Failure:
