@@ -29,6 +29,8 @@ class AttemptNote:
     children: Sequence[str] = ()
     #: Whether clients may see the replacement's result, if the task has called ``replace()``.
     shows_result: bool = False
+    #: Whether the task has sent a retry as another call.
+    has_sent_retry: bool = False
     #: The exception that ``AsyncResult`` shows without a result backend, in Celery's form.
     error: Any = None
     traceback: str | None = None

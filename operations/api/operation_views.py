@@ -32,7 +32,7 @@ from operations.http.middleware import add_log_fields
 from operations.http.pagination import NewestFirst
 from operations.http.problem import ApiProblem
 from operations.kinds import registry
-from operations.states import cancellation, reading
+from operations.states import cancellation, reading, replacements
 from operations.states.cancellation import request_cancel
 from sekali import celery_kinds, discovery, task_ids
 from sekali.crashpoints import crash_point
@@ -80,7 +80,7 @@ class OperationList(ApiView):
         page: list[dict[str, Any]] | None = persistently(
             lambda: pages.paginate_queryset(found, request, view=self)
         )
-        return pages.get_paginated_response(represent_all(page or []))
+        return pages.get_paginated_response(represent_all(replacements.all_followed(page or [])))
 
     def _check(self, names: set[str], filters: dict[str, str]) -> None:
         errors: dict[str, list[ErrorDetail]] = {
@@ -139,7 +139,7 @@ class OperationCancel(ApiView):
         for _ in range(_CANCEL_TRIES):
             if wait is None and (cancelled := _cancel(request, id, precondition)):
                 return _answer(cancelled)
-            row = _find(request, id)
+            row = replacements.followed(_find(request, id))
             if _is_cancelled(row):
                 return _answer(row)
             if wait is not None:
@@ -150,8 +150,9 @@ class OperationCancel(ApiView):
                 break
         _declare_task(row["kind"])
         if any(kind.cancellable and kind.name == row["kind"] for kind in registry.kinds()):
-            publish_on_commit(persistently(lambda: request_cancel([row["id"]]))[1])
-            if _is_cancelled(row := _find(request, id)):
+            ids = row.get("open_ids") or [row["id"]]
+            publish_on_commit(persistently(lambda: request_cancel(ids))[1])
+            if _is_cancelled(row := replacements.followed(_find(request, id))):
                 return _answer(row)
         raise ApiProblem(
             409,

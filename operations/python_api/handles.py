@@ -5,6 +5,7 @@ import time
 import uuid
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar, cast, overload
 
 from asgiref.sync import sync_to_async
@@ -12,12 +13,12 @@ from django.db import connection
 
 from operations.broker.after_commit import publish_on_commit
 from operations.choices import OPEN, State
-from operations.database import fetch_one, forks, persistently
+from operations.database import fetch_all, fetch_one, forks, persistently
 from operations.database.own_writes import IS_UNCOMMITTED
 from operations.database.stale_reads import confirming_absence
 from operations.errors import OperationFailed, OperationNotFound
 from operations.kinds import invocation, registry
-from operations.states import cancellation, deployments, steps, task_results
+from operations.states import cancellation, deployments, replacements, steps, task_results
 from sekali import task_ids
 from sekali.celery_kinds import is_task
 from sekali.current_test import STORE_IN_TESTS
@@ -26,14 +27,14 @@ from sekali.type_markers import with_types
 R = TypeVar("R")
 
 _READ = """
-SELECT kind, state, result, returned, error, progress, created_at
+SELECT id, version, kind, state, result, returned, error, progress, created_at
 FROM operations_operation WHERE id = %(id)s
 """
 
 _CANNOT_SEE_THE_END = f"""
 SELECT current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
     OR {IS_UNCOMMITTED} AS blind
-FROM operations_operation AS o WHERE o.id = %(id)s
+FROM operations_operation AS o WHERE o.id = ANY(%(ids)s::uuid[])
 """  # noqa: S608
 
 
@@ -49,7 +50,8 @@ class Handle(Generic[R]):
     """The call ``id``. Attributes keep their values until :meth:`refresh` or :meth:`wait`.
 
     ``id`` may also be any Celery task id, such as that of a link or one that a caller chose. The
-    first read finds its latest call, and raises ``OperationNotFound`` until that is sent.
+    first read finds its latest call, and raises ``OperationNotFound`` until that is sent. After
+    ``replace()`` or ``retry(throw=False)``, the state and the result are those of the successor.
     """
 
     def __init__(self, id: uuid.UUID | str, row: dict[str, Any] | None = None) -> None:
@@ -73,7 +75,8 @@ class Handle(Generic[R]):
     def _read(self) -> dict[str, Any] | None:
         id = task_ids.operation_id_of(str(self.id))
         with forks.avoiding_inherited():
-            return confirming_absence(lambda: fetch_one(_READ, {"id": id})) if id else None
+            row = confirming_absence(lambda: fetch_one(_READ, {"id": id})) if id else None
+            return row and replacements.followed(row)
 
     def _column(self, name: str) -> Any:
         if name not in self._row:
@@ -161,8 +164,8 @@ class Handle(Generic[R]):
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
         self.refresh()
         if self.state in OPEN and not connection.get_autocommit():
-            found = fetch_one(_CANNOT_SEE_THE_END, {"id": self.id})
-            if found and found["blind"]:
+            ids = self._row.get("open_ids") or [self.id]
+            if any(row["blind"] for row in fetch_all(_CANNOT_SEE_THE_END, {"ids": ids})):
                 raise RuntimeError(
                     "wait() cannot return inside the transaction that enqueued the operation, or "
                     "in one above READ COMMITTED. Commit first; in a test, call testing.drain()."
@@ -181,10 +184,15 @@ class Handle(Generic[R]):
         """Cancel the call, or ask running work to stop. Return False if it is too late."""
         if self._sought is not None:
             self.refresh()
-        asked, envelopes = persistently(lambda: cancellation.request_cancel([self.id]))
-        publish_on_commit(envelopes)
-        self.refresh()
-        return bool(asked) or self.state == State.CANCELLED
+        ids, tried, is_asked = [self.id], set(), False
+        while ids:  # the task may have handed its id on, even just now
+            asked, envelopes = persistently(partial(cancellation.request_cancel, ids))
+            publish_on_commit(envelopes)
+            tried.update(ids)
+            is_asked = is_asked or bool(asked)
+            self.refresh()
+            ids = [id for id in self._row.get("open_ids", ()) if id not in tried]
+        return is_asked or self.state == State.CANCELLED
 
     def signal(self, name: str, value: Any = None) -> bool:
         """Send a value to ``claim.wait_for(name)``, also before the handler waits for it.

@@ -3,6 +3,8 @@
 import pytest
 from celery import VERSION, chord, group
 from celery.exceptions import Ignore
+from django.db import transaction
+from django.db.models.functions import Now
 
 from operations import Handle, Refused
 from operations.api import waiting
@@ -63,6 +65,10 @@ def next_call():
     return Operation.objects.filter(state="pending").order_by("seq").first()
 
 
+def first_handle():
+    return Handle(Operation.objects.earliest("seq").id)
+
+
 def finish(tasks):
     while call := next_call():
         tasks.attempt(call)
@@ -96,13 +102,83 @@ def test_a_request_waits_for_the_replacement(tasks, site, replaced, monkeypatch,
     assert (shown["state"], shown["error"]["code"]) == ("failed", "full")
 
 
-def test_lists_and_cancelling_use_the_stored_state(site, replaced):
+def test_a_list_and_a_refused_cancellation_show_the_replacements_state(site, replaced):
     location = replaced("chain", "b")
-    assert [each["state"] for each in site.get("/api/operations").json()["results"]] == ["done"]
+    assert [each["state"] for each in site.get("/api/operations").json()["results"]] == ["pending"]
     refusal = site.cancel(location)
-    assert (refusal.status_code, refusal.json()["state"]) == (409, "done")
+    assert (refusal.status_code, refusal.json()["state"]) == (409, "pending")
     Handle(next_call().id).cancel()
     assert site.get(location).json()["state"] == "cancelled"
+
+
+@pytest.mark.parametrize("shape", ["task", "chain", "group"])
+@pytest.mark.parametrize("by", ["client", "handle"])
+def test_a_cancellation_reaches_the_replacement(site, replaced, shape, by):
+    location = replaced(shape, "b", sekali={"cancellable": True})
+    if by == "client":
+        assert site.cancel(location).status_code == 200
+    else:
+        assert first_handle().cancel()
+    assert (site.get(location).json()["state"], next_call()) == ("cancelled", None)
+
+
+@pytest.mark.parametrize(("ending", "result"), [("done", "z"), ("dead", None)])
+def test_a_handle_follows_the_replacement(tasks, replaced, ending, result):
+    replaced("chain", ending)
+    with pytest.raises(TimeoutError):
+        first_handle().wait(0)
+    finish(tasks)
+    handle = first_handle()
+    assert (handle.state, handle.result, handle.cancel()) == (ending, result, False)
+    assert handle.kind == Operation.objects.earliest("seq").kind
+
+
+@pytest.mark.parametrize("first", ["returns", "returns a value", "raises"])
+def test_a_handle_follows_a_separate_retry(tasks, settings, first):
+    settings.SEKALI_RESULT_LIMIT = 100
+    tasks.app.conf.result_backend = None
+
+    @tasks.declare(for_task={"bind": True})
+    def poll(self):
+        if self.request.retries:
+            return "ready" * 100
+        retry = self.retry(exc=ValueError(), countdown=60, throw=False)
+        if first == "raises":
+            Operation.objects.filter(state="pending").update(sent_at=Now())
+            raise retry
+        return "not yet" if first == "returns a value" else None
+
+    row = tasks.attempt(tasks.call(poll))
+    assert (row.state, first_handle().state) == (
+        "failed" if first == "raises" else "done",
+        "pending",
+    )
+    Operation.objects.filter(state="pending").update(not_before=Now(), due_at=Now())
+    finish(tasks)
+    assert first_handle().wait(0) == "ready" * 100
+
+
+def test_a_later_call_with_the_same_task_id_is_no_successor(tasks):
+    @tasks.declare()
+    def greet():
+        return "hello"
+
+    greet.apply_async(task_id="greeting")
+    finish(tasks)
+    greet.apply_async(task_id="greeting")
+    handle = first_handle()
+    assert (handle.result, handle.cancel(), bool(next_call())) == ("hello", False, True)
+
+
+def test_a_handle_does_not_wait_for_a_replacement_in_its_own_transaction(tasks):
+    @tasks.declare(for_task={"bind": True})
+    def start(self, again):
+        return self.replace(start.si(False).set(countdown=3600)) if again else None
+
+    tasks.attempt(tasks.call(start, True))
+    with transaction.atomic(), pytest.raises(RuntimeError, match="cannot return"):
+        Operation.objects.filter(state="pending").update(priority=0)
+        first_handle().wait(5)
 
 
 @pytest.mark.parametrize(("word", "result"), [("aside", "z"), ("ignored", None)])
