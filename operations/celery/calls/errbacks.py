@@ -12,6 +12,12 @@ from typing import Any
 from operations.celery.calls.canvas_position import Origin
 
 
+def may_follow(request: dict[str, Any]) -> bool:
+    """Return whether a failure of this request runs an errback, or fails a chord."""
+    links = [link.get("options", {}) for link in request.get("chain") or ()]
+    return bool(request.get("errbacks") or any(each.get("chord") for each in (request, *links)))
+
+
 def keys_of(call_id: uuid.UUID, replays: int, retries: int | None) -> str:
     """Return the start of the keys of a call's errbacks. Those of its links start with its id."""
     return str(uuid.uuid5(call_id, f"failure {replays} {retries or 0}"))

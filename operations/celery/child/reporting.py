@@ -18,7 +18,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from kombu.exceptions import EncodeError
 
 from operations.celery.caller import database, hooks
-from operations.celery.calls import canvas_position, report, running, signatures
+from operations.celery.calls import canvas_position, errbacks, report, running, signatures
 from operations.celery.calls.report import Report
 from operations.celery.calls.running import Run
 from operations.celery.canvas import chords, links
@@ -38,9 +38,10 @@ _OF_TRACER = frozenset({"parent_id", "root_id", "priority"})
 def prepare(run: Run) -> None:
     """Wrap ``Backend.mark_as_done()`` and signatures' ``apply_async()``, once per process.
 
-    If the call has links, note that none is sent yet. Call this before Celery's tracer.
+    Note what follows the call, and that no link is sent yet. Call this before Celery's tracer.
     """
     _install()
+    run.claim.letter_stays = errbacks.may_follow(run.request)
     if run.request.get("callbacks") or run.request.get("chain"):
         run.claim.links_sent = LinksSent.NONE
 

@@ -152,7 +152,7 @@ def test_the_letter_says_that_a_silent_worker_has_finished(app, child, finishes)
         assert finishes
 
     link = declare(app, lambda: None, name="thank").si()
-    declare(app, pay, name="pay").apply_async(link=link)
+    declare(app, pay, name="pay").apply_async(link=link, link_error=link)
     child.work()
     shown = command("show", DeadLetter.objects.get(state="open").pk)
     assert ("has finished after all" in shown) == ("The links were sent" in shown) == finishes
