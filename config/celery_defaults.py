@@ -32,6 +32,8 @@ def for_tasks() -> dict[str, Any]:
         "task_time_limit": conf.SEKALI_TIME_LIMIT,
         # Stored restocks may name the second queue. Flower needs objects here, not a dict.
         "task_queues": [Queue(name, Exchange(name), name) for name in ("celery", "restocking")],
+        # On RabbitMQ, the queues of operations stay available while one node of a cluster is down.
+        "task_create_missing_queue_type": "quorum",
         # A message that waits in a busy worker could be running in another one.
         "worker_prefetch_multiplier": 1,
         "worker_max_memory_per_child": conf.SEKALI_CHILD_MEMORY * 1024,

@@ -38,7 +38,6 @@ VALUES = {
     "LOCKS_URL": "redis://127.0.0.1:1/6",
     "METRICS_TOKEN": "of-this-test",
     "WORKER_EVENTS": True,
-    "WORKER_REMOTE_CONTROL": True,
 }
 SHOW = """
 import json, sys
@@ -86,7 +85,7 @@ def test_the_settings_of_django_and_celery_follow(shown):
         celery_app.conf.worker_enable_remote_control,
     ]"""
     expected = [True, True, VALUES["CACHE_URL"], VALUES["BROKER_URL"], True]
-    assert shown(expression, **VALUES) == expected
+    assert shown(expression, **VALUES, WORKER_REMOTE_CONTROL=1) == expected
 
 
 def test_the_servers_default_to_separate_databases(shown):

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from deploy.local.server_account import server_account
+from operations.broker.messages import queue_name
 from tests.failover.load import QUICK_RESCUE, Load
 from tests.lab.processes import Stack
 from tests.lab.rabbitmq import RabbitServer
@@ -14,7 +15,7 @@ from tests.lab.services import Lab, ValkeyServer
 # The first test also starts the cluster.
 pytestmark = [pytest.mark.release, QUICK_RESCUE, pytest.mark.timeout(600), pytest.mark.new_database]
 
-QUEUE = "scripted.local"
+QUEUE = queue_name("scripted.local")
 
 
 @pytest.fixture(scope="module")
@@ -32,6 +33,7 @@ def load(
     with Stack(lab, database, broker_url=cluster.url, name="cluster") as stack:
         backwards = ";".join(reversed(cluster.url.split(";")))
         stack.add_worker(env={"BROKER_URL": backwards}, wait=False)
+        stack.add_celery_worker("--concurrency=2", wait=False)
         stack.start(workers=2, dispatchers=2, sandbox=False)
         with Load(stack.api_url) as load:
             load.goes_on()

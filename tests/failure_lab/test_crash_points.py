@@ -53,10 +53,8 @@ def test_every_crash_point_is_reached(stack: Stack) -> None:
     submit_repair(uuid.uuid4(), timezone.now(), "", key="repair")
     runs.start(RunAction.REPLAY, LetterFilter(kind=KIND), operator(), "")
     market.discard(given_up)
-    with stack.lab.broker.client() as client:
-        client.lpush(f"sekali.{KIND}", b"unreadable")
-        for point in POINTS:
-            if point not in {"woken.chosen", "broker.forgotten"}:
-                crash.wait(point, timeout=30)
+    for point in POINTS:
+        if point not in {"woken.chosen", "broker.forgotten"}:
+            crash.wait(point, timeout=30)
     backlog(1, sent=True)
     crash.wait("broker.forgotten")

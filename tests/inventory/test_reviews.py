@@ -5,13 +5,14 @@ import json
 from unittest.mock import patch
 
 import pytest
+from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.test import Client
 
 from inventory.models import OwnedItem, Product, Review, Source
 from operations import NotAccepting, QuotaUsedUp, testing
 from operations.http import rate_limits
-from operations.models import Operation
+from operations.models import Operation, StoredResponse
 from operations.submission import Submission
 from tests.inventory.client import Api
 from tests.purchases.personal_data import everything_stored, export
@@ -90,8 +91,9 @@ def test_reviews_are_exported_and_erased_with_their_stored_responses(ann):
     Api("bob").post("reviews", REVIEW | {"text": "Good."})
     testing.drain()
     assert [review["text"] for review in export("ann")["reviews"]] == [REVIEW["text"]]
-    forms = REVIEW["text"], REVIEW["text"].encode().hex()
-    assert all(form in everything_stored() for form in forms)
+    assert REVIEW["text"] in everything_stored()
+    assert StoredResponse.objects.count() == 2
     call_command("erase_user", "ann", reason="A letter.", stdout=io.StringIO())
-    assert not any(form in everything_stored() for form in forms)
+    assert REVIEW["text"] not in everything_stored()
+    assert StoredResponse.objects.get().owner == str(User.objects.get(username="bob").pk)
     assert Review.objects.get().text == "Good."

@@ -182,16 +182,23 @@ def test_an_old_web_process_stores_calls_throughout_the_upgrade(
         assert database.execute(ours).fetchall() == [("done",)]
 
 
-def test_what_0_4_0_left_waiting_runs_once(
-    lab, postgres, broker, locks, cache_server, tmp_path_factory
+@pytest.mark.parametrize("release", ["0.4.0", "0.17.0"])
+def test_what_a_release_left_waiting_runs_once_on_celery_worker(
+    lab, postgres, broker, locks, cache_server, tmp_path_factory, release
 ):
-    """For a rate, a dead operation, a debounce, a signal, a stored schedule and ``on_failure``."""
+    """For a rate, a dead call, a debounce, a signal, a sleep, a schedule and ``on_failure``."""
     apps = "journeys,deliveries"
-    with deployed(lab, COMMITS["0.4.0"], apps, tmp_path_factory) as (_, database, old, new):
+    with deployed(lab, COMMITS[release], apps, tmp_path_factory) as (_, database, old, new):
         old.manage("shell", "-v0", "-c", "import leave_waiting")
         waits = "SELECT bool_or(throttled), bool_or(parked), bool_or(asleep), count(unique_key)"
         found = database.execute(f"{waits} FROM operations_operation").fetchone()
         assert found == (True, True, True, 1)
+        states = "SELECT kind, state, asleep FROM operations_operation"
+        assert set(database.execute(states)) >= {
+            ("deliveries.send", "pending", True),
+            ("deliveries.rest", "pending", True),
+            ("deliveries.load", "dead", False),
+        }
 
         new.migrate()
         database.execute(
@@ -202,7 +209,7 @@ def test_what_0_4_0_left_waiting_runs_once(
         new.start_worker()
         new.manage("shell", "-v0", "-c", RESUME)
         loads = [f"load-{n}" for n in range(3)]
-        expected = ["by-road", "sent", "lost-apology", "count", "tick", *loads]
+        expected = ["by-road", "sent", "parked", "rested", "lost-apology", "count", "tick", *loads]
         expected += [f"notify-{n}" for n in range(8)]
         for name in expected:
             wait_until(partial(effects_in, database, name), message=f"{name} has not run")

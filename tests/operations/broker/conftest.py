@@ -74,7 +74,9 @@ def rabbit_server(request: pytest.FixtureRequest, lab: Lab) -> RabbitServer:
 def declare(server: RabbitServer, queue: str = KIND) -> None:
     """Create an operation's queue as the shop's workers do. Publishers declare nothing."""
     with server.connect() as connection:
-        connection.channel().queue_declare(queue_name(queue), durable=True, auto_delete=False)
+        connection.channel().queue_declare(
+            queue_name(queue), durable=True, auto_delete=False, arguments={"x-queue-type": "quorum"}
+        )
 
 
 @pytest.fixture(params=["redis", pytest.param("rabbitmq", marks=pytest.mark.slow)])

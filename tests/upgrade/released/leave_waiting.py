@@ -1,9 +1,9 @@
-"""Run by 0.4.0, without a worker: leave operations waiting for each reason that it knows."""
+"""Run by an earlier release, without a worker: leave operations waiting for many reasons."""
 
 from datetime import timedelta
 from decimal import Decimal
 
-from deliveries.operations import count, load, lose, notify, send
+from deliveries.operations import count, load, lose, notify, rest, send
 
 from operations.attempts import execute
 from operations.broker import get_broker
@@ -11,6 +11,7 @@ from operations.dispatch.dispatcher import Dispatcher
 
 handles = [
     send.enqueue(),
+    rest.enqueue(),
     lose.enqueue("lost", Decimal("2.50")),
     *(load.enqueue(f"load-{n}") for n in range(3)),
     *(notify.enqueue(f"notify-{n}", "post") for n in range(8)),

@@ -50,3 +50,10 @@ def send(claim) -> str:
         claim.step("road", effect, "by-road")
     claim.wait_for("go", timeout=3600)
     return effect("sent")
+
+
+@operation("deliveries.rest", atomic=False)
+def rest(claim) -> str:
+    claim.step("park", effect, "parked")
+    claim.sleep("night", 1)
+    return effect("rested")
