@@ -4,8 +4,6 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from django.core import checks
-
 from sekali import discovery, lazy
 
 #: The options with which a plain message may run without being stored. Any other option needs the
@@ -36,8 +34,11 @@ def tasks_to_check(finder: str) -> list[Any]:
     return list(lazy.function(finder)(may_import=sys.argv[1:2] == ["check"]))
 
 
-def check_without_operations(**_: Any) -> list[checks.CheckMessage]:
+def check_without_operations(**_: Any) -> list[Any]:
     """Report the options that can't work, because no app stores calls."""
+    # ``make_durable()`` imports this module, and must not load ``django.db``, as the checks do.
+    from django.core import checks  # noqa: PLC0415
+
     return [
         checks.Error(
             f"{task.name} ({discovery.place_of(type(task).run)}) would run without "

@@ -247,7 +247,7 @@ def test_a_full_bulkhead_makes_a_call_wait(jobs, courier, monkeypatch, share, op
         with bank.call():
             pass
 
-    pool = bulkhead._Pool(-1, processes=1, threads=4, worker="w", is_projects=jobs.is_task)
+    pool = bulkhead._Pool(-1, 4, on_threads=True, worker="w", runs_operations=not jobs.is_task)
     monkeypatch.setattr(bulkhead, "_pool", pool)
     with bank._bulkhead.place("a"), bank._bulkhead.place("b"), bank._bulkhead.place("c"):
         row = jobs.attempt(jobs.call(pay))
@@ -274,7 +274,7 @@ def test_only_the_wait_for_a_share_is_left_out_of_the_defer_limit(
 ):
     settings.SEKALI_DEFER_LIMIT = 1000
     bank = Dependency("bank", connect_timeout=1, total_timeout=60, share=0.5, fail_fast=fail_fast)
-    pool = bulkhead._Pool(-1, processes=1, threads=2, worker="w", is_projects=jobs.is_task)
+    pool = bulkhead._Pool(-1, 2, on_threads=True, worker="w", runs_operations=not jobs.is_task)
     monkeypatch.setattr(bulkhead, "_pool", pool)
     monkeypatch.setattr(bulkhead, "MAX_WAIT", 0)
     monkeypatch.setattr(dependency, "delay_after_full_bulkhead", lambda: 5000)

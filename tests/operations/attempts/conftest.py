@@ -28,6 +28,7 @@ def as_worker(database, broker, settings):
 
     yield configure
     connection_created.disconnect(session._set_up_for_dispatcher)
+    connection_created.disconnect(session._set_up_for_operations)
     connection.close()
     make_default(projects)
     projects.close()

@@ -172,7 +172,13 @@ def test_a_mock_is_not_called_before_the_commit(either, way):
         send.assert_called_once()
 
 
-def test_options_that_need_a_stored_call_are_not_ignored_silently(app, capsys):
+@pytest.fixture
+def beside_the_shop(settings):
+    """The shop's own application isn't durable in these tests, which the checks would report."""
+    settings.SILENCED_SYSTEM_CHECKS = ["operations.E063"]
+
+
+def test_options_that_need_a_stored_call_are_not_ignored_silently(app, capsys, beside_the_shop):
     declare(app, "charge", sekali={"atomic": True, "keep_arguments": True})
     declare(app, "mail", sekali={"keep_arguments": True})
     for only, count in ((["*"], 0), ([], 1), (["mail"], 1)):
@@ -239,6 +245,7 @@ def test_a_web_process_finds_tasks_without_the_hooks_of_a_worker(app, admin_clie
 
 
 @pytest.mark.parametrize(("only", "searches"), [(None, 0), ([], 0), (["shop.*"], 1)])
+@pytest.mark.usefixtures("beside_the_shop")
 def test_the_checks_search_for_tasks_once_and_only_for_a_pattern(app, only, searches):
     make_durable(app, only=only)
     app.autodiscover_tasks(packages := mock.Mock(return_value=[]))
@@ -396,7 +403,7 @@ def test_a_group_that_follows_a_task_is_stored_whole_or_not_at_all(app, echo, mo
 
     monkeypatch.setattr(inserting, "_submit", fail_for_the_last)
     (echo.s(1) | group(echo.s(), last.s())).delay()
-    testing.drain()
+    testing.drain(raise_errors=False)
     assert Operation.objects.filter(kind="celery:echo").count() == 1
 
 

@@ -33,6 +33,7 @@ from operations.celery.dispatcher import dispatching
 from operations.controls import kind_controls
 from operations.database.swapping import as_default
 from operations.models import Operation
+from sekali.conf import conf
 from tests.lab.accepting import operator
 from tests.lab.connecting import connected_with
 from tests.lab.waiting import PATIENCE
@@ -310,10 +311,10 @@ def test_the_result_backend_is_asked_once_whether_it_is_up(app, echo, broker):
     assert (ping.call_count, len(app.backend.result_consumer.subscribed_to)) == (1, len(results))
 
 
-def test_a_very_long_loop_gets_the_time_to_publish(echo, settings, monkeypatch):
-    monkeypatch.setattr(after_commit, "_EACH", settings.SEKALI_LOST_MESSAGE_AGE)
+def test_a_very_long_loop_gets_the_time_to_publish(echo, monkeypatch):
+    monkeypatch.setattr(after_commit, "_EACH", conf.SEKALI_LOST_MESSAGE_AGE)
     loop(echo.delay_on_commit)
-    usual = timezone.now() + timedelta(seconds=settings.SEKALI_LOST_MESSAGE_AGE)
+    usual = timezone.now() + timedelta(seconds=conf.SEKALI_LOST_MESSAGE_AGE)
     assert Operation.objects.filter(due_at__gt=usual).count() == len(ROWS)
 
 
