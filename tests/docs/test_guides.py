@@ -100,8 +100,6 @@ def reader(lab, migrated_template, tmp_path_factory):
         for command in (f"makemigrations {apps}", "migrate", "createsuperuser", "runserver"):
             reader.run_command(f"python manage.py {command}")
         reader.start_worker("-m celery -A mysite worker --concurrency 1 -l INFO")
-        reader.celery_worker = reader.worker
-        reader.start_worker("manage.py sekali_worker --concurrency 1")
         yield reader
 
 
@@ -132,7 +130,7 @@ def test_the_examples_do_what_the_page_says(reader, page):
 def test_the_task_in_the_readme_from_a_request_to_a_log_line_and_a_replay(reader):
     reader.act(text_of("readme"))
 
-    log = reader.celery_worker.output().splitlines()
+    log = reader.worker.output().splitlines()
     (line,) = (json.loads(line) for line in log if "Charged 12." in line)
     first = "print(Operation.objects.filter(kind__contains='readme.').earliest('seq').pk)"
     assert line["operation_id"] == reader.shell(first).strip()

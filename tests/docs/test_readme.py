@@ -39,9 +39,7 @@ def test_the_settings_in_the_readme_are_those_that_the_guides_run_on():
 
 
 def test_the_manual_names_the_worker_before_it_declares_an_operation():
-    assert (
-        "`python manage.py sekali_worker`" in read("advanced/choosing").partition("\n@operation")[0]
-    )
+    assert "`celery worker`" in read("advanced/choosing").partition("\n@operation")[0]
 
 
 @isolate_apps("inventory")
