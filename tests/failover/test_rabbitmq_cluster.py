@@ -32,9 +32,12 @@ def load(
     cluster.recover()
     with Stack(lab, database, broker_url=cluster.url, name="cluster") as stack:
         backwards = ";".join(reversed(cluster.url.split(";")))
-        stack.add_worker(env={"BROKER_URL": backwards}, wait=False)
-        stack.add_celery_worker("--concurrency=2", wait=False)
+        for url in cluster.url, backwards:
+            options = "--concurrency=2", "--exclude-queues=celery,restocking"
+            stack.add_celery_worker(*options, env={"BROKER_URL": url}, wait=False)
         stack.start(workers=2, dispatchers=2, sandbox=False)
+        for worker in stack.workers:
+            worker.wait_ready()
         with Load(stack.api_url) as load:
             load.goes_on()
             yield load

@@ -20,6 +20,7 @@ from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
 from operations.choices import OPEN, Category
 from operations.models import Attempt, DeadLetter, IdempotencyRecord, Operation
+from operations.states.rescue import SHARED
 from purchases.models import Purchase, PurchaseState
 from tests.failure_lab.background_work import BATCH, TICK
 from tests.failure_lab.bad_jobs import CULPRIT
@@ -58,7 +59,7 @@ class Evidence:
     :param leases_lost: when a lease of other code was taken away before its time, in seconds
     :param unacknowledged: messages that workers still hold
     :param waited: what could start in the calm after the faults, and did not
-    :param threads: by worker, those in each of its processes; 0 if it has none
+    :param threads: by worker, how many it has; 0 if it has none
     """
 
     clients: list[FlakyClient]
@@ -129,7 +130,7 @@ def only_its_own_crash_makes_a_job_dead(run: Evidence) -> Iterator[str]:
         last = history.filter(finished_at__lte=letter.created_at).latest("epoch")
         process = last.worker.partition("#")[0]
         others = Attempt.objects.filter(worker__startswith=f"{process}#").exclude(pk=last.pk)
-        if process.startswith(on_threads) and others.exists():
+        if process.startswith(on_threads) and (process.endswith(SHARED) or others.exists()):
             yield f"{letter.operation_id} is a dead letter after a loss in the shared {process}"
 
 

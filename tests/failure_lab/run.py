@@ -2,6 +2,7 @@
 
 import math
 import random
+import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from statistics import quantiles
 
 from django.db import connection
 from django.db.models import QuerySet
+from django.test import override_settings
 
 from config.celery_defaults import VISIBILITY_TIMEOUT
 from locks.models import InvalidationRecord
@@ -26,6 +28,7 @@ from tests.failure_lab.disturbances import Disturbances
 from tests.failure_lab.faults import Faults, heal
 from tests.failure_lab.load import Load
 from tests.failure_lab.mixed import callers, calm, kinds, witness
+from tests.lab import restarting
 from tests.lab.accepting import operator
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack, sekali_worker
@@ -53,7 +56,7 @@ class Plan:
     :param until: the faults also go on until this is true of the load and the sandbox
     :param limit: the faults end after so many seconds in any case
     :param children: those of each worker without threads
-    :param threads: those in each process of the two workers; 0: it has none. With threads, there
+    :param threads: those of each of the two workers; 0: it has none. With threads, there
         are also the faults of ``bad_jobs``
     :param only: names of the faults; empty: all
     :param first: names of faults that come before all others, however short the run is
@@ -236,6 +239,9 @@ def _start(stack: Stack, plan: Plan, opened: ExitStack) -> dict[str, Proxy]:
     wires = wires_of(stack, opened) if plan.bad_network else {}
     badly = {name: wire.url for name, wire in wires.items()}
     safely = {"CRASH_DIR": ""} if plan.spared else {}
+    # Behind the proxies, the servers have other addresses, which would give another name.
+    stack.env["SEKALI_DEPLOYMENT"] = "failure-lab"
+    opened.enter_context(override_settings(SEKALI_DEPLOYMENT="failure-lab"))
     background_work.add_schedule(stack)
     if plan.mixed:
         stack.env["EXTRA_APPS"] += ",tests.failure_lab.mixed"
@@ -256,9 +262,11 @@ def _start(stack: Stack, plan: Plan, opened: ExitStack) -> dict[str, Proxy]:
 
 
 def _add_worker_with_threads(stack: Stack, env: dict[str, str], threads: int) -> None:
+    """A crash ends such a worker, so it runs under a supervisor."""
     command = sekali_worker(stack.env | env, f"worker-{len(stack.workers) + 1}")
-    sizes = ("--threads", str(threads), "--connections", str(CONNECTIONS))
-    command = replace(command, argv=[*command.argv, *sizes, "--no-dispatcher"])
+    sizes = ("--concurrency=1", f"--threads={threads}", f"--connections={CONNECTIONS}")
+    supervisor = (sys.executable, "-P", restarting.__file__)
+    command = replace(command, argv=[*supervisor, *command.argv, *sizes, "--no-dispatcher"])
     worker = stack.process(command, lambda started: "ready." in started.output())
     stack.workers.append(worker.start(wait=False))
 

@@ -43,7 +43,8 @@ def _queue(app: Any, name: str) -> Any:
         return app.amqp.queues[name]
     types = app.conf.task_default_queue_type, app.conf.task_create_missing_queue_type
     arguments = {"x-queue-type": "quorum"} if "quorum" in types else None
-    return Queue(name, Exchange(name), name, queue_arguments=arguments)
+    # With quorum queues, Celery warns of each direct exchange. No wake-up passes through this one.
+    return Queue(name, Exchange(name, "topic"), name, queue_arguments=arguments)
 
 
 class Operations(bootsteps.Step):

@@ -11,6 +11,7 @@ from django.utils import timezone
 from deploy.local.ports import HOST
 from operations.broker import BrokerUnavailable, get_broker
 from operations.broker.interface import Broker
+from operations.broker.messages import queue_name
 from operations.diagnostics.doctor.servers import check_broker
 from operations.models import Operation
 from operations.states.messages import Envelope
@@ -55,10 +56,11 @@ def test_a_kept_connection_that_the_broker_has_closed_is_replaced(rabbit, broker
 
 def test_sekalis_own_application_has_quorum_queues(rabbit, stack):
     """A classic queue would be unavailable while its node is down."""
-    start(stack, "--queues=guest.long", SEKALI_BROKER_URL=rabbit.url)
+    worker = start(stack, "--queues=guest.long", SEKALI_BROKER_URL=rabbit.url)
     assert run("guest.long").state == "done"
-    with pytest.raises(PreconditionFailed, match="quorum"):
-        declare(rabbit, "guest.long")
+    assert f"{queue_name('guest.long')} is a direct exchange" not in worker.output()
+    with rabbit.connect() as connection, pytest.raises(PreconditionFailed, match="quorum"):
+        connection.channel().queue_declare(queue_name("guest.long"), durable=True)
 
 
 @pytest.mark.django_db(transaction=True)
