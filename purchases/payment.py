@@ -20,6 +20,7 @@ from purchases.gateway import Charge
 from purchases.gateway_dependency import gateway_call, poll_delay, with_usable_key
 from purchases.lost_purchases import may_have_unknown_charge, origin_of, unknown_charges
 from purchases.models import Payer, Purchase
+from purchases.states import AMOUNT_ERRORS
 from sekali.crashpoints import crash_point
 
 #: How long the items stay reserved while the customer completes 3-D Secure.
@@ -28,6 +29,15 @@ AUTHENTICATION_TIME = timedelta(minutes=15)
 WAITS = {"bank": "processing", "authentication": "requires_action"}
 #: Statuses of a charge that was confirmed, the most important first.
 _CONFIRMED = ("succeeded", "disputed", "refunded", "processing", "requires_action", "declined")
+#: The reasons that help a buyer. Others, such as a stolen card, must not be revealed.
+_DECLINES = {
+    "cancelled": "The payment was cancelled.",
+    "expired_card": "The card has expired.",
+    "incorrect_cvc": "The card's security code is wrong.",
+    "insufficient_funds": "The card has insufficient funds.",
+    "payment_intent_authentication_failure": "The payment was not approved in 3-D Secure.",
+    "processing_error": "The card could not be processed.",
+}
 
 
 class WrongCharge(Exception):
@@ -138,8 +148,10 @@ def _send(
     except gateway.Declined as error:
         raise _declined(error.code) from error
     except gateway.Rejected as error:
-        code = error.code if error.code.startswith("amount_too_") else "payment_rejected"
-        raise Refused(code, f"The gateway refused the payment: {error.code}.") from error
+        if error.code in AMOUNT_ERRORS:
+            raise Refused(error.code, AMOUNT_ERRORS[error.code]) from error
+        why = f"The gateway refused the payment: {error.code}."
+        raise Refused("payment_rejected", why) from error
 
 
 def _unknown_charge(purchase: Purchase) -> Charge | None:
@@ -150,4 +162,5 @@ def _unknown_charge(purchase: Purchase) -> Charge | None:
 
 
 def _declined(reason: str) -> Refused:
-    return Refused("payment_declined", f"The payment was declined: {reason}.")
+    why = _DECLINES.get(reason, "Your bank declined the payment.")
+    return Refused("payment_declined", f"{why} Nothing was charged.")

@@ -15,14 +15,18 @@ from uuid_utils.compat import uuid7
 
 from inventory import stock, user_inventory
 from inventory.caches import PRODUCT
+from inventory.limits import LARGEST_NUMBER
 from inventory.models import Product
 from operations import Refused
 from purchases.caches import PURCHASE
 from purchases.models import Purchase, PurchaseState
 
-#: Stripe's limits, in its units. It checks the minimum of other currencies itself.
+#: Stripe's minimums, in its units. Stripe itself checks other currencies, and the maximum.
 SMALLEST_AMOUNTS = {"usd": 50, "eur": 50, "gbp": 30, "jpy": 50}
-LARGEST_AMOUNT = 99_999_999
+AMOUNT_ERRORS = {
+    "amount_too_small": "The total is below the minimum for a payment.",
+    "amount_too_large": "The total is above the maximum for a payment.",
+}
 
 
 class WrongState(Exception):
@@ -65,9 +69,9 @@ def reserve(
         why = "The shop must price ISK and UGX in hundredths and set STRIPE_ISK_UGX_IN_HUNDREDTHS."
         raise Refused("currency_not_configured", why)
     if purchase.amount < SMALLEST_AMOUNTS.get(purchase.currency, 1):
-        raise Refused("amount_too_small", "The total is below the minimum for a payment.")
-    if purchase.amount > LARGEST_AMOUNT:
-        raise Refused("amount_too_large", "The total is above the maximum for a payment.")
+        raise Refused("amount_too_small", AMOUNT_ERRORS["amount_too_small"])
+    if purchase.amount > LARGEST_NUMBER:
+        raise Refused("amount_too_large", AMOUNT_ERRORS["amount_too_large"])
     purchase.save(force_insert=True)
     return purchase
 

@@ -105,6 +105,19 @@ def test_a_deleted_product_has_its_own_error_code(market: Market) -> None:
     assert (operation.state, error_code(operation)) == ("failed", "unknown_product")
 
 
+@pytest.mark.parametrize(
+    ("card", "reason"),
+    [
+        ("chargeDeclined", "Your bank declined the payment."),
+        ("chargeDeclinedStolenCard", "Your bank declined the payment."),
+        ("chargeDeclinedExpiredCard", "The card has expired."),
+    ],
+)
+def test_a_decline_is_explained_in_plain_words(market: Market, card: str, reason: str) -> None:
+    operation = market.buy(payment_method=f"pm_card_{card}")
+    assert operation.error["detail"] == f"{reason} Nothing was charged."
+
+
 def test_an_amount_that_became_too_large_is_refused(market: Market) -> None:
     """The price has changed since the acceptance."""
     id = market.order(quantity=2)

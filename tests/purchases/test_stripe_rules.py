@@ -125,8 +125,8 @@ def test_an_amount_is_charged_correctly_or_refused(market):
         (50, "eur"): 50,
         (30, "gbp"): 30,
         (1499, "czk"): "amount_too_small",  # Only the gateway knows this minimum.
-        (99_999_999, "usd"): 99_999_999,
-        (100_000_000, "usd"): "amount_too_large",
+        (999_999_999_999, "idr"): 999_999_999_999,
+        (1_000_000_000_000, "idr"): "amount_too_large",
         (49, "jpy"): "amount_too_small",
         (500, "jpy"): 500,
         (500, "isk"): "currency_not_configured",

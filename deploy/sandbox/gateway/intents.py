@@ -15,7 +15,7 @@ from deploy.sandbox.gateway.errors import GatewayError, missing, unexpected_stat
 from deploy.sandbox.gateway.form_parameters import Params
 from deploy.sandbox.gateway.webhook import Webhook
 
-_LARGEST_AMOUNT = 99_999_999
+_LARGEST_AMOUNT = 999_999_999_999
 _SMALLEST_AMOUNTS = {"usd": 50, "eur": 50, "gbp": 30, "jpy": 50, "czk": 1500, "huf": 17500}
 _CONFIRMABLE = {"requires_payment_method", "requires_confirmation"}
 _CANCELABLE = {*_CONFIRMABLE, "requires_action", "processing"}
