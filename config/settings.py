@@ -236,7 +236,13 @@ REST_FRAMEWORK = {
 }
 SPECTACULAR_SETTINGS = {
     "TITLE": "Sekali",
-    "DESCRIPTION": "Operations that happen once, for clients that may send them many times.",
+    "DESCRIPTION": (
+        "Operations that happen once, for clients that may send them many times.\n\n"
+        "To send an example, paste a token under **Authorize**. `make up` prints one as "
+        "`USER_TOKEN`, and `manage.py tokens issue USERNAME` issues others. The endpoints for "
+        "operators need a token of a staff user, such as `demo-admin`. Change the "
+        "`Idempotency-Key` for each new action, and take an `id` from an earlier response."
+    ),
     "VERSION": "1",
     "SERVE_INCLUDE_SCHEMA": False,
     "SCHEMA_PATH_PREFIX": "/api/v1/",  # no part of the names that generated clients have
@@ -249,6 +255,7 @@ SPECTACULAR_SETTINGS = {
         "drf_spectacular.hooks.postprocess_schema_enums",
         "operations.http.schema.describe_strictness",
         "config.openapi_links.add_links",
+        "config.openapi_examples.add_examples",
     ],
     "SWAGGER_UI_DIST": "SIDECAR",
     "SWAGGER_UI_FAVICON_HREF": "SIDECAR",
