@@ -337,6 +337,7 @@ if BEHIND_TLS:
 SESSION_COOKIE_SAMESITE = CSRF_COOKIE_SAMESITE = "Strict"
 #: Every form has its token, so no script reads the cookie.
 CSRF_COOKIE_HTTPONLY = True
+CSRF_FAILURE_VIEW = "purchases.storefront.csrf_failure"
 #: An operator logs in again after this time (seconds).
 SESSION_COOKIE_AGE = 12 * 3600
 #: The secrets of authenticator apps are shown once, by ``manage.py second_factor``.

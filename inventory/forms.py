@@ -1,12 +1,22 @@
 """The form with which a browser sends a review."""
 
+from typing import Any
+
 from django import forms
+from django.utils.text import normalize_newlines
 
 from inventory.models import Product
 
 
+class _MultilineField(forms.CharField):
+    """A browser counts a line break as one character, but sends it as two."""
+
+    def to_python(self, value: Any) -> str:
+        return normalize_newlines(super().to_python(value) or "")
+
+
 class ReviewForm(forms.Form):
     product = forms.ModelChoiceField(Product.objects.all(), to_field_name="sku", empty_label=None)
-    text = forms.CharField(
+    text = _MultilineField(
         label="Your review", max_length=2000, widget=forms.Textarea(attrs={"rows": 4})
     )

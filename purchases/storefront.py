@@ -11,6 +11,7 @@ from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.urls import path
+from django.views import csrf
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_http_methods, require_safe
 from rest_framework.request import Request
@@ -26,6 +27,7 @@ from operations.dependencies.http_client import BoundedClient
 from operations.http import tokens
 from operations.http.api_view import ApiView
 from operations.http.problem import ApiProblem
+from purchases.currencies import format_amount
 
 _HTTP = BoundedClient()
 
@@ -50,9 +52,11 @@ def _visitor() -> User:
 @require_safe
 @never_cache
 def page(request: HttpRequest) -> HttpResponse:
+    products = Product.objects.all()[:6]
     context = {
         "token": tokens.issue(_visitor(), "storefront", timedelta(days=1)),
-        "products": Product.objects.all()[:6],
+        "products": [(each, format_amount(each.price_minor, each.currency)) for each in products],
+        "in_stock": [each for each in products if each.available > each.reserved],
     }
     response = render(request, "purchases/storefront.html", context)
     response["Content-Security-Policy"] = "default-src 'self'; img-src data:"
@@ -67,7 +71,8 @@ def reviews(request: HttpRequest) -> HttpResponse:
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
-@idempotent(atomic=True)
+@never_cache
+@idempotent(atomic=True, field="idempotency_key")
 def write_review(request: HttpRequest) -> HttpResponse:
     """An ordinary form. Only the decorator keeps a double click from saving two reviews."""
     visitor = _visitor()
@@ -86,6 +91,16 @@ def write_review(request: HttpRequest) -> HttpResponse:
     return render(request, "purchases/write_review.html", {"form": form})
 
 
+@never_cache
+def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:
+    """Show a review's form again with its text, as after a login in another tab."""
+    if not (request.resolver_match and request.resolver_match.url_name == "shop-write-review"):
+        return csrf.csrf_failure(request, reason)
+    _sandbox_url()
+    context = {"form": ReviewForm(request.POST), "has_expired": True}
+    return render(request, "purchases/write_review.html", context, status=403)
+
+
 class SandboxView(ApiView):
     """The controls of the sandbox that the page uses."""
 
@@ -99,8 +114,8 @@ class SandboxView(ApiView):
         mode = self._call("GET", "/faults")["gateway"]["mode"]
         return Response({"charges": charges, "down": mode == "error"})
 
-    def put(self, request: Request) -> Response:
-        return Response(self._call("PUT", "/faults", request.data))
+    def patch(self, request: Request) -> Response:
+        return Response(self._call("PATCH", "/faults", request.data))
 
     def post(self, request: Request) -> Response:
         """Pass or fail 3-D Secure, which a real shop leaves to Stripe.js."""

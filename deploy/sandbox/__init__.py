@@ -13,8 +13,9 @@ Controls, all JSON:
   ``declined`` or ``refunded``. ``DELETE /ledger`` removes all payments, keys, counts and the
   webhook.
 - ``PUT /faults`` replaces all faults: ``{"gateway": {"mode": "slow", "delay_s": 3},
-  "supplier": {…}}``. A missing part is ``ok``. ``GET`` shows the faults and how many calls each
-  has hit, ``DELETE`` removes them. :mod:`deploy.sandbox.faults` lists the members. Modes:
+  "supplier": {…}}``. A missing part is ``ok``, but stays as it is with ``PATCH``.
+  ``GET`` shows the faults and how many calls each has hit, ``DELETE`` removes them.
+  :mod:`deploy.sandbox.faults` lists the members. Modes:
   ``slow`` waits, then acts even if the caller is gone; ``error`` answers 500 without acting, and
   stores that answer under the key; ``drop_reply`` acts, then closes the connection without an
   answer; ``decline`` declines the card (the supplier answers 403); ``error_then_succeed``

@@ -31,6 +31,7 @@ class Sandbox:
                 Route("DELETE", "/ledger", self._empty),
                 Route("GET", "/faults", self._show_faults),
                 Route("PUT", "/faults", self._set_faults),
+                Route("PATCH", "/faults", self._set_faults),
                 Route("DELETE", "/faults", self._clear_faults),
                 *gateway.routes(),
                 *self._supplier.routes(),
@@ -67,7 +68,7 @@ class Sandbox:
 
     async def _set_faults(self, request: Request, path: Mapping[str, str]) -> Response:
         try:
-            self._faults.replace(read_json(request.body))
+            self._faults.replace(read_json(request.body), keeps_others=request.method == "PATCH")
         except (BadBodyError, BadFaultsError) as error:
             return error_response(400, str(error))
         return await self._show_faults(request, path)

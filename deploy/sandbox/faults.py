@@ -55,8 +55,8 @@ class Faults:
     def __init__(self, database: Database) -> None:
         self._database = database
 
-    def replace(self, content: Any) -> None:
-        """Replace all faults. A missing part becomes ``ok``.
+    def replace(self, content: Any, *, keeps_others: bool = False) -> None:
+        """Replace the faults. A missing part becomes ``ok``, unless ``keeps_others`` is set.
 
         Raises :class:`BadFaultsError` and changes nothing when ``content`` is malformed.
         """
@@ -65,7 +65,8 @@ class Faults:
         _refuse_unknown(content, PARTS, "part")
         chosen = {part: _read(part, content[part]) for part in PARTS if part in content}
         with self._database.transaction():
-            self._database.execute("DELETE FROM fault")
+            for part in chosen if keeps_others else PARTS:
+                self._database.execute("DELETE FROM fault WHERE part = ?", part)
             for part, fault in chosen.items():
                 self._database.execute(
                     "INSERT INTO fault (part, setting) VALUES (?, ?)",

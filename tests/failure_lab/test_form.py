@@ -47,23 +47,23 @@ class Visitors:
     def __init__(self, http, stack, path, ports, chance):
         self.http, self.stack, self.path, self.ports = http, stack, path, ports
         self.chance = chance
-        #: The CSRF token and the cookie of each page, by its text.
+        #: The hidden fields and the cookie of each page, by its text.
         self.pages = {}
         # Django keeps an upload of this size in a temporary file.
         self.photo = chance.randbytes(3_000_000) if path == WITH_PHOTO else None
 
     def load(self, text):
         page = self.http.send(httpx.Request("GET", self.url(1), headers=HEADERS))
-        token = re.search(r'name="csrfmiddlewaretoken" value="(\w+)"', page.text)[1]
-        self.pages[text] = token, f"csrftoken={page.cookies['csrftoken']}"
+        hidden = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]+)"', page.text))
+        self.pages[text] = hidden, f"csrftoken={page.cookies['csrftoken']}"
 
     def url(self, api):
         return f"http://{HOST}:{self.ports[api]}{self.path}"
 
     def submission(self, text, api):
         """Like a browser, it gives each upload another boundary."""
-        token, cookie = self.pages[text]
-        fields, files = {"csrfmiddlewaretoken": token, "product": "pen", "text": text}, None
+        hidden, cookie = self.pages[text]
+        fields, files = {**hidden, "product": "pen", "text": text}, None
         if self.photo:
             fields["checksum"] = hashlib.sha256(self.photo).hexdigest()
             files = {"photo": ("pen.jpg", self.photo)}

@@ -143,8 +143,7 @@ def test_a_repeat_counts_once_and_an_edit_counts_again(page, stack, open_shop, k
     assert (form.posts(), form.runs()) == (4, 2 * runs_of_two)
 
     page.go_back()
-    # The browser may not store the admin's pages, so they come back with a new token.
-    assert (form.token() == token) is (kind is ReviewForm)
+    assert form.token() != token  # The browser may not store these pages.
     form.fill(2)
     form.send()
     assert form.runs() == 2 * runs_of_two + 1
@@ -152,8 +151,7 @@ def test_a_repeat_counts_once_and_an_edit_counts_again(page, stack, open_shop, k
     page.go_back()
     form.fill(2)
     form.send()
-    is_repeat = is_protected and kind is ReviewForm
-    assert form.runs() == 2 * runs_of_two + (1 if is_repeat else 2)
+    assert form.runs() == 2 * runs_of_two + 2
 
 
 def test_a_click_without_a_place_gets_a_page_that_can_be_reloaded(page, stack, open_shop):

@@ -36,7 +36,7 @@ def new_context(browser: Browser) -> BrowserContext:
     return context
 
 
-def picture(page: Page, name: str) -> None:
+def picture(page: Page, name: str, *, full_page: bool = True) -> None:
     """Save a screenshot, if the variable ``SCREENSHOTS`` names a directory for it."""
     if directory := os.environ.get("SCREENSHOTS"):
-        page.screenshot(path=f"{directory}/{name}.png", full_page=True, animations="disabled")
+        page.screenshot(path=f"{directory}/{name}.png", full_page=full_page, animations="disabled")

@@ -1,5 +1,7 @@
 """The storefront exists only where ``make up`` turns it on, and only with the sandbox."""
 
+import re
+from datetime import timedelta
 from unittest import mock
 
 import pytest
@@ -8,6 +10,7 @@ from django.test import Client
 from inventory import personal_data
 from inventory.models import OwnedItem, Product, Review, Source
 from operations import NotAccepting, QuotaUsedUp
+from operations.idempotency import forms
 from operations.models import ApiToken, Operation
 from operations.testing import drain, resend_requests
 
@@ -25,15 +28,31 @@ def test_a_visitor_sees_products_and_controls_the_sandbox(market, settings):
     id = market.buy().pk
     market.buy()
     page, visitor = visit(settings)
-    assert "&lt;b&gt;Bold" in page.content.decode()
+    assert "&lt;b&gt;Bold" in page.text
+    assert "2.50 EUR" in page.text
+    market.sandbox.faults(supplier={"mode": "slow"})
 
     for mode, status in (("error", 200), ("unknown", 400)):
-        sent = visitor.put("/shop/sandbox", {"gateway": {"mode": mode}}, "application/json")
+        sent = visitor.patch("/shop/sandbox", {"gateway": {"mode": mode}}, "application/json")
         assert sent.status_code == status
 
     shown = visitor.get(f"/shop/sandbox?operation={id}").json()
     assert (len(shown["charges"]), shown["down"]) == (1, True)
     assert Client().get("/shop/sandbox").status_code == 401
+    faults = visitor.patch("/shop/sandbox", {"gateway": {}}, "application/json").json()
+    assert (faults["gateway"]["mode"], faults["supplier"]["mode"]) == ("ok", "slow")
+
+
+def test_a_sold_out_product_cannot_be_chosen(market, settings):
+    Product.objects.create(sku="a", price_minor=1, currency="eur", available=1, reserved=1)
+    page = visit(settings)[0].text
+    assert re.findall(r'value="([\w-]+)" (checked|disabled)', page) == [
+        ("a", "disabled"),
+        (market.product.sku, "checked"),
+    ]
+    assert (page.count("Sold out"), 'id="buy" disabled' in page) == (1, False)
+    Product.objects.update(available=0, reserved=0)
+    assert 'id="buy" disabled' in visit(settings)[0].text
 
 
 @pytest.mark.usefixtures("market")
@@ -68,6 +87,40 @@ def test_a_review_that_is_sent_twice_is_saved_and_verified_once(send_review):
     assert resent == ["POST /shop/reviews/new"]
     assert (page.count("Thank you"), page.count("&lt;b&gt;Good")) == (1, 1)
     assert Operation.objects.get().payload["args"] == [str(Review.objects.get().pk)]
+
+
+@pytest.mark.usefixtures("send_review")
+@pytest.mark.parametrize(("has_key", "reviews"), [(True, 1), (False, 2)])
+def test_a_late_reload_saves_no_second_review(monkeypatch, has_key, reviews):
+    monkeypatch.setattr(forms, "REPLAY_FOR", timedelta(0))
+    browser = Client(headers={"Sec-Fetch-Mode": "navigate"})
+    page = browser.get("/shop/reviews/new")
+    form = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]+)"', page.text))
+    if not has_key:
+        del form["idempotency_key"]
+    for _ in range(2):
+        browser.post("/shop/reviews/new", form | {"product": "pen", "text": "Good"})
+    assert (Review.objects.count(), "no-store" in page["Cache-Control"]) == (reviews, True)
+
+
+def test_a_line_break_is_kept_and_counts_as_one_character(send_review):
+    assert "a<br>a<br>" in send_review(text="a\r\n" * 999 + "aa").text
+    assert len(Review.objects.get().text) == 2000
+
+
+@pytest.mark.usefixtures("send_review")
+def test_a_review_with_an_old_csrf_token_keeps_its_text_and_is_not_saved(settings):
+    browser = Client(enforce_csrf_checks=True)
+    form = {"product": "pen", "text": "<b>Good</b>", "csrfmiddlewaretoken": "a" * 64}
+    page = browser.post("/shop/reviews/new", form)
+    assert (page.status_code, "&lt;b&gt;Good" in page.text) == (403, True)
+    assert ("was not sent" in page.text, Review.objects.count()) == (True, 0)
+    form["csrfmiddlewaretoken"] = str(page.context["csrf_token"])
+    assert browser.post("/shop/reviews/new", form).status_code == 302
+
+    assert "This was not sent" in browser.post("/admin/login/").text
+    settings.STOREFRONT = False
+    assert browser.post("/shop/reviews/new").status_code == 404
 
 
 def test_the_cached_number_of_verified_reviews_follows_verification_and_erasure(send_review):

@@ -1,5 +1,8 @@
 """The storefront and the JavaScript client in Chromium, on the running platform."""
 
+from collections import Counter
+from urllib.parse import urlsplit
+
 import pytest
 from playwright.sync_api import expect
 
@@ -14,6 +17,7 @@ __all__ = ["browser"]
 
 pytestmark = pytest.mark.release
 PURCHASES = "**/api/v1/purchases"
+PHONE = {"width": 390, "height": 720}
 
 
 @pytest.fixture(scope="module")
@@ -25,14 +29,23 @@ def window(browser):
 
 
 @pytest.fixture
-def page(window, shared_stack):
-    """The storefront. Whatever the test does there must end as one operation and one charge."""
+def declines():
+    return 0
+
+
+@pytest.fixture
+def page(window, shared_stack, declines):
+    """The storefront. Apart from ``declines``, a test must end with one operation and charge."""
     shared_stack.env |= {"STOREFRONT": "1", "SEKALI_RETRY_BACKOFF": "1,2,4,8,16,32"}
     shared_stack.start()
     sandbox = SandboxControls(shared_stack.sandbox_url)
     sandbox.reset()
     if not Product.objects.exists():
         Market.opened(sandbox, pieces=100)
+        for sku, pieces in (("sku-b", 100), ("sku-c", 0)):
+            Product.objects.create(
+                sku=sku, name="A rug", price_minor=5_000_000, currency="idr", available=pieces
+            )
     purchases = Operation.objects.filter(kind=KIND)
     before, errors = purchases.count(), []
     window.set_offline(False)
@@ -44,8 +57,9 @@ def page(window, shared_stack):
         page.goto(f"{shared_stack.api_url}/shop/")
         yield page
     assert errors == []
-    assert purchases.count() == before + 1
-    assert [charge["status"] for charge in sandbox.charges()] == ["succeeded"]
+    *declined, last = (charge["status"] for charge in sandbox.charges())
+    assert (declined, last) == (["declined"] * declines, "succeeded")
+    assert purchases.count() == before + declines + 1
     sandbox.close()
 
 
@@ -63,6 +77,101 @@ def test_a_double_click(page):
     page.dblclick("#buy")
     assert is_paid(page)
     assert page.evaluate("localStorage.length") == 0
+
+
+def expect_in_view(page, selector):
+    expect(page.locator(selector)).to_be_in_viewport(ratio=1)
+
+
+def lose_a_third(page, first):
+    """Lose every third request to each URL, alternately before and after the server gets it."""
+    numbers = Counter()
+
+    def send(route):
+        kind = route.request.method, urlsplit(route.request.url).path
+        numbers[kind] += 1
+        if numbers[kind] % 3 != first:
+            return route.continue_()
+        if numbers[kind] % 2:
+            route.fetch()
+        return route.abort()
+
+    page.route(lambda url: "/api/" in url or "/sandbox" in url, send)
+
+
+@pytest.mark.parametrize("first", [1, 2])
+def test_a_phone_that_loses_a_third_of_all_requests_pays_once(page, first):
+    page.set_viewport_size(PHONE)
+    page.evaluate("""() => {
+        const status = document.getElementById("status");
+        window.tones = new Set();
+        new MutationObserver(() => tones.add(status.className)).observe(status, {childList: true});
+    }""")
+    lose_a_third(page, first)
+    page.select_option("#card", label="Asks for 3-D Secure")
+    page.click("#buy")
+    expect_in_view(page, "#status")
+    for selector in ("#approve", "#status", "#buy"):
+        expect_in_view(page, selector)
+    picture(page, "storefront-phone-bank", full_page=False)
+    page.click("#approve")
+
+    assert is_paid(page)
+    expect_in_view(page, "#status")
+    assert page.evaluate("[...tones]") == ["", "good"]
+    picture(page, "storefront-phone-paid", full_page=False)
+    page.unroute_all(behavior="ignoreErrors")
+
+
+def test_a_counter_that_fails_leaves_the_orders_status_alone(page):
+    page.route("**/sandbox?*", lambda route: route.abort())
+    page.click("#buy")
+    shows(page, "#status", "Paid.")
+    with page.expect_event("requestfailed"):
+        shows(page, "#charges", "…")
+    assert page.inner_text("#status") == "Paid. The item is yours."
+    page.unroute_all(behavior="ignoreErrors")
+    assert is_paid(page)
+
+
+def test_no_second_tap_or_enter_orders_again(page):
+    page.set_viewport_size(PHONE)
+    page.focus("#buy")
+    for _ in range(2):
+        page.keyboard.press("Enter")
+        assert is_paid(page)
+    page.click("#buy", force=True)
+    expect(page.locator("#buy")).to_be_disabled()
+    assert is_paid(page)
+
+
+@pytest.mark.parametrize("declines", [1])
+def test_a_reload_shows_a_result_beside_its_order_until_another_one_starts(page):
+    page.check("[value=sku-b]")
+    page.select_option("#card", label="Is declined")
+    page.click("#buy")
+    shows(page, "#status", "Nothing was charged.")
+    page.reload()
+    shows(page, "#status", "Nothing was charged.")
+    shows(page, "label:has([name=sku]:checked)", "50,000.00 IDR")
+    picture(page, "storefront-declined")
+
+    page.click("#another")
+    shows(page, "#status", "Nothing is ordered yet.")
+    page.click("#buy")
+    assert is_paid(page)
+
+
+def test_a_tab_learns_the_result_of_an_order_that_another_tab_has_finished(page):
+    page.route(PURCHASES, lambda route: route.abort())
+    page.click("#buy")
+    shows(page, "#log", "no response")
+    with page.context.new_page() as other:
+        other.goto(page.url)
+        assert is_paid(other)
+    page.reload()
+    page.unroute_all(behavior="ignoreErrors")
+    assert is_paid(page)
 
 
 def test_a_reload_in_the_middle_of_the_request(page):
@@ -83,7 +192,7 @@ def test_going_offline(page):
     page.context.set_offline(True)
     page.click("#buy")
     shows(page, "#log", "2. POST")
-    page.click("#buy")
+    expect(page.locator("#buy")).to_be_disabled()
     page.context.set_offline(False)
     assert is_paid(page)
 
@@ -94,13 +203,20 @@ def test_lost_responses_without_storage(page):
     )
     page.reload()
     page.check("#lose")
+    counts = []
+    page.on("request", lambda request: counts.append("sandbox?" in request.url))
     page.click("#buy")
     assert is_paid(page)
     shows(page, "#log", "4. POST")
 
+    counts.clear()
+    page.reload()
+    assert is_paid(page)
+    assert sum(counts) == 4
+
 
 def test_the_gateway_is_down_for_a_while(page):
-    with page.expect_response(lambda response: response.request.method == "PUT"):
+    with page.expect_response(lambda response: response.request.method == "PATCH"):
         page.check("#down")
     page.click("#buy")
     wait_until(Attempt.objects.filter(outcome="retry", dependency="payments").exists)
@@ -114,7 +230,7 @@ def test_a_reload_keeps_the_requests_and_the_faults(page):
         return int(page.inner_text("#requests"))
 
     page.check("#lose")
-    with page.expect_response(lambda response: response.request.method == "PUT"):
+    with page.expect_response(lambda response: response.request.method == "PATCH"):
         page.check("#down")
     page.click("#buy")
     shows(page, "#log", "3. POST")

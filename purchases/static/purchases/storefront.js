@@ -4,49 +4,118 @@
 
   var headers = { Authorization: "Bearer " + document.body.getAttribute("data-token") };
   var seen = kept("seen") || { requests: [], operations: [] };
-  var followed, latestCount;
+  var sandboxCalls = {};
+  var hasAnsweredBank = false;
 
   var shop = Sekali.client({
     namespace: "storefront",
     headers: headers,
     wait: 1,
-    transport: lossyTransport,
-    onUpdate: show,
+    transport: orderTransport,
+    onUpdate: showProgress,
     onEnd: function (operation) {
-      seen.ended = operation;
-      keep("seen", seen);
-      show(operation);
+      if (operation.state === "done") end("Paid. The item is yours.", "good");
+      else if (operation.state !== "dead") end(operation.error ? operation.error.detail : "Cancelled.", "bad");
+      else end("Out of retries, and you may have been charged. Replay the dead letter in the admin, then reload.", "bad");
     },
-    onRetry: function () { say("The request failed. Trying again with the same key…"); },
+    onRetry: function () {
+      $("retrying").hidden = false;
+      reveal("status-box");
+    },
     onError: function (problem) {
-      say(problem.detail || "The request was refused.", "bad");
-      $("forget").hidden = false;
+      // The page's token has expired, which says nothing about the order.
+      if (problem.status === 401) say("Reload the page to see what has become of your order.");
+      else end(problem.detail || "The order was refused.", "bad");
     }
   });
 
-  $("buy").onclick = function (event) {
-    if (event.detail > 1) return; // A purchase can end between the two halves of a double click.
-    var data = { sku: document.querySelector("[name=sku]:checked").value, payment_method: $("card").value };
-    try {
-      begin(shop.submit("order", "/api/v1/purchases", data));
-    } catch (error) {
-      say("Your previous order has not finished yet.", "bad");
-    }
+  $("buy").onclick = function () {
+    submit({ sku: document.querySelector("[name=sku]:checked").value, payment_method: $("card").value });
   };
-  $("forget").onclick = function () {
-    shop.forget("order");
+  $("another").onclick = function () {
+    // Another tab may have begun the next order, whose key must stay.
+    if (shop.resume().map(keyOf).indexOf(seen.key) >= 0) shop.forget("order");
     keep("seen", null);
     location.reload();
   };
-  if (seen.key) restore();
-  shop.resume().forEach(begin);
 
-  function $(id) { return document.getElementById(id); }
+  $("lose").checked = kept("lose") === true;
+  seen.requests.forEach(function (request) { request.outcome = request.outcome || "interrupted"; });
+  var open = shop.resume()[0];
+  if (open) begin(open);
+  else if (seen.result) restore();
+  // Another tab has finished this order, or localStorage is forbidden.
+  else if (seen.order) submit(seen.order, { "Idempotency-Key": seen.key });
 
+  function submit(order, ownHeaders) {
+    try {
+      begin(shop.submit("order", "/api/v1/purchases", order, ownHeaders));
+    } catch (error) {
+      shop.resume().forEach(begin); // Another tab has an open order.
+    }
+  }
+
+  function keyOf(action) { return action.headers ? action.headers["Idempotency-Key"] : action.key; }
+
+  function begin(action) {
+    if (seen.key !== keyOf(action)) seen = { key: keyOf(action), requests: [], operations: [] };
+    seen.order = JSON.parse(action.body);
+    seen.result = null;
+    showOrder();
+    say("Sending your order…");
+  }
+
+  function restore() {
+    showOrder();
+    end(seen.result.text, seen.result.tone);
+  }
+
+  // An order can end between two taps, so only "Start another order" enables Buy again.
+  function showOrder() {
+    Array.prototype.forEach.call(document.getElementsByName("sku"), function (product) {
+      product.checked = product.value === seen.order.sku;
+    });
+    $("card").value = seen.order.payment_method;
+    $("choices").disabled = true;
+    if (seen.operations.length) {
+      $("charges").textContent = "…";
+      count();
+    }
+    list();
+  }
+
+  function showProgress(operation) {
+    var challengeUrl = operation.waiting && operation.waiting.detail && operation.waiting.detail.url;
+    var wasHidden = $("challenge").hidden;
+    // The operation runs for a moment whenever it polls the gateway. The buttons stay meanwhile.
+    if (operation.state !== "running") $("challenge").hidden = !challengeUrl || hasAnsweredBank;
+    if (challengeUrl) $("challenge").setAttribute("data-url", challengeUrl);
+    if (challengeUrl || !$("challenge").hidden) say("Waiting for your bank.");
+    else if (operation.state === "pending" && operation.attempts) say("Not paid yet. The worker will try again.");
+    else say("Accepted. The payment is in progress…");
+    if (wasHidden && !$("challenge").hidden) reveal("challenge");
+  }
+
+  function end(text, tone) {
+    seen.result = { text: text, tone: tone };
+    keep("seen", seen);
+    $("challenge").hidden = true;
+    $("another").hidden = false;
+    say(text, tone);
+  }
+
+  // Only the order's own responses reach this function.
   function say(text, tone) {
+    $("retrying").hidden = true;
+    if ($("status").textContent === text) return;
     $("status").textContent = text;
     $("status").className = tone || "";
+    if (tone || !seen.operations.length) reveal("status-box");
   }
+
+  function reveal(id) { $(id).scrollIntoView({ block: "nearest" }); }
+
+  function $(id) { return document.getElementById(id); }
 
   // What this tab has seen survives a reload, unless the browser forbids storage.
   function kept(name) {
@@ -65,27 +134,6 @@
     }
   }
 
-  function restore() {
-    seen.requests.forEach(function (request) { request.outcome = request.outcome || "interrupted"; });
-    if (seen.ended) show(seen.ended);
-    if (seen.operations.length) count(seen.operations[0]);
-    list();
-  }
-
-  function begin(action) {
-    $("order").elements.sku.value = JSON.parse(action.body).sku;
-    $("card").value = JSON.parse(action.body).payment_method;
-    if (followed === action.key) return;
-    followed = action.key;
-    if (seen.key !== action.key) {
-      seen = { key: action.key, requests: [], operations: [] };
-      latestCount = null;
-      $("charges").textContent = 0;
-    }
-    list();
-    say("Sending your order…");
-  }
-
   function list() {
     keep("seen", seen);
     $("key").textContent = seen.key;
@@ -101,31 +149,21 @@
     });
   }
 
-  function show(operation) {
-    var challengeUrl = operation.waiting && operation.waiting.detail && operation.waiting.detail.url;
-    // It runs for a moment whenever it polls the gateway. The buttons stay meanwhile.
-    if (operation.state !== "running") $("challenge").hidden = !challengeUrl;
-    if (challengeUrl) $("challenge").setAttribute("data-url", challengeUrl);
-    $("forget").hidden = operation.state !== "dead";
-    if (operation.state === "done") say("Paid. The item is yours.", "good");
-    else if (operation.state === "dead") say("Out of retries. Replay the dead letter in the admin, then reload.", "bad");
-    else if (operation.finished_at) say(operation.error ? operation.error.detail : "Cancelled.", "bad");
-    else if (!$("challenge").hidden) say("Waiting for your bank.");
-    else if (operation.state === "pending" && operation.attempts) say("Not paid yet. The worker will try again.");
-    else say("Accepted. The payment is in progress…");
-  }
+  function isDropped(number) { return $("lose").checked && number % 4 !== 0; }
 
-  function lossyTransport(request, done) {
+  function orderTransport(request, done) {
     var sent = { what: request.method + (request.body ? " /purchases" : " status") };
     var number = seen.requests.push(sent);
     list();
     return Sekali.xhr(request, function (response) {
-      var isLost = !response || ($("lose").checked && number % 4 !== 0);
+      var isLost = !response || isDropped(number);
       var text = response ? String(response.status) : "no response";
       if (response && (response.status === 200 || response.status === 202)) {
         var operation = JSON.parse(response.text);
         text += " " + operation.state + (response.header("Idempotent-Replayed") ? ", replayed" : "");
-        count(operation.id);
+        if (seen.operations.indexOf(operation.id) < 0) seen.operations.push(operation.id);
+        if (operation.finished_at) $("charges").textContent = "…";
+        count();
       }
       sent.outcome = text + (response && isLost ? ", lost" : "");
       sent.arrived = !isLost;
@@ -134,43 +172,48 @@
     });
   }
 
-  function count(id) {
-    if (seen.operations.indexOf(id) < 0) seen.operations.push(id);
-    var latest = latestCount = {};
-    call("GET", "sandbox?operation=" + id, null, function (sandbox) {
-      var paid = sandbox.charges.filter(function (charge) { return charge.status === "succeeded"; });
-      if (latest === latestCount) $("charges").textContent = paid.length;
+  function count() {
+    call("count", "GET", "sandbox?operation=" + seen.operations[0], null, function (sandbox) {
+      var paid = sandbox && sandbox.charges.filter(function (charge) { return charge.status === "succeeded"; });
+      $("charges").textContent = paid ? paid.length : "?";
     });
   }
 
-  function call(method, url, data, then) {
+  // Repeats a request until it gets a response, or a newer call with this name replaces it.
+  // `then` gets the JSON, or null for a 4xx.
+  function call(name, method, url, data, then) {
     var all = { Authorization: headers.Authorization, "Content-Type": "application/json" };
-    Sekali.xhr({ method: method, url: url, headers: all, body: data && JSON.stringify(data) }, function (response) {
-      if (!response || response.status !== 200) say("The sandbox could not do that. Try again.", "bad");
-      else if (then) then(JSON.parse(response.text));
-    });
+    var request = { method: method, url: url, headers: all, body: data && JSON.stringify(data) };
+    var mine = sandboxCalls[name] = {};
+    (function send(number) {
+      if (sandboxCalls[name] !== mine) return;
+      var timeout = setTimeout(Sekali.xhr(request, function (response) {
+        clearTimeout(timeout);
+        var mustRepeat = !response || isDropped(number) || response.status === 429 || response.status >= 500;
+        if (mustRepeat) setTimeout(function () { send(number + 1); }, Math.min(250 * number, 5000));
+        else if (sandboxCalls[name] === mine) then(response.status === 200 ? JSON.parse(response.text) : null);
+      }), 15000);
+    })(1);
   }
 
   $("approve").onclick = $("reject").onclick = function () {
     var approve = this.id === "approve";
-    call("GET", $("challenge").getAttribute("data-url"), null, function (action) {
+    hasAnsweredBank = $("challenge").hidden = true;
+    // A 4xx means that the bank has its answer already, and the order's status will show the result.
+    call("bank", "GET", $("challenge").getAttribute("data-url"), null, function (action) {
       // With Stripe: stripe.handleNextAction({ clientSecret: action.client_secret })
-      call("POST", "sandbox", { client_secret: action.client_secret, approve: approve }, function () {
-        $("challenge").hidden = true;
-      });
+      if (action) call("bank", "POST", "sandbox", { client_secret: action.client_secret, approve: approve }, function () {});
     });
   };
-  $("lose").checked = kept("lose") === true;
   $("lose").onchange = function () { keep("lose", this.checked); };
   $("down").onchange = function () {
-    call("PUT", "sandbox", this.checked ? { gateway: { mode: "error", reads: true } } : {});
+    var isDown = this.checked;
+    $("switching").hidden = false;
+    call("down", "PATCH", "sandbox", { gateway: isDown ? { mode: "error", reads: true } : {} }, function (faults) {
+      $("switching").hidden = true;
+      if (!faults) $("down").checked = !isDown;
+    });
   };
   // The gateway remembers this switch itself, for every tab.
-  call("GET", "sandbox", null, function (sandbox) { if (sandbox.down) $("down").checked = true; });
-
-  Array.prototype.forEach.call(document.querySelectorAll("[data-price]"), function (price) {
-    var format = new Intl.NumberFormat("en", { style: "currency", currency: price.getAttribute("data-currency") });
-    var unit = Math.pow(10, format.resolvedOptions().maximumFractionDigits);
-    price.textContent = format.format(price.getAttribute("data-price") / unit);
-  });
+  call("down", "GET", "sandbox", null, function (sandbox) { $("down").checked = Boolean(sandbox && sandbox.down); });
 })();

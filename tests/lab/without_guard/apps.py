@@ -172,13 +172,15 @@ def _view_transaction() -> None:
 
 def _form_decorator() -> None:
     """Leave the shop's form and the admin's "Save" without ``@idempotent``."""
+    from django.views.decorators.cache import never_cache
+
     from inventory.admin import ProductAdmin
     from purchases import storefront
 
     del ProductAdmin.add_view, ProductAdmin.change_view
     for pattern in storefront.urlpatterns:
         if pattern.callback is storefront.write_review:
-            pattern.callback = inspect.unwrap(pattern.callback)
+            pattern.callback = never_cache(inspect.unwrap(pattern.callback))
 
 
 def _replace(owner: object, name: str, replacement: object) -> None:
