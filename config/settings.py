@@ -238,10 +238,10 @@ SPECTACULAR_SETTINGS = {
     "TITLE": "Sekali",
     "DESCRIPTION": (
         "Operations that happen once, for clients that may send them many times.\n\n"
-        "To send an example, paste a token under **Authorize**. `make up` prints one as "
-        "`USER_TOKEN`, and `manage.py tokens issue USERNAME` issues others. The endpoints for "
-        "operators need a token of a staff user, such as `demo-admin`. Change the "
-        "`Idempotency-Key` for each new action, and take an `id` from an earlier response."
+        "To send an example, paste a token under **Authorize**. `make up` saves one as "
+        "`USER_TOKEN` in `.local/run.env`, and `manage.py tokens issue USERNAME` issues others. "
+        "The endpoints for operators need a token of a staff user, such as `demo-admin`. Change "
+        "the `Idempotency-Key` for each new action, and take an `id` from an earlier response."
     ),
     "VERSION": "1",
     "SERVE_INCLUDE_SCHEMA": False,

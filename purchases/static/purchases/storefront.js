@@ -18,10 +18,7 @@
       else if (operation.state !== "dead") end(operation.error ? operation.error.detail : "Cancelled.", "bad");
       else end("Out of retries, and you may have been charged. Replay the dead letter in the admin, then reload.", "bad");
     },
-    onRetry: function () {
-      $("retrying").hidden = false;
-      reveal("status-box");
-    },
+    onRetry: function () { $("retrying").hidden = false; },
     onError: function (problem) {
       // The page's token has expired, which says nothing about the order.
       if (problem.status === 401) say("Reload the page to see what has become of your order.");
