@@ -65,8 +65,8 @@ def test_the_argument_of_another_removed_option_is_shown(project):
 def test_a_renamed_keyword_is_not_guessed(project):
     project.deploy({"resource": "{sku}"}).delay(sku="pen")
     project.deploy({"resource": "{article}"}, parameter="article")
-    project.finish()
-    assert "unexpected keyword argument 'sku'" in DeadLetter.objects.get().message
+    project.work()
+    assert "unexpected keyword argument 'sku'" in Operation.objects.get().deferred_why
 
 
 @pytest.mark.parametrize("step", [1, -1], ids=["added", "removed"])
