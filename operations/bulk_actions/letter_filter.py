@@ -27,6 +27,7 @@ from operations.models.canvas_lookups import in_canvas
 from operations.search import copied_text
 from operations.states import map_calls
 from sekali import celery_kinds, hidden_text
+from sekali.task_ids import operation_id_of, request_id_of
 
 #: Matches dead letters in every state.
 ANY_STATE = "any"
@@ -207,13 +208,28 @@ class Ids(forms.CharField):
         return tuple(sorted(set(map(int, pasted_lists.split_plainly(text)))))
 
 
-def with_pasted_ids(values: dict[str, str]) -> dict[str, str]:
-    """Rewrite a pasted ``id`` for :class:`Ids`, which takes only the REST API's strict form."""
-    try:
-        text = values.get("id", "").strip()
-        return values | {"id": ",".join(pasted_lists.numbers(text))} if text else values
-    except ValueError as error:
-        raise InvalidFilter({"id": [str(error)]}) from error
+def with_listed_ids(values: dict[str, str]) -> dict[str, str]:
+    """Rewrite an ``id`` with blanks or lines for :class:`Ids`, which takes only commas."""
+    if not (text := values.get("id", "")):
+        return values
+    words = pasted_lists.split_plainly(text) or [text]
+    return values | {"id": ",".join(str(letter_id(word)) for word in words)}
+
+
+def letter_id(word: str) -> int:
+    """Return the id of a dead letter that is written as ``word``.
+
+    :raises InvalidFilter: the word is no such id. Nor is 002, which may be the end of 1,002
+    """
+    if re.fullmatch("0|[1-9][0-9]{0,17}", word):
+        return int(word)
+    error = f"{word[:50]!r} is not the id of a dead letter, which is a number."
+    named = Q(pk=operation_id_of(word)) | Q(request_id=request_id_of(word)) & ~Q(request_id="")
+    if calls := list(Operation.objects.filter(named).order_by().values_list("pk", flat=True)):
+        letter = DeadLetter.objects.filter(operation__in=calls).order_by("pk").last()
+        which = f"Its dead letter is {letter.pk}." if letter else "That call has no dead letter."
+        error = f"{word[:50]} is the id of a call, not of a dead letter. {which}"
+    raise InvalidFilter({"id": [error]})
 
 
 _STATES = [*LetterState.choices, (ANY_STATE, "Any")]

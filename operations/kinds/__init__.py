@@ -23,7 +23,7 @@ Each task or operation is a :class:`Kind`.
 ``own_serializers``    serializers for handlers that declare none
 ``value_text``         how pages write a value, and how it is read back
 ``value_reader``       reads a typed value by its parameter's annotation or default
-``pasted_lists``       splits a pasted list of ids or values
+``pasted_lists``       splits a pasted list of values
 ``pasted_values``      reads a value that was pasted, or asks what it means
 ``printed_times``      reads a time as pages print it
 ``value_fields``       the form field for a typed value

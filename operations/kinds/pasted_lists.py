@@ -1,4 +1,4 @@
-"""Splits a list of ids or values as spreadsheets, shells and query tools write it."""
+"""Splits a list of values as spreadsheets, shells and query tools write it."""
 
 import re
 
@@ -14,11 +14,10 @@ _QUOTES = "\"'`“”\u2018\u2019"
 QUOTED = r""""[^"]*"|["“”][^"“”]*["“”]|['`\u2018\u2019][^'`\u2018\u2019\r\n]*['`\u2018\u2019]"""
 #: A number whose digits are grouped by narrow or no-break spaces, which nobody types between ids.
 SPACED_NUMBER = r"[0-9]{1,3}(?:[\u00a0\u2007-\u200a\u202f][0-9]{3})+"
-_GROUPED = re.compile(rf"(?<![\w-])(?:{SPACED_NUMBER}|[0-9]+[,\u00a0\u202f]0[0-9]+)(?![\w-])")
-ANY_UUID = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_ANY_UUID = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 #: A UUID that is not a part of a longer id, such as "refund/<uuid>" or "<uuid>-2".
 _UUID = (
-    rf"(?i)(?<![^{WORDS}{PADDING}{_QUOTES}(<{{\[])(?<!\w[(<{{]){ANY_UUID.pattern}"
+    rf"(?i)(?<![^{WORDS}{PADDING}{_QUOTES}(<{{\[])(?<!\w[(<{{]){_ANY_UUID.pattern}"
     rf"(?=[.:!?]*(?:[{WORDS}{PADDING}{_QUOTES})>}}\]]|$))"
 )
 
@@ -42,12 +41,6 @@ def uuids_in(text: str) -> list[str]:
     return re.findall(_UUID, text)
 
 
-def is_enclosed(text: str) -> bool:
-    """Return whether the text begins and ends with a bracket or a quote, as a list in code does."""
-    text = text.strip(PADDING)
-    return text.startswith((*"([{", *_QUOTES)) and text.endswith((*")]}", *_QUOTES))
-
-
 def split_plainly(text: str) -> list[str]:
     """Split only at commas and whitespace, since an id may contain any other character."""
     return text.replace(",", " ").split()
@@ -62,15 +55,6 @@ def without_header(text: str) -> str:
     return re.sub(rf"\A{header}", "", text.strip(PADDING))
 
 
-def refuse_grouped_digits(text: str) -> None:
-    """Raise :class:`Unclear` for a number such as 1,002, which is not the list of 1 and 2."""
-    if found := _GROUPED.search(text):
-        raise Unclear(
-            f"{found[0]} looks like one number with a thousands separator. "
-            "Write each number without separators and leading zeros."
-        )
-
-
 def refuse_columns(text: str, separators: str) -> None:
     """Raise :class:`Unclear` for several rows of several cells, unless they are in brackets.
 
@@ -82,43 +66,3 @@ def refuse_columns(text: str, separators: str) -> None:
     between = "\t" + "".join(each for each in separators if all(each in row for row in rows))
     if any(len(split(row, between)) > 1 for row in rows):
         raise Unclear("This has several columns. Enter one column, or a list such as FIRST,SECOND.")
-
-
-def refuse_csv(text: str) -> None:
-    """Raise :class:`Unclear` for rows of a CSV file, which are all equally wide or in quotes.
-
-    A spreadsheet writes no blank after a comma, whereas a list that spans several lines may.
-    """
-    bare = re.sub('"[^"]*"', "x", text)
-    widths = {row.count(",") for row in bare.splitlines() if row.strip(PADDING)}
-    if (len(widths) == 1 and ", " not in bare) or re.search(r'","[^"]*"[\r\n]', text):
-        refuse_columns(text, ",")
-
-
-def numbers(text: str) -> list[str]:
-    """Return the whole numbers of a row, a column or a list.
-
-    :raises ValueError: an item is no number, or the text is :class:`Unclear`
-    """
-    items = split(body := without_header(text))
-    for item in items or [text]:
-        if re.fullmatch(r"[0-9]{1,3}([,.' \u00a0\u202f][0-9]{3})+", item):
-            raise ValueError(f"Write {item[:50]} without a thousands separator.")
-        if not re.fullmatch("[0-9]+", item):
-            raise ValueError(
-                f"{item[:50]!r} is not a number. Enter one row or column of ids, "
-                "with at most one header line and no other columns."
-            )
-    refuse_grouped_digits(text)
-    refuse_columns(body, "" if "," in body else " ")
-    refuse_csv(body)
-    # A search box turns a table's line ends into blanks.
-    if sum(len(split(row, r"\t;")) > 1 for row in body.split(" ")) > 1:
-        refuse_columns(body.replace(" ", "\n"), ";")
-    # Plain numbers may mix separators, since a shell script may join several lists.
-    if items != split_plainly(text) and not body.startswith(("[", "(")):
-        rows = split(body, f"{LINES};" if "," in body else LINES)
-        is_column = len(rows) > 1 or len(split(text, LINES)) > 1
-        if is_column and any(len(split(row)) > 1 for row in rows):
-            raise Unclear("This has several columns, or thousands separators. Enter only the ids.")
-    return items

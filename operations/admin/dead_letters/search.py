@@ -3,6 +3,7 @@
 "Replay all that match" gets that filter, so it applies to the dead letters that the list shows.
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -13,13 +14,12 @@ from operations.bulk_actions.letter_filter import LetterFilter
 from operations.controls import kind_names
 from operations.dead_letters import groups
 from operations.diagnostics.figures import history
-from operations.kinds import pasted_lists
 from operations.models import Operation
 from operations.search import argument_search, copied_text
 
 #: The most dead letters that a filter names by id, so that the ids fit into a URL.
 NAMED = 200
-#: The most characters in a pasted list. The search box cuts a longer one, perhaps within an id.
+#: The most characters in a list of ids. The search box cuts a longer one, perhaps within an id.
 _LONGEST_LIST = 500
 
 
@@ -47,20 +47,7 @@ def narrowed(letters: LetterFilter, text: str) -> LetterFilter:
     if ids:
         return replace(letters, id=tuple(sorted(ids)))
     # The id 0 matches nothing, whereas an empty tuple would match every dead letter.
-    return _of_short_name(letters, text) or _of_list(letters, text) or replace(letters, id=(0,))
-
-
-def _of_list(letters: LetterFilter, text: str) -> LetterFilter | None:
-    """Read the text as pasted ids. This comes last, because ``[1, 2]`` may be an argument."""
-    try:
-        ids = pasted_lists.numbers(text)
-    except pasted_lists.Unclear as error:
-        raise InvalidFilter({"q": [str(error)]}) from error
-    except ValueError:
-        return None
-    if len(ids) > 1 and len(text) > _LONGEST_LIST:
-        raise InvalidFilter({"q": ["This list is too long. Paste fewer ids, or use the command."]})
-    return _if_any(letters, "id", ",".join(ids))
+    return _of_short_name(letters, text) or replace(letters, id=(0,))
 
 
 def _if_any(letters: LetterFilter, name: str, value: str) -> LetterFilter | None:
@@ -92,9 +79,11 @@ def _readings(letters: LetterFilter, text: str) -> Iterator[tuple[str, str]]:
     yield "kind", kind_names.resolved(text)
     yield "owner", text
     yield "category", text
-    with suppress(pasted_lists.Unclear):
-        pasted_lists.refuse_grouped_digits(text)
-        yield "id", text
+    if re.fullmatch(r"[0-9,\s]+", text):
+        if len(text) > _LONGEST_LIST:
+            raise InvalidFilter({"q": ["This list is too long. Use fewer ids, or the command."]})
+        with suppress(InvalidFilter):
+            yield "id", letter_filter.with_listed_ids({"id": text})["id"]
     if len(argument_search.pairs_in(text)) == 1 and not text.endswith(copied_text.CUT):
         yield "where", text
     yield "error", text

@@ -63,7 +63,7 @@ class Command(VerbCommand):
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         add, verb = parser.add_argument, self.verb
         if verb in ("show", "edit", "settle"):
-            add("id", type=int, help="The dead letter's number.")
+            add("id", help="The dead letter's number.")
         elif verb != "causes":
             _add_filter(parser)
         if rows := {"causes": 20, "list": 50}.get(verb):
@@ -255,7 +255,7 @@ def _filter(options: dict[str, Any], *, is_bulk_action: bool = False) -> LetterF
     given["kind"] = given["kind"] and whole_name(given["kind"], is_bulk_action=is_bulk_action)
     given["group"] = given["group"] and _whole_signature(given["group"])
     names = (name for name in FilterForm.base_fields if given[name] is not None)
-    texts = letter_filter.with_pasted_ids({name: given[name] for name in names if name != "where"})
+    texts = letter_filter.with_listed_ids({name: given[name] for name in names if name != "where"})
     letters = replace(letter_filter.parse(texts, given["where"] or ()), limits=Limits())
     if letters.kind:
         kinds = [kind.name for kind in registry.kinds()]
@@ -285,7 +285,8 @@ def _whole_signature(start: str) -> str:
     return found[0] if found else start
 
 
-def _letter(id: int) -> DeadLetter:
+def _letter(word: str) -> DeadLetter:
+    id = letter_filter.letter_id(str(word))
     letter = DeadLetter.objects.select_related("operation").filter(pk=id).first()
     if letter is None:
         raise CommandError(

@@ -23,7 +23,6 @@ from operations.controls.interrupted_calls import as_field, marks_of
 from operations.diagnostics.figures.history import (
     Event,
     attempts_begun,
-    find,
     find_exactly,
     history,
     killed_runs,
@@ -34,7 +33,8 @@ from operations.diagnostics.figures.history import (
 from operations.diagnostics.figures.known_requests import known_requests, outcome_of
 from operations.diagnostics.figures.request_log import STILL_RUNNING, Entry, entries
 from operations.http import json_parser
-from operations.management import pasted_ids, summaries
+from operations.kinds.pasted_lists import split_plainly
+from operations.management import summaries
 from operations.management.author import add_author_arguments, author_of
 from operations.management.selecting import write_remarks
 from operations.management.verb_command import VerbCommand
@@ -79,11 +79,10 @@ class Command(VerbCommand):
         named = find_exactly(text)
         in_canvas = [] if named else in_canvas_with(text)
         found = named or in_canvas or _with_request_id(text)
-        if acts and not found and pasted_ids.names_several(text):
-            raise CommandError(f"This text has several ids. {_ONE_CALL}")
-        if not (found := found or find(text)):
+        if not found:
             missing = "There is no call with this id or idempotency key."
-            remarks = known_requests(text) or [STILL_RUNNING]
+            is_list = len(split_plainly(text)) > 1
+            remarks = known_requests(text) or [_ONE_CALL if is_list else STILL_RUNNING]
             raise CommandError(one_line(" ".join([missing, *remarks])))
         if acts:
             if in_canvas:

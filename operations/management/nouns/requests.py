@@ -14,7 +14,6 @@ from operations.controls.unknown_outcomes import CHECK, FREE, NeedsForce, NotSet
 from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
 from operations.management.author import add_author_arguments, author_of
 from operations.management.finding import mention_losses
-from operations.management.pasted_ids import one_uuid
 from operations.management.selecting import limit_of, write_remarks
 from operations.management.verb_command import VerbCommand
 from operations.models import Operation
@@ -51,7 +50,7 @@ class Command(VerbCommand):
             add("--limit", type=int, help=f"Maximum number of requests (default {LIMIT}).")
             add("--before", type=UUID, metavar="ID", help="Continue where a search has stopped.")
         elif self.verb in _DECISIONS:
-            add("id", type=one_uuid, metavar="ID", help="As the lists print it.")
+            add("id", type=UUID, metavar="ID", help="As the lists print it.")
             add(
                 "--force",
                 action="store_true",

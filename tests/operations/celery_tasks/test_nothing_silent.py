@@ -1,6 +1,7 @@
 """Pasted ids, repeated filters, used keys and outdated replays never fail without a word."""
 
 import json
+import uuid
 
 import pytest
 from django.core.management import CommandError
@@ -108,29 +109,13 @@ def test_a_key_whose_call_did_not_succeed_warns(push, seats, state, caplog):
 @pytest.mark.parametrize("separator", [",", ", ", " ", "\r\n"])
 def test_pasted_ids_are_found_with_one_query(push, separator):
     spared = push.delay(1, 1).id
-    ids = [push.delay(1, 1).id, push.apply_async([1, 1], task_id="mine").id, "missing"]
+    gone = str(uuid.uuid4())
+    ids = [push.delay(1, 1).id, push.apply_async([1, 1], task_id="mine").id, gone]
     with CaptureQueriesContext(connection) as queries:
         said = manage(*CANCEL, f"--id={separator.join(ids)}{separator}")
-    assert said == "missing: No such call is waiting.\nCancelled calls: 2.\n"
-    assert sum("'missing'" in each["sql"] for each in queries) == 1
+    assert said == f"{gone}: No such call is waiting.\nCancelled calls: 2.\n"
+    assert sum(f"'{gone}'" in each["sql"] for each in queries) == 1
     assert Operation.objects.get(state="pending").task_id == spared
-
-
-def test_a_task_id_with_a_separator_is_not_split(push):
-    for id in ("order 7", "7"):
-        push.apply_async([1, 1], task_id=id)
-    manage(*CANCEL, "--id=order 7")
-    with pytest.raises(CommandError, match="No such call"):
-        manage(*CANCEL, "--id=order 7")
-    assert Operation.objects.get(state="pending").task_id == "7"
-
-
-def test_a_text_without_a_uuid_is_split_only_into_known_ids(push):
-    for id in "78":
-        push.apply_async([1, 1], task_id=id)
-    with pytest.raises(CommandError, match="No such call"):
-        manage(*CANCEL, "--id=order 7")
-    assert manage(*CANCEL, "--id=7 8") == "Cancelled calls: 2.\n"
 
 
 def test_separators_alone_select_nothing(push):

@@ -1,20 +1,16 @@
 """Commands and the admin read lists and rates as people paste them, and drop nothing silently."""
 
 import argparse
-import uuid
 
 import pytest
-from django.core.management import CommandError
 from django.forms import ValidationError
 
 from operations import testing
-from operations.kinds import pasted_lists
 from operations.management.rate_option import per_second
-from operations.models import DeadLetter, KindControl, Operation, ReplayRun
+from operations.models import DeadLetter, KindControl, ReplayRun
 from tests.lab.commands import command as manage
-from tests.operations.celery_tasks.console_tasks import CANCEL, push
+from tests.operations.celery_tasks.console_tasks import push
 from tests.operations.celery_tasks.typed_values import in_command, in_form
-from tests.operations.requests.rows import failed
 
 pytestmark = pytest.mark.slow
 stored = pytest.mark.usefixtures("database", "locks")
@@ -31,14 +27,7 @@ FORMS = [
     "[{}, {}]",
     '\ufeff"Our id"\r\n"{}"\r\n\r\n"{}"\r\n',
 ]
-FORMS_OF_IDS = [*FORMS, "['{}', '{}']", "“{}”, “{}”", "[\n {},\n {}\n]"]
 UNCHANGED = "Nothing was changed."
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize("form", [*FORMS_OF_IDS, "{},{}", "{{{},{}}}", "id {} {}"])
-def test_numbers_are_read_in_each_form(form):
-    assert pasted_lists.numbers(form.format(101, 102)) == ["101", "102"]
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -49,81 +38,6 @@ def test_a_list_argument_is_read_in_each_form(form):
 def test_a_command_says_what_became_of_a_header():
     assert in_command("id\n1\n2", list[int]) == ([1, 2], True)
     assert in_command("id\nA1\nA2", list[str]) == (["id", "A1", "A2"], True)
-
-
-@pytest.mark.parametrize(
-    "text", ["1,002", "7 1,002", "1\u202f002", '"1,234"', "1.002", "id\n1,234", "1,234;1,235"]
-)
-def test_a_number_with_grouped_digits_is_not_split(text):
-    with pytest.raises(ValueError, match="thousands separator"):
-        pasted_lists.numbers(text)
-
-
-@pytest.mark.parametrize("text", ["id,tries\n5,3", "5;3\n6;2", "except 5", "id\n", "[]", "\ufeff"])
-def test_a_table_or_a_word_is_no_list_of_numbers(text):
-    with pytest.raises(ValueError, match="column"):
-        pasted_lists.numbers(text)
-
-
-@stored
-@pytest.mark.parametrize("own", ["", "order-{}", "order {}"])
-def test_task_ids_are_read_in_each_form_and_unknown_ones_are_named(push, own):
-    spared = push.delay(1, 1).id
-    for number, form in enumerate(FORMS_OF_IDS):
-        if own and form in BARE_ROWS:
-            continue  # the row could be one unknown id
-        id = push.apply_async([1, 1], task_id=own.format(number) or None).id
-        said = manage(*CANCEL, "--id", form.format(id, "gone"))
-        assert said.endswith("gone: No such call is waiting.\nCancelled calls: 1.\n"), form
-    assert Operation.objects.get(state="pending").task_id == spared
-    assert "gone: No such" in manage("sekali", "calls", "list", f"--id={spared};gone")
-
-
-@stored
-def test_an_exact_task_id_wins_and_no_part_of_another_is_selected(push):
-    for id in ("a", "b", "1", "a;b", "[a]", '"b"'):
-        push.apply_async([1, 1], task_id=id)
-    manage(*CANCEL, "--id=a;b", '--id=[a]\n"b"')
-    for text in ("1,002", "[1,002]", "order,1", "[]", "a,eu", "a;42", "a, b[0]"):
-        with pytest.raises(CommandError, match="thousands" if "002" in text else "No such"):
-            manage(*CANCEL, "--id", text)
-    assert {call.task_id for call in Operation.objects.filter(state="pending")} == {"a", "b", "1"}
-    assert manage(*CANCEL, "--id=b;a;").endswith("Cancelled calls: 2.\n")
-
-
-@stored
-def test_the_command_and_the_search_read_ids_of_dead_letters_alike(push, admin_client):
-    for account in range(3):
-        push.delay(account, 5)
-    testing.drain(raise_errors=False)
-    first, second, _ = DeadLetter.objects.order_by("pk").values_list("pk", flat=True)
-    text, missing = f'id "{first}";"{second}";999999', "dead letter matches these ids: 999999."
-    page = admin_client.get("/admin/operations/deadletter/", {"q": text})
-    assert [letter.pk for letter in page.context["cl"].result_list] == [second, first]
-    assert missing in page.text
-    assert f"{missing}\n2 match" in manage("sekali", "dead-letters", "replay", text, "--dry-run")
-
-    cut = admin_client.get("/admin/operations/deadletter/", {"q": (f"{first} " * 300)[:512]})
-    assert "too long" in cut.text
-
-    grouped = f"{first},00{second}"
-    page = admin_client.get("/admin/operations/deadletter/", {"q": grouped}, follow=True)
-    assert "thousands separator" in page.text
-    with pytest.raises(CommandError, match="thousands separator"):
-        manage("sekali", "dead-letters", "discard", grouped, "--reason=Obsolete")
-    assert not ReplayRun.objects.exists()
-
-    letters = "/admin/operations/deadletter/"
-    for ids in (text, f"{first},{second}, 999999", f"[{first}, {second}, 999999]"):
-        page = admin_client.get(letters, {"id": ids})
-        assert [letter.pk for letter in page.context["cl"].result_list] == [second, first]
-        assert missing in page.text
-        page = admin_client.get(f"{letters}decide/", {"action": "discard", "id": ids})
-        assert page.context["preview"].count == 2
-    for ids, error in {grouped: "thousands separator", "[]": "not a", "<b>": "&lt;b&gt;"}.items():
-        for address in (f"{letters}?", f"{letters}decide/?action=discard&"):
-            page = admin_client.get(f"{address}id={ids}")
-            assert (page.status_code, error in page.text) == (400, True)
 
 
 @pytest.mark.parametrize(
@@ -198,35 +112,6 @@ UNCLEAR = {
 }
 
 
-@stored
-@pytest.mark.parametrize(("text", "cause"), [*UNCLEAR.items(), ("234  1\n235  2", "several col")])
-def test_a_table_or_a_grouped_number_selects_nothing(push, admin_client, text, cause):
-    for id in ("1", "2", "234", "235"):
-        push.apply_async([1, 1], task_id=id)
-    for command in ("sekali", "dead-letters", "discard", "--reason=r"), (*CANCEL, "--id"):
-        with pytest.raises(CommandError, match=cause):
-            manage(*command, text)
-    for field in ("q", "id"):
-        assert cause in admin_client.get("/admin/operations/deadletter/", {field: text}).text
-    push.apply_async([1, 1], task_id=text)
-    manage(*CANCEL, "--id", text)
-    assert Operation.objects.get(state="cancelled").task_id == text
-
-
-@pytest.mark.parametrize("text", ["234\t1 235\t2", "234;1 235;2", "234\t1 235\t 236\t2"])
-def test_a_table_is_refused_after_a_search_box_has_joined_its_rows(text):
-    with pytest.raises(pasted_lists.Unclear, match="several columns"):
-        pasted_lists.numbers(text)
-
-
-@pytest.mark.parametrize(
-    "text",
-    ["1 2 3 456", "1,2,3,456", "1, 2\n3, 456", "1\n2 3\n456", "1\t2\t3\t456", "1\t\n2\n 3\n456"],
-)
-def test_lists_that_scripts_write_are_no_table(text):
-    assert pasted_lists.numbers(text) == ["1", "2", "3", "456"]
-
-
 @pytest.mark.parametrize(("text", "cause"), [*UNCLEAR.items(), ("234,1\n235,2", "several col")])
 def test_a_table_or_a_grouped_number_is_no_list_of_values_but_may_be_a_text(text, cause):
     for read in (in_form, in_command):
@@ -256,63 +141,3 @@ def test_items_keep_their_own_punctuation():
     assert in_form("'t Hooft\nJones'\na; b", list[str]) == ["'t Hooft", "Jones'", "a; b"]
     assert in_form("select 1;\nselect 2;", list[str]) == ["select 1;", "select 2;"]
     assert in_form("1, 2,\n3, 4", list[int]) == [1, 2, 3, 4]
-
-
-AROUND_A_UUID = ["{}", "[UUID('{}')]", "shop.push[{}]", "`{}`", "See {}.", "Call {} failed 3 times"]
-
-
-@pytest.mark.in_ci("lower-lower")
-@stored
-@pytest.mark.parametrize("case", [str.lower, str.upper])
-@pytest.mark.parametrize("own", [lambda _: None, str.lower, str.upper])
-def test_a_uuid_is_found_inside_other_text(push, admin_client, own, case):
-    push.apply_async([1, 1], task_id="3")
-    for form in AROUND_A_UUID:
-        id = push.apply_async([1, 1], task_id=own(str(uuid.uuid4()))).id
-        text = form.format(case(id))
-        assert id in manage("sekali", "calls", "show", text)
-        assert id in manage("sekali", "calls", "show", text, "--json")
-        page = admin_client.get("/admin/operations/operation/", {"q": text})
-        assert [call.task_id for call in page.context["cl"].result_list] == [id], form
-        assert manage(*CANCEL, "--id", text) == "Cancelled calls: 1.\n", form
-    assert Operation.objects.get(state="pending").task_id == "3"
-
-
-@stored
-def test_a_uuid_in_another_id_selects_nothing(push):
-    spared = push.delay(1, 1).id
-    exact = push.apply_async([1, 1], task_id=f"undo[{spared}]").id
-    manage("sekali", "calls", "cancel", exact, "--reason=r")
-    joined = [text for mark in "-:./#|@=+(" for text in (f"undo{mark}{spared}", f"{spared}{mark}2")]
-    for text in (exact, *joined):
-        with pytest.raises(CommandError, match="No such"):
-            manage(*CANCEL, "--id", text)
-    assert Operation.objects.get(state="pending").task_id == spared
-
-
-@stored
-def test_a_request_id_does_not_act_on_the_uuid_in_it(push):
-    spared, meant = push.delay(1, 1).id, push.delay(1, 1).id
-    Operation.objects.filter(pk=meant).update(request_id=f"task[{spared}]")
-    manage("sekali", "calls", "cancel", f"task[{spared}]", "--reason=r")
-    assert Operation.objects.get(state="pending").task_id == spared
-    manage("sekali", "calls", "cancel", f"`{spared}`", "--reason=r")
-    assert not Operation.objects.filter(state="pending").exists()
-
-
-@stored
-def test_a_known_word_is_selected_beside_unknown_words_and_a_uuid(push):
-    push.apply_async([1, 1], task_id="nightly")
-    text = f"nightly weekly monthly {push.delay(1, 1).id}"
-    assert manage(*CANCEL, "--id", text).endswith("Cancelled calls: 2.\n")
-
-
-@stored
-def test_a_request_is_found_by_a_uuid_inside_other_text():
-    row = failed(key := str(uuid.uuid4()))
-    for id in (key.upper(), row.public_id):
-        assert key in manage("sekali", "requests", "find", f"`{id}`")
-    with pytest.raises(CommandError, match="invalid UUID"):
-        manage("sekali", "requests", "checked", f"{row.public_id} or {key}", "--reason=r")
-    manage("sekali", "requests", "checked", repr(row.public_id), "--reason=r")
-    assert key not in manage("sekali", "requests", "unknown")
