@@ -6,6 +6,7 @@ from urllib.parse import urlsplit
 
 import psycopg
 import pytest
+from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.db import connection
 from django.db.migrations import Migration, RunSQL
@@ -14,6 +15,7 @@ from psycopg import errors
 from psycopg.rows import dict_row
 
 from operations.diagnostics.doctor import servers, work
+from operations.models import AuditEntry
 from sekali.migration import PostgresMigration
 from tests.lab.services import PostgresServer
 
@@ -79,6 +81,20 @@ def test_each_role_may_do_what_it_needs(urls: list[str]) -> None:
         "DELETE FROM operations_operation",
     ):
         assert denied(reader, statement), statement
+
+
+def test_the_runtime_role_deletes_a_user_but_rewrites_no_audit_entry(urls, admin_client):
+    ann, bo = User.objects.create_user("ann"), User.objects.create_user("bo")
+    AuditEntry.objects.create(author=ann, author_name="ann", action="letter.discard", reason="r")
+    assert denied(urls[0], f"UPDATE operations_auditentry SET author_id = {bo.pk}")
+    with connection.cursor() as cursor:
+        cursor.execute(f"SET ROLE {ROLES[0]}")
+        try:
+            page = admin_client.post(f"/admin/auth/user/{ann.pk}/delete/", {"post": "yes"})
+        finally:
+            cursor.execute("RESET ROLE")
+    assert (page.status_code, User.objects.filter(username="ann").exists()) == (302, False)
+    assert AuditEntry.objects.filter(author=None, author_name="ann").exists()
 
 
 def test_a_new_table_can_be_used_before_the_rights_are_given_again(urls: list[str]) -> None:

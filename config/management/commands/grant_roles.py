@@ -15,6 +15,8 @@ GRANT USAGE, SELECT ON ALL SEQUENCES IN SCHEMA public TO {role};
 REVOKE INSERT, UPDATE, DELETE ON django_migrations FROM {role};
 -- A trigger lets only old entries go.
 REVOKE UPDATE ON operations_auditentry FROM {role};
+-- Deleting a user clears this column. The trigger allows no other change of it.
+GRANT UPDATE (author_id) ON operations_auditentry TO {role};
 -- The next migrations may add a trigger that writes to a new table, while the old version works.
 ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO {role};
 ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT USAGE, SELECT ON SEQUENCES TO {role};

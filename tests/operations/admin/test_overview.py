@@ -125,7 +125,7 @@ def test_a_stock_admin_gains_our_pages_and_nothing_else(staff, settings):
     assert "pages.css" not in index.text
     for url in (f"{ADMIN}overview/", f"{ADMIN}worker/", f"{ADMIN}operation/"):
         assert url in index.text
-        assert "default-src 'self'" in viewer.get(url)["Content-Security-Policy"]
+        assert "Content-Security-Policy" not in viewer.get(url)  # it would stop a theme's scripts
         assert viewer.get(f"{url}?q=%00").status_code == 400
         assert stranger.get(url).status_code == 403
 

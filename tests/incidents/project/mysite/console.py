@@ -11,6 +11,7 @@ MIDDLEWARE = [
     "django.middleware.csrf.CsrfViewMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",
     "django.contrib.messages.middleware.MessageMiddleware",
+    "operations.http.content_policy.ContentPolicyMiddleware",
 ]
 if "allauth.account" in INSTALLED_APPS:  # it refuses to start without its middleware
     MIDDLEWARE.append("allauth.account.middleware.AccountMiddleware")
