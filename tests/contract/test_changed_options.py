@@ -66,7 +66,7 @@ def test_a_renamed_keyword_is_not_guessed(project):
     project.deploy({"resource": "{sku}"}).delay(sku="pen")
     project.deploy({"resource": "{article}"}, parameter="article")
     project.work()
-    assert "unexpected keyword argument 'sku'" in Operation.objects.get().deferred_why
+    assert "missing a required argument: 'article'" in Operation.objects.get().deferred_why
 
 
 @pytest.mark.parametrize("step", [1, -1], ids=["added", "removed"])
