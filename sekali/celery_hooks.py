@@ -1,17 +1,23 @@
-"""Lists the *hooks*, the private names of Celery and kombu that Sekali uses, and checks them.
+"""Lists the *hooks*, the private names of Celery and its libraries that Sekali uses.
 
 Celery may drop such a name in any release. A worker would then fail with an unrelated error, or
-silently skip a method that Sekali has overridden. So each worker checks at start-up that its hooks
-exist. Attributes of objects that are created later, such as the pool, can't be checked.
+silently skip a method that Sekali has overridden. So ``manage.py check`` and each starting worker
+verify that the hooks exist.
 
 A test compares these lists with ``docs/reference/hooks.md``.
 """
 
 import inspect
+import re
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from functools import reduce
+from functools import cache, reduce
 from importlib import import_module, metadata
+from importlib.machinery import PathFinder, SourceFileLoader
+from importlib.util import find_spec
+from pathlib import Path
+from types import CodeType
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -23,17 +29,18 @@ TESTED = ("5.6", "5.7")
 def _names(owner: str, names: str) -> list[str]:
     """Return the space-separated ``names``, each prefixed with ``owner``.
 
-    A hook is written as ``module:Class.name``, ``module:function(parameter)`` or ``<app>:name``.
-    The last form is for a name that only an instance has.
+    A hook is written as ``module:Class.name``, ``module:function(parameter)`` or ``module:*.name``.
+    The last form is for an attribute of objects that are created later. It counts as present if the
+    module's code has that name.
     """
     return [f"{owner}{name}" for name in names.split()]
 
 
 _DISCOVERY = (
     *_names("celery._state:", "_get_active_apps _on_app_finalizers _tls default_app"),
-    *_names("celery.utils.dispatch:Signal.", "_live_receivers"),
+    *_names("celery.utils.dispatch.signal:Signal.", "_live_receivers"),
     *_names("celery.app.base:Celery.", "_autodiscover_tasks"),
-    *_names("<app>:", "_fixups _pending _tasks"),
+    *_names("celery.app.base:*.", "_fixups _pending _tasks _decorated"),
 )
 
 #: The private names that a worker needs, for stored tasks and for operations.
@@ -62,8 +69,8 @@ CELERY_WORKER = (
     *_names("celery.loaders.base:BaseLoader.", "override_backends"),
     *_names("celery.local:Proxy.", "_get_current_object"),
     *_names("celery.result:AsyncResult.", "_maybe_set_cache forget"),
-    *_names("celery.worker.consumer:Consumer.", "update_strategies on_unknown_task"),
-    *_names("celery.worker.consumer:Consumer.", "create_task_handler"),
+    *_names("celery.worker.consumer.consumer:Consumer.", "update_strategies on_unknown_task"),
+    *_names("celery.worker.consumer.consumer:Consumer.", "create_task_handler"),
     *_names("celery.worker.request:Request.", "on_accepted on_failure on_timeout cancel reject"),
     *_names("celery.worker.request:Request.", "_already_revoked _announce_revoked maybe_expire"),
     *_names("celery.worker.request:Request.", "_already_cancelled _announce_cancelled"),
@@ -74,8 +81,18 @@ CELERY_WORKER = (
     *_names("celery.worker.state:", "should_stop should_terminate revoked._data"),
     *_names("celery.worker.strategy:", "hybrid_to_proto2"),
     *_names("kombu.connection:Connection.", "_reraise_as_library_errors declared_entities"),
-    *_names("<app>:", "fixups"),
-    *_names("<consumer>:", "strategies task_buckets"),
+    *_names("kombu.transport.redis:Channel.", "conn_or_acquire"),
+    *_names("billiard.pool:", "TimeoutHandler.on_hard_timeout SIG_SOFT_TIMEOUT"),
+    *_names("billiard.pool:*.", "_pool _processes"),
+    *_names("billiard.process:BaseProcess.", "authkey"),
+    *_names("celery.app.base:Celery.", "set_current set_default"),
+    *_names("celery.app.autoretry:*.", "_orig_run override_max_retries"),
+    *_names("celery.app.base:*.", "fixups"),
+    *_names("celery.concurrency.", "asynpool:*.outbound_buffer prefork:*._pool"),
+    *_names("celery.events.dispatcher:*.", "groups"),
+    *_names("celery.worker.consumer.consumer:*.", "strategies task_buckets on_task_request"),
+    *_names("celery.worker.worker:*.", "task_events"),
+    *_names("kombu.asynchronous.semaphore:*.", "_waiting"),
 )
 
 #: The private names that ``make_durable()`` needs to keep a task's database connection open.
@@ -86,17 +103,18 @@ KEPT_SESSIONS = (
 )
 
 
-def missing(hooks: Iterable[str], **instances: Any) -> list[str]:
-    return [hook.replace(":", ".") for hook in hooks if not _exists(hook, instances)]
+def missing(hooks: Iterable[str], *, imports: bool = True) -> list[str]:
+    """Return the hooks that the installed libraries lack.
 
-
-def refusal(hooks: Iterable[str], **instances: Any) -> str:
-    """Return why Sekali cannot work with the installed Celery, or "" if no hook is missing.
-
-    :param instances: the ``app`` and the ``consumer``. The hooks of one that is not given are not
-        checked
+    :param imports: with False, only search the code of a module that is not imported yet. Importing
+        Celery's worker would slow down every management command
     """
-    if not (names := missing(hooks, **instances)):
+    return [re.sub(r":(\*\.)?", ".", hook) for hook in hooks if not _exists(hook, imports)]
+
+
+def refusal(hooks: Iterable[str], *, imports: bool = True) -> str:
+    """Return why Sekali cannot work with the installed Celery, or "" if no hook is missing."""
+    if not (names := missing(hooks, imports=imports)):
         return ""
     oldest, newest = TESTED
     return (
@@ -107,14 +125,14 @@ def refusal(hooks: Iterable[str], **instances: Any) -> str:
     )
 
 
-def require(hooks: Iterable[str], **instances: Any) -> None:
+def require(hooks: Iterable[str]) -> None:
     """Raise ``SystemExit`` if a hook is missing. Celery would log other exceptions and go on."""
-    if why := refusal(hooks, **instances):
+    if why := refusal(hooks):
         raise SystemExit(why)
 
 
 @contextmanager
-def explaining(hooks: Iterable[str], **instances: Any) -> Iterator[None]:
+def explaining(hooks: Iterable[str]) -> Iterator[None]:
     """Explain an ``ImportError`` or ``AttributeError`` in the block by naming missing hooks.
 
     This is for code that uses hooks before a worker can check them.
@@ -124,24 +142,56 @@ def explaining(hooks: Iterable[str], **instances: Any) -> Iterator[None]:
     try:
         yield
     except (ImportError, AttributeError) as error:
-        if why := refusal(hooks, **instances):
+        if why := refusal(hooks):
             raise ImproperlyConfigured(why) from error
         raise
 
 
-def _exists(hook: str, instances: dict[str, Any]) -> bool:
+def _exists(hook: str, imports: bool) -> bool:
     if " or " in hook:
-        return any(_exists(each, instances) for each in hook.split(" or "))
+        return any(_exists(each, imports) for each in hook.split(" or "))
     owner, _, rest = hook.partition(":")
     path, _, parameter = rest.removesuffix(")").partition("(")
-    if owner.startswith("<"):
-        instance = instances.get(owner.strip("<>"))
-        return instance is None or hasattr(instance, path)
+    if path.startswith("*.") or not (imports or owner in sys.modules):
+        return _mentions(owner, path.rpartition(".")[2])
     try:
         found: Any = reduce(getattr, path.split("."), import_module(owner))
     except (ImportError, AttributeError):
         return False
     return not parameter or _takes(found, parameter)
+
+
+def _mentions(module: str, name: str) -> bool:
+    """Return whether the module's code has this name, or True if its source is not installed."""
+    if (file := _file_of(module)) is None:
+        return False
+    return not (file.endswith(".py") and Path(file).is_file()) or name in _words_in(file)
+
+
+def _file_of(module: str) -> str | None:
+    """Find a module without importing it or its packages."""
+    if module in sys.modules:
+        return getattr(sys.modules[module], "__file__", None) or ""
+    top, *parts = module.split(".")
+    spec = find_spec(top)
+    for part in parts:
+        spec = spec and PathFinder.find_spec(part, spec.submodule_search_locations or [])
+    return (spec.origin or "") if spec else None
+
+
+@cache
+def _words_in(file: str) -> set[str]:
+    """Return the names and the constant strings in a source file's compiled code."""
+    words, left = set[str](), list[object]([SourceFileLoader(file, file).get_code(file)])
+    while left:
+        if isinstance(value := left.pop(), CodeType):
+            words.update(value.co_names)
+            left += value.co_consts
+        elif isinstance(value, tuple):
+            left += value
+        elif isinstance(value, str):
+            words.add(value)
+    return words
 
 
 def _takes(function: Any, parameter: str) -> bool:

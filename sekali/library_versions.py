@@ -12,6 +12,8 @@ from typing import Any, NamedTuple
 from django.core import checks
 from packaging.version import InvalidVersion, Version
 
+from sekali.celery_hooks import CELERY_WORKER, TESTED, refusal
+
 
 class Library(NamedTuple):
     name: str
@@ -25,17 +27,20 @@ class Library(NamedTuple):
     instead: str = ""
 
 
+#: Celery and its libraries change private names in minor versions too.
+_UNTESTED_CELERY = f"{Version(TESTED[1]).major}.{Version(TESTED[1]).minor + 1}"
+
 LIBRARIES = (
     Library("amqp", untested="6"),
     Library("asgiref", "3.9", "4"),
-    Library("billiard", untested="5"),
-    Library("celery", "5.6", "6"),
+    Library("billiard", untested="4.4"),
+    Library("celery", TESTED[0], _UNTESTED_CELERY),
     Library("Django", "5.2", "7"),
     Library("djangorestframework", "3.15", "4"),
     Library("flower", untested="3"),
     Library("httpcore", untested="2"),
     Library("httpx", untested="1"),
-    Library("kombu", "5.6", "6"),
+    Library("kombu", TESTED[0], _UNTESTED_CELERY),
     Library("psycopg", "3.2", "4"),
     Library("redis", "5.0", "9"),
     Library("redis", "6.1", beside="kombu>=5.7", instead="'celery<5.7' 'kombu<5.7'"),
@@ -44,7 +49,10 @@ LIBRARIES = (
 
 
 def check_versions(**_: Any) -> list[checks.CheckMessage]:
-    return [message for library in LIBRARIES for message in _objections(library)]
+    messages = [message for library in LIBRARIES for message in _objections(library)]
+    if why := refusal(CELERY_WORKER, imports=False):
+        messages.append(checks.Error(why, id="operations.E031"))
+    return messages
 
 
 def _objections(library: Library) -> Iterator[checks.CheckMessage]:

@@ -49,7 +49,7 @@ def on_worker_init(sender: Any, **_: Any) -> None:
     is_durable = app in durability.applications
     is_reached = not left_out.why_without_store(app) and other_applications.shares_broker(app)
     if is_durable or is_reached:
-        celery_hooks.require(celery_hooks.CELERY_WORKER, app=app)
+        celery_hooks.require(celery_hooks.CELERY_WORKER)
     warnings = [*_check_versions(), *checks.check_applications(), *in_memory.check_servers()]
     if is_reached and not is_durable:
         # This application shares a broker with a durable one, so make its worker claim stored calls
@@ -57,16 +57,12 @@ def on_worker_init(sender: Any, **_: Any) -> None:
         make_durable(app, only=[], reuse_connections=False)
 
     def after_setup(**_: Any) -> None:
-        """Log the warnings and check the consumer.
-
-        The worker now has its logging and its consumer, and has not taken a message yet.
-        """
+        """Log the warnings. The worker now has its logging, and has not taken a message yet."""
         for each in (*warnings, *(_misplaced_options(app) if is_durable else ())):
             if not each.is_silenced():
                 about = {"check": each.id, "reason": each.msg, "hint": each.hint}
                 log.warning("system_check", extra=about)
         if app in durability.applications:
-            celery_hooks.require(celery_hooks.CELERY_WORKER, consumer=sender.consumer)
             _check_reuse(app)
 
     signals.celeryd_after_setup.connect(after_setup, sender=sender.hostname, weak=False)
@@ -84,6 +80,7 @@ def _check_reuse(app: Any) -> None:
         log.warning("connections_not_reused", extra={"reason": reason})
 
 
+@celery_hooks.explaining(celery_hooks.CELERY_WORKER)
 def send_task(
     app: Any,
     patched: Any,

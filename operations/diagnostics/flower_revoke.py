@@ -7,7 +7,6 @@ import asyncio
 from base64 import b64decode
 from typing import Any
 
-from celery import states
 from django.db import Error, connection
 from tornado.web import HTTPError, authenticated
 
@@ -31,7 +30,7 @@ async def post(handler: Any, id: str) -> None:
     if message is None:
         message = await _tell_workers(handler, id, terminate=terminate)
     elif message == _revoked(id) and (shown := handler.application.events.state.tasks.get(id)):
-        shown.state = states.REVOKED  # no worker will send an event for an operation
+        shown.state = "REVOKED"  # no worker will send an event for an operation
     handler.write({"message": message})
 
 
@@ -50,7 +49,8 @@ def _author(handler: Any) -> Author:
 def _end_stored(id: str, author: Author, *, terminate: bool) -> str | None:
     """Cancel or terminate the call, and say what has happened. Return None if it isn't stored."""
     try:
-        call = Operation.objects.filter(pk=task_results.operation_named(id)).first()
+        key = task_results.operation_named(id)
+        call = Operation.objects.filter(pk=key).first() if key else None
         if call is None:
             return None
         return _terminate(call, author) if terminate else _cancel(call, id, author)

@@ -30,6 +30,8 @@ def test_the_locked_versions_are_supported():
     ("name", "version", "id"),
     [
         ("celery", "5.5.3", "operations.E030"),
+        ("celery", "5.8.0rc1", "operations.W030"),
+        ("kombu", "5.8.0", "operations.W030"),
         ("httpx", "1.0.dev3", "operations.W030"),
         ("sentry-sdk", "4.0", "operations.W030"),
     ],

@@ -63,7 +63,7 @@ def run(queues: Sequence[str], *, hostname: str, on_threads: bool, **options: An
     :param options: are passed to Celery's ``Worker``
     """
     app = selection.application() or own_application.get()
-    celery_hooks.require(celery_hooks.CELERY_WORKER, app=app)
+    celery_hooks.require(celery_hooks.CELERY_WORKER)
     selection.worker_application = app
     set_process_name(hostname := host_format(hostname))
     # Skip Django's other system checks. Celery's fixup would load all URLs for them.
