@@ -15,7 +15,6 @@ from contextlib import contextmanager
 from functools import cache, reduce
 from importlib import import_module, metadata
 from importlib.machinery import PathFinder, SourceFileLoader
-from importlib.util import find_spec
 from pathlib import Path
 from types import CodeType
 from typing import Any
@@ -83,12 +82,13 @@ CELERY_WORKER = (
     *_names("kombu.connection:Connection.", "_reraise_as_library_errors declared_entities"),
     *_names("kombu.transport.redis:Channel.", "conn_or_acquire"),
     *_names("billiard.pool:", "TimeoutHandler.on_hard_timeout SIG_SOFT_TIMEOUT"),
-    *_names("billiard.pool:*.", "_pool _processes"),
+    *_names("billiard.pool:*.", "_pool _processes _cache"),
     *_names("billiard.process:BaseProcess.", "authkey"),
     *_names("celery.app.base:Celery.", "set_current set_default"),
     *_names("celery.app.autoretry:*.", "_orig_run override_max_retries"),
     *_names("celery.app.base:*.", "fixups"),
     *_names("celery.concurrency.", "asynpool:*.outbound_buffer prefork:*._pool"),
+    *_names("celery.concurrency.asynpool:*.", "_write_to"),
     *_names("celery.events.dispatcher:*.", "groups"),
     *_names("celery.worker.consumer.consumer:*.", "strategies task_buckets on_task_request"),
     *_names("celery.worker.worker:*.", "task_events"),
@@ -169,14 +169,17 @@ def _mentions(module: str, name: str) -> bool:
 
 
 def _file_of(module: str) -> str | None:
-    """Find a module without importing it or its packages."""
+    """Find a module of a package, and import only the top-level package."""
     if module in sys.modules:
         return getattr(sys.modules[module], "__file__", None) or ""
     top, *parts = module.split(".")
-    spec = find_spec(top)
+    # Don't use ``find_spec()``, which fails for kombu's stand-in for its own package.
+    folders, spec = list(import_module(top).__path__), None
     for part in parts:
-        spec = spec and PathFinder.find_spec(part, spec.submodule_search_locations or [])
-    return (spec.origin or "") if spec else None
+        if (spec := PathFinder.find_spec(part, folders)) is None:
+            return None
+        folders = list(spec.submodule_search_locations or ())
+    return (spec and spec.origin) or ""
 
 
 @cache
