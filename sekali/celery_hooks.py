@@ -45,7 +45,7 @@ _DISCOVERY = (
 #: The private names that a worker needs, for stored tasks and for operations.
 CELERY_WORKER = (
     *_DISCOVERY,
-    *_names("celery.concurrency.asynpool:AsynPool.", "_repopulate_pool register_with_event_loop"),
+    *_names("celery.concurrency.asynpool:AsynPool.", "register_with_event_loop"),
     *_names("celery.concurrency.asynpool:AsynPool.", "_on_soft_timeout _on_hard_timeout"),
     *_names("celery._state:", "push_current_task pop_current_task"),
     *_names("celery.app.base:Celery.", "send_task control_cls _get_backend _backend"),
@@ -81,7 +81,9 @@ CELERY_WORKER = (
     *_names("celery.worker.strategy:", "hybrid_to_proto2"),
     *_names("kombu.connection:Connection.", "_reraise_as_library_errors declared_entities"),
     *_names("kombu.transport.redis:Channel.", "conn_or_acquire"),
-    *_names("billiard.pool:", "TimeoutHandler.on_hard_timeout SIG_SOFT_TIMEOUT"),
+    *_names(
+        "billiard.pool:", "Pool._repopulate_pool TimeoutHandler.on_hard_timeout SIG_SOFT_TIMEOUT"
+    ),
     *_names("billiard.pool:*.", "_pool _processes _cache"),
     *_names("billiard.process:BaseProcess.", "authkey"),
     *_names("celery.app.base:Celery.", "set_current set_default"),
