@@ -1,4 +1,4 @@
-"""All parts of a process share their connections to a server, and keep their own time-outs."""
+"""Leases, the cache and counters share their connections, and keep their own time-outs."""
 
 import os
 
@@ -11,7 +11,6 @@ from inventory.supplier_dependency import SUPPLIER
 from locks import Lease
 from locks.cache.server import CacheServer
 from locks.shared_pool import CONNECTIONS, in_turns, shared_client, shared_pool
-from operations.broker import get_broker
 from operations.http.rate_limits import Counters
 from tests.lab.sentinels import Sentinels
 from tests.lab.threads import together
@@ -24,12 +23,11 @@ LONG = 60
 
 def test_all_parts_use_one_connection(database, spare, settings):
     server = spare("for-everything")
-    settings.SEKALI_BROKER_URL = settings.SEKALI_LOCKS_URL = settings.SEKALI_CACHE_URL = server.url
+    settings.SEKALI_LOCKS_URL = settings.SEKALI_CACHE_URL = server.url
     settings.SEKALI_CACHE_ALIAS = ""
     settings.SEKALI_LOCKS_TIMEOUT, settings.SEKALI_CACHE_TIMEOUT = 5, 6
     with server.client() as observer:
         before = observer.info()["total_connections_received"]
-        get_broker().ping()
         with Lease("account-1", ttl=LONG):
             assert CacheServer().read([PRODUCT.key(sku="a")]) == ([None], [b"-"])
             assert Counters(server.url, 7).count("requests", LONG)[0] == 1

@@ -1,12 +1,14 @@
 """Servers that refuse the platform are named, without their passwords."""
 
 import re
+import socket
 
 import pytest
 from django.db import connection
 from pytest_django import Settings
 
 from operations.diagnostics.checks.refused_servers import refusals
+from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.process import Process
 from tests.lab.processes import Stack
 from tests.lab.services import PostgresServer, ValkeyServer
@@ -19,6 +21,7 @@ def with_password(url: str, password: str) -> str:
     return re.sub(r":[^:@/]*@", f":{password}@", url)
 
 
+@pytest.mark.usefixtures("without_shop_tasks")  # whose application has the right password
 def test_each_server_that_refuses_is_named_with_the_reason(
     database: str,
     postgres: PostgresServer,
@@ -28,9 +31,15 @@ def test_each_server_that_refuses_is_named_with_the_reason(
     settings: Settings,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    def look_up(host, *args, find=socket.getaddrinfo, **options):
+        if host == "no-such-host.invalid":
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return find(host, *args, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
     assert list(refusals()) == []
     settings.SEKALI_BROKER_URL = with_password(broker.url, "hunter2")
-    settings.SEKALI_LOCKS_URL = "redis://:hunter2@127.0.0.1:1/0"
+    settings.SEKALI_LOCKS_URL = f"redis://:hunter2@127.0.0.1:{CLOSED_PORT}/0"
     settings.SEKALI_CACHE_URL = "redis://nobody:hunter2@no-such-host.invalid/0"
     connection.close()
     monkeypatch.setitem(connection.settings_dict, "PASSWORD", "hunter2")
@@ -38,7 +47,7 @@ def test_each_server_that_refuses_is_named_with_the_reason(
     assert list(found) == ["DATABASE_URL", "BROKER_URL", "LOCKS_URL", "CACHE_URL"]
     assert "password authentication failed" in found["DATABASE_URL"]
     assert "invalid username-password pair" in found["BROKER_URL"]
-    assert "redis://:[hidden]@127.0.0.1:1/0 is refused: " in found["LOCKS_URL"]
+    assert f"redis://:[hidden]@127.0.0.1:{CLOSED_PORT}/0 is refused: " in found["LOCKS_URL"]
     assert "no-such-host.invalid" in found["CACHE_URL"]
     for line in found.values():
         assert "hunter2" not in line

@@ -10,7 +10,7 @@ from sekali import lazy
 
 pytestmark = pytest.mark.slow
 
-PACKAGES = ["locks", "locks.cache", "operations", "operations.attempts", "operations.states"]
+PACKAGES = ["locks", "locks.cache", "operations", "operations.attempts", "operations.broker"]
 
 
 @pytest.mark.parametrize("package", [*PACKAGES, "operations.diagnostics.doctor"])

@@ -15,7 +15,6 @@ from django.db import transaction
 from django.utils.crypto import salted_hmac
 from kombu.exceptions import EncodeError
 
-from operations.celery.beat import missed_ticks
 from operations.celery.caller import non_transactional
 from operations.celery.calls import arguments
 from operations.celery.tasks import declaration, durability
@@ -33,7 +32,10 @@ from operations.kinds.value_text import plain, printed
 from operations.models import AuditEntry
 from operations.observability.redaction import HIDDEN
 from operations.submission import Submission
+from sekali import lazy
 from sekali.task_ids import operation_id_of, task_id_of
+
+_settle_ticks = lazy.function("operations.celery.beat.missed_ticks:settle")
 
 #: The prefix for the name of an argument's form field. It avoids a clash with other fields, such as
 #: ``reason``.
@@ -165,7 +167,7 @@ class CallForm(forms.Form):
                     audit.record(author, ACTION, subject, reason=reason)
                     if self.task:
                         args, kwargs = _as_call(arguments.parameters(self.task), given)
-                        missed_ticks.settle(self.task, args, kwargs, task_id_of(id))
+                        _settle_ticks(self.task, args, kwargs, task_id_of(id))
                 return id
         except NotAccepting as error:
             self.add_error(None, str(error))

@@ -25,24 +25,19 @@
 ``query:SECONDS``  sleep in the database, then as ``ok``
 ``locked``         take a lock inside a transaction and around one, then as ``ok``
 ``raise:CODE``     a statement by itself that fails with this SQLSTATE, then as ``ok``
-``scribble``       write broken messages into the pipe to the main process, then die
-``stutter``        the same with the beginning of a message, and die when that has been read
 ``fork``           fork; both go on as ``ok``
 =================  ==================================================================
 """
 
 import ctypes
-import fcntl
 import logging
 import os
 import signal
 import sys
-import termios
 import threading
 import time
 from typing import Any
 
-from billiard import current_process
 from django.db import connection, transaction
 from django.db.models import F
 from rest_framework import serializers
@@ -131,15 +126,6 @@ def _play(claim: Claim, payload: Payload) -> None:  # noqa: C901, PLR0912, PLR09
             _query_with_a_lock()
         case "raise":
             persistently(lambda: _raise(argument))
-        case "scribble":
-            os.write(current_process().outq._writer.fileno(), b"\0\0\0\1\1" * 3)
-            os.kill(os.getpid(), signal.SIGKILL)
-        case "stutter":
-            pipe = current_process().outq._writer.fileno()
-            os.write(pipe, b"\0\0\1\0\1")
-            while any(fcntl.ioctl(pipe, termios.FIONREAD, bytes(4))):
-                time.sleep(0.01)
-            os.kill(os.getpid(), signal.SIGKILL)
         case "fork":
             os.fork()
         case _:

@@ -116,5 +116,5 @@ def test_an_operation_tells_its_whole_life(stack: Stack) -> None:
     assert "order-1" in text
     assert "Alice" not in text
     assert "sk_live" not in text
-    with pytest.raises(AssertionError, match="There is no operation"):
+    with pytest.raises(AssertionError, match="There is no call"):
         stack.manage("sekali", "calls", "show", "order-2")

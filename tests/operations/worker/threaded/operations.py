@@ -1,6 +1,5 @@
 """Kinds for workers with threads. ``gate`` names a file for which the handler waits."""
 
-import ctypes
 import multiprocessing
 import os
 import signal
@@ -167,22 +166,6 @@ def manual() -> None:
 @operation("threaded.crashing", atomic=False)
 def crashing() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
-
-
-@operation("threaded.freezing", soft_time_limit=3, time_limit=4)
-def freezing() -> None:
-    while True:
-        with suppress(Exception):
-            ctypes.PyDLL(None).sleep(600)  # with the interpreter's lock
-
-
-@operation("threaded.growing")
-def growing(megabytes: int) -> int:
-    _kept.append(b"x" * (megabytes << 20))
-    return os.getpid()
-
-
-_kept = []
 
 
 def add_one(name):
