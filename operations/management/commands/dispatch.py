@@ -10,7 +10,7 @@ from typing import Any
 from locks.management.repeated_flags import FlagCheckingCommand
 from operations.attempts import session
 from operations.broker import get_broker
-from operations.controls.needed_servers import needs_own_broker
+from operations.controls.needed_servers import needs_own_broker, uses_broker_url
 from operations.diagnostics.checks import TAGS, exit_without_postgres
 from operations.diagnostics.checks.refused_servers import log_refusals
 from operations.dispatch.presence import Presence, name_for
@@ -39,7 +39,7 @@ def dispatch(presence: Presence) -> None:
         # Set the event in a thread, since the interrupted ``wait()`` may hold the event's lock.
         signal.signal(number, lambda *_: threading.Thread(target=stop.set).start())  # noqa: TID251
     session.configure_dispatcher()
-    log_refusals(besides=() if needs_own_broker() else ("BROKER_URL",))
+    log_refusals(besides=() if uses_broker_url() else ("BROKER_URL",))
     broker = get_broker() if registry.queues() or needs_own_broker() else None
     tell_ready()
 
