@@ -1,6 +1,9 @@
 """A time limit that is overdue when the event loop goes on spares a task that has returned."""
 
+import os
+import signal
 import time
+from contextlib import suppress
 
 import pytest
 from celery.concurrency.asynpool import AsynPool
@@ -50,7 +53,8 @@ def loop():
     loop = Loop()
     yield loop
     for child in loop.pool._pool:
-        child.terminate()
+        with suppress(ProcessLookupError):  # a hard limit has killed it
+            os.kill(child.pid, signal.SIGKILL)
         child.join()
     loop.pool.terminate()
     loop.hub.close()
