@@ -436,7 +436,7 @@ __name__ = "shop.views"  # @idempotent refuses a view of Django's own modules, s
 SCHEMAS = "public", "a", "b"
 user = User.objects.create_user("user")
 
-@idempotent
+@idempotent(atomic=True)
 @api_view(["POST"])
 def view(request):
     return Response()
