@@ -3,6 +3,7 @@
 import random
 import threading
 from contextlib import suppress
+from datetime import date
 from functools import partial
 
 import pytest
@@ -168,6 +169,25 @@ def test_a_debounced_retry_neither_takes_nor_delays_a_new_call(jobs):
 
     first = attempt_now(jobs, jobs.call(render, 0))
     assert (attempt_now(jobs, jobs.call(render, 1)).result, fresh(first).state) == (1, "pending")
+
+
+@feature(HELD)
+@pytest.mark.parametrize("held_key", ["month:7:2027-01-31", "month:8:2027-01-31"])
+def test_a_call_from_before_its_resource_was_added_takes_the_lease(jobs, held_key):
+    @jobs.declare(resource="month:{account}:{day}")
+    def close(day: date, account: int = 7):
+        return held()
+
+    row = jobs.call(close, date(2027, 1, 31))
+    own, payload = row.resource, row.payload
+    if jobs.is_task:
+        del payload["day"], payload["account"]  # the copies for the template
+    Operation.objects.update(resource="", payload=payload)
+    with Lease(held_key, ttl=600):
+        row = attempt_now(jobs, row)
+        assert is_waiting(row) == (held_key == own)
+    assert own == "month:7:2027-01-31"
+    assert own in finish(jobs, row).result
 
 
 def publishing(jobs, written, by="decorator", *, has_steps=False):
