@@ -295,6 +295,20 @@ def test_a_replay_runs_although_the_worker_remembers_its_id_as_revoked(app, task
     assert (ended(result).state, ended(result).result) == ("done", "mended")
 
 
+def test_a_worker_forgets_only_the_revocations_of_dead_calls(app, tasks):
+    """Any worker that knew such a revocation would cancel a replay at its first retry."""
+    dead, waiting = tasks.fails_once.delay(), tasks.echo.apply_async([1], countdown=600)
+    assert ended(dead).state == "dead"
+    app.control.revoke([dead.id, waiting.id], reply=True, timeout=PATIENCE, limit=1)
+
+    def remembered():
+        [ids] = app.control.inspect(timeout=PATIENCE, limit=1).revoked().values()
+        return ids
+
+    wait_until(lambda: dead.id not in remembered())
+    assert waiting.id in remembered()
+
+
 def test_a_revoked_call_with_a_resource_runs_again_under_a_new_id(app, tasks, notes, name):
     result = tasks.in_turn.apply_async([name], countdown=600)
     app.control.revoke(result.id, reply=True, timeout=PATIENCE, limit=1)
