@@ -67,7 +67,7 @@ def test_each_process_names_them_when_it_starts(stack: Stack) -> None:
 
     def named(process: Process) -> set[object]:
         # The consumer of a worker has its own words for the broker.
-        broker = {"BROKER_URL"} if process.events("broker_unreachable") else set()
+        broker = {"BROKER_URL"} if "Cannot connect to redis" in process.output() else set()
         return broker | {line["setting"] for line in process.events("server_refuses")}
 
     for process in started:

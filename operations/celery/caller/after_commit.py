@@ -14,7 +14,6 @@ from functools import partial
 from itertools import chain, groupby, islice, takewhile
 from typing import Any
 
-from celery.backends.rpc import RPCBackend
 from celery.exceptions import SoftTimeLimitExceeded
 from kombu.exceptions import KombuError
 
@@ -24,6 +23,7 @@ from operations.celery.calls import publishing, receipts, refusals
 from operations.celery.calls.message import Message
 from operations.observability import logs
 from operations.states import delivery, plain_calls
+from sekali import lazy
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -262,7 +262,8 @@ def _publish(
     """
     kept = call.kept
     if kept.must_subscribe():
-        if isinstance(kept.backend, RPCBackend):  # the RPC backend subscribes through the broker
+        # The RPC backend subscribes through the broker.
+        if lazy.is_instance(kept.backend, "celery.backends.rpc:RPCBackend"):
             publishing.connect(producer)
         if kept.backend not in live_backends:
             publishing.check_backend(kept.backend)

@@ -6,10 +6,10 @@ from functools import partial
 from typing import Any
 
 from celery.backends.base import Backend
-from celery.backends.rpc import RPCBackend
 from celery.result import task_join_will_block
 
 from operations.celery.calls import publishing, refusals
+from sekali import lazy
 
 #: The body and the other arguments of ``Producer.publish()``.
 Publication = tuple[Any, dict[str, Any]]
@@ -51,7 +51,9 @@ class KeptMessages:
         Celery unsubscribes when the result is freed, which may have happened by now.
         """
         is_freed = self.result is not None and self.result() is None
-        return bool(self.subscription) and (not is_freed or isinstance(self.backend, RPCBackend))
+        return bool(self.subscription) and (
+            not is_freed or lazy.is_instance(self.backend, "celery.backends.rpc:RPCBackend")
+        )
 
     def for_publishing(self) -> "KeptMessages":
         """Return a copy with only the events and the subscription, for a call that is stored."""

@@ -4,16 +4,15 @@ from collections.abc import Collection, Iterable, Iterator
 
 from django.utils.text import Truncator
 
+from operations.celery.beat import entries as beat
 from operations.controls import kind_names, pauses, workers
 from operations.controls.pause_set import ALL, PauseSet, is_all
 from operations.diagnostics.figures.kind_status import KindStatus
 from operations.kinds import registry
 from operations.models import Pause
 from operations.states import deployments
-from sekali import celery_kinds, lazy
+from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
-
-_beat_entries = lazy.function("operations.celery.beat.entries:entries")
 
 
 def concerned(names: Collection[str], kinds: Iterable[KindStatus]) -> list[KindStatus]:
@@ -80,7 +79,7 @@ def before_resume(kinds: Collection[str]) -> list[str]:
 def fed_by_beat(kinds: Collection[KindStatus]) -> Iterator[str]:
     """Yield a sentence for each entry of beat that keeps calling one of these paused tasks."""
     paused = {kind.kind for kind in kinds if kind.paused_by}
-    for entry in _beat_entries() if paused else ():
+    for entry in beat.entries() if paused else ():
         if entry.enabled and celery_kinds.of_task(entry.task) in paused:
             kind = registry.find(celery_kinds.of_task(entry.task))
             yield f"Beat calls {entry.task} ({entry.name}, {entry.schedule}). " + (

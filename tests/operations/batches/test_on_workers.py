@@ -21,9 +21,17 @@ def kinds(stack):
     return declare()
 
 
-def ended(handles):
+def ended(handles, supervised=None):
     rows = Operation.objects.filter(pk__in=[each.id for each in handles]).order_by("seq")
-    wait_until(lambda: not rows.filter(finished_at=None).exists())
+
+    def have_ended():
+        are_over = not rows.filter(finished_at=None).exists()
+        if supervised and not supervised.is_running:
+            supervised.discard()
+            supervised.start(wait=False)
+        return are_over
+
+    wait_until(have_ended)
     return list(rows)
 
 
@@ -34,12 +42,13 @@ def stored():
 @pytest.mark.in_ci("processes")
 @on_both_pools
 def test_no_item_dies_because_of_another(stack, kinds, pool):
-    start(stack, *pool, **PROJECT)
+    worker = start(stack, *pool, **PROJECT)
     raises, *others = ended(kinds.prompt.enqueue_many(["raises", "a", "b", "c"]))
     assert (raises.state, raises.attempts) == ("dead", 1)
     assert {(row.state, row.attempts, row.bugs) for row in others} == {("done", 1, 0)}
 
-    other, kills = ended(kinds.prompt.enqueue_many(["d", "kills"]))
+    # A crash ends a worker with threads, so start it again as a supervisor does.
+    other, kills = ended(kinds.prompt.enqueue_many(["d", "kills"]), worker if pool else None)
     assert (other.state, kills.state) == ("done", "dead")
     # On threads it may also have run alone, beside the item that killed their process.
     assert pool or (other.attempts, other.losses) == (1, 0)
