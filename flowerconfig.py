@@ -5,7 +5,7 @@ import django
 django.setup()
 
 from config import celery_app  # noqa: E402
-from operations.diagnostics import flower  # noqa: E402  (it needs Django's apps)
+from operations.operators.diagnostics import flower  # noqa: E402  (it needs Django's apps)
 
 basic_auth = flower.prepare()
 flower.watch_all_workers(celery_app)

@@ -8,8 +8,8 @@ from django.core.checks import Tags, register
 
 from config import deploy_checks, telemetry
 from locks.leases.process_identity import set_process_name
-from operations import housekeeping
 from operations.observability.readiness import tell_ready
+from operations.running import housekeeping
 from sekali.conf import conf
 
 

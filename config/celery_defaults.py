@@ -7,8 +7,8 @@ from typing import Any
 
 from kombu.entity import Exchange, Queue
 
+from operations.celery.pulling.celery_settings import of_broker
 from sekali import env
-from sekali.celery_settings import of_broker
 from sekali.conf import conf
 
 REMOTE_CONTROL = env.flag(

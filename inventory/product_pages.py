@@ -7,8 +7,8 @@ from rest_framework.pagination import Cursor, CursorPagination
 from rest_framework.request import Request
 
 from inventory.models import Product
-from operations.database import persistently
 from operations.http.pagination import NewestFirst
+from operations.store.database import persistently
 
 Page = dict[str, Any]
 

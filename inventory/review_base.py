@@ -12,11 +12,11 @@ from inventory.models import Product, Review
 from operations import NotAccepting, QuotaUsedUp
 from operations.api.request_validation import body_of, refuse_query, validate
 from operations.api.submit import not_accepting, quota_used_up
+from operations.definitions.fields import TextField
 from operations.http import rate_limits, schema
 from operations.http.api_view import ApiView
 from operations.http.authentication import owner_of
 from operations.http.problem import MEDIA_TYPE
-from operations.kinds.fields import TextField
 
 _PROBLEMS = {
     (status, MEDIA_TYPE): OpenApiResponse(schema.ProblemRepresentation, description=meaning)

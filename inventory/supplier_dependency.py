@@ -8,7 +8,7 @@ from django.contrib.auth import get_user_model
 
 from inventory import supplier
 from operations import Dependency, DependencyError, NotReady, Refused, UnusableAnswer
-from sekali.crashpoints import crash_point
+from operations.observability.crashpoints import crash_point
 
 #: Seconds until the next try when the snapshot changes faster than it can be fetched.
 CHANGING_DELAY = 5.0

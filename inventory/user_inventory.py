@@ -12,7 +12,7 @@ from django.db import connection
 
 from inventory.models import Inventory, OwnedItem, Source
 from inventory.supplier import Snapshot
-from operations.database import persistently
+from operations.store.database import persistently
 
 
 @dataclass(frozen=True)

@@ -14,12 +14,12 @@ from inventory.product_pages import ProductPagination, load_page
 from inventory.tasks import restock, sync_inventory
 from inventory.user_inventory import inventory_version
 from operations.api import SubmitView
-from operations.database import persistently
 from operations.http import schema
 from operations.http.api_view import ApiView
 from operations.http.authentication import owner_of
 from operations.http.etags import respond, respond_by_content
 from operations.http.problem import ApiProblem
+from operations.store.database import persistently
 
 _LONGEST_SKU = 64
 

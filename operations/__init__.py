@@ -12,8 +12,12 @@ from typing import TYPE_CHECKING
 from sekali import lazy
 
 if TYPE_CHECKING:
-    from operations.attempts.claim import Claim
-    from operations.database import DatabaseUnavailable
+    from operations.calling.current_claim import current_claim
+    from operations.calling.decorator import operation
+    from operations.calling.enqueueing import Enqueuer
+    from operations.calling.handles import Handle, Progress
+    from operations.calling.open_calls import open_calls
+    from operations.calling.submission import submit
     from operations.dependencies import Dependency
     from operations.errors import (
         BadPayload,
@@ -32,20 +36,16 @@ if TYPE_CHECKING:
         UnknownKind,
         UnusableAnswer,
     )
-    from operations.python_api.current_claim import current_claim
-    from operations.python_api.decorator import operation
-    from operations.python_api.enqueueing import Enqueuer
-    from operations.python_api.handles import Handle, Progress
-    from operations.python_api.open_calls import open_calls
-    from operations.submission import submit
+    from operations.running.attempts.claim import Claim
+    from operations.store.database import DatabaseUnavailable
 else:
-    _HOMES = ("errors", "database", "submission", "python_api.handles", "dependencies")
+    _HOMES = ("errors", "store.database", "calling.submission", "calling.handles", "dependencies")
     _API = (
-        "python_api.current_claim",
-        "python_api.open_calls",
-        "python_api.enqueueing",
-        "attempts.claim",
-        "python_api.decorator",
+        "calling.current_claim",
+        "calling.open_calls",
+        "calling.enqueueing",
+        "running.attempts.claim",
+        "calling.decorator",
     )
     __getattr__ = lazy.exports(__name__, *_HOMES, *_API)
 

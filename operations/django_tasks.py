@@ -14,20 +14,20 @@ from django.db import transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from operations.attempts import soft_time_limit
-from operations.attempts.claim import Claim
-from operations.attempts.endings import ending_of, stops_process
-from operations.choices import Outcome, State
-from operations.database import persistently
+from operations.calling.enqueueing import Enqueuer
+from operations.definitions import Kind, invocation, registry
+from operations.definitions.hidden_parameters import Parameters
 from operations.errors import BadPayload, ClaimLost, NotReady
-from operations.kinds import Kind, invocation, registry
-from operations.kinds.hidden_parameters import Parameters
+from operations.formats.choices import Outcome, State
 from operations.models import Attempt, Operation
 from operations.observability import tracebacks
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import TRACEBACK_LIMIT, storable
-from operations.python_api.enqueueing import Enqueuer
-from operations.states.ending_types import Dead, Refusal
+from operations.running.attempts import soft_time_limit
+from operations.running.attempts.claim import Claim
+from operations.running.attempts.endings import ending_of, stops_process
+from operations.store.database import persistently
+from operations.store.ending.ending_types import Dead, Refusal
 from sekali.annotations import signature_of
 from sekali.conf import conf
 

@@ -4,7 +4,7 @@ import uuid
 from typing import Any
 
 from locks.cache import CacheEntry
-from operations.database import persistently
+from operations.store.database import persistently
 from purchases.models import Purchase
 from purchases.representation import PurchaseRepresentation
 

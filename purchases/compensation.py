@@ -5,13 +5,13 @@ from contextlib import suppress
 from typing import Any
 
 from operations import Claim, NotReady
+from operations.observability.crashpoints import crash_point
 from purchases import gateway, states
 from purchases.drifts import new_counts, report_failed_refund, report_not_refunded
 from purchases.gateway import Charge
 from purchases.gateway_dependency import gateway_call, poll_delay, with_usable_key
 from purchases.lost_purchases import may_have_unknown_charge, unknown_charges
 from purchases.models import Purchase, PurchaseState
-from sekali.crashpoints import crash_point
 
 
 class StillProcessing(NotReady):

@@ -18,7 +18,7 @@ from rest_framework.exceptions import ValidationError
 
 from operations import KeyReused, NotReady, submit
 from operations.models import Operation
-from operations.states.claimed_row import ClaimedRow
+from operations.store.claiming.claimed_row import ClaimedRow
 from purchases import gateway
 from purchases.drifts import PURCHASE_KIND
 from purchases.gateway import Charge

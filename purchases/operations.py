@@ -10,7 +10,7 @@ from rest_framework import serializers
 from inventory.caches import INVENTORY, PRODUCT
 from inventory.models import Product
 from operations import Claim, Refused, operation
-from operations.kinds.fields import BooleanField, IntegerField, TextField
+from operations.definitions.fields import BooleanField, IntegerField, TextField
 from purchases import payment, states
 from purchases.compensation import compensate, undo_payment
 from purchases.gateway_dependency import PAYMENTS

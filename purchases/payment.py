@@ -15,13 +15,13 @@ from functools import partial
 from django.urls import reverse
 
 from operations import Claim, DependencyError, NotReady, Refused
+from operations.observability.crashpoints import crash_point
 from purchases import gateway
 from purchases.gateway import Charge
 from purchases.gateway_dependency import gateway_call, poll_delay, with_usable_key
 from purchases.lost_purchases import may_have_unknown_charge, origin_of, unknown_charges
 from purchases.models import Payer, Purchase
 from purchases.states import AMOUNT_ERRORS
-from sekali.crashpoints import crash_point
 
 #: How long the items stay reserved while the customer completes 3-D Secure.
 AUTHENTICATION_TIME = timedelta(minutes=15)

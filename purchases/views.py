@@ -13,12 +13,12 @@ from inventory.limits import LARGEST_NUMBER
 from inventory.models import Product
 from operations import DependencyError, NotReady
 from operations.api import SubmitView
-from operations.database import persistently
 from operations.http import schema
 from operations.http.api_view import ApiView
 from operations.http.authentication import owner_of
 from operations.http.etags import respond
 from operations.http.problem import ApiProblem
+from operations.store.database import persistently
 from purchases import gateway
 from purchases.caches import PURCHASE
 from purchases.gateway_dependency import gateway_call

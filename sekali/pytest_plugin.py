@@ -27,4 +27,4 @@ def pytest_addoption(parser: Any, pluginmanager: Any) -> None:
 
 def pytest_configure(config: Any) -> None:
     if config.getoption("sekali_faults"):
-        lazy.function("operations.faults.plugin:register")(config)
+        lazy.function("operations.testing.faults.plugin:register")(config)

@@ -166,7 +166,7 @@ services:
     ports: ["127.0.0.1:9090:9090"]
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
-      - ../../operations/diagnostics/monitoring/rules.yml:/etc/prometheus/rules.yml:ro
+      - ../../operations/operators/diagnostics/monitoring/rules.yml:/etc/prometheus/rules.yml:ro
       - prometheus:/prometheus
     secrets: [metrics_token]
 
@@ -187,7 +187,7 @@ services:
     volumes:
       - ./grafana/source.yml:/etc/grafana/provisioning/datasources/sekali.yml:ro
       - ./grafana/dashboards.yml:/etc/grafana/provisioning/dashboards/sekali.yml:ro
-      - ../../operations/diagnostics/monitoring:/var/lib/grafana/dashboards:ro
+      - ../../operations/operators/diagnostics/monitoring:/var/lib/grafana/dashboards:ro
       - grafana:/var/lib/grafana
 
 volumes: {postgres: , broker: , rabbitmq: , prometheus: , alertmanager: , grafana: }

@@ -12,7 +12,7 @@ import time
 import django
 from django.core.management import call_command
 
-from operations.diagnostics.checks.refused_servers import refusals
+from operations.operators.diagnostics.checks.refused_servers import refusals
 
 #: Seconds in which the servers must accept the platform. They may be starting.
 PATIENCE = 10.0

@@ -1,1 +1,1 @@
-../../operations/diagnostics/monitoring/rules.yml
+../../operations/operators/diagnostics/monitoring/rules.yml

@@ -10,9 +10,9 @@ from django.http import HttpRequest
 
 from operations.admin.plain_number import WholeNumber
 from operations.admin.read_only import ReadOnlyAdmin
-from operations.controls import audit
 from operations.models import ApiToken
 from operations.models.api_token import digest
+from operations.store.controls import audit
 from sekali import lazy
 
 # That module imports Django REST framework, which most commands don't need.

@@ -8,11 +8,11 @@ from django import forms
 
 from operations.celery.calls import arguments
 from operations.celery.tasks import declaration
-from operations.kinds import Payload, drf, registry
-from operations.kinds.hidden import Filter, restored
-from operations.kinds.serializer_fields import fields_of, shape_of
-from operations.kinds.value_fields import LEFT_OUT, ValueField, help_for, read_for, with_type
-from operations.kinds.value_text import loaded
+from operations.definitions import Payload, drf, registry
+from operations.definitions.hidden import Filter, restored
+from operations.definitions.serializer_fields import fields_of, shape_of
+from operations.definitions.value_fields import LEFT_OUT, ValueField, help_for, read_for, with_type
+from operations.definitions.value_text import loaded
 from operations.models import Operation
 from operations.observability.redaction import HIDDEN
 

@@ -13,13 +13,13 @@ from django.utils.html import format_html
 from operations.admin.audit_text import sentence, without_text
 from operations.admin.pages import link
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
-from operations.bulk_actions.letter_filter import LARGEST_ID
-from operations.bulk_actions.run_again import REPEAT
-from operations.controls import request_audit
-from operations.controls.unknown_outcomes import CHECK
-from operations.diagnostics.figures import history
 from operations.models import AuditEntry, DeadLetter
-from operations.search import argument_search
+from operations.operators.bulk_actions.letter_filter import LARGEST_ID
+from operations.operators.bulk_actions.run_again import REPEAT
+from operations.operators.controls import request_audit
+from operations.operators.controls.unknown_outcomes import CHECK
+from operations.operators.diagnostics.figures import history
+from operations.operators.search import argument_search
 from sekali import hidden_text
 
 #: The entries that a bulk action has made, one for each call or dead letter.

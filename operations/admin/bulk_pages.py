@@ -28,7 +28,10 @@ from operations.admin.filter_texts import call_conditions
 from operations.admin.pages import refuse, show
 from operations.admin.read_only import TOO_LONG, bounded_queries
 from operations.admin.search import start_of
-from operations.bulk_actions import (
+from operations.formats.choices import BulkAction, RunAction, State
+from operations.models import ReplayRun
+from operations.observability.redaction import HIDDEN
+from operations.operators.bulk_actions import (
     actions,
     call_filter,
     progress,
@@ -36,18 +39,15 @@ from operations.bulk_actions import (
     runs,
     unexpected_matches,
 )
-from operations.bulk_actions.call_filter import CallFilter
-from operations.bulk_actions.filter_fields import InvalidFilter, single_values
-from operations.bulk_actions.letter_filter import LetterFilter
-from operations.bulk_actions.query import Selection
-from operations.celery.operators.describing import HOW_TO_KEEP
-from operations.choices import BulkAction, RunAction, State
-from operations.controls import kind_names
-from operations.controls.audit import Author
-from operations.dead_letters import access
-from operations.models import ReplayRun
-from operations.observability.redaction import HIDDEN
-from operations.search import argument_values, bounded
+from operations.operators.bulk_actions.call_filter import CallFilter
+from operations.operators.bulk_actions.filter_fields import InvalidFilter, single_values
+from operations.operators.bulk_actions.letter_filter import LetterFilter
+from operations.operators.bulk_actions.query import Selection
+from operations.operators.dead_letters import access
+from operations.operators.search import argument_values, bounded
+from operations.operators.tasks.describing import HOW_TO_KEEP
+from operations.store.controls import kind_names
+from operations.store.controls.audit import Author
 from sekali.conf import conf
 
 VIEW = "operations.view_operation"

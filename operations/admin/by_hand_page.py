@@ -12,9 +12,9 @@ from django.urls import reverse
 
 from operations.admin.pages import show
 from operations.admin.reason_field import ReasonField
-from operations.celery.operators import by_hand
-from operations.controls import kind_names
-from operations.dead_letters import access
+from operations.operators.dead_letters import access
+from operations.operators.tasks import by_hand
+from operations.store.controls import kind_names
 from sekali import hidden_text
 
 

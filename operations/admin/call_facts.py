@@ -6,16 +6,16 @@ from django.utils import timezone
 
 from operations.admin import canvas
 from operations.admin.pages import local_text, payload_text
-from operations.celery.operators.describing import HOW_TO_KEEP, Call
-from operations.choices import State
-from operations.diagnostics.figures import history, queues
-from operations.kinds.hidden import Filter
-from operations.kinds.value_text import printed
+from operations.definitions.hidden import Filter
+from operations.definitions.value_text import printed
+from operations.formats.choices import State
+from operations.formats.stored_call import StoredCall
+from operations.formats.stored_notes import AttemptNote
 from operations.models import Attempt, Operation, UnreportedSuccess
 from operations.observability.durations import duration
+from operations.operators.diagnostics.figures import history, queues
+from operations.operators.tasks.describing import HOW_TO_KEEP, Call
 from sekali import hidden_text
-from sekali.stored_call import StoredCall
-from sekali.stored_notes import AttemptNote
 
 
 def worker_of(operation: Operation, last: Attempt | None) -> str:

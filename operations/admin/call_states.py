@@ -15,11 +15,11 @@ from operations.admin.column_search import CANCELLING
 from operations.admin.pages import badge, capped
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.search import argument_filter, listed
-from operations.bulk_actions import call_filter
-from operations.controls.interrupted_calls import marks_of
 from operations.models import Operation
-from operations.search import bounded
-from operations.states.wait_reasons import STATE_FIELDS, state_of
+from operations.operators.bulk_actions import call_filter
+from operations.operators.search import bounded
+from operations.store.controls.interrupted_calls import marks_of
+from operations.store.ending.wait_reasons import STATE_FIELDS, state_of
 
 #: Milliseconds for counting the calls in one state. After that, the state is shown without a count.
 COUNT_TIME = 200

@@ -6,15 +6,15 @@
 from typing import Any
 
 from operations.admin.pages import address, relative
-from operations.bulk_actions import interventions, run_again
-from operations.celery.operators import terminating
-from operations.choices import UNSETTLED, State
-from operations.diagnostics.figures import hanging, history, waiting
-from operations.kinds.hidden import Filter
+from operations.definitions.hidden import Filter
+from operations.formats.choices import UNSETTLED, State
 from operations.models import DeadLetter, Operation
 from operations.models.attempt import INTERRUPTION
 from operations.observability.durations import duration
-from operations.states.wait_reasons import REASONS, rank
+from operations.operators.bulk_actions import interventions, run_again
+from operations.operators.diagnostics.figures import hanging, history, waiting
+from operations.operators.tasks import terminating
+from operations.store.ending.wait_reasons import REASONS, rank
 from sekali import hidden_text
 
 #: The reasons to whose headline the sentence in ``deferred_why`` adds something.

@@ -14,15 +14,15 @@ from django.template.defaultfilters import pluralize
 from operations.admin.canvas_picture import picture
 from operations.admin.confirmation import ConfirmationForm
 from operations.admin.pages import address, show
-from operations.bulk_actions import interventions
 from operations.celery.caller import results
 from operations.celery.canvas import status_text, stopping
 from operations.celery.canvas.outline import Outline, canvas_of, task_id_of
-from operations.choices import OPEN, State
-from operations.dead_letters import access
+from operations.formats.choices import OPEN, State
 from operations.models import Operation
 from operations.models.canvas_lookups import children_of
-from operations.states.task_results import OF_TASK
+from operations.operators.bulk_actions import interventions
+from operations.operators.dead_letters import access
+from operations.store.ended.task_results import OF_TASK
 
 CANCEL = "operations.cancel_any_operation"
 #: The maximum number of child calls that a call's page links to by name.

@@ -14,7 +14,7 @@ from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.utils.html import conditional_escape, strip_tags
 
-from operations.search.copied_text import CUT, comparable
+from operations.operators.search.copied_text import CUT, comparable
 
 #: The maximum number of rows that one search renders.
 PRINTED = 500

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 from django.utils import timezone
 
-from operations.diagnostics.figures import kind_history
 from operations.observability.durations import duration
+from operations.operators.diagnostics.figures import kind_history
 
 
 class Period(NamedTuple):

@@ -10,10 +10,16 @@ from typing import Any
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
-from operations.bulk_actions.call_filter import CallFilter
-from operations.bulk_actions.letter_filter import with_error
-from operations.controls import kind_names
-from operations.controls.interrupted_calls import (
+from operations.definitions import pasted_lists
+from operations.models import Attempt
+from operations.models.operation import NOT_DONE
+from operations.operators.bulk_actions.call_filter import CallFilter
+from operations.operators.bulk_actions.letter_filter import with_error
+from operations.operators.diagnostics.figures.history import find as find_calls
+from operations.operators.diagnostics.figures.history import redacted
+from operations.operators.search import bounded, copied_text
+from operations.store.controls import kind_names
+from operations.store.controls.interrupted_calls import (
     DESPITE_LOST_LEASE,
     LOST_LEASE,
     MARKED_STATES,
@@ -21,14 +27,8 @@ from operations.controls.interrupted_calls import (
     SURVIVED_LOST_LEASE,
     repeated_after_lost_lease,
 )
-from operations.controls.operation_conditions import STATES, UNFINISHED
-from operations.diagnostics.figures.history import find as find_calls
-from operations.diagnostics.figures.history import redacted
-from operations.kinds import pasted_lists
-from operations.models import Attempt
-from operations.models.operation import NOT_DONE
-from operations.search import bounded, copied_text
-from operations.states import deferral
+from operations.store.controls.operation_conditions import STATES, UNFINISHED
+from operations.store.ending import deferral
 from operations.templatetags.sekali_admin import state_label
 
 #: Milliseconds for each statement that searches a column.

@@ -14,12 +14,12 @@ from django.utils.text import Truncator
 from operations.admin.pages import capped, link, show, two_lines
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.reason_field import ReasonField
-from operations.bulk_actions.filter_fields import Instant
-from operations.celery.operators.describing import arguments_line
-from operations.controls import kind_names
-from operations.controls.audit import Author
-from operations.controls.interrupted_calls import marks_of
 from operations.models import Operation
+from operations.operators.bulk_actions.filter_fields import Instant
+from operations.operators.tasks.describing import arguments_line
+from operations.store.controls import kind_names
+from operations.store.controls.audit import Author
+from operations.store.controls.interrupted_calls import marks_of
 
 #: The most rows that the form posts by id. Django accepts 1,000 fields by default.
 LISTED = 500

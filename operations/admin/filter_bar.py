@@ -6,8 +6,8 @@ from urllib.parse import urlencode
 
 from django import forms
 
-from operations.controls import kind_names
-from operations.dead_letters import groups
+from operations.operators.dead_letters import groups
+from operations.store.controls import kind_names
 
 #: A form with more visible fields than this shows only the main ones, and folds the others away.
 MOST_UNFOLDED = 4

@@ -3,8 +3,8 @@
 from django.urls import reverse
 
 from operations.admin.pages import local_text
-from operations.bulk_actions.call_filter import CallFilter
-from operations.controls import kind_names
+from operations.operators.bulk_actions.call_filter import CallFilter
+from operations.store.controls import kind_names
 from operations.templatetags.sekali_admin import state_label
 
 

@@ -21,15 +21,15 @@ from operations.admin.pause_page import pause_page
 from operations.admin.plain_number import PlainNumber
 from operations.admin.reason_field import ReasonField
 from operations.admin.task_health import examine_tasks
-from operations.bulk_actions.letter_filter import LetterFilter
-from operations.controls import kind_controls, kind_names
-from operations.dead_letters import access
-from operations.diagnostics.doctor.kinds import KindHealth
-from operations.diagnostics.figures import kind_status, pause_notes
-from operations.kinds import registry
+from operations.definitions import registry
+from operations.formats import celery_kinds
+from operations.formats.celery_kinds import QUEUE_CONTROL
 from operations.models import KindControl
-from sekali import celery_kinds
-from sekali.celery_kinds import QUEUE_CONTROL
+from operations.operators.bulk_actions.letter_filter import LetterFilter
+from operations.operators.dead_letters import access
+from operations.operators.diagnostics.doctor.kinds import KindHealth
+from operations.operators.diagnostics.figures import kind_status, pause_notes
+from operations.store.controls import kind_controls, kind_names
 from sekali.database import is_read_only
 
 if TYPE_CHECKING:

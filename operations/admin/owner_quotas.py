@@ -11,9 +11,9 @@ from operations.admin.late_form import LateForm
 from operations.admin.plain_number import WholeNumber
 from operations.admin.read_only import ListAdmin, SearchForm
 from operations.admin.reason_field import ReasonField
-from operations.controls import audit, quotas
-from operations.kinds import registry
+from operations.definitions import registry
 from operations.models import OwnerQuota
+from operations.store.controls import audit, quotas
 
 if TYPE_CHECKING:
     _QuotaForm = forms.ModelForm[OwnerQuota]

@@ -16,15 +16,15 @@ from operations.admin.confirmation import author_of
 from operations.admin.pages import show
 from operations.admin.plain_number import PlainNumber
 from operations.admin.reason_field import ReasonField
-from operations.bulk_actions.filter_fields import Instant
-from operations.controls import kind_names, pauses
-from operations.controls.interval_field import IntervalField
-from operations.controls.pause_set import ALL, PauseSet
-from operations.dead_letters import access
-from operations.diagnostics.figures import kind_status, pause_notes, queues
+from operations.formats.celery_kinds import QUEUE_CONTROL
 from operations.models import Pause
 from operations.observability.durations import local
-from sekali.celery_kinds import QUEUE_CONTROL
+from operations.operators.bulk_actions.filter_fields import Instant
+from operations.operators.controls.interval_field import IntervalField
+from operations.operators.dead_letters import access
+from operations.operators.diagnostics.figures import kind_status, pause_notes, queues
+from operations.store.controls import kind_names, pauses
+from operations.store.controls.pause_set import ALL, PauseSet
 
 _UNTIL = "until "
 

@@ -6,7 +6,7 @@ from typing import Any
 from django import forms
 from django.forms.fields import InvalidJSONInput
 
-from operations.kinds import drf
+from operations.definitions import drf
 from sekali import lazy
 
 _load = lazy.function("operations.http.json_parser:load")

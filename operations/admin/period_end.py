@@ -7,8 +7,8 @@ from typing import Any
 
 from django import forms
 
-from operations.bulk_actions.filter_fields import Instant
 from operations.observability.durations import local
+from operations.operators.bulk_actions.filter_fields import Instant
 
 
 class PeriodEnd(Instant):

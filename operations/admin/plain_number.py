@@ -4,8 +4,8 @@ from typing import Any
 
 from django import forms
 
-from operations.kinds import drf
-from operations.kinds.value_reader import refuse_ambiguous
+from operations.definitions import drf
+from operations.definitions.value_reader import refuse_ambiguous
 from sekali import lazy
 
 
@@ -30,12 +30,12 @@ class WholeNumber(_AsTyped, forms.IntegerField):
 class PlainNumber(_AsTyped, forms.CharField):
     """An optional number, parsed as in the API and on the command line. Empty input gives None.
 
-    :param field: the name of the class in ``operations.kinds.fields`` that parses the number
+    :param field: the name of the class in ``operations.definitions.fields`` that parses the number
     """
 
     def __init__(self, field: str, **options: Any) -> None:
         super().__init__(required=False, **options)
-        self._field = lazy.function(f"operations.kinds.fields:{field}")
+        self._field = lazy.function(f"operations.definitions.fields:{field}")
 
     def clean(self, value: Any) -> Any:
         text = super().clean(value)

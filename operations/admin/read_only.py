@@ -18,9 +18,9 @@ from locks.admin import read_only
 from operations.admin import cell_search
 from operations.admin.filter_bar import FilterBar
 from operations.admin.pages import capped, finish, refuse
-from operations.bulk_actions.filter_fields import InvalidFilter, single_values
-from operations.dead_letters import access
-from operations.search import bounded
+from operations.operators.bulk_actions.filter_fields import InvalidFilter, single_values
+from operations.operators.dead_letters import access
+from operations.operators.search import bounded
 
 #: The maximum number of rows that a list counts and pages through.
 COUNTED = 10_000

@@ -18,12 +18,12 @@ from operations.admin.confirmation import author_of
 from operations.admin.pages import show
 from operations.admin.reason_field import ReasonField
 from operations.admin.request_links import summary_of
-from operations.controls import unknown_outcomes
-from operations.controls.unknown_outcomes import CHECK, FREE, NotSettled
-from operations.dead_letters import access
-from operations.diagnostics.figures.request_log import entries
 from operations.models.requests import Requests, subject_of
 from operations.models.stored_response import has_public_id
+from operations.operators.controls import unknown_outcomes
+from operations.operators.controls.unknown_outcomes import CHECK, FREE, NotSettled
+from operations.operators.dead_letters import access
+from operations.operators.diagnostics.figures.request_log import entries
 
 SETTLE = "operations.settle_request"
 

@@ -12,13 +12,13 @@ from django.utils.text import Truncator
 
 from operations.admin.pages import link, local_text
 from operations.admin.read_only import bounded_queries
-from operations.controls import request_audit
-from operations.controls.unknown_outcomes import FREE
-from operations.diagnostics.figures.known_requests import NAMED, known_requests
-from operations.diagnostics.figures.request_log import Entry, entries
 from operations.models import AuditEntry, Operation
 from operations.models.requests import Requests, RequestState
-from operations.search import request_search
+from operations.operators.controls import request_audit
+from operations.operators.controls.unknown_outcomes import FREE
+from operations.operators.diagnostics.figures.known_requests import NAMED, known_requests
+from operations.operators.diagnostics.figures.request_log import Entry, entries
+from operations.operators.search import request_search
 
 #: The time limit, in seconds, for also looking up a list's search text among the stored requests.
 SEARCH_TIME = 1.0

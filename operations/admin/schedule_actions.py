@@ -12,11 +12,11 @@ from django.utils.html import format_html
 from operations.admin.call_states import STATUS_FIELDS, statuses_of
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, link, relative, two_lines
-from operations.controls import audit, kind_names
+from operations.calling.schedules import declared, overdue, stored, ticks
+from operations.definitions import drf, registry
 from operations.errors import BadPayload, NotAccepting, NotReady, QuotaUsedUp, UnknownKind
-from operations.kinds import drf, registry
 from operations.models import Operation, Schedule, StoredSchedule
-from operations.schedules import declared, overdue, stored, ticks
+from operations.store.controls import audit, kind_names
 from sekali import hidden_text
 
 CONTROL = "operations.change_schedule"

@@ -14,24 +14,24 @@ from operations.admin.late_form import LateForm
 from operations.admin.payload_field import PayloadField
 from operations.admin.plain_number import WholeNumber
 from operations.admin.reason_field import ReasonField
+from operations.calling.middleware import chain
+from operations.calling.schedules import stored
+from operations.calling.submission import Submission, check_scope
 from operations.celery.calls import arguments as task_arguments
 from operations.celery.calls import codec
 from operations.celery.tasks import declaration
-from operations.controls import kind_names
-from operations.controls.interval_field import IntervalField
-from operations.controls.users import find_user
+from operations.definitions import Kind, drf, payload, registry
+from operations.definitions.cron import ambiguity
+from operations.definitions.hidden import Filter, restored
+from operations.definitions.serializer_fields import MISMATCH, fields_of, shape_of
+from operations.definitions.timetable import Timetable, timetable_problems
 from operations.errors import BadPayload, NotReady
-from operations.kinds import Kind, drf, payload, registry
-from operations.kinds.cron import ambiguity
-from operations.kinds.hidden import Filter, restored
-from operations.kinds.serializer_fields import MISMATCH, fields_of, shape_of
-from operations.kinds.timetable import Timetable, timetable_problems
-from operations.middleware import chain
+from operations.formats.stored_call import StoredCall
 from operations.models import StoredSchedule
 from operations.observability.durations import local
-from operations.schedules import stored
-from operations.submission import Submission, check_scope
-from sekali.stored_call import StoredCall
+from operations.operators.controls.interval_field import IntervalField
+from operations.operators.controls.users import find_user
+from operations.store.controls import kind_names
 
 PREVIEWED = 5
 

@@ -21,8 +21,8 @@ from operations.admin.schedule_actions import (
 from operations.admin.stored_schedules import may_view_stored
 from operations.celery.beat import entries
 from operations.celery.calls.message import request_id_of
+from operations.formats import task_ids
 from operations.models import Operation, Schedule, StoredSchedule
-from sekali import task_ids
 
 #: The most entries of Celery beat's schedule that the page shows.
 BEAT_ENTRIES = 100

@@ -15,21 +15,21 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.html import format_html
 
 from operations.admin.read_only import SearchForm
-from operations.bulk_actions import call_filter
-from operations.bulk_actions.call_filter import CallFilter
-from operations.bulk_actions.filter_fields import CallFields, Instant, TypedKindName
-from operations.celery.operators import finding
-from operations.choices import OPEN
-from operations.controls import kind_names, worker_tasks
-from operations.controls.operation_conditions import STATES as STATES  # noqa: PLC0414
-from operations.controls.operation_conditions import first_id
-from operations.controls.users import users_named
-from operations.kinds import registry
+from operations.definitions import registry
+from operations.formats import celery_kinds
+from operations.formats.choices import OPEN
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED
 from operations.models.stored_response import operations_of_key
-from operations.states import map_calls
-from sekali import celery_kinds
+from operations.operators.bulk_actions import call_filter
+from operations.operators.bulk_actions.call_filter import CallFilter
+from operations.operators.bulk_actions.filter_fields import CallFields, Instant, TypedKindName
+from operations.operators.controls.users import users_named
+from operations.operators.tasks import finding
+from operations.store.claiming import map_calls
+from operations.store.controls import kind_names, worker_tasks
+from operations.store.controls.operation_conditions import STATES as STATES  # noqa: PLC0414
+from operations.store.controls.operation_conditions import first_id
 
 #: The most calls that one search by argument lists.
 MATCHES = 1_000

@@ -13,10 +13,10 @@ from operations.admin.confirmation import as_listed
 from operations.admin.pages import show
 from operations.admin.payload_field import PayloadField
 from operations.admin.reason_field import ReasonField
-from operations.bulk_actions import interventions
-from operations.dead_letters import access
-from operations.kinds.hidden import Filter
+from operations.definitions.hidden import Filter
 from operations.models import Operation
+from operations.operators.bulk_actions import interventions
+from operations.operators.dead_letters import access
 from sekali import hidden_text
 
 SIGNAL = "operations.signal_operation"

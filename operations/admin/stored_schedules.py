@@ -20,10 +20,10 @@ from operations.admin.schedule_actions import (
     ScheduleColumns,
 )
 from operations.admin.schedule_form import ScheduleForm
-from operations.controls import audit
-from operations.dead_letters import access
+from operations.calling.schedules import stored
 from operations.models import Schedule, StoredSchedule
-from operations.schedules import stored
+from operations.operators.dead_letters import access
+from operations.store.controls import audit
 
 VIEW, ADD, CHANGE = (f"operations.{verb}_storedschedule" for verb in ("view", "add", "change"))
 

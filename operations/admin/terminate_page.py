@@ -11,11 +11,11 @@ from django.shortcuts import get_object_or_404, redirect
 from operations.admin.confirmation import as_listed, author_of
 from operations.admin.pages import address, show
 from operations.admin.reason_field import ReasonField
-from operations.bulk_actions.interventions import NotPossible
-from operations.celery.operators import terminating
-from operations.controls.kind_names import label
-from operations.dead_letters import access
 from operations.models import Operation
+from operations.operators.bulk_actions.interventions import NotPossible
+from operations.operators.dead_letters import access
+from operations.operators.tasks import terminating
+from operations.store.controls.kind_names import label
 
 TERMINATE = "operations.terminate_operation"
 

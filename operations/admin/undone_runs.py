@@ -3,7 +3,7 @@
 Its stored state is ``cancelled``, which on a page would read as if it had cancelled its calls.
 """
 
-from operations.choices import RunState
+from operations.formats.choices import RunState
 from operations.models import ReplayRun
 
 

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from operations.admin.charts import PERIODS
-from operations.diagnostics.doctor.kinds import KindHealth
-from operations.diagnostics.figures import kind_history
-from operations.diagnostics.figures.kind_history import Usage
+from operations.operators.diagnostics.doctor.kinds import KindHealth
+from operations.operators.diagnostics.figures import kind_history
+from operations.operators.diagnostics.figures.kind_history import Usage
 
 
 @dataclass(frozen=True)

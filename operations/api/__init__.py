@@ -5,11 +5,14 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from operations.api.submit import SubmitView
-    from operations.idempotency.decorator import idempotent
+    from operations.http.idempotency.decorator import idempotent
 
 __all__ = ["SubmitView", "idempotent"]
 
-_HOMES = {"SubmitView": "operations.api.submit", "idempotent": "operations.idempotency.decorator"}
+_HOMES = {
+    "SubmitView": "operations.api.submit",
+    "idempotent": "operations.http.idempotency.decorator",
+}
 
 
 def __getattr__(name: str) -> Any:

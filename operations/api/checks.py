@@ -18,10 +18,10 @@ from django.urls import URLPattern, URLResolver, get_resolver
 from django.utils import functional
 
 from operations import api
+from operations.definitions import drf
+from operations.definitions.serializer_fields import declared_fields
 from operations.errors import UnknownKind
-from operations.idempotency import checks as keyed_checks
-from operations.kinds import drf
-from operations.kinds.serializer_fields import declared_fields
+from operations.http.idempotency import checks as keyed_checks
 from sekali import lazy
 
 _COMPUTED = (property, cached_property, functional.cached_property)

@@ -12,20 +12,20 @@ from rest_framework.response import Response
 
 from operations.api.operator_access import MaySeeLetters, StaffView
 from operations.api.request_validation import refuse_query
-from operations.bulk_actions import letter_filter
-from operations.bulk_actions.filter_fields import InvalidFilter, single_values
-from operations.bulk_actions.letter_filter import FilterForm, LetterFilter
-from operations.choices import LetterState
-from operations.dead_letters import access, groups, retried_arguments
-from operations.dead_letters.representation import (
+from operations.definitions.fields import TextField
+from operations.formats.choices import LetterState
+from operations.http import schema
+from operations.http.problem import ApiProblem
+from operations.models import DeadLetter
+from operations.operators.bulk_actions import letter_filter
+from operations.operators.bulk_actions.filter_fields import InvalidFilter, single_values
+from operations.operators.bulk_actions.letter_filter import FilterForm, LetterFilter
+from operations.operators.dead_letters import access, groups, retried_arguments
+from operations.operators.dead_letters.representation import (
     GroupRepresentation,
     LetterDetails,
     LetterSummary,
 )
-from operations.http import schema
-from operations.http.problem import ApiProblem
-from operations.kinds.fields import TextField
-from operations.models import DeadLetter
 
 #: The number of rows on one page of a list.
 PAGE_SIZE = 100

@@ -10,10 +10,10 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.module_loading import import_string
 from django.views.decorators.csrf import csrf_exempt
 
-from operations.broker import get_broker
-from operations.controls.needed_servers import needs_own_broker
+from operations.calling.broker import get_broker
 from operations.http import problem
 from operations.observability import logs
+from operations.operators.controls.needed_servers import needs_own_broker
 from sekali.database import sql_cursor
 
 log = logs.get_logger(__name__)

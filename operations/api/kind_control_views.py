@@ -12,14 +12,14 @@ from rest_framework.response import Response
 
 from operations.api.operator_access import StaffView
 from operations.api.request_validation import body_of, refuse_query, validate
-from operations.controls import kind_controls, kind_names
-from operations.controls.audit import Author
-from operations.dead_letters import access
-from operations.diagnostics.figures import kind_status
-from operations.diagnostics.figures.kind_status import KindStatus
+from operations.definitions.fields import BooleanField, IntegerField, NumberField, TextField
 from operations.http import schema
 from operations.http.problem import ApiProblem
-from operations.kinds.fields import BooleanField, IntegerField, NumberField, TextField
+from operations.operators.dead_letters import access
+from operations.operators.diagnostics.figures import kind_status
+from operations.operators.diagnostics.figures.kind_status import KindStatus
+from operations.store.controls import kind_controls, kind_names
+from operations.store.controls.audit import Author
 
 
 class MayControl(BasePermission):

@@ -5,9 +5,9 @@ import re
 from django.db.models import BooleanField, QuerySet
 from django.db.models.expressions import RawSQL
 
-from operations.choices import State
+from operations.formats.choices import State
 from operations.models import Operation
-from operations.states.reading import IS_VISIBLE, UNLIMITED, Viewer
+from operations.store.ended.reading import IS_VISIBLE, UNLIMITED, Viewer
 
 # ``RawSQL`` takes no named parameters.
 _NAMED = re.compile(r"%\((\w+)\)s")

@@ -8,14 +8,14 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from operations.api.waiting import wait_if_preferred
-from operations.choices import OPEN, State
-from operations.database import persistently
+from operations.formats import celery_kinds
+from operations.formats.choices import OPEN, State
+from operations.formats.stored_notes import ReportedState
+from operations.formats.task_ids import task_id_of
 from operations.http.addresses import operations_url
 from operations.http.etags import etag
 from operations.models import Operation
-from sekali import celery_kinds
-from sekali.stored_notes import ReportedState
-from sekali.task_ids import task_id_of
+from operations.store.database import persistently
 from sekali.type_markers import without_markers
 
 #: Bounds of ``Retry-After`` for a client that polls, in seconds.
@@ -102,7 +102,7 @@ class OperationPage(serializers.Serializer[Any]):
 
 
 def represent(row: dict[str, Any]) -> dict[str, Any]:
-    """Return the JSON fields of a call, from a row that ``operations.states`` returned."""
+    """Return the JSON fields of a call, from a row that ``operations.store`` returned."""
     return represent_all([row])[0]
 
 

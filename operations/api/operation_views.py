@@ -20,10 +20,10 @@ from operations.api.operation_representation import (
 from operations.api.preconditions import ExpectedVersion, Precondition, precondition_of
 from operations.api.request_validation import UNKNOWN_PARAMETER, body_of, refuse_query, validate
 from operations.api.waiting import wait_if_preferred
-from operations.broker.after_commit import publish_on_commit
-from operations.choices import OPEN, State
-from operations.database import persistently
-from operations.database.stale_reads import confirming_absence
+from operations.calling.broker.after_commit import publish_on_commit
+from operations.definitions import registry
+from operations.formats import celery_kinds, task_ids
+from operations.formats.choices import OPEN, State
 from operations.http import clients, rate_limits, schema
 from operations.http.api_view import ApiView
 from operations.http.authentication import owner_of
@@ -31,11 +31,13 @@ from operations.http.etags import etag, respond
 from operations.http.middleware import add_log_fields
 from operations.http.pagination import NewestFirst
 from operations.http.problem import ApiProblem
-from operations.kinds import registry
-from operations.states import cancellation, reading, replacements
-from operations.states.cancellation import request_cancel
-from sekali import celery_kinds, discovery, task_ids
-from sekali.crashpoints import crash_point
+from operations.observability.crashpoints import crash_point
+from operations.store.database import persistently
+from operations.store.database.stale_reads import confirming_absence
+from operations.store.ended import reading, replacements
+from operations.store.ending import cancellation
+from operations.store.ending.cancellation import request_cancel
+from sekali import discovery
 
 #: The most tries to cancel a call. Trying again is needed if the call changes between a failed try
 #: and the query that finds out why it failed.

@@ -7,8 +7,8 @@ from django.http import HttpRequest, HttpResponseBase
 from rest_framework.permissions import SAFE_METHODS, BasePermission
 from rest_framework.request import Request
 
-from operations.dead_letters import access
 from operations.http.api_view import ApiView
+from operations.operators.dead_letters import access
 from sekali import hidden_text
 
 

@@ -10,9 +10,9 @@ from typing import Any, Self
 from rest_framework import serializers
 from rest_framework.request import Request
 
+from operations.definitions.fields import IntegerField
 from operations.http.etags import etag, sent_etags
 from operations.http.problem import ApiProblem
-from operations.kinds.fields import IntegerField
 
 _MAX_VERSION = 2**31 - 1
 _VERSION_TAG = re.compile(r'"(0|[1-9][0-9]{0,9})(?:-[a-z]+)?"')

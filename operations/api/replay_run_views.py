@@ -18,21 +18,21 @@ from operations.api.dead_letter_views import (
 )
 from operations.api.operator_access import MaySeeLetters, MaySeeRuns, StaffView
 from operations.api.request_validation import body_of, refuse_query, validate
-from operations.bulk_actions import runs
-from operations.bulk_actions.letter_filter import LetterFilter
-from operations.bulk_actions.representation import RunDetails, RunRepresentation
-from operations.bulk_actions.run_preview import COUNTED, OF_LETTERS, preview
-from operations.bulk_actions.runs import KeyReused, Pace, WrongState
-from operations.choices import LetterState, RunAction
-from operations.dead_letters import access, payload_edit, retried_arguments
-from operations.dead_letters.skip_reasons import CannotReplay
+from operations.definitions import Payload
+from operations.definitions.fields import BooleanField, IntegerField, NumberField, TextField
+from operations.definitions.hidden import Filter, restored
 from operations.errors import InvalidKey
+from operations.formats.choices import LetterState, RunAction
 from operations.http import idempotency_key, schema
 from operations.http.problem import ApiProblem
-from operations.kinds import Payload
-from operations.kinds.fields import BooleanField, IntegerField, NumberField, TextField
-from operations.kinds.hidden import Filter, restored
 from operations.models import ReplayRun
+from operations.operators.bulk_actions import runs
+from operations.operators.bulk_actions.letter_filter import LetterFilter
+from operations.operators.bulk_actions.representation import RunDetails, RunRepresentation
+from operations.operators.bulk_actions.run_preview import COUNTED, OF_LETTERS, preview
+from operations.operators.bulk_actions.runs import KeyReused, Pace, WrongState
+from operations.operators.dead_letters import access, payload_edit, retried_arguments
+from operations.operators.dead_letters.skip_reasons import CannotReplay
 
 _DEFAULT = Pace()
 

@@ -17,21 +17,22 @@ from operations.api.operation_representation import accepted_response, location
 from operations.api.preconditions import ExpectedVersion, precondition_of
 from operations.api.request_validation import body_of, refuse_query, validate
 from operations.api.submit_schema import SubmitSchema
+from operations.calling.enqueueing import Enqueuer
+from operations.calling.submission import Submission, owner_id
+from operations.definitions import Kind, registry
+from operations.definitions.batch import BatchSignature
+from operations.definitions.encoding import plain
+from operations.definitions.hidden import Filter
 from operations.errors import KeyReused, NotAccepting, QuotaUsedUp
+from operations.formats import celery_kinds
 from operations.http import clients, idempotency_key, rate_limits
 from operations.http.api_view import ApiView
 from operations.http.client_address import client_address
 from operations.http.middleware import add_log_fields
 from operations.http.problem import ApiProblem
 from operations.http.request_ids import ids_of
-from operations.kinds import Kind, registry
-from operations.kinds.batch import BatchSignature
-from operations.kinds.encoding import plain
-from operations.kinds.hidden import Filter
-from operations.python_api.enqueueing import Enqueuer
-from operations.states.acceptance import Accepted
-from operations.submission import Submission, owner_id
-from sekali import celery_kinds, discovery, lazy
+from operations.store.accepting.acceptance import Accepted
+from sekali import discovery, lazy
 
 if TYPE_CHECKING:
     from operations.celery.endpoint.submitting import TaskEndpoint

@@ -10,12 +10,12 @@ from drf_spectacular.utils import OpenApiResponse
 
 from operations.api.operation_representation import OperationRepresentation
 from operations.api.preconditions import ExpectedVersion
+from operations.definitions import Kind
+from operations.definitions.batch import BatchSignature
+from operations.definitions.own_serializers import ParameterField
+from operations.definitions.serializer_fields import shape_of
+from operations.formats import celery_kinds
 from operations.http.schema import IDEMPOTENCY_KEY, IF_MATCH, PREFER, etag_headers, header, problems
-from operations.kinds import Kind
-from operations.kinds.batch import BatchSignature
-from operations.kinds.own_serializers import ParameterField
-from operations.kinds.serializer_fields import shape_of
-from sekali import celery_kinds
 
 _PARAMETERS = (
     PREFER,

@@ -13,10 +13,10 @@ from typing import Any
 from django.db import connection
 from rest_framework.request import Request
 
-from operations.choices import OPEN
-from operations.database import DatabaseUnavailable, persistently
+from operations.formats.choices import OPEN
 from operations.http.clients import user_id_of
-from operations.states import reading, replacements
+from operations.store.database import DatabaseUnavailable, persistently
+from operations.store.ended import reading, replacements
 from sekali.conf import conf
 
 #: The bounds of the polling interval, in seconds. The interval grows with the time waited.

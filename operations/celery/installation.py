@@ -9,7 +9,7 @@ from celery import Celery, signals
 from kombu.exceptions import EncodeError
 
 from locks.cache import running_calls
-from operations.celery import checks
+from operations.celery import celery_hooks, checks
 from operations.celery.application import make_durable
 from operations.celery.caller import (
     call_path,
@@ -22,15 +22,16 @@ from operations.celery.caller import (
 from operations.celery.calls import addresses, signatures
 from operations.celery.canvas import chords
 from operations.celery.tasks import declaration, discovery, durability, missing, other_applications
+from operations.formats import nesting
 from operations.observability import logs
-from sekali import celery_hooks, in_memory, lazy, nesting
+from sekali import in_memory, lazy
 
 log = logs.get_logger(__name__)
 
 #: The options that ``send_task()`` also takes by position.
 _POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
 _misplaced_options = lazy.function("operations.celery.main.misplaced_options:misplaced_options")
-_check_versions = lazy.function("sekali.library_versions:check_versions")
+_check_versions = lazy.function("operations.observability.library_versions:check_versions")
 
 
 def complete(app: Any) -> None:

@@ -4,8 +4,8 @@ from operations.dependencies.calling_attempt import CallingAttempt
 from operations.dependencies.client_errors import retry_after_of
 from operations.dependencies.dependency import registered
 from operations.errors import DependencyError
+from operations.formats.retry_after import LONGEST_RETRY
 from sekali.error_causes import causes_of
-from sekali.retry_after import LONGEST_RETRY
 
 
 def requested_delay(error: object, attempt: CallingAttempt | None) -> float:

@@ -5,9 +5,9 @@ from rest_framework.authentication import BaseAuthentication
 from rest_framework.exceptions import AuthenticationFailed, NotAuthenticated, PermissionDenied
 from rest_framework.request import Request
 
-from operations.database import persistently
 from operations.http import clients, tokens
 from operations.models import ApiToken
+from operations.store.database import persistently
 
 
 class BearerAuthentication(BaseAuthentication):

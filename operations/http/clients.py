@@ -24,14 +24,14 @@ from django.contrib.auth import get_user_model
 from django.contrib.auth.models import AnonymousUser
 from django.db.models import ForeignKey, Model
 
+from operations.calling.middleware import chain
+from operations.calling.submission import check_scope, owner_id
+from operations.definitions import seals
 from operations.http import idempotency_key
 from operations.http.problem import ApiProblem
-from operations.kinds import seals
-from operations.middleware import chain
 from operations.models import Operation
 from operations.observability.stored_text import storable
-from operations.states.reading import Viewer
-from operations.submission import check_scope, owner_id
+from operations.store.ended.reading import Viewer
 from sekali import tenants
 from sekali.middleware import installed
 

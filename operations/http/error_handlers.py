@@ -15,13 +15,13 @@ from rest_framework.response import Response
 
 from locks.cache import Overloaded
 from locks.transactions import is_in_own_block
-from operations.database import DatabaseUnavailable, is_read_only
 from operations.http import busy_responses
 from operations.http.addresses import is_admin
 from operations.http.busy_responses import RETRY_AFTER_OUTAGE, RETRY_AFTER_OVERLOAD
 from operations.http.problem import MEDIA_TYPE, ApiProblem, describe, response
 from operations.observability import logs
-from operations.states.operation_errors import Problem
+from operations.store.database import DatabaseUnavailable, is_read_only
+from operations.store.ending.operation_errors import Problem
 
 log = logs.get_logger(__name__)
 

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from operations.calling.submission import check_key
 from operations.errors import InvalidKey
 from operations.http.problem import ApiProblem
 from operations.observability import logs
-from operations.submission import check_key
 
 # or to ``operations.api``.
 log = logs.get_logger(__name__)

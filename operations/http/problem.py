@@ -10,7 +10,7 @@ from django.utils.safestring import SafeString
 from rest_framework.exceptions import APIException
 
 from operations.observability import logs
-from operations.states.operation_errors import Problem, type_of
+from operations.store.ending.operation_errors import Problem, type_of
 
 MEDIA_TYPE = "application/problem+json"
 _PAGE = (

@@ -15,9 +15,9 @@ from django.db import DEFAULT_DB_ALIAS, connection, models
 from django.db.models.functions import Now
 from django.utils import timezone
 
-from operations.database import fetch_one
 from operations.models import ApiToken
 from operations.models.api_token import digest
+from operations.store.database import fetch_one
 from sekali import tenants
 
 M = TypeVar("M", bound=models.Model)

@@ -6,8 +6,8 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from locks.management.login_name import login_name
-from operations.controls.audit import Author
-from operations.controls.users import find_user
+from operations.operators.controls.users import find_user
+from operations.store.controls.audit import Author
 
 
 def add_author_arguments(

@@ -7,23 +7,23 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from operations.celery.operators.describing import (
+from operations.definitions import registry
+from operations.formats import celery_kinds
+from operations.formats.celery_kinds import CELERY_PREFIX
+from operations.management.selecting import limit_of, write_remarks
+from operations.models import Operation
+from operations.observability.durations import local
+from operations.observability.stored_text import storable
+from operations.operators.search import argument_search, argument_values
+from operations.operators.search.filter_remarks import HOW_VALUES_MATCH
+from operations.operators.tasks.describing import (
     HOW_TO_KEEP,
     Call,
     arguments_line,
     erases_arguments,
 )
-from operations.celery.operators.finding import find
-from operations.controls.interrupted_calls import as_field, marks_of
-from operations.kinds import registry
-from operations.management.selecting import limit_of, write_remarks
-from operations.models import Operation
-from operations.observability.durations import local
-from operations.observability.stored_text import storable
-from operations.search import argument_search, argument_values
-from operations.search.filter_remarks import HOW_VALUES_MATCH
-from sekali import celery_kinds
-from sekali.celery_kinds import CELERY_PREFIX
+from operations.operators.tasks.finding import find
+from operations.store.controls.interrupted_calls import as_field, marks_of
 from sekali.one_line import one_line
 
 LIMIT = 100

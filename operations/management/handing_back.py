@@ -12,13 +12,14 @@ from django.db import transaction
 from operations.celery.calls import publishing, refusals
 from operations.celery.dispatcher import stored_calls
 from operations.celery.tasks import declaration, durability
-from operations.controls import audit
-from operations.database import Row
-from operations.kinds import registry
+from operations.definitions import registry
+from operations.formats import celery_kinds
 from operations.management.author import author_of
 from operations.management.selecting import limit_of
-from operations.states import handing_back
-from sekali import celery_kinds, middleware
+from operations.store.controls import audit
+from operations.store.database import Row
+from operations.store.waiting import handing_back
+from sekali import middleware
 
 
 def run(command: BaseCommand, options: dict[str, Any]) -> None:

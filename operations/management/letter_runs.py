@@ -6,17 +6,17 @@ from typing import Any
 from django.core.management.base import BaseCommand
 from django.template.defaultfilters import pluralize
 
-from operations.bulk_actions import runs
-from operations.bulk_actions.letter_filter import LetterFilter
-from operations.bulk_actions.run_preview import OF_LETTERS, preview
-from operations.bulk_actions.runs import Pace
 from operations.celery.canvas import status_text
-from operations.choices import RunAction
-from operations.dead_letters import finished
-from operations.kinds import Payload
+from operations.definitions import Payload
+from operations.formats.choices import RunAction
 from operations.management.author import author_of
 from operations.management.run_output import report_equal_run, report_start
 from operations.management.selecting import notes, tenants, write_remarks
+from operations.operators.bulk_actions import runs
+from operations.operators.bulk_actions.letter_filter import LetterFilter
+from operations.operators.bulk_actions.run_preview import OF_LETTERS, preview
+from operations.operators.bulk_actions.runs import Pace
+from operations.operators.dead_letters import finished
 from sekali.one_line import one_line
 
 

@@ -9,9 +9,9 @@ from django.core.management.base import CommandError
 from django.db.models import Q
 from django.db.models.fields.json import KT
 
-from operations.kinds.pasted_lists import split_plainly
+from operations.definitions.pasted_lists import split_plainly
+from operations.formats.task_ids import operation_id_of, request_id_of
 from operations.models import Operation
-from sekali.task_ids import operation_id_of, request_id_of
 
 
 def calls_by_id(texts: Collection[str]) -> dict[str, set[UUID]]:

@@ -5,7 +5,7 @@ from difflib import get_close_matches
 
 from django.core.management.base import CommandError
 
-from operations.controls import kind_names
+from operations.store.controls import kind_names
 
 
 def whole_name(name: str, *, is_bulk_action: bool = False) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from rest_framework.exceptions import ValidationError
 
-from operations.kinds.rate import parse_rate
+from operations.definitions.rate import parse_rate
 
 #: The end of the help text of each option that takes a rate.
 EXAMPLES = "such as 5/s or 100/m. A bare number is per second"

@@ -9,14 +9,14 @@ from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from django.template.defaultfilters import pluralize
 from tqdm import tqdm
 
-from operations.bulk_actions import stored
-from operations.bulk_actions.actions import ACTIONS
-from operations.bulk_actions.progress import advance_run, shortfall
-from operations.bulk_actions.representation import RunDetails, RunRepresentation
-from operations.bulk_actions.run_results import not_succeeded
-from operations.bulk_actions.runs import takes_later_letters
-from operations.choices import RunState
+from operations.formats.choices import RunState
 from operations.models import ReplayRun
+from operations.operators.bulk_actions import stored
+from operations.operators.bulk_actions.actions import ACTIONS
+from operations.operators.bulk_actions.progress import advance_run, shortfall
+from operations.operators.bulk_actions.representation import RunDetails, RunRepresentation
+from operations.operators.bulk_actions.run_results import not_succeeded
+from operations.operators.bulk_actions.runs import takes_later_letters
 from sekali.one_line import one_line
 
 #: The exit code after ``--wait`` if the bulk action is not done, or some of its calls have failed.

@@ -8,13 +8,13 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from operations.celery.operators import by_hand
-from operations.controls import kind_names
-from operations.kinds import Kind
+from operations.definitions import Kind
+from operations.formats.task_ids import task_id_of
 from operations.management import typed_values
 from operations.management.author import author_of
 from operations.management.names import whole_name
-from sekali.task_ids import task_id_of
+from operations.operators.tasks import by_hand
+from operations.store.controls import kind_names
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

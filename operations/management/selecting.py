@@ -8,10 +8,10 @@ from typing import Any
 from django import forms
 from django.core.management.base import BaseCommand, CommandError
 
-from operations.bulk_actions.filter_fields import CallFields, InvalidFilter
-from operations.bulk_actions.run_preview import Preview
 from operations.management.single_value import SingleValue
 from operations.observability.durations import local
+from operations.operators.bulk_actions.filter_fields import CallFields, InvalidFilter
+from operations.operators.bulk_actions.run_preview import Preview
 from sekali.one_line import one_line
 
 #: The maximum number of tenants that a preview names.

@@ -11,18 +11,18 @@ from django.template.defaultfilters import pluralize
 from django.utils import timezone
 
 from operations.celery.canvas import status_text
-from operations.celery.operators.describing import Call, arguments_line
-from operations.choices import LetterState, State
-from operations.controls import kind_names
-from operations.dead_letters import effects, finished, groups
-from operations.dead_letters.representation import LetterSummary
-from operations.diagnostics.figures import history
-from operations.kinds.hidden import Filter
+from operations.definitions.hidden import Filter
+from operations.formats.choices import LetterState, State
 from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.observability.durations import local_text
 from operations.observability.redaction import redact
-from operations.states.steps import WITH_EFFECTS
-from operations.states.wait_reasons import state_of
+from operations.operators.dead_letters import effects, finished, groups
+from operations.operators.dead_letters.representation import LetterSummary
+from operations.operators.diagnostics.figures import history
+from operations.operators.tasks.describing import Call, arguments_line
+from operations.store.controls import kind_names
+from operations.store.ending.wait_reasons import state_of
+from operations.store.running.steps import WITH_EFFECTS
 from sekali.one_line import one_line, quoted
 
 

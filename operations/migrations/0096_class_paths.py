@@ -1,7 +1,6 @@
 """Replaces the paths of Sekali's classes that have moved, wherever a stored value names one.
 
 Only the places of a class are changed, so a user's text that has such a path stays as it is.
-Encrypted results have none: they exist since 0.14, and the last of these classes moved in 0.13.
 """
 
 import json
@@ -10,49 +9,68 @@ from typing import Any
 
 from django.db import migrations
 
+from operations.definitions import step_secrets
+from operations.errors import BadPayload
 from sekali.migration import PostgresMigration
 
 previous = import_module("operations.migrations.0095_one_kind_per_task")
 IN_BATCH, batches = previous.IN_BATCH, previous.batches
 
-#: What a job can return or pass on, and the errors that can leave a step: each class with its
-#: module, and its earlier modules below ``operations``.
-MOVES = {
-    "operations.python_api.handles:Handle": ["handles"],
-    "operations.python_api.handles:Handles": ["handles"],
-    "operations.python_api.handles:Progress": ["handles"],
-    "operations.broker.errors:BrokerUnavailable": ["broker.interface"],
-    "sekali.database:DatabaseUnavailable": ["database"],
-    "operations.celery.caller.non_transactional:NeedsCallersTransaction": [
-        "celery.caller.separate"
-    ],
-    "operations.celery.calls.own_connection:NoFreeConnection": ["celery.tasks.own_connection"],
-    "operations.dead_letters.skip_reasons:CannotReplay": ["dead_letters.obstacles"],
-    "operations.bulk_actions.interventions:NotPossible": [
-        "dead_letters.interventions",
-        "selection.interventions",
-    ],
-    "operations.bulk_actions.filter_fields:InvalidFilter": [
-        "dead_letters.letter_filter",
-        "selection.filter_fields",
-    ],
-    **{
-        f"operations.bulk_actions.runs:{name}": [
-            "dead_letters.replay_runs",
-            "selection.replay_runs",
-            "selection.runs",
-        ]
-        for name in ("KeyReused", "WrongState")
-    },
-}
+#: What a job can return or pass on, and the errors that can leave a step. Each entry has a module,
+#: its classes, and their earlier modules below ``operations``.
+MOVES = [
+    ("operations.calling.handles", "Handle Handles Progress", "handles python_api.handles"),
+    ("operations.calling.schedules", "Schedule", "schedules"),
+    ("operations.calling.broker.errors", "BrokerUnavailable", "broker.interface broker.errors"),
+    ("operations.formats.choices", "State LetterState Outcome Category", "choices"),
+    ("operations.definitions.encoding", "TooLarge", "kinds.encoding"),
+    ("operations.definitions.seals", "SecretGone", "kinds.seals"),
+    ("sekali.database", "DatabaseUnavailable", "database"),
+    ("operations.store.database", "RowLocked Aborted", "database"),
+    ("operations.store.database.deadline", "NoResponse", "database.deadline"),
+    ("operations.running.attempts.session", "SessionLost", "attempts.session"),
+    ("operations.running.attempts.release", "WorkerLost", "attempts.release"),
+    (
+        "operations.running.attempts.lease_waits",
+        "WaitsForHolder WaitsForServer",
+        "attempts.lease_waits",
+    ),
+    (
+        "operations.celery.caller.non_transactional",
+        "NeedsCallersTransaction",
+        "celery.caller.separate",
+    ),
+    ("operations.celery.calls.own_connection", "NoFreeConnection", "celery.tasks.own_connection"),
+    (
+        "operations.operators.dead_letters.skip_reasons",
+        "CannotReplay",
+        "dead_letters.obstacles dead_letters.skip_reasons",
+    ),
+    (
+        "operations.operators.bulk_actions.interventions",
+        "NotPossible",
+        "dead_letters.interventions selection.interventions bulk_actions.interventions",
+    ),
+    (
+        "operations.operators.bulk_actions.filter_fields",
+        "InvalidFilter",
+        "dead_letters.letter_filter selection.filter_fields bulk_actions.filter_fields",
+    ),
+    (
+        "operations.operators.bulk_actions.runs",
+        "KeyReused WrongState",
+        "dead_letters.replay_runs selection.replay_runs selection.runs bulk_actions.runs",
+    ),
+]
 PATHS = {
-    f"operations.{module}:{new.partition(':')[2]}": new
-    for new, modules in MOVES.items()
-    for module in modules
+    f"operations.{earlier}:{name}": f"{module}:{name}"
+    for module, names, modules in MOVES
+    for name in names.split()
+    for earlier in modules.split()
 }
-HANDLE = "operations.python_api.handles:Handle"
+HANDLE = "operations.calling.handles:Handle"
 #: The tags whose content begins with a class's path. A user's dictionary has no key with a ``$``.
-TAGS = {"$object", "$namedtuple", "$defaultdict"}
+TAGS = {"$object", "$namedtuple", "$defaultdict", "$enum"}
 
 #: The columns with typed JSON, and the rows in which they have it. Those of a Celery call hold
 #: whatever its serializer wrote.
@@ -70,6 +88,10 @@ UPDATE operations_attempt SET details = jsonb_set(details, '{{error,exception_cl
     %(paths)s::jsonb -> (details #>> '{{error,exception_class_path}}'))
 WHERE {IN_BATCH} AND %(paths)s::jsonb ? (details #>> '{{error,exception_class_path}}')
 """  # noqa: S608
+ENCRYPTED = f"""
+SELECT id, result FROM operations_step WHERE {IN_BATCH} AND strpos(result, %(member)s) > 0
+"""  # noqa: S608
+REWRITE = "UPDATE operations_step SET result = %s WHERE id = %s AND result = %s"
 
 
 def convert_value(value: Any) -> None:
@@ -115,12 +137,30 @@ def convert_column(cursor: Any, table: str, column: str, rows: str, convert: Any
                 cursor.execute(update, [new, id, text])
 
 
+def convert_encrypted(cursor: Any) -> None:
+    """Convert the encrypted results of steps."""
+    for batch in batches(cursor, "operations_step"):
+        cursor.execute(ENCRYPTED, batch | {"member": f'"{step_secrets.ENCRYPTED}"'})
+        for id, text in cursor.fetchall():
+            if not step_secrets.is_encrypted(stored := json.loads(text)):
+                continue
+            try:
+                data = step_secrets.decrypted(stored)
+            except BadPayload:  # a worker with the same key can't read the result either
+                continue
+            before = json.dumps(data)
+            convert_value(data)
+            if (after := json.dumps(data)) != before:
+                cursor.execute(REWRITE, [step_secrets.encrypted(after), id, text])
+
+
 def replace_paths(apps: Any, schema_editor: Any) -> None:  # noqa: ARG001
     dotted = {old.replace(":", "."): new.replace(":", ".") for old, new in PATHS.items()}
     with schema_editor.connection.cursor() as cursor:
         for table, column, rows in COLUMNS:
             convert_column(cursor, table, column, rows, convert_value)
         convert_column(cursor, "operations_step", "result", "type = 'error'", convert_error)
+        convert_encrypted(cursor)
         for batch in batches(cursor, "operations_attempt"):
             cursor.execute(TASK_ERRORS, batch | {"paths": json.dumps(dotted)})
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from django.db import migrations
 
-from operations.kinds import step_secrets
+from operations.definitions import step_secrets
 from sekali.migration import PostgresMigration
 
 batching = import_module("operations.migrations.0095_one_kind_per_task")

@@ -4,7 +4,7 @@ from typing import ClassVar
 
 from django.db import models
 
-from operations.choices import INTERRUPTED, Outcome
+from operations.formats.choices import INTERRUPTED, Outcome
 from operations.models.operation import Operation
 from sekali import hidden_text
 from sekali.pinned_model import PinnedModel

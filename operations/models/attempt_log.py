@@ -7,7 +7,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class AttemptLog(PinnedModel):
-    """The log records of one attempt. ``operations.attempts.stored_log`` writes these rows."""
+    """The log records of one attempt. ``running.attempts.stored_log`` writes these rows."""
 
     id = models.BigAutoField(primary_key=True)
     operation = models.ForeignKey(

@@ -1,6 +1,6 @@
 """Bookmarks, which let index scans skip calls that have ended while vacuum is held back.
 
-A trigger writes them; see ``operations.states.bookmarks``.
+A trigger writes them; see ``operations.store.bookmarks``.
 """
 
 from django.db import models

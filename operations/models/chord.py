@@ -1,4 +1,4 @@
-"""The progress of Celery's chords. Only ``operations.states.chords`` writes these rows.
+"""The progress of Celery's chords. Only ``operations.store.ending.chords`` writes these rows.
 
 A *part* is one call in a chord's header. The *body* is called once all parts have succeeded.
 """

@@ -6,7 +6,7 @@ from django.conf import settings
 from django.db import models
 from django.db.models import Q
 
-from operations.choices import UNSETTLED, Category, LetterState, LinksSent
+from operations.formats.choices import UNSETTLED, Category, LetterState, LinksSent
 from operations.models.operation import Operation
 from sekali.pinned_model import PinnedModel
 

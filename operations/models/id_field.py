@@ -4,7 +4,7 @@ from typing import Any
 
 from django.db import models
 
-from sekali import task_ids
+from operations.formats import task_ids
 
 
 class OperationIdField(models.UUIDField):  # type: ignore[type-arg]

@@ -6,15 +6,15 @@ from django.db import models
 from django.db.models import Q
 from django.db.models.functions import Now
 
+from operations.formats.celery_kinds import QUEUE_CONTROL
 from operations.models.array_field import ArrayField
-from sekali.celery_kinds import QUEUE_CONTROL
 from sekali.pinned_model import PinnedModel
 
 
 class KindControl(PinnedModel):
     """What operators and load shedding have set for a task, an operation or a queue.
 
-    Without a row, nothing is set. ``operations.controls`` writes these rows. The fields from
+    Without a row, nothing is set. ``store.controls`` writes these rows. The fields from
     ``tokens`` on are the dispatcher's.
     """
 

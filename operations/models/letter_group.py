@@ -12,7 +12,7 @@ from sekali.pinned_model import PinnedModel
 class LetterGroup(PinnedModel):
     """All dead letters with one signature, and the person who looks after them.
 
-    ``operations.dead_letters.groups`` writes these rows.
+    ``operations.operators.dead_letters.groups`` writes these rows.
     """
 
     signature = models.CharField(max_length=64, primary_key=True)

@@ -12,7 +12,7 @@ from sekali.pinned_model import PinnedModel
 class OwnerQuota(PinnedModel):
     """One user's limits on the calls of a task or operation, which override the settings.
 
-    ``operations.controls.quotas`` reads the limits and writes the counts.
+    ``operations.store.controls.quotas`` reads the limits and writes the counts.
     """
 
     owner = models.ForeignKey(

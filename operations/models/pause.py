@@ -11,7 +11,7 @@ class Pause(PinnedModel):
 
     The row stays until the pause has ended and its resume rate is no longer needed.
 
-    ``operations.controls.pause_set`` combines these rows into the ``KindControl`` rows, which
+    ``operations.store.controls.pause_set`` combines these rows into the ``KindControl`` rows, which
     workers check when they claim a call.
     """
 

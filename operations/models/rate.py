@@ -1,4 +1,4 @@
-"""The state of rate limits. ``operations.states`` writes these tables."""
+"""The state of rate limits. ``operations.store`` writes these tables."""
 
 from typing import ClassVar
 

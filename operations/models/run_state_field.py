@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import models
 from django.db.models import lookups
 
-from operations.choices import BulkAction
+from operations.formats.choices import BulkAction
 
 if TYPE_CHECKING:
     _Text = models.CharField[str, str]

@@ -6,7 +6,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class Schedule(PinnedModel):
-    """The state of a schedule that code declares. ``operations.schedules`` writes these rows."""
+    """The state of a schedule that code declares. ``calling.schedules`` writes these rows."""
 
     name = models.CharField(max_length=100, primary_key=True)
     definition = models.TextField(help_text="The cron expression or the interval.")

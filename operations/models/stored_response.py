@@ -21,7 +21,7 @@ RECEIVED_PAGE = b"<!DOCTYPE html><title>Received</title><h1>Your form has been r
 
 
 class StoredResponse(PinnedModel):
-    """A request's key and its response. ``operations.idempotency.responses`` writes these rows.
+    """A request's key and its response. ``http.idempotency.responses`` writes these rows.
 
     A key is known as long as its row exists: ``expires_at`` only tells when the row may be pruned.
     """
@@ -34,7 +34,7 @@ class StoredResponse(PinnedModel):
     fingerprint = models.TextField(help_text="SHA-256 of the method, the URL and the content.")
     status = models.SmallIntegerField(null=True, help_text="Empty until the view has ended.")
     #: A row without ``encrypted`` may have its response in plain text in ``headers`` and ``body``.
-    #: :mod:`operations.kinds.encrypted_responses` has the format of the other rows.
+    #: :mod:`operations.definitions.encrypted_responses` has the format of the other rows.
     headers = models.JSONField(null=True)
     body = models.BinaryField(null=True, help_text="Empty if the response cannot be repeated.")
     calls = ArrayField(models.UUIDField(), null=True, help_text="The operations of the request.")

@@ -11,7 +11,7 @@ from sekali.pinned_model import PinnedModel
 class StoredSchedule(PinnedModel):
     """A schedule made at run time, with its arguments.
 
-    ``operations.schedules`` writes these rows.
+    ``operations.calling.schedules`` writes these rows.
 
     They are kept apart from ``Schedule``, because every dispatcher reads that whole table, and
     deletes the rows that no code declares.

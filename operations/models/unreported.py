@@ -1,4 +1,4 @@
-"""Successes not yet reported to Celery. Only ``operations.states`` writes these rows."""
+"""Successes not yet reported to Celery. Only ``operations.store`` writes these rows."""
 
 from typing import ClassVar
 

@@ -21,13 +21,13 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import Context, ContextVar, copy_context
 from uuid import UUID
 
+from operations.formats import celery_kinds
+from operations.formats.task_ids import task_id_of
 from operations.observability import tracebacks, traces
 from operations.observability.redaction import redact, redact_value
 from operations.observability.stored_text import TEXT_LIMIT
-from sekali import celery_kinds
 from sekali.one_line import one_line, quoted
 from sekali.reporting import GuardedLogger, completers
-from sekali.task_ids import task_id_of
 
 _context: ContextVar[dict[str, object]] = ContextVar("sekali_log_context", default={})  # noqa: B039
 

@@ -9,7 +9,7 @@ from django.utils.html import format_html
 from sekali import lazy
 
 register = template.Library()
-_new_key = lazy.function("operations.idempotency.form_tokens:new_key")
+_new_key = lazy.function("operations.http.idempotency.form_tokens:new_key")
 
 
 @register.simple_tag(takes_context=True)

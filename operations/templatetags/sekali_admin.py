@@ -10,8 +10,8 @@ from datetime import datetime
 from django import template
 from django.utils.html import format_html
 
-from operations.controls.kind_names import label
 from operations.observability.durations import duration, local_text
+from operations.store.controls.kind_names import label
 
 register = template.Library()
 register.filter("kind_label", label)

@@ -4,7 +4,7 @@ import uuid
 from collections.abc import Iterable
 from datetime import datetime
 
-from operations.choices import State
+from operations.formats.choices import State
 from operations.models import Operation, Step
 from purchases import gateway, states
 from purchases.drifts import Counts, report, report_failed_refund, report_not_refunded

@@ -9,7 +9,7 @@ from typing import Any
 
 from rest_framework import serializers
 
-from operations.states.steps import signal
+from operations.store.running.steps import signal
 from purchases.drifts import Counts, new_counts
 from purchases.gateway_dependency import retrieve_charge
 from purchases.models import Purchase, PurchaseState

@@ -11,15 +11,15 @@ from typing import Any
 from rest_framework import serializers
 
 from operations import Claim, operation, submit
-from operations.choices import OPEN, State
-from operations.dead_letters.system_user import system_user
+from operations.formats.choices import OPEN, State
 from operations.models import Operation
-from operations.states.acceptance import Accepted
+from operations.observability.crashpoints import crash_point
+from operations.operators.dead_letters.system_user import system_user
+from operations.store.accepting.acceptance import Accepted
 from purchases import states
 from purchases.compensation import undo_charge, undo_payment, when_decided
 from purchases.gateway_dependency import PAYMENTS
 from purchases.models import PurchaseState
-from sekali.crashpoints import crash_point
 
 REPAIR_KIND = "purchases.repair"
 

@@ -5,7 +5,7 @@ import uuid
 from datetime import datetime
 
 from operations import NotAccepting
-from operations.choices import OPEN, State
+from operations.formats.choices import OPEN, State
 from operations.models import Operation
 from purchases import states
 from purchases.drifts import Counts, report

@@ -30,8 +30,8 @@ def pytest_configure():
 
 def _purge_and_cancel(control, connection=None):
     """Celery's tests purge the queue to be rid of calls, which would come back in a later test."""
+    from operations.calling.handles import Handle
     from operations.celery.calls.publishing import Ticket
-    from operations.python_api.handles import Handle
 
     with control.app.connection_or_acquire(connection) as broker, broker.channel() as channel:
         purged = [

@@ -10,9 +10,9 @@ from locks import Lease
 from operations.models import AuditEntry
 from tests.lab.accepting import accept, backlog
 from tests.lab.processes import Stack
-from tests.operations.dead_letters.dead import dead_letter
-from tests.operations.dead_letters.runs import start
-from tests.operations.requests.rows import failed
+from tests.operations.operators.dead_letters.dead import dead_letter
+from tests.operations.operators.dead_letters.runs import start
+from tests.operations.operators.requests.rows import failed
 
 pytestmark = pytest.mark.release
 

@@ -11,7 +11,7 @@ from inventory.models import Product
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import new_client
-from tests.operations.dead_letters.dead import dead_letter
+from tests.operations.operators.dead_letters.dead import dead_letter
 
 pytestmark = pytest.mark.release
 

@@ -8,7 +8,7 @@ from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.test import Client
 
-from tests.operations.dead_letters.dead import dead_letter
+from tests.operations.operators.dead_letters.dead import dead_letter
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "broker", "cache_server")]
 

@@ -14,8 +14,8 @@ from django.db.migrations.state import ProjectState
 from psycopg import errors
 from psycopg.rows import dict_row
 
-from operations.diagnostics.doctor import servers, work
 from operations.models import AuditEntry
+from operations.operators.diagnostics.doctor import servers, work
 from sekali.migration import PostgresMigration
 from tests.lab.services import PostgresServer
 

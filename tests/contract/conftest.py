@@ -4,7 +4,7 @@ from operations.celery import make_durable
 from tests.contract.jobs import Operations, Tasks, act_as_child
 from tests.contract.project import RedeployableProject
 from tests.contract.site import SubmitViewSite
-from tests.operations.celery_tasks.conftest import _own_applications, durable_app  # noqa: F401
+from tests.operations.celery.tasks.conftest import _own_applications, durable_app  # noqa: F401
 
 
 @pytest.fixture

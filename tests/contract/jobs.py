@@ -7,13 +7,14 @@ from django.db.models import F
 from django.db.models.functions import Now
 
 from operations import operation
-from operations.attempts import executor
 from operations.celery.calls import own_connection
 from operations.celery.calls.publishing import Ticket
 from operations.celery.child import claiming
 from operations.celery.tasks import declaration
 from operations.models import Operation
-from operations.states import expiry, simulation
+from operations.running.attempts import executor
+from operations.store import simulation
+from operations.store.waiting import expiry
 from tests.lab.waiting import PATIENCE
 
 HOUR = timedelta(hours=1)

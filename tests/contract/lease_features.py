@@ -3,7 +3,7 @@
 import pytest
 
 from locks.leases.held_leases import held_leases
-from operations.attempts import fence
+from operations.running.attempts import fence
 
 HELD = "A call waits while its `@leased` is held"
 RESOURCE = "`resource` and `concurrency`"

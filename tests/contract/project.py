@@ -8,9 +8,9 @@ from locks import leased
 from operations.celery.calls.message import OWN
 from operations.celery.child import claiming
 from operations.celery.tasks import declaration
-from operations.dispatch.dispatcher import Dispatcher
 from operations.models import Operation
-from operations.states import rates
+from operations.running.dispatch.dispatcher import Dispatcher
+from operations.store.claiming import rates
 from tests.contract.option_rows import LEASED
 from tests.lab.waiting import wait_until
 

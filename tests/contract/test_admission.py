@@ -9,9 +9,9 @@ from django.db.models.functions import Now
 
 from locks import Lease, LeaseHeld, leased
 from operations import Dependency, DependencyError, NotReady, testing
-from operations.attempts.lease_waits import WaitsForHolder
 from operations.dependencies import BreakerPolicy, RetryBudget, bulkhead, dependency, hanging
 from operations.models import Attempt, DeadLetter, Operation
+from operations.running.attempts.lease_waits import WaitsForHolder
 from tests.contract import feature
 from tests.contract.job_declarations import retrying
 from tests.lab.closed_port import CLOSED_PORT

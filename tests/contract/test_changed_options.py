@@ -2,11 +2,11 @@
 
 import pytest
 
-from operations.controls.audit import Author
-from operations.dead_letters import payload_edit, review
+from operations.definitions.hidden import Filter
 from operations.errors import KeyReused
-from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, Operation
+from operations.operators.dead_letters import payload_edit, review
+from operations.store.controls.audit import Author
 from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter
 

@@ -7,8 +7,10 @@ from django.db.models import F
 from django.utils import timezone
 
 from locks import Lease, leased
-from operations.attempts import lease_waits
-from operations.states import claims, rescue, simulation
+from operations.running.attempts import lease_waits
+from operations.store import simulation
+from operations.store.claiming import claims
+from operations.store.ending import rescue
 from tests.contract import feature
 from tests.contract.job_declarations import both
 from tests.contract.jobs import HOUR, change, fresh, is_waiting

@@ -10,7 +10,7 @@ from django.db.models.functions import Now
 
 from operations import Dependency, testing
 from operations.models import HeldValue, Operation
-from operations.states import rates
+from operations.store.claiming import rates
 from tests.contract import feature
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.limited_service import LimitedService, pass_time, service

@@ -20,8 +20,8 @@ from rest_framework.response import Response
 from rest_framework.throttling import UserRateThrottle
 
 from operations.api import SubmitView, waiting
+from operations.definitions import seals
 from operations.http import request_counts
-from operations.kinds import seals
 from operations.models import IdempotencyRecord, KindControl, Operation
 from tests.contract import feature
 from tests.contract.jobs import Operations, Tasks

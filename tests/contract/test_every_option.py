@@ -16,9 +16,9 @@ from django.test import Client
 from django.urls import path
 
 from operations.celery.tasks.declaration import OPTIONS
-from operations.controls.audit import Author
-from operations.dead_letters import payload_edit, review
 from operations.models import DeadLetter, Operation
+from operations.operators.dead_letters import payload_edit, review
+from operations.store.controls.audit import Author
 from tests.contract.option_rows import LEASED, call_options, task_options
 from tests.lab.waiting import PATIENCE
 

@@ -10,13 +10,15 @@ from django.db.models.functions import Now
 
 from locks import LeaseHeld, LeaseLost
 from operations import Dependency, DependencyError, NotReady, Refused, testing
-from operations.bulk_actions.run_again import run_again
-from operations.controls.audit import Author
 from operations.dependencies import bulkhead, dependency
-from operations.diagnostics.figures import history
 from operations.errors import BadPayload, UnusableAnswer
 from operations.models import DeadLetter, Operation
-from operations.states import claims, rescue, simulation
+from operations.operators.bulk_actions.run_again import run_again
+from operations.operators.diagnostics.figures import history
+from operations.store import simulation
+from operations.store.claiming import claims
+from operations.store.controls.audit import Author
+from operations.store.ending import rescue
 from tests.contract import feature
 from tests.contract.job_declarations import courier, open_breaker, retrying
 from tests.contract.jobs import fresh

@@ -1,11 +1,11 @@
 """What keeps one tenant's backlog from delaying another tenant."""
 
-from operations.kinds import registry
-from operations.states import claims
-from operations.states.candidates import Candidates
-from sekali.stored_call import StoredCall
+from operations.definitions import registry
+from operations.formats.stored_call import StoredCall
+from operations.store.claiming import claims
+from operations.store.claiming.candidates import Candidates
 from tests.contract import feature
-from tests.operations.states.steps import pull
+from tests.operations.store.steps import pull
 
 
 def export(tenant: str):

@@ -13,8 +13,9 @@ from inventory.caches import INVENTORY
 from locks import Lease, leased
 from locks.models import InvalidationRecord
 from operations import Cancelled, NotReady, Refused
-from operations.attempts import complete_rescue, unseen_commits
-from operations.states import claims, rescue, settlement
+from operations.running.attempts import complete_rescue, unseen_commits
+from operations.store.claiming import claims
+from operations.store.ending import rescue, settlement
 from tests.contract import feature
 from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter

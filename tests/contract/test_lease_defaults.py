@@ -15,7 +15,7 @@ from locks.leases.backends.interface import Refused
 from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import Handle, current_claim
 from operations.models import Operation
-from operations.states import rescue
+from operations.store.ending import rescue
 from tests.contract import feature
 from tests.contract.job_declarations import STEPS
 from tests.contract.jobs import fresh, is_waiting
@@ -23,8 +23,8 @@ from tests.contract.lease_features import COVERS, HELD, WAITS, before_commit, he
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE
 from tests.locks.leases.holding import block, take_away, unavailable, without_until_commit
-from tests.operations.attempts.conftest import as_worker  # noqa: F401
-from tests.operations.idempotent.site import closing
+from tests.operations.http.idempotency.site import closing
+from tests.operations.running.attempts.conftest import as_worker  # noqa: F401
 
 __all__ = ["before_commit"]
 

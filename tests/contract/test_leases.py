@@ -8,7 +8,7 @@ from django.db import transaction
 from locks import Lease, LeaseHeld, LeaseLost, leased, release
 from locks.leases.held_leases import held_leases
 from operations import current_claim
-from operations.states import cancellation, rescue
+from operations.store.ending import cancellation, rescue
 from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.contract.lease_features import COVERS, WAITS, before_commit, held

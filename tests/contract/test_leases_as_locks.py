@@ -12,10 +12,13 @@ from locks import Lease, LeaseHeld, LeaseLost, leased
 from locks.leases.backends.interface import Deadlock
 from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import current_claim
-from operations.attempts.heartbeat import Heartbeat
-from operations.controls.interrupted_calls import DESPITE_LOST_LEASE, marks_of
 from operations.models import Operation
-from operations.states import claims, dead_letters, debounced_order, rescue
+from operations.running.attempts.heartbeat import Heartbeat
+from operations.store.accepting import debounced_order
+from operations.store.claiming import claims
+from operations.store.controls.interrupted_calls import DESPITE_LOST_LEASE, marks_of
+from operations.store.ended import dead_letters
+from operations.store.ending import rescue
 from tests.contract import feature
 from tests.contract.job_declarations import STEPS, both
 from tests.contract.jobs import fresh, is_waiting
@@ -26,7 +29,7 @@ from tests.locks.leases.conftest import pass_time
 from tests.locks.leases.holding import take, take_away, together
 from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.idempotent.site import elsewhere
+from tests.operations.http.idempotency.site import elsewhere
 
 pytestmark = pytest.mark.slow
 

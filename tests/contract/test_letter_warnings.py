@@ -12,10 +12,10 @@ from django.db import connection
 
 from locks import Lease, LeaseLost, leased
 from operations import Refused, current_claim
-from operations.attempts import complete_rescue
-from operations.bulk_actions.progress import advance_runs
-from operations.dead_letters import finished
-from operations.states import rescue
+from operations.operators.bulk_actions.progress import advance_runs
+from operations.operators.dead_letters import finished
+from operations.running.attempts import complete_rescue
+from operations.store.ending import rescue
 from tests.contract import feature
 from tests.contract.jobs import change, hold
 from tests.operations.admin.call_pages import LIST

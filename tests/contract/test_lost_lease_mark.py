@@ -3,12 +3,12 @@
 import pytest
 
 from locks import LeaseLost, leased
-from operations.controls.interrupted_calls import LOST_LEASE
-from operations.dead_letters import finished
+from operations.operators.dead_letters import finished
+from operations.store.controls.interrupted_calls import LOST_LEASE
 from tests.contract import feature
 from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.dead_letters.pages import read
+from tests.operations.operators.dead_letters.pages import read
 
 pytestmark = pytest.mark.slow
 

@@ -31,8 +31,8 @@ from tests.contract.lease_features import COVERS
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.leases.holding import without_until_commit
-from tests.operations.idempotent.browser import MIDDLEWARE, NAVIGATION, Browser, page
-from tests.operations.idempotent.site import IdempotentSite, closing
+from tests.operations.http.idempotency.browser import MIDDLEWARE, NAVIGATION, Browser, page
+from tests.operations.http.idempotency.site import IdempotentSite, closing
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("jobs", ["task"], indirect=True)]
 NAME = "counter:{pk}"

@@ -10,7 +10,7 @@ from django.db import connection
 import locks
 from locks import Lease, leased
 from operations import BadPayload, Handle, open_calls
-from operations.kinds.hidden import Filter
+from operations.definitions.hidden import Filter
 from tests.contract import feature
 from tests.lab.query_plans import explained
 

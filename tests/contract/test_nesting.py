@@ -5,8 +5,8 @@ import json
 import pytest
 from kombu.exceptions import EncodeError
 
+from operations.formats import nesting
 from operations.models import Operation
-from sekali import nesting
 from tests.contract import feature
 
 pytestmark = pytest.mark.slow

@@ -12,10 +12,10 @@ from django.db import connection
 from django.db.models import F
 
 from operations.celery.dispatcher import retention
-from operations.controls import pause_set
-from operations.housekeeping import prune
-from operations.kinds.hidden import Filter
+from operations.definitions.hidden import Filter
 from operations.models import DeadLetter, IdempotencyRecord, Operation
+from operations.running.housekeeping import prune
+from operations.store.controls import pause_set
 from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.lab.scripted.caches import COUNTER

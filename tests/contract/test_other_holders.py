@@ -12,8 +12,8 @@ from locks.leases.backends.valkey import keys
 from locks.leases.backends.valkey.backend import ValkeyBackend
 from locks.leases.lease_state import LeaseState
 from locks.models import LeaseRow
-from operations.attempts.heartbeat import Heartbeat
-from operations.controls.interrupted_calls import DESPITE_LOST_LEASE, marks_of
+from operations.running.attempts.heartbeat import Heartbeat
+from operations.store.controls.interrupted_calls import DESPITE_LOST_LEASE, marks_of
 from tests.contract import feature
 from tests.contract.job_declarations import both
 from tests.contract.lease_features import COVERS, held
@@ -21,7 +21,7 @@ from tests.lab.waiting import wait_until
 from tests.locks.conftest import spare
 from tests.locks.leases.conftest import pass_time, proxy
 from tests.locks.leases.holding import take_away, unavailable
-from tests.operations.idempotent.site import elsewhere
+from tests.operations.http.idempotency.site import elsewhere
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from locks import Lease, LeaseHeld, leased
 from locks.leases.held_leases import held_leases
 from operations import current_claim
 from operations.models import Operation
-from operations.states import task_payloads
+from operations.store.running import task_payloads
 from tests.contract import feature
 from tests.contract.lease_features import RESOURCE, SKIP
 from tests.lab.scripted.models import Counter

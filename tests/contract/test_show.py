@@ -7,13 +7,13 @@ import re
 import pytest
 
 from operations import Refused, current_claim
-from operations.attempts import stored_log
 from operations.models import DeadLetter
-from operations.states import dead_letters
+from operations.running.attempts import stored_log
+from operations.store.ended import dead_letters
 from tests.contract import feature
 from tests.contract.job_declarations import create, with_steps
 from tests.lab.commands import sekali
-from tests.operations.requests.rows import stored
+from tests.operations.operators.requests.rows import stored
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,9 @@ from locks import Lease
 from operations import Handle, NotReady, Refused
 from operations.celery.dispatcher import endings
 from operations.models import DeadLetter, Operation
-from operations.states import claims, dead_letters, rescue, taking_back
+from operations.store.claiming import claims
+from operations.store.ended import dead_letters
+from operations.store.ending import rescue, taking_back
 from tests.contract import feature
 from tests.contract.jobs import Tasks, act_as_child
 from tests.contract.test_letter_warnings import DEAD, lose_claim

@@ -6,14 +6,14 @@ import pytest
 from django.utils.html import strip_tags
 
 from operations import Refused
-from operations.controls import kind_controls
 from operations.models import DeadLetter, ReplayRun
+from operations.store.controls import kind_controls
 from tests.contract import feature
 from tests.lab.accepting import operator
 from tests.operations.admin.call_pages import hidden_fields
 from tests.operations.admin.conftest import chief
-from tests.operations.dead_letters.dead import advance
-from tests.operations.dead_letters.pages import CARE, LETTERS, RUNS, read
+from tests.operations.operators.dead_letters.dead import advance
+from tests.operations.operators.dead_letters.pages import CARE, LETTERS, RUNS, read
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ from django.urls import reverse
 from locks import Lease, leased
 from operations import NotReady, current_claim
 from operations.models import DeadLetter
-from operations.states import dead_letters
+from operations.store.ended import dead_letters
 from tests.contract import feature
 from tests.contract.lease_features import SKIP
 

@@ -9,11 +9,11 @@ import pytest
 from pydantic import BaseModel, SecretStr
 
 from operations import NotReady, current_claim
-from operations.housekeeping import personal_data, text_search
-from operations.housekeeping.personal_text import PersonalText
-from operations.kinds import encoding, step_secrets
-from operations.kinds.records import UnknownField
+from operations.definitions import encoding, step_secrets
+from operations.definitions.records import UnknownField
 from operations.models import DeadLetter, Step
+from operations.operators.erasure import personal_data, text_search
+from operations.operators.erasure.personal_text import PersonalText
 from operations.testing import drain
 from tests.contract import feature
 from tests.contract.job_declarations import with_steps

@@ -7,9 +7,10 @@ from celery.exceptions import SoftTimeLimitExceeded
 from django.core.exceptions import ImproperlyConfigured
 
 from operations import Handle, NotReady, current_claim
-from operations.kinds import registry
+from operations.definitions import registry
 from operations.models import DeadLetter
-from operations.states import dead_letters, rescue
+from operations.store.ended import dead_letters
+from operations.store.ending import rescue
 from operations.testing import drain
 from tests.contract import feature
 from tests.contract.job_declarations import create, with_steps

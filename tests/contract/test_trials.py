@@ -7,12 +7,12 @@ from django.db import connection, transaction
 from django.db.models.functions import Now
 
 from operations import Dependency, DependencyError
-from operations.broker import get_broker
+from operations.calling.broker import get_broker
 from operations.dependencies import BreakerPolicy, dependency
-from operations.dispatch import trials
-from operations.dispatch.dispatcher import Dispatcher
 from operations.models import KindControl, Operation
-from operations.states import outbox
+from operations.running.dispatch import trials
+from operations.running.dispatch.dispatcher import Dispatcher
+from operations.store.waiting import outbox
 from tests.contract import feature
 from tests.contract.job_declarations import open_breaker, retrying
 

@@ -4,16 +4,16 @@ import pytest
 from django.db.models.functions import Now
 
 from operations.admin import task_health
-from operations.bulk_actions.call_filter import CallFilter
-from operations.controls import kind_controls
-from operations.kinds import registry
+from operations.definitions import registry
 from operations.models import AttemptTotal, Operation
+from operations.operators.bulk_actions.call_filter import CallFilter
+from operations.store.controls import kind_controls
 from tests.contract import feature
 from tests.contract.jobs import HOUR, change
 from tests.lab.accepting import operator
 from tests.lab.nodes import add_worker_for
 from tests.operations.admin.conftest import chief
-from tests.operations.dead_letters.pages import read
+from tests.operations.operators.dead_letters.pages import read
 
 pytestmark = pytest.mark.slow
 

@@ -21,28 +21,29 @@ from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import DependencyError, NotReady
 from operations.admin import call_states
 from operations.admin.overview import RUNBOOK
-from operations.attempts.release import call_prefix
-from operations.bulk_actions import run_preview
-from operations.bulk_actions.call_filter import CallFilter, Limits
-from operations.controls import backlog
-from operations.controls.operation_conditions import STATES
-from operations.database import fetch_one
+from operations.definitions import registry
 from operations.dependencies import Dependency
-from operations.diagnostics.doctor import examine, fleet
-from operations.diagnostics.exporter import operation_metrics
-from operations.diagnostics.figures import queues, waiting
-from operations.diagnostics.notifications import rounds
-from operations.kinds import registry
 from operations.models import KindControl, Operation
 from operations.observability import metrics
-from operations.states import outbox, unknown_kinds, wait_reasons
-from operations.states.wait_reasons import LABELS, REASONS
+from operations.operators.bulk_actions import run_preview
+from operations.operators.bulk_actions.call_filter import CallFilter, Limits
+from operations.operators.diagnostics.doctor import examine, fleet
+from operations.operators.diagnostics.exporter import operation_metrics
+from operations.operators.diagnostics.figures import queues, waiting
+from operations.operators.diagnostics.notifications import rounds
+from operations.running.attempts.release import call_prefix
+from operations.store.controls import backlog
+from operations.store.controls.operation_conditions import STATES
+from operations.store.database import fetch_one
+from operations.store.ending import wait_reasons
+from operations.store.ending.wait_reasons import LABELS, REASONS
+from operations.store.waiting import outbox, unknown_kinds
 from tests.contract import feature
 from tests.contract.jobs import HOUR, change, fresh, hold
 from tests.lab.data_migrations import convert
 from tests.lab.limited_service import service
 from tests.locks.leases.holding import unavailable
-from tests.operations.erasure.erasing import ERIN, erase, tables_with
+from tests.operations.operators.erasure.erasing import ERIN, erase, tables_with
 
 __all__ = ["service"]
 

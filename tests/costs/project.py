@@ -25,9 +25,9 @@ from rest_framework.response import Response
 from locks import leased
 from locks.cache import CacheEntry
 from operations.api import SubmitView, idempotent
-from operations.attempts import heartbeat
 from operations.celery import make_durable
 from operations.observability import process_counts
+from operations.running.attempts import heartbeat
 
 app = Celery("costs", broker=os.environ["REDIS_URL"], task_acks_late=True)
 make_durable(app)

@@ -9,19 +9,19 @@ from contextlib import ExitStack, closing
 import pytest
 
 from operations import operation, testing
-from operations.broker import get_broker
-from operations.database import agenda, execute, finds
-from operations.database.dedicated import new_connection
-from operations.database.swapping import as_default
-from operations.dispatch import duties
-from operations.dispatch.dispatcher import Dispatcher
-from operations.dispatch.presence import Presence
-from operations.kinds import registry
+from operations.calling.broker import get_broker
+from operations.definitions import registry
 from operations.models import DeadLetter
+from operations.running.dispatch import duties
+from operations.running.dispatch.dispatcher import Dispatcher
+from operations.running.dispatch.presence import Presence
+from operations.store.database import agenda, execute, finds
+from operations.store.database.dedicated import new_connection
+from operations.store.database.swapping import as_default
 from tests.costs.meter import Meter
 from tests.lab.rounds import rounds_of, run_rounds
-from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.conftest import _own_applications, durable_app
+from tests.operations.celery.tasks import declare
+from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 
 __all__ = ["_own_applications", "durable_app"]
 

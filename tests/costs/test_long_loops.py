@@ -12,8 +12,8 @@ from django.test.utils import CaptureQueriesContext
 
 from locks.transactions import commit_hooks
 from operations.celery.caller import after_commit, groups, packing
-from tests.operations.celery_tasks.callers import app, echo
-from tests.operations.celery_tasks.conftest import _own_applications, durable_app
+from tests.operations.celery.tasks.callers import app, echo
+from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from deploy.local import TREE
-from operations.diagnostics.doctor.examination import CHECKS
+from operations.operators.diagnostics.doctor.examination import CHECKS
 from tests.lab import promql
 
 RULES = TREE / "deploy" / "prometheus" / "rules.yml"

@@ -8,7 +8,7 @@ from django.contrib.auth.models import Group, User
 from django.db import connection
 
 from operations import operation
-from operations.kinds import registry
+from operations.definitions import registry
 from operations.models import Operation
 from tests.lab import waiting
 from tests.lab.accepting import accept

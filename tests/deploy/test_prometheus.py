@@ -18,7 +18,7 @@ from tests.lab.processes import Stack, answers
 from tests.lab.waiting import wait_until
 from tests.lab.without_tls import WITHOUT_TLS
 from tests.operations.api.client import new_client
-from tests.operations.exporter.scrape import submit_one_of_each
+from tests.operations.operators.exporter.scrape import submit_one_of_each
 
 pytestmark = pytest.mark.slow
 

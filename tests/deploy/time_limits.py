@@ -1,6 +1,6 @@
 """How long a stopping ``celery worker`` of the shop may wait for its running calls."""
 
-from operations.kinds import registry
+from operations.definitions import registry
 from sekali.conf import Conf
 
 

@@ -20,7 +20,7 @@ CALLS = (
 )
 RUNS = [("shop", "at once"), ("shop", "delayed"), ("shop", "retried")]
 SOURCES = (
-    "from operations.diagnostics.exporter.collector import SekaliCollector",
+    "from operations.operators.diagnostics.exporter.collector import SekaliCollector",
     "(up,) = (each for each in SekaliCollector().collect() if each.name.endswith('source_up'))",
     "print(*(f'{each.labels[\"source\"]}={each.value:g}' for each in up.samples))",
 )

@@ -12,8 +12,8 @@ from operations import testing
 from operations.models import Operation
 from operations.observability import setting_secrets
 from tests.docs.pages import read
-from tests.operations.celery_tasks import declare
-from tests.operations.celery_tasks.conftest import _own_applications, durable_app
+from tests.operations.celery.tasks import declare
+from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 
 __all__ = ["_own_applications", "durable_app"]
 

@@ -7,7 +7,7 @@ import pytest
 
 from deploy.local import TREE
 from docs.site import reference
-from operations.kinds.timetable import Timetable, timetable_problems
+from operations.definitions.timetable import Timetable, timetable_problems
 from tests.docs.pages import blocks, read
 
 PACKAGES = ("config", "locks", "operations", "purchases", "sekali")

@@ -13,11 +13,11 @@ from django.db import connection
 
 from deploy.local import TREE
 from operations import operation, testing
-from operations.bulk_actions import runs
-from operations.bulk_actions.letter_filter import LetterFilter
-from operations.controls import audit
-from operations.dead_letters import groups
 from operations.models import Attempt, AuditEntry, DeadLetter
+from operations.operators.bulk_actions import runs
+from operations.operators.bulk_actions.letter_filter import LetterFilter
+from operations.operators.dead_letters import groups
+from operations.store.controls import audit
 from tests.lab.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow

@@ -12,13 +12,13 @@ from django.test import Client
 
 from deploy.local import TREE
 from locks import Lease
-from operations.bulk_actions import runs
+from operations.operators.bulk_actions import runs
 from tests.docs.runbook import PAGES, blocks, lines
 from tests.lab import promql
 from tests.lab.accepting import operator
 from tests.lab.processes import Stack
-from tests.operations.dead_letters.dead import dead_letter
-from tests.operations.dead_letters.runs import start
+from tests.operations.operators.dead_letters.dead import dead_letter
+from tests.operations.operators.dead_letters.runs import start
 
 #: These report problems by their exit status.
 REPORTS = ("doctor", "caches")

@@ -43,7 +43,10 @@ def test_the_first_files_import_only_documented_names():
 @pytest.mark.parametrize(
     ("code", "name"),
     [
-        ("from operations.database import persistently", "operations.database.persistently"),
+        (
+            "from operations.store.database import persistently",
+            "operations.store.database.persistently",
+        ),
         ("from locks import leased, leases", "locks.leases"),
         ("import os, sekali.conf", "sekali.conf"),
     ],

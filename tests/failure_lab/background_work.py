@@ -8,9 +8,9 @@ from itertools import count
 from django.db import Error, connection
 
 from operations import DatabaseUnavailable
-from operations.database import execute, fetch_all
-from operations.kinds import registry
-from operations.python_api.enqueueing import Enqueuer
+from operations.calling.enqueueing import Enqueuer
+from operations.definitions import registry
+from operations.store.database import execute, fetch_all
 
 TICK = "scripted.tick"
 BATCH = 20

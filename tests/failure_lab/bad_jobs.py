@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from django.db import Error, connection
 
 from operations import DatabaseUnavailable
-from operations.kinds import registry
-from operations.python_api.enqueueing import Enqueuer
+from operations.calling.enqueueing import Enqueuer
+from operations.definitions import registry
 from tests.lab.waiting import wait_until
 
 #: What the threads of each process share.

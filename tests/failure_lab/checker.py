@@ -18,9 +18,9 @@ from inventory.models import OwnedItem, Product
 from locks.cache.consistency_audit import audit
 from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
-from operations.choices import OPEN, Category
+from operations.formats.choices import OPEN, Category
 from operations.models import Attempt, DeadLetter, IdempotencyRecord, Operation
-from operations.states.rescue import SHARED
+from operations.store.ending.rescue import SHARED
 from purchases.models import Purchase, PurchaseState
 from tests.failure_lab.background_work import BATCH, TICK
 from tests.failure_lab.bad_jobs import CULPRIT

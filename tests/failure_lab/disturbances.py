@@ -16,17 +16,17 @@ from redis.exceptions import RedisError
 from inventory.caches import PRODUCT
 from inventory.models import Product
 from locks import LeaseUnavailable
-from operations.bulk_actions import runs
-from operations.bulk_actions.letter_filter import LetterFilter
-from operations.choices import RunAction
-from operations.controls import kind_controls
-from operations.database import persistently, was_idle_too_long
-from operations.housekeeping.prune import prune
+from operations.formats.choices import RunAction
+from operations.operators.bulk_actions import runs
+from operations.operators.bulk_actions.letter_filter import LetterFilter
+from operations.running.housekeeping.prune import prune
+from operations.store.controls import kind_controls
+from operations.store.database import persistently, was_idle_too_long
 from tests.lab.accepting import backlog, operator
 from tests.lab.proxy import Proxy
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.services import ValkeyServer
-from tests.operations.broker.bad_messages import KIND, QUEUE, Bad
+from tests.operations.calling.broker.bad_messages import KIND, QUEUE, Bad
 from tests.purchases.market import SKU
 from tests.sandbox.controls import SandboxControls
 

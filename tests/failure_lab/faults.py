@@ -13,10 +13,10 @@ from pathlib import Path
 from django.db import DatabaseError, connection
 from django.db.models import Max
 
-from operations.choices import State
+from operations.formats.choices import State
 from operations.models import Node, Operation
+from operations.observability.crashpoints import POINTS
 from sekali.conf import conf
-from sekali.crashpoints import POINTS
 from tests.failure_lab.bad_jobs import fill_the_pools
 from tests.lab.crash import Crash
 from tests.lab.launching.termination import kill

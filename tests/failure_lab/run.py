@@ -17,10 +17,10 @@ from django.test import override_settings
 
 from config.celery_defaults import VISIBILITY_TIMEOUT
 from locks.models import InvalidationRecord
-from operations import schedules
-from operations.choices import OPEN
-from operations.dead_letters import review
+from operations.calling import schedules
+from operations.formats.choices import OPEN
 from operations.models import Attempt, DeadLetter, Operation
+from operations.operators.dead_letters import review
 from tests.failure_lab import background_work, checker
 from tests.failure_lab.bad_jobs import CONNECTIONS, CULPRIT, BadJobs
 from tests.failure_lab.clients import Habits

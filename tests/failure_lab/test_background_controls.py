@@ -9,18 +9,19 @@ from unittest import mock
 import pytest
 from django.db import OperationalError
 
-from operations import operation, schedules, testing
-from operations.database import execute
-from operations.kinds import registry
+from operations import operation, testing
+from operations.calling import enqueueing, schedules
+from operations.calling.schedules import declared, ticks
+from operations.definitions import registry
 from operations.models import Operation, Schedule
-from operations.python_api import enqueueing
-from operations.schedules import declared, ticks
-from operations.states import acceptance, rescue
+from operations.store.accepting import acceptance
+from operations.store.database import execute
+from operations.store.ending import rescue
 from tests.failure_lab import background_work, checker
 from tests.failure_lab.background_work import TICK, BulkCaller
 from tests.failure_lab.bad_jobs import CULPRIT
 from tests.lab.accepting import accept
-from tests.operations.states.steps import claim
+from tests.operations.store.steps import claim
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 

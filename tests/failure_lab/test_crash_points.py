@@ -6,18 +6,18 @@ import pytest
 from django.db import transaction
 from django.utils import timezone
 
-from operations.bulk_actions import runs
-from operations.bulk_actions.letter_filter import LetterFilter
-from operations.choices import RunAction
+from operations.formats.choices import RunAction
 from operations.models import Operation
+from operations.observability.crashpoints import POINTS
+from operations.operators.bulk_actions import runs
+from operations.operators.bulk_actions.letter_filter import LetterFilter
 from purchases.reconciliation.repair_operation import submit_repair
-from sekali.crashpoints import POINTS
 from tests.lab.accepting import accept, backlog, operator, owner
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack
 from tests.operations.api.client import new_client
-from tests.operations.broker.bad_messages import KIND
-from tests.operations.dead_letters.dead import die
+from tests.operations.calling.broker.bad_messages import KIND
+from tests.operations.operators.dead_letters.dead import die
 from tests.purchases.market import KIND as PURCHASE
 from tests.purchases.market import Market
 from tests.sandbox.controls import SandboxControls

@@ -13,26 +13,27 @@ import pytest
 from django.db.models.functions import Now
 from pytest_django import Settings
 
-from operations import database
-from operations.attempts import complete_rescue, execute
-from operations.broker import get_broker
-from operations.bulk_actions import runs
-from operations.bulk_actions.letter_filter import LetterFilter
-from operations.choices import RunAction
-from operations.dispatch.dispatcher import Dispatcher
-from operations.kinds.compensation import COMPENSATION_SUFFIX
+from operations.calling.broker import get_broker
+from operations.calling.submission import submit
+from operations.definitions.compensation import COMPENSATION_SUFFIX
+from operations.formats.choices import RunAction
 from operations.models import Operation, ReplayRun, Step
-from operations.states import rescue, steps
-from operations.submission import submit
-from sekali import crashpoints
+from operations.observability import crashpoints
+from operations.operators.bulk_actions import runs
+from operations.operators.bulk_actions.letter_filter import LetterFilter
+from operations.running.attempts import complete_rescue, execute
+from operations.running.dispatch.dispatcher import Dispatcher
+from operations.store import database
+from operations.store.ending import rescue
+from operations.store.running import steps
 from tests.failure_lab import checker
 from tests.failure_lab.run import drain
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.crash import Crash
 from tests.lab.last_call import dies_before
 from tests.lab.processes import Stack
-from tests.operations.dead_letters.dead import KIND, dead_letter, die
-from tests.operations.states.steps import claim, expire
+from tests.operations.operators.dead_letters.dead import KIND, dead_letter, die
+from tests.operations.store.steps import claim, expire
 from tests.purchases.market import KIND as PURCHASE
 from tests.purchases.market import Market
 from tests.sandbox.controls import SandboxControls

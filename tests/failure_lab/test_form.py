@@ -17,7 +17,7 @@ import pytest
 
 from deploy.local.ports import HOST
 from inventory.models import Product, Review
-from operations.idempotency.second_click import PLACES
+from operations.http.idempotency.second_click import PLACES
 from operations.models import StoredResponse
 from tests.failure_lab.forms.gate import closed_gate
 from tests.failure_lab.seed import SEED

@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 
 from deploy.local.ports import HOST
 from inventory.models import Product, Review
-from operations.idempotency.second_click import PLACES
+from operations.http.idempotency.second_click import PLACES
 from operations.models import Operation, Requests
 from tests.failure_lab.forms.gate import closed_gate
 from tests.failure_lab.web_servers import add_server

@@ -10,25 +10,27 @@ from django.db.models import F
 from django.db.models.functions import Now
 
 from operations import Handle, testing
-from operations.attempts import execute
-from operations.attempts.executor import Executor
-from operations.attempts.session import Session
-from operations.broker import get_broker
-from operations.dispatch.dispatcher import Dispatcher
-from operations.kinds import registry
-from operations.kinds.timetable import Timetable
+from operations.calling.broker import get_broker
+from operations.calling.schedules import stored, ticks
+from operations.definitions import registry
+from operations.definitions.timetable import Timetable
 from operations.models import Operation, StoredSchedule
-from operations.schedules import stored, ticks
-from operations.states import acceptance, claims, expiry, next_up
-from operations.states.candidates import Candidates
-from operations.states.ending_types import Done
-from operations.states.shared_sql import IS_EXPIRED
+from operations.running.attempts import execute
+from operations.running.attempts.executor import Executor
+from operations.running.attempts.session import Session
+from operations.running.dispatch.dispatcher import Dispatcher
+from operations.store.accepting import acceptance
+from operations.store.claiming import claims, next_up
+from operations.store.claiming.candidates import Candidates
+from operations.store.ending.ending_types import Done
+from operations.store.shared_sql import IS_EXPIRED
+from operations.store.waiting import expiry
 from operations.testing import drain
 from tests.failure_lab import checker
 from tests.failure_lab.mixed import calm, invariants, kinds, witness
 from tests.failure_lab.mixed.kinds import call, of
 from tests.lab.waiting import wait_until
-from tests.operations.states.steps import claim, in_thread
+from tests.operations.store.steps import claim, in_thread
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
@@ -99,7 +101,7 @@ def test_an_item_that_fails_because_of_another_is_found(mixed, monkeypatch):
     of(kinds.BATCHED).enqueue_many(["sound 1", "refused 2"])
     drain()
     assert found(invariants.an_item_of_a_batch_has_its_own_ending) == []
-    monkeypatch.setattr("operations.attempts.executor.split_or", lambda ending, *_: ending)
+    monkeypatch.setattr("operations.running.attempts.executor.split_or", lambda ending, *_: ending)
     of(kinds.BATCHED).enqueue_many(["sound 3", "refused 4"])
     drain()
     assert "sound 3 is failed" in found(invariants.an_item_of_a_batch_has_its_own_ending)[0]

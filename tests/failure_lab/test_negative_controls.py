@@ -26,7 +26,7 @@ from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 from tests.lab.without_guard.apps import release
 from tests.lab.without_guard.removal import remove_guards
-from tests.operations.states.steps import claim, expire
+from tests.operations.store.steps import claim, expire
 from tests.purchases.market import SKU
 
 pytestmark = pytest.mark.slow

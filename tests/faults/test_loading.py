@@ -24,7 +24,7 @@ from django.conf import settings
 settings.configure(INSTALLED_APPS=["django.contrib.contenttypes", "django.contrib.auth", "operations", "locks"])
 django.setup()
 code = pytest.main(["-W", "error", "-p", "no:schemathesis", "test_it.py"])
-assert "sekali.pytest_plugin" in sys.modules and "operations.faults" not in sys.modules
+assert "sekali.pytest_plugin" in sys.modules and "operations.testing.faults" not in sys.modules
 sys.exit(code)
 """  # noqa: E501
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from django.apps import AppConfig
 
-from operations.diagnostics import checks
+from operations.operators.diagnostics import checks
 from sekali import discovery
 
 pytestmark = pytest.mark.slow

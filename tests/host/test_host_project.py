@@ -79,8 +79,8 @@ from django.apps import apps
 from django.core.management import call_command
 from django.db import connections, router
 from operations import testing
-from operations.bulk_actions.progress import advance_runs
-from operations.housekeeping.prune import prune
+from operations.operators.bulk_actions.progress import advance_runs
+from operations.running.housekeeping.prune import prune
 from operations.models import DeadLetter, Operation, ReplayRun
 from parcels.operations import send
 from people.models import Person

@@ -65,7 +65,7 @@ from django.core.management import call_command
 from django.urls import reverse
 from locks import Lease
 from operations import NotReady, testing
-from operations.diagnostics.exporter.collector import SekaliCollector
+from operations.operators.diagnostics.exporter.collector import SekaliCollector
 from operations.http import rate_limits
 from parcels.tasks import PRICE, SUPPLIER, reprice, set_price
 

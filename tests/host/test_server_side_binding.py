@@ -3,9 +3,9 @@
 import pytest
 from django.db import ProgrammingError, connection
 
-from operations.dispatch import dispatcher
-from operations.housekeeping import ledger_totals
-from operations.housekeeping.prune import prune
+from operations.running.dispatch import dispatcher
+from operations.running.housekeeping import ledger_totals
+from operations.running.housekeeping.prune import prune
 
 pytestmark = pytest.mark.slow
 

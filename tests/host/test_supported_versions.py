@@ -24,13 +24,13 @@ VERSIONS = {
     },
     "newest": {"python": "3.14", "postgresql": "18", "django": "6.1", "celery": "5.7"},
 }
-FOLDERS = ("tests/contract", "tests/operations/idempotent")
+FOLDERS = ("tests/contract", "tests/operations/http/idempotency")
 #: The tests to repeat. ``test_project_worker.py`` kills a child of a real worker.
 TESTS = {
     "quick": (
         "--suite=quick",
         *FOLDERS,
-        "tests/operations/celery_tasks/test_project_worker.py",
+        "tests/operations/celery/tasks/test_project_worker.py",
         "tests/sekali/test_private_names.py",
     ),
     "slow": ("--suite=slow", "--suite=release", *FOLDERS),

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 
 from django.db.models.functions import Now
 
-from operations.attempts import DeliveryOutcome, execute
 from operations.models import Operation
+from operations.running.attempts import DeliveryOutcome, execute
 from tests.lab.accepting import accept, owner
 from tests.sandbox.process import SandboxProcess
 

@@ -11,9 +11,9 @@ from django.test import Client
 
 from inventory.models import OwnedItem, Product, Review, Source
 from operations import NotAccepting, QuotaUsedUp, testing
+from operations.calling.submission import Submission
 from operations.http import rate_limits
 from operations.models import Operation, StoredResponse
-from operations.submission import Submission
 from tests.inventory.client import Api
 from tests.purchases.personal_data import everything_stored, export
 

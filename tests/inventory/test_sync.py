@@ -14,8 +14,8 @@ from inventory.user_inventory import (
     read_inventory,
 )
 from operations import testing
-from operations.attempts import DeliveryOutcome
 from operations.models import DeadLetter, Operation
+from operations.running.attempts import DeliveryOutcome
 from sekali.conf import conf
 from tests.inventory.syncing import KIND, USER, attempt, request, sync, tell
 from tests.lab.accepting import accept, owner

@@ -8,14 +8,14 @@ from django.contrib.auth import get_user_model
 from django.db import connection
 from uuid_utils.compat import uuid7
 
-from operations.broker import get_broker
-from operations.controls.audit import Author
-from operations.kinds import payload, registry
-from operations.kinds.encoding import plain
-from operations.kinds.fingerprint import FINGERPRINT_VERSION, digest, essential
-from operations.states import acceptance
-from operations.states.messages import Envelope
-from operations.submission import Submission
+from operations.calling.broker import get_broker
+from operations.calling.submission import Submission
+from operations.definitions import payload, registry
+from operations.definitions.encoding import plain
+from operations.definitions.fingerprint import FINGERPRINT_VERSION, digest, essential
+from operations.store.accepting import acceptance
+from operations.store.controls.audit import Author
+from operations.store.waiting.messages import Envelope
 
 
 def owner(name: str = "tester") -> int:

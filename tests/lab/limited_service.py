@@ -7,10 +7,10 @@ import pytest
 from django.db.models import DateTimeField, F
 
 from operations import Dependency
+from operations.definitions import dependency_limits, registry
 from operations.dependencies import BreakerPolicy, dependency
-from operations.kinds import dependency_limits, registry
 from operations.models import HeldValue, Operation, RateStart, RateTurn, ThrottledKey
-from operations.states import next_up, rates
+from operations.store.claiming import next_up, rates
 
 
 class LimitedService:

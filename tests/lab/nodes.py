@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from django.utils import timezone
 
-from operations.broker.messages import queue_name
+from operations.calling.broker.messages import queue_name
 from operations.models import Node
 
 

@@ -5,7 +5,7 @@ from collections.abc import Collection
 
 from django.db import connection
 
-from operations.kinds import registry
+from operations.definitions import registry
 from operations.models import Attempt, DeadLetter, Operation
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until

@@ -6,10 +6,10 @@ import pytest
 
 from config import celery_app
 from locks.cache import entries
-from operations import submission
+from operations.calling import submission
 from operations.celery.tasks import durability
-from operations.kinds import registry
-from operations.states import deployments
+from operations.definitions import registry
+from operations.store.accepting import deployments
 from sekali import discovery
 
 

@@ -19,12 +19,12 @@ pytest.register_assert_rewrite(
     "tests.locks.leases.holding",
     "tests.operations.admin.call_pages",
     "tests.operations.api.expect",
-    "tests.operations.attempts.step_handlers",
-    "tests.operations.celery_tasks.worker_child",
-    "tests.operations.erasure.erasing",
-    "tests.operations.exporter.scrape",
-    "tests.operations.idempotent.clicks",
-    "tests.operations.states.large_table",
+    "tests.operations.running.attempts.step_handlers",
+    "tests.operations.celery.tasks.worker_child",
+    "tests.operations.operators.erasure.erasing",
+    "tests.operations.operators.exporter.scrape",
+    "tests.operations.http.idempotency.clicks",
+    "tests.operations.store.large_table",
 )
 
 from tests.lab import timeouts  # noqa: E402

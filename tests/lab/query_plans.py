@@ -9,7 +9,7 @@ from typing import Any
 from django.db import connection, transaction
 from psycopg.rows import tuple_row
 
-from operations.database import INDEXES_ONLY
+from operations.store.database import INDEXES_ONLY
 
 
 @dataclass

@@ -5,8 +5,8 @@ from unittest import mock
 
 from django.test import override_settings
 
+from operations.calling.schedules import declared
 from operations.celery.dispatcher import dispatching
-from operations.schedules import declared
 
 _AS_IN_PRODUCTION = {
     "SEKALI_DISPATCH_INTERVAL": 0.5,

@@ -1,4 +1,4 @@
-"""Assembles the main statements of ``operations.states`` for ``docs/statements.sql``."""
+"""Assembles the main statements of ``operations.store`` for ``docs/statements.sql``."""
 
 import re
 import textwrap
@@ -6,10 +6,10 @@ from pkgutil import resolve_name
 
 _HEADER = """\
 -- The statements that accept, claim, settle and rescue a call. schema.sql has their tables.
--- `make schema` generates this file from operations/states, whose comments explain each part.
+-- `make schema` generates this file from operations/store, whose comments explain each part.
 -- It is for reading. %(name)s is a parameter, and `o` is usually the call's row.
 """
-#: The purpose of each statement, by its section and its place in ``operations.states``.
+#: The purpose of each statement, by its section and its place in ``operations.store``.
 SECTIONS = {
     "Accept": {
         "plain_calls:_INSERT_ONE": "Stores a Celery call without a key or special options.",
@@ -35,7 +35,7 @@ _LITERAL = re.compile("'[^']*'")
 
 
 def sql_of(path: str) -> str:
-    return resolve_name(f"operations.states.{path}")
+    return resolve_name(f"operations.store.{path}")
 
 
 def text() -> str:

@@ -27,11 +27,11 @@ from operations.celery.child.executor import ProjectExecutor
 from operations.celery.dispatcher import dispatching
 from operations.celery.main import membership, upkeep
 from operations.celery.tasks import declaration
-from operations.database.dedicated import new_connection
-from operations.dispatch.dispatcher import Dispatcher
-from operations.dispatch.presence import Presence
-from operations.kinds import registry
-from operations.states import outbox, unknown_kinds
+from operations.definitions import registry
+from operations.running.dispatch.dispatcher import Dispatcher
+from operations.running.dispatch.presence import Presence
+from operations.store.database.dedicated import new_connection
+from operations.store.waiting import outbox, unknown_kinds
 
 #: Release 0.6 has other modules and threads in its main process.
 IS_RELEASED = hasattr(upkeep.Upkeep, "_renew_claims")

@@ -12,8 +12,8 @@ from django.db import OperationalError
 from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 
-from operations import database
-from operations.database.deadline import NoResponse
+from operations.store import database
+from operations.store.database.deadline import NoResponse
 
 #: Time passes in the model's steps. The real time adds only enough to keep events in order.
 _PACE = 0.01

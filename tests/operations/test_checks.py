@@ -4,8 +4,8 @@ import pytest
 from django.db.utils import ConnectionHandler
 from pytest_django import Settings
 
-from operations.diagnostics import checks
-from operations.diagnostics.checks import check_order_of_timeouts
+from operations.operators.diagnostics import checks
+from operations.operators.diagnostics.checks import check_order_of_timeouts
 
 
 def test_the_default_timeouts_are_in_order() -> None:

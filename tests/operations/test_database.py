@@ -3,10 +3,10 @@
 import pytest
 from django.db import OperationalError, connection, transaction
 
-from operations.attempts import DeliveryOutcome, execute
-from operations.database import CONTENTION_TRIES, DatabaseUnavailable, persistently
 from operations.models import Attempt
-from operations.states.outbox import enqueue_due
+from operations.running.attempts import DeliveryOutcome, execute
+from operations.store.database import CONTENTION_TRIES, DatabaseUnavailable, persistently
+from operations.store.waiting.outbox import enqueue_due
 from tests.lab.accepting import accept
 
 pytestmark = pytest.mark.slow

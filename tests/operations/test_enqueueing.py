@@ -29,13 +29,13 @@ from operations import (
     Refused,
     operation,
 )
-from operations.choices import State
-from operations.kinds import invocation
+from operations.calling import enqueueing
+from operations.definitions import invocation
+from operations.formats.choices import State
 from operations.models import DeadLetter, IdempotencyRecord, KindControl, Operation
-from operations.python_api import enqueueing
-from operations.states import claims
-from tests.operations.kinds.declared import Input, deploy, run
-from tests.operations.states.steps import claim, in_thread
+from operations.store.claiming import claims
+from tests.operations.definitions.declared import Input, deploy, run
+from tests.operations.store.steps import claim, in_thread
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
@@ -198,7 +198,7 @@ settings.configure(
     TASKS={{"default": {{"BACKEND": "operations.django_tasks.Backend"}}}},
 )
 django.setup()
-from operations.kinds import registry
+from operations.definitions import registry
 registry.get("shop.tasks.job"), registry.get("tasks.default.default")
 assert "pydantic" not in sys.modules
 from operations import UnknownKind, testing
@@ -383,7 +383,9 @@ def test_a_merged_operation_cannot_start_before_the_caller_commits(servers):
 
 
 def test_overlapping_bulks_of_a_unique_kind_neither_fail_nor_deadlock(servers, monkeypatch):
-    monkeypatch.setattr("operations.states.unique_values.PATIENCE", 120)  # for a slow machine
+    monkeypatch.setattr(
+        "operations.store.accepting.unique_values.PATIENCE", 120
+    )  # for a slow machine
     job = operation(unique="{order_id}")(send_receipt)
     items = [{"order_id": n // 2} for n in range(60)]
     runs = [in_thread(lambda s=step: job.enqueue_many(items[::s])[::s]) for step in (1, -1)]
@@ -487,11 +489,12 @@ alone("1")  # type: ignore[arg-type]
 def test_mypy_checks_the_arguments(tmp_path):
     """An ignore comment without its error fails too."""
     config = tmp_path / "mypy.ini"
-    modules = "operations,operations.python_api.*,locks,locks.leases.*"
+    modules = "operations,operations.calling.*,locks,locks.leases.*"
     config.write_text(
         f"[mypy]\nwarn_unused_ignores = 1\nfollow_imports = skip\ncache_dir = {tmp_path}\n"
         "no_site_packages = 1\n"
-        f"[mypy-{modules},operations.attempts.claim,operations.kinds.*]\nfollow_imports = silent\n"
+        f"[mypy-{modules},operations.running.attempts.claim,operations.definitions.*]\n"
+        "follow_imports = silent\n"
     )
     command = [sys.executable, "-m", "mypy", "--config-file", config, "-c", USAGE]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -5,8 +5,8 @@ from django.core.management import call_command
 from django.db import connection
 
 from operations import BadPayload, operation, testing
-from operations.dead_letters import groups
 from operations.models import Attempt, LetterGroup, Operation
+from operations.operators.dead_letters import groups
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 

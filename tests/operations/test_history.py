@@ -6,16 +6,17 @@ from django.test import Client
 from pytest_django import Settings
 
 from locks.models import InvalidationRecord
-from operations.attempts import execute
-from operations.dead_letters import review
-from operations.diagnostics.figures.history import history
 from operations.models import Operation
-from operations.states import acceptance, deferral
-from operations.states.ending_types import Defer
+from operations.operators.dead_letters import review
+from operations.operators.diagnostics.figures.history import history
+from operations.running.attempts import execute
+from operations.store.accepting import acceptance
+from operations.store.ending import deferral
+from operations.store.ending.ending_types import Defer
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.services import ValkeyServer
-from tests.operations.dead_letters.dead import KIND, dead_letter, failure, succeed
-from tests.operations.states.steps import claim
+from tests.operations.operators.dead_letters.dead import KIND, dead_letter, failure, succeed
+from tests.operations.store.steps import claim
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -50,7 +51,7 @@ def test_it_tells_everything_in_order() -> None:
 
 
 def test_it_tells_why_an_operation_waits_and_how_often_it_was_requested() -> None:
-    """``tests/operations/controls/test_waiting.py`` has all that it may wait for."""
+    """``tests/operations/operators/controls/test_waiting.py`` has all that it may wait for."""
     id = accept(publish=False, key="again")
     acceptance.find_by_key(owner=owner(), kind=KIND, key="again")
     deferral.defer(claim(id).row, Defer(60, "The supplier is recovering.", began=False))

@@ -9,13 +9,13 @@ from django.core.management import call_command
 from django.db import ProgrammingError, connection, transaction
 
 from operations import testing
-from operations.controls import audit
-from operations.dead_letters import review
-from operations.housekeeping.prune import prune
 from operations.models import AuditEntry, DeadLetter, IdempotencyRecord, Operation
+from operations.operators.dead_letters import review
+from operations.running.housekeeping.prune import prune
+from operations.store.controls import audit
 from sekali.conf import Conf
 from tests.lab.accepting import operator, owner
-from tests.operations.states.strict_kind import SPLIT, accept_one, kill, letter_of
+from tests.operations.store.strict_kind import SPLIT, accept_one, kill, letter_of
 
 pytestmark = pytest.mark.slow
 
@@ -65,7 +65,7 @@ def test_a_user_with_operations_can_be_deleted_in_the_admin(admin_client):
 
 
 def test_pruning_leaves_the_tables_of_the_project_alone(database, monkeypatch):
-    monkeypatch.setattr("operations.housekeeping.prune.conf", Conf(SimpleNamespace()))
+    monkeypatch.setattr("operations.running.housekeeping.prune.conf", Conf(SimpleNamespace()))
     Session.objects.create(session_key="old", expire_date="2020-01-01T00:00:00Z")
     prune()
     assert Session.objects.exists()

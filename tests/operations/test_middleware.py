@@ -12,15 +12,16 @@ from django.utils import timezone, translation
 from rest_framework import serializers
 from rest_framework.test import APIRequestFactory, force_authenticate
 
-from operations import Handle, Refused, operation, schedules, submit, testing
+from operations import Handle, Refused, operation, submit, testing
 from operations.api import SubmitView
-from operations.attempts.executor import execute
-from operations.controls.audit import Author
-from operations.dead_letters import review
-from operations.diagnostics.checks import check_middleware
-from operations.housekeeping import personal_data
+from operations.calling import schedules
 from operations.models import DeadLetter, Operation
-from tests.operations.attempts.running import failures, row, write, written
+from operations.operators.dead_letters import review
+from operations.operators.diagnostics.checks import check_middleware
+from operations.operators.erasure import personal_data
+from operations.running.attempts.executor import execute
+from operations.store.controls.audit import Author
+from tests.operations.running.attempts.running import failures, row, write, written
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 

@@ -12,14 +12,16 @@ from django.utils import timezone
 from rest_framework import serializers
 
 from operations import NotReady, Refused, operation, testing
-from operations.choices import Category
-from operations.controls.audit import Author
-from operations.dead_letters import review
-from operations.diagnostics.figures import history
+from operations.formats.choices import Category
 from operations.models import DeadLetter, Operation
-from operations.states import cancellation, claims, rescue, settlement, unknown_kinds
-from operations.states.ending_types import Failure, Refusal
-from tests.operations.attempts.running import failures, row, write, written
+from operations.operators.dead_letters import review
+from operations.operators.diagnostics.figures import history
+from operations.store.claiming import claims
+from operations.store.controls.audit import Author
+from operations.store.ending import cancellation, rescue, settlement
+from operations.store.ending.ending_types import Failure, Refusal
+from operations.store.waiting import unknown_kinds
+from tests.operations.running.attempts.running import failures, row, write, written
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 

@@ -9,8 +9,8 @@ from django.db import connection, transaction
 from psycopg import sql
 
 from inventory.models import Product, Review
-from operations.database import fetch_one
 from operations.models import Attempt, Operation
+from operations.store.database import fetch_one
 from tests.lab.pgbouncer import PoolerServer
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect

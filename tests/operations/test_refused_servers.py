@@ -7,7 +7,7 @@ import pytest
 from django.db import connection
 from pytest_django import Settings
 
-from operations.diagnostics.checks.refused_servers import refusals
+from operations.operators.diagnostics.checks.refused_servers import refusals
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.process import Process
 from tests.lab.processes import Stack

@@ -7,19 +7,20 @@ import pytest
 from django.db.models import F
 from django.utils import timezone
 
-from operations import operation, schedules
-from operations.broker import get_broker
-from operations.controls import kind_controls
-from operations.diagnostics.checks import check_cron
-from operations.dispatch.dispatcher import Dispatcher
-from operations.kinds import registry
-from operations.kinds.cron import ambiguity
-from operations.kinds.timetable import timetable_problems
+from operations import operation
+from operations.calling import schedules
+from operations.calling.broker import get_broker
+from operations.calling.schedules import Scheduler, Timetable, ticks
+from operations.definitions import registry
+from operations.definitions.cron import ambiguity
+from operations.definitions.timetable import timetable_problems
 from operations.models import Operation, Schedule
-from operations.schedules import Scheduler, Timetable, ticks
+from operations.operators.diagnostics.checks import check_cron
+from operations.running.dispatch.dispatcher import Dispatcher
+from operations.store.controls import kind_controls
 from tests.lab.accepting import backlog, operator
 from tests.lab.waiting import wait_until
-from tests.operations.states.steps import in_thread
+from tests.operations.store.steps import in_thread
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 

@@ -12,7 +12,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ModelState
 
-from operations.dispatch.migrating import wait_for_migrations
+from operations.running.dispatch.migrating import wait_for_migrations
 from sekali import migration as base
 from tests.lab.schema import Schema, purposes
 from tests.lab.waiting import PATIENCE

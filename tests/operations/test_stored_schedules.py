@@ -13,15 +13,16 @@ from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 from django.utils import translation
 
-from operations import UnknownKind, operation, schedules, testing
-from operations.controls import kind_controls, quotas
-from operations.database import execute, fetch_all
-from operations.housekeeping import personal_data
-from operations.kinds import registry
+from operations import UnknownKind, operation, testing
+from operations.calling import schedules
+from operations.calling.schedules import Scheduler, stored, ticks
+from operations.definitions import registry
 from operations.models import KindControl, Operation, Schedule, StoredSchedule
-from operations.schedules import Scheduler, stored, ticks
+from operations.operators.erasure import personal_data
+from operations.store.controls import kind_controls, quotas
+from operations.store.database import execute, fetch_all
 from tests.lab.accepting import operator
-from tests.operations.states.steps import in_thread
+from tests.operations.store.steps import in_thread
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 

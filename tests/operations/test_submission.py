@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 from django.db import connection, transaction
 
-from operations.database import DatabaseUnavailable
+from operations.calling.submission import submit
 from operations.models import IdempotencyRecord, Operation
-from operations.states import acceptance
-from operations.states.acceptance import Accepted
-from operations.submission import submit
+from operations.store.accepting import acceptance
+from operations.store.accepting.acceptance import Accepted
+from operations.store.database import DatabaseUnavailable
 from tests.lab.accepting import owner
 from tests.lab.services import ValkeyServer
-from tests.operations.states.steps import in_thread
+from tests.operations.store.steps import in_thread
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from inventory.supplier_dependency import SUPPLIER
 from operations import DependencyError, NotReady, operation, testing
 from operations.models import Attempt, DeadLetter, KindControl, Operation
 from tests.lab.scripted.models import Effect
-from tests.operations.attempts.running import failures, row, write, written
+from tests.operations.running.attempts.running import failures, row, write, written
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 

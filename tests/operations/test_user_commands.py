@@ -14,7 +14,8 @@ from uuid_utils.compat import uuid7
 from operations import BadPayload, Cancelled, operation
 from operations.management.commands import erase_user, export_user
 from operations.models import DeadLetter, IdempotencyRecord, Operation
-from operations.states import cancellation, dead_letters
+from operations.store.ended import dead_letters
+from operations.store.ending import cancellation
 from operations.testing import drain
 from tests.lab.accepting import accept, owner
 

@@ -196,7 +196,7 @@ goes_on.set(), has_rested.wait(), fork()
 SILENT_DATABASE = """
 import django
 django.setup()
-from operations.database import execute
+from operations.store.database import execute
 
 LOCK = "SELECT pg_advisory_lock(1)"
 execute(LOCK, {})

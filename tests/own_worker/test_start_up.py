@@ -62,7 +62,7 @@ def test_no_process_imports_the_other_wings(new_shop):
 def test_a_task_that_is_not_shared_is_known_before_its_first_use(new_shop):
     shop = new_shop("durable")
     shop.project.append("shop/tasks.py", NOT_SHARED)
-    shop.project.append("checking.py", CHECKS + "from operations.kinds import registry")
+    shop.project.append("checking.py", CHECKS + "from operations.definitions import registry")
     assert shop.evaluate("checking", "registry.find('celery:private.job') is not None")
     assert shop.evaluate("checking", "findings(only=['private.*', 'shop.*'])") == []
 
@@ -152,13 +152,16 @@ def test_a_worker_refuses_a_celery_that_lacks_a_hook(new_shop, command, module, 
 def test_a_worker_warns_of_an_untested_version(new_shop):
     shop = new_shop("durable")
     untested = "v.LIBRARIES = [v.Library('celery', untested='5')]"
-    shop.project.append("mysite/celery.py", f"from sekali import library_versions as v; {untested}")
+    shop.project.append(
+        "mysite/celery.py",
+        f"from operations.observability import library_versions as v; {untested}",
+    )
     assert "operations.W030" in shop.worker("-P solo").output()
 
 
 OLD_AND_FULL = """
 from locks.leases import checks
-from operations.diagnostics.doctor import examine, servers
+from operations.operators.diagnostics.doctor import examine, servers
 
 checks._server_info = lambda: {"redis_version": "6.2.0"}
 servers._memory = lambda _: {"used_memory": 9, "maxmemory": 10}

@@ -15,11 +15,11 @@ from django.db.models.functions import Now
 from uuid_utils.compat import uuid7
 
 from inventory.models import OwnedItem, Product
-from operations.attempts import DeliveryOutcome, execute
-from operations.choices import State
-from operations.kinds.compensation import COMPENSATION_SUFFIX
+from operations.definitions.compensation import COMPENSATION_SUFFIX
+from operations.formats.choices import State
 from operations.models import DeadLetter, Operation
-from operations.states import dead_letters
+from operations.running.attempts import DeliveryOutcome, execute
+from operations.store.ended import dead_letters
 from purchases.models import Purchase, PurchaseState
 from tests.lab.accepting import accept, owner
 from tests.lab.waiting import wait_until

@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 from inventory.limits import LARGEST_NUMBER
 from inventory.models import Product
 from operations.models import Operation
-from operations.states.operation_errors import type_of
+from operations.store.ending.operation_errors import type_of
 from purchases import states
 from purchases.models import Purchase
 from tests.inventory.client import Api

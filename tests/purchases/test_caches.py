@@ -9,8 +9,8 @@ import pytest
 from django.contrib.auth.models import User
 
 from inventory.caches import INVENTORY, PRODUCT
+from operations.definitions.compensation import COMPENSATION_SUFFIX
 from operations.http import tokens
-from operations.kinds.compensation import COMPENSATION_SUFFIX
 from purchases.caches import PURCHASE
 from tests.lab.processes import Stack
 from tests.lab.services import ValkeyServer

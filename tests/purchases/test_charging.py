@@ -2,8 +2,8 @@
 
 import pytest
 
-from operations.attempts import DeliveryOutcome
 from operations.models import DeadLetter
+from operations.running.attempts import DeliveryOutcome
 from purchases import gateway
 from purchases.models import Purchase
 from tests.purchases import payments

@@ -6,9 +6,9 @@ from datetime import timedelta
 
 import pytest
 
-from operations.attempts import DeliveryOutcome
-from operations.dead_letters import payload_edit, review
 from operations.models import DeadLetter, Operation
+from operations.operators.dead_letters import payload_edit, review
+from operations.running.attempts import DeliveryOutcome
 from purchases import gateway
 from tests.lab.accepting import operator
 from tests.purchases import payments

@@ -11,11 +11,11 @@ from django.db import transaction
 from django.db.models import F
 from django.db.models.functions import Now
 
-from operations.attempts import DeliveryOutcome
 from operations.models import Operation
+from operations.running.attempts import DeliveryOutcome
 from purchases import gateway, states
 from purchases.models import Purchase
-from tests.operations.dead_letters.dead import die
+from tests.operations.operators.dead_letters.dead import die
 from tests.purchases import payments
 from tests.purchases.market import COMPENSATION, KIND, PRICE, SKU
 from tests.purchases.reconciliation.runs import open_drifts, run

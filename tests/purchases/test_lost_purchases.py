@@ -13,9 +13,9 @@ from pytest_django import Settings
 from uuid_utils.compat import uuid7
 
 from inventory.models import OwnedItem, Product
-from operations.kinds.compensation import COMPENSATION_SUFFIX
+from operations.calling.submission import submit
+from operations.definitions.compensation import COMPENSATION_SUFFIX
 from operations.models import Attempt, IdempotencyRecord, KindControl, Operation
-from operations.submission import submit
 from purchases import gateway
 from purchases.lost_purchases import accepted_at
 from purchases.models import Purchase

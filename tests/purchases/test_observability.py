@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from pytest_django import DjangoDbBlocker
 
-from operations.kinds import registry
+from operations.definitions import registry
 from operations.models import DeadLetter
 from tests.lab.accepting import accept
 from tests.lab.crash import Crash

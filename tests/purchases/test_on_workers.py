@@ -8,10 +8,10 @@ import pytest
 from django.utils import timezone
 
 from locks.leases.process_identity import HOST
-from operations.broker import get_broker
-from operations.broker.messages import queue_name
+from operations.calling.broker import get_broker
+from operations.calling.broker.messages import queue_name
 from operations.models import Attempt, Node, Operation
-from operations.states.messages import Envelope
+from operations.store.waiting.messages import Envelope
 from purchases.gateway_dependency import PAYMENTS
 from purchases.models import Purchase
 from purchases.reconciliation.repair_operation import submit_repair

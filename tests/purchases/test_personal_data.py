@@ -12,12 +12,12 @@ from django.test import Client
 from inventory.models import OwnedItem
 from inventory.supplier import Snapshot
 from inventory.user_inventory import apply_snapshot
-from operations.bulk_actions import runs
-from operations.bulk_actions.letter_filter import LetterFilter
-from operations.choices import RunAction
-from operations.controls.audit import Author
-from operations.dead_letters import groups, review
+from operations.formats.choices import RunAction
 from operations.models import AuditEntry, DeadLetter
+from operations.operators.bulk_actions import runs
+from operations.operators.bulk_actions.letter_filter import LetterFilter
+from operations.operators.dead_letters import groups, review
+from operations.store.controls.audit import Author
 from tests.lab.accepting import accept
 from tests.purchases.market import Market
 from tests.purchases.personal_data import everything_stored, export

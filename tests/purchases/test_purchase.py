@@ -11,11 +11,11 @@ from inventory.limits import LARGEST_NUMBER
 from inventory.models import Product
 from inventory.user_inventory import UserInventory, read_inventory
 from operations import testing
-from operations.attempts import DeliveryOutcome
-from operations.attempts.claim import Claim
-from operations.kinds import registry
+from operations.definitions import registry
 from operations.models import Attempt, Operation
-from operations.states.claims import claim
+from operations.running.attempts import DeliveryOutcome
+from operations.running.attempts.claim import Claim
+from operations.store.claiming.claims import claim
 from purchases.gateway_dependency import PAYMENTS
 from purchases.models import Purchase
 from tests.lab.accepting import accept

@@ -10,7 +10,7 @@ from django.test import Client
 from inventory import personal_data
 from inventory.models import OwnedItem, Product, Review, Source
 from operations import NotAccepting, QuotaUsedUp
-from operations.idempotency import forms
+from operations.http.idempotency import forms
 from operations.models import ApiToken, Operation
 from operations.testing import drain, resend_requests
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from operations.dead_letters import review
-from operations.diagnostics.figures.history import Event, history
 from operations.models import DeadLetter, Operation
+from operations.operators.dead_letters import review
+from operations.operators.diagnostics.figures.history import Event, history
 from tests.lab.accepting import operator
 from tests.purchases.market import Market
 

@@ -4,7 +4,7 @@ import pytest
 from django.db import OperationalError, connection
 from pytest_django import Settings
 
-from operations.choices import Category
+from operations.formats.choices import Category
 from operations.models import DeadLetter, Operation
 from operations.testing import drain
 from purchases.models import Purchase, PurchaseState

@@ -6,7 +6,7 @@ from types import ModuleType
 import pytest
 
 from operations import testing
-from tests.operations.attempts.running import failures
+from tests.operations.running.attempts.running import failures
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 

@@ -8,9 +8,9 @@ from locks import Lease
 from locks.cache import cached
 from locks.cache.definition import definitions
 from locks.leases.checks import check_lease_server
-from operations.diagnostics.checks.refused_servers import refusals
-from operations.diagnostics.doctor import servers, work
 from operations.http.rate_limits import count_write
+from operations.operators.diagnostics.checks.refused_servers import refusals
+from operations.operators.diagnostics.doctor import servers, work
 from tests.sekali.configuring import environ, project
 
 __all__ = ["environ"]

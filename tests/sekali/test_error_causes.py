@@ -6,10 +6,10 @@ from itertools import pairwise
 import pytest
 from celery import Celery
 
-from operations.attempts.caught_errors import CaughtErrors
 from operations.celery.calls import refusals, report
-from operations.database import DatabaseUnavailable, deadline, is_outage
 from operations.observability.signature import signature_of
+from operations.running.attempts.caught_errors import CaughtErrors
+from operations.store.database import DatabaseUnavailable, deadline, is_outage
 from sekali.error_causes import causes_of
 
 

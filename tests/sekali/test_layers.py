@@ -15,7 +15,7 @@ CONTRACTS = tomllib.loads((TREE / "pyproject.toml").read_text())["tool"]["import
 #: What these modules may name above them, and why.
 ALLOWED = {
     # Pytest loads this module in every run, and it loads the audit only for the flag.
-    "sekali.pytest_plugin": "operations.faults.",
+    "sekali.pytest_plugin": "operations.testing.faults.",
 }
 
 
@@ -91,21 +91,25 @@ def test_no_string_evades_the_layers():
     ("importer", "code", "is_evasion"),
     [
         (
-            "operations.states.steps",
+            "operations.store.running.steps",
             "function('operations.celery.child.task_claim:claim_of')",
             True,
         ),
         (
             "operations.celery.checks",
-            "import_string('operations.diagnostics.flower.prepare')",
+            "import_string('operations.operators.diagnostics.flower.prepare')",
             True,
         ),
         ("operations.celery.pulling.task", "PATH = 'operations.http.schema:key_header'", True),
-        ("operations.kinds.drf", "import_module(f'operations.models.{name}')", True),
-        ("locks.apps", "import_module('operations.states')", True),
+        ("operations.definitions.drf", "import_module(f'operations.models.{name}')", True),
+        ("locks.apps", "import_module('operations.store')", True),
         ("sekali.conf", "instantiate('operations.admin.overview:Page')", True),
         ("operations.apps", "function('operations.celery.child.task_claim:claim_of')", False),
-        ("operations.diagnostics.checks", "PATH = 'operations.diagnostics.flower:prepare'", False),
+        (
+            "operations.operators.diagnostics.checks",
+            "PATH = 'operations.operators.diagnostics.flower:prepare'",
+            False,
+        ),
         ("operations.http.schema", "logs.get_logger('operations.api.schema')", False),
     ],
 )

@@ -10,10 +10,16 @@ from sekali import lazy
 
 pytestmark = pytest.mark.slow
 
-PACKAGES = ["locks", "locks.cache", "operations", "operations.attempts", "operations.broker"]
+PACKAGES = [
+    "locks",
+    "locks.cache",
+    "operations",
+    "operations.running.attempts",
+    "operations.calling.broker",
+]
 
 
-@pytest.mark.parametrize("package", [*PACKAGES, "operations.diagnostics.doctor"])
+@pytest.mark.parametrize("package", [*PACKAGES, "operations.operators.diagnostics.doctor"])
 def test_each_exported_name_is_found_and_no_other(package):
     module = import_module(package)
     for name in module.__all__:
@@ -30,7 +36,7 @@ locks.leases.backends.postgres.prune, locks.leases.forced_release.register_guard
 assert set(operations.__all__) < set(dir(operations))
 assert "operations.schedules" not in sys.modules
 import operations.celery
-from operations.dispatch import duties
+from operations.running.dispatch import duties
 assert "operations.celery.dispatcher.dispatching.step" in duties.names()
 operations.schedules.pause
 from operations import *
@@ -52,7 +58,7 @@ settings.configure(
 django.setup()
 connections["default"].connection = object()
 if not os.fork():
-    from operations.database import forks
+    from operations.store.database import forks
     os._exit(not forks.is_inherited(connections["default"]))
 assert os.wait()[1] == 0
 """

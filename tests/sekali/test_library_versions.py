@@ -8,8 +8,8 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 from deploy.local import TREE
-from sekali import library_versions
-from sekali.library_versions import Library
+from operations.observability import library_versions
+from operations.observability.library_versions import Library
 
 
 def messages(monkeypatch, **installed):

@@ -13,10 +13,10 @@ from django.core.handlers.wsgi import WSGIRequest
 from django.db import connection, transaction
 
 from operations.celery.calls import arguments
-from operations.database import forks
 from operations.dependencies import http_client
 from operations.http import view_writes
-from operations.idempotency import content
+from operations.http.idempotency import content
+from operations.store.database import forks
 from tests.lab.closed_port import CLOSED_PORT
 
 

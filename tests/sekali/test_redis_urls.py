@@ -15,9 +15,9 @@ from deploy.local.server_account import server_account
 from locks import Lease, LeaseUnavailable
 from locks.cache.server import CacheServer
 from locks.sentinel import client_for
-from operations.broker import BrokerUnavailable, get_broker
-from operations.diagnostics.doctor import servers
+from operations.calling.broker import BrokerUnavailable, get_broker
 from operations.http.rate_limits import Counters
+from operations.operators.diagnostics.doctor import servers
 from sekali.redis_urls import completed
 from tests.lab.accepting import accept
 from tests.lab.certificates import readable_certificate

@@ -2,7 +2,7 @@
 
 import json
 
-from sekali.stored_notes import AttemptNote, ReportedState
+from operations.formats.stored_notes import AttemptNote, ReportedState
 
 
 def test_a_note_is_stored_with_the_keys_that_release_0_10_reads():

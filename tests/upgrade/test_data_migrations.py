@@ -13,14 +13,15 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from operations import models
+from operations.calling.handles import Handle, Progress
 from operations.celery.tasks.declaration import kind_name
-from operations.controls.pause_set import key_of
-from operations.database import execute
-from operations.kinds import encoding, step_secrets
+from operations.definitions import encoding, step_secrets
+from operations.formats.stored_call import StoredCall
 from operations.models import IdempotencyRecord, KindControl, Operation, Pause, Step
-from operations.python_api.handles import Handle, Progress
-from operations.states import stored_errors, stored_wait
-from sekali.stored_call import StoredCall
+from operations.store.controls.pause_set import key_of
+from operations.store.database import execute
+from operations.store.ending import stored_wait
+from operations.store.running import stored_errors
 from tests.lab.data_migrations import convert
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
@@ -159,7 +160,7 @@ def test_sentences_get_their_codes():
 
 
 def test_each_new_path_names_its_class():
-    for path in import_module(f"operations.migrations.{PATHS}").MOVES:
+    for path in import_module(f"operations.migrations.{PATHS}").PATHS.values():
         assert encoding.path_of(resolve_name(path)) == path
 
 
@@ -183,10 +184,21 @@ def test_classes_get_their_paths_and_text_stays_text():
     assert task.returned == text
     for stored in row.validated, row.returned, signal.value, rows[3].result, rows[4].validated:
         assert '"$object":["operations.handles' not in stored
-        assert '"$object":["operations.python_api.handles:Handle"' in stored
+        assert '"$object":["operations.calling.handles:Handle"' in stored
         restored = encoding.decode(json.loads(stored))
         assert restored == [Handle(child.pk), Progress(1, 2, path), own]
         assert restored[0].state == "pending"
+
+
+def test_classes_inside_an_encrypted_result_get_their_paths():
+    progress = {"$namedtuple": ["operations.python_api.handles:Progress", 1, 2, "sesame"]}
+    state = {"$enum": ["operations.choices:State", "done"]}
+    row = step(call("shop.parent"), step_secrets.encrypted(json.dumps([progress, state])))
+    convert(PATHS)
+    row.refresh_from_db()
+    assert "sesame" not in row.result
+    restored = encoding.decode(step_secrets.decrypted(json.loads(row.result)))
+    assert restored == [Progress(1, 2, "sesame"), "done"]
 
 
 def test_a_stored_error_gets_the_path_of_its_class():

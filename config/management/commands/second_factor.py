@@ -8,9 +8,9 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import transaction
 from django.utils.module_loading import import_string
 
-from operations.controls import audit
-from operations.controls.users import find_user
 from operations.management.author import author_of
+from operations.operators.controls.users import find_user
+from operations.store.controls import audit
 
 
 class Command(BaseCommand):

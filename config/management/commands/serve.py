@@ -23,9 +23,9 @@ from gunicorn.workers.gthread import ThreadWorker
 
 from operations.api import waiting
 from operations.api.health import count_missing_migrations
-from operations.diagnostics.checks import TAGS
-from operations.diagnostics.checks.refused_servers import log_refusals
 from operations.http import problem
+from operations.operators.diagnostics.checks import TAGS
+from operations.operators.diagnostics.checks.refused_servers import log_refusals
 from sekali.conf import conf
 
 _LARGEST_PROXIED_BODY = 3 * 1024**2

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from django.utils.text import Truncator
 
 from operations.admin.pages import local_text
-from operations.controls import kind_names
-from operations.dead_letters import groups
+from operations.operators.dead_letters import groups
+from operations.store.controls import kind_names
 
 #: The most characters shown of a filter's value, which may be a list of a thousand ids.
 LONGEST = 100

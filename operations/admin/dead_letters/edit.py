@@ -15,18 +15,24 @@ from operations.admin.argument_fields import ArgumentFields
 from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.decide import one_letter, redirect_to_run
 from operations.admin.pages import show
-from operations.bulk_actions import runs
 from operations.celery.calls import arguments, codec
 from operations.celery.canvas import status_text
 from operations.celery.tasks import declaration
-from operations.choices import LetterState, RunAction
-from operations.dead_letters import access, effects, finished, payload_edit, retried_arguments
-from operations.dead_letters.skip_reasons import CannotReplay
-from operations.kinds import Payload, drf
-from operations.kinds.compensation import COMPENSATION_SUFFIX
-from operations.kinds.hidden import Filter
+from operations.definitions import Payload, drf
+from operations.definitions.compensation import COMPENSATION_SUFFIX
+from operations.definitions.hidden import Filter
+from operations.formats.choices import LetterState, RunAction
+from operations.formats.stored_call import StoredCall
 from operations.models import DeadLetter
-from sekali.stored_call import StoredCall
+from operations.operators.bulk_actions import runs
+from operations.operators.dead_letters import (
+    access,
+    effects,
+    finished,
+    payload_edit,
+    retried_arguments,
+)
+from operations.operators.dead_letters.skip_reasons import CannotReplay
 
 #: The names of the form's own fields. The hyphen keeps them from clashing with an argument's name.
 REASON, SHOWN = "decision-reason", "decision-shown"

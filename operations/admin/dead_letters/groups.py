@@ -19,18 +19,18 @@ from operations.admin.late_form import LateForm
 from operations.admin.pages import payload_text, relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
 from operations.admin.timeline import timeline
-from operations.bulk_actions.filter_fields import TypedKindName
-from operations.bulk_actions.letter_filter import LetterFilter, with_error
-from operations.celery.operators.describing import Call
-from operations.controls import kind_names
-from operations.dead_letters import access, groups
-from operations.diagnostics.figures.history import links, redacted
-from operations.kinds.hidden import Filter
-from operations.kinds.printed_times import PrintedOrRelativeTime
+from operations.definitions.hidden import Filter
+from operations.definitions.printed_times import PrintedOrRelativeTime
 from operations.models import DeadLetter, LetterGroup
+from operations.operators.bulk_actions.filter_fields import TypedKindName
+from operations.operators.bulk_actions.letter_filter import LetterFilter, with_error
+from operations.operators.dead_letters import access, groups
+from operations.operators.diagnostics.figures.history import links, redacted
+from operations.operators.tasks.describing import Call
+from operations.store.controls import kind_names
 from sekali import hidden_text, lazy
 
-summary_rows = lazy.function("operations.dead_letters.representation:LetterSummary.rows")
+summary_rows = lazy.function("operations.operators.dead_letters.representation:LetterSummary.rows")
 
 #: The number of dead letters that the page of a cause lists.
 SAMPLES = 5

@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
-from operations.bulk_actions import letter_filter
-from operations.bulk_actions.filter_fields import InvalidFilter
-from operations.bulk_actions.letter_filter import LetterFilter
-from operations.controls import kind_names
-from operations.dead_letters import groups
-from operations.diagnostics.figures import history
 from operations.models import Operation
-from operations.search import argument_search, copied_text
+from operations.operators.bulk_actions import letter_filter
+from operations.operators.bulk_actions.filter_fields import InvalidFilter
+from operations.operators.bulk_actions.letter_filter import LetterFilter
+from operations.operators.dead_letters import groups
+from operations.operators.diagnostics.figures import history
+from operations.operators.search import argument_search, copied_text
+from operations.store.controls import kind_names
 
 #: The most dead letters that a filter names by id, so that the ids fit into a URL.
 NAMED = 200

@@ -11,9 +11,9 @@ from celery.utils.time import maybe_make_aware
 from django.apps import apps
 
 from operations.celery.tasks import durability
-from operations.controls import workers
-from operations.database import fetch_all
-from operations.states import deployments
+from operations.store.accepting import deployments
+from operations.store.controls import workers
+from operations.store.database import fetch_all
 
 #: An entry is overdue when its call is this late.
 GRACE = timedelta(seconds=60)

@@ -17,7 +17,7 @@ from operations.celery.beat import entries
 from operations.celery.calls import arguments
 from operations.celery.tasks import durability
 from operations.models.node import BeatEntry
-from operations.states import deployments
+from operations.store.accepting import deployments
 
 
 def settle(task: Any, args: Any, kwargs: Any, task_id: str) -> None:

@@ -23,13 +23,13 @@ from django.db import connections
 from operations.celery.beat import ticks
 from operations.celery.beat.entries import describe, next_run
 from operations.celery.tasks import declaration, durability
-from operations.database import Row, execute, fetch_all
-from operations.dispatch.presence import Presence, in_background, name_for
-from operations.dispatch.turns import take_turns
 from operations.models import Node
 from operations.models.node import BeatEntry
 from operations.observability import logs
-from operations.states import deployments
+from operations.running.dispatch.presence import Presence, in_background, name_for
+from operations.running.dispatch.turns import take_turns
+from operations.store.accepting import deployments
+from operations.store.database import Row, execute, fetch_all
 
 log = logs.get_logger(__name__)
 

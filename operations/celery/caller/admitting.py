@@ -12,11 +12,11 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
+from operations.calling.submission import owner_id
 from operations.celery.caller import database, many_calls
 from operations.celery.tasks import declaration
-from operations.controls import quotas
-from operations.states import acceptance
-from operations.submission import owner_id
+from operations.store.accepting import acceptance
+from operations.store.controls import quotas
 
 #: For this many seconds, a loop of ``delay_on_commit()`` reuses the last check of whether the task
 #: accepts calls. The loop may therefore notice an operator's stop that much later.

@@ -22,7 +22,8 @@ from operations.celery.caller.packing import AnyCall
 from operations.celery.calls import publishing, receipts, refusals
 from operations.celery.calls.message import Message
 from operations.observability import logs
-from operations.states import delivery, plain_calls
+from operations.store.accepting import plain_calls
+from operations.store.waiting import delivery
 from sekali import lazy
 from sekali.conf import conf
 

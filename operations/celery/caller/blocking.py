@@ -14,9 +14,9 @@ from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db import DEFAULT_DB_ALIAS, connection, connections
 
 from locks.leases import jobs, side_thread
-from operations.attempts import awaiting, event_loop
-from operations.database import forks, left_loop
-from operations.middleware import chain
+from operations.calling.middleware import chain
+from operations.running.attempts import awaiting, event_loop
+from operations.store.database import forks, left_loop
 
 T = TypeVar("T")
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
+from operations.calling.submission import Submission, check_key, check_scope, key_text, owner_id
 from operations.celery.caller import causes
 from operations.celery.caller.causes import Cause
 from operations.celery.caller.kept_messages import KeptMessages
@@ -18,11 +19,10 @@ from operations.celery.calls import canvas_position, publishing, running
 from operations.celery.calls.message import Message, request_id_of
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import renewal
-from operations.kinds import Kind
+from operations.definitions import Kind
+from operations.formats.stored_call import StoredCall
+from operations.formats.task_ids import task_id_of
 from operations.observability import logs, traces
-from operations.submission import Submission, check_key, check_scope, key_text, owner_id
-from sekali.stored_call import StoredCall
-from sekali.task_ids import task_id_of
 
 #: A function that gets each call of this context before the call is stored. A ``SubmitView`` uses
 #: it to give the request's idempotency key to the call.

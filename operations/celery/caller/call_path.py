@@ -40,11 +40,11 @@ from operations.celery.caller.uncommitted import Uncommitted
 from operations.celery.calls import addresses, routes, running
 from operations.celery.calls.message import OWN, Message, arguments_in
 from operations.celery.tasks import declaration, missing
-from operations.database import DatabaseUnavailable
-from operations.kinds import Kind
+from operations.definitions import Kind
+from operations.formats import task_ids
+from operations.formats.names import name_of
 from operations.observability import logs
-from sekali import task_ids
-from sekali.names import name_of
+from operations.store.database import DatabaseUnavailable
 
 log = logs.get_logger(__name__)
 

@@ -18,8 +18,8 @@ from django.db import connection
 from operations.celery.caller import database, inserting
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls import publishing, refusals, running
-from operations.database.dedicated import dedicated
 from operations.observability import logs
+from operations.store.database.dedicated import dedicated
 
 log = logs.get_logger(__name__)
 T = TypeVar("T")

@@ -10,16 +10,16 @@ from typing import Any
 from django.db import IntegrityError, transaction
 from psycopg import errors
 
+from operations.calling.submission import Submission, warn_if_unsuccessful
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls import publishing
 from operations.celery.calls.message import Message
-from operations.database import DatabaseUnavailable, fetch_one, is_outage, is_read_only
+from operations.definitions.payload import Input
 from operations.errors import KeyReused
-from operations.kinds.payload import Input
-from operations.states import acceptance, plain_calls
-from operations.submission import Submission, warn_if_unsuccessful
+from operations.observability.crashpoints import crash_point
+from operations.store.accepting import acceptance, plain_calls
+from operations.store.database import DatabaseUnavailable, fetch_one, is_outage, is_read_only
 from sekali.conf import conf
-from sekali.crashpoints import crash_point
 
 _TASK_ID = "SELECT payload #>> '{celery,id}' AS id FROM operations_operation WHERE id = %(id)s"
 #: The cap for ``eta`` and ``expires``. A project may pass ``datetime.max`` for "never", which would

@@ -9,8 +9,8 @@ from django.db import DEFAULT_DB_ALIAS, connection, connections, router
 
 from operations.celery.calls import addresses
 from operations.celery.tasks import durability
-from operations.database import DatabaseUnavailable, execute, persistently
 from operations.observability import logs
+from operations.store.database import DatabaseUnavailable, execute, persistently
 from sekali.current_test import STORE_IN_TESTS, current_test
 
 log = logs.get_logger(__name__)

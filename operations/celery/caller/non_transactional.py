@@ -12,8 +12,8 @@ from locks.transactions import is_in_test_case
 from operations.celery.caller import database
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.tasks import durability
-from operations.database import execute
-from operations.states.unique_values import KEEP_PATIENCE
+from operations.store.accepting.unique_values import KEEP_PATIENCE
+from operations.store.database import execute
 from sekali.error_causes import causes_of
 
 #: Limits how long the separate connection waits for a lock. Other calls hold a lock for

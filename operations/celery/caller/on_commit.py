@@ -20,6 +20,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from kombu import serialization
 
 from locks.transactions import commit_hooks, is_in_test_case
+from operations.calling.middleware import chain
 from operations.celery.caller import (
     admitting,
     after_commit,
@@ -37,11 +38,10 @@ from operations.celery.caller.held_calls import HeldCalls
 from operations.celery.caller.kept_messages import Hook
 from operations.celery.caller.uncommitted import Packed, PublishingHook, Uncommitted
 from operations.celery.tasks import declaration, durability
+from operations.definitions.payload import Input, template_values
 from operations.errors import NotAccepting, QuotaUsedUp
-from operations.kinds.payload import Input, template_values
-from operations.middleware import chain
 from operations.observability import logs
-from operations.states import acceptance, plain_calls
+from operations.store.accepting import acceptance, plain_calls
 from sekali import tenants
 
 log = logs.get_logger(__name__)

@@ -14,10 +14,10 @@ from operations.celery.calls import addresses, canvas_position, errbacks
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Unconfirmed
 from operations.celery.tasks import durability
-from operations.database import DatabaseUnavailable
+from operations.formats.stored_call import StoredCall
 from operations.observability import logs
-from operations.states import new_rows
-from sekali.stored_call import StoredCall
+from operations.store.accepting import new_rows
+from operations.store.database import DatabaseUnavailable
 
 log = logs.get_logger(__name__)
 T = TypeVar("T")

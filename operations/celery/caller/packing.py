@@ -21,7 +21,7 @@ from operations.celery.caller.kept_messages import KeptMessages
 from operations.celery.caller.rollbacks import Watched
 from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
-from operations.kinds import Kind
+from operations.definitions import Kind
 
 #: How many calls are compressed together. A transaction with fewer calls compresses none.
 PAGE = 200

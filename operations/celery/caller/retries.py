@@ -16,7 +16,7 @@ from typing import Any
 from operations.celery.caller import after_commit
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls.running import Run, SeparateRetry
-from sekali.stored_call import MEMBERS, StoredCall
+from operations.formats.stored_call import MEMBERS, StoredCall
 
 #: The shortest delay of a retry that has its own row. It gives the task time to raise the ``Retry``
 #: before that row starts.

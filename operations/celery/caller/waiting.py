@@ -12,9 +12,9 @@ from celery.result import ResultSet
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from operations.celery.caller import database, left_out, many_calls, results
-from operations.database.own_writes import IS_UNCOMMITTED
 from operations.observability import logs
-from operations.states.task_results import OF_TASK, ids_of
+from operations.store.database.own_writes import IS_UNCOMMITTED
+from operations.store.ended.task_results import OF_TASK, ids_of
 
 log = logs.get_logger(__name__)
 

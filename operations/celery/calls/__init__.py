@@ -4,7 +4,7 @@ A module belongs here if its subject differs from call to call, and several of t
 it. This package imports no other part of ``operations.celery``.
 
 - The call's contents: ``message``, ``codec``, ``arguments`` and ``hiding``. The stored keys are in
-  ``sekali.stored_call``, since the core reads them too.
+  ``operations.formats.stored_call``, since the core reads them too.
 - The call's canvas: ``signatures``, ``canvas_position`` and ``errbacks``.
 - The way through the broker: ``routes``, ``addresses``, ``connections``, ``publishing``,
   ``plain_workers``, ``refusals`` and ``receipts``.

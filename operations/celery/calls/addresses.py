@@ -12,7 +12,7 @@ from typing import Any
 
 from kombu.utils.url import url_to_parts
 
-from operations.states import deployments
+from operations.store.accepting import deployments
 
 #: Schemes that reach the same server through another client, or with TLS.
 _SCHEMES = {"pyamqp": "amqp", "librabbitmq": "amqp", "amqps": "amqp", "rediss": "redis"}

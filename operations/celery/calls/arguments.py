@@ -13,11 +13,11 @@ from kombu.exceptions import EncodeError
 from kombu.serialization import registry
 
 from operations.celery.calls import codec
-from operations.kinds.value_reader import Reader
+from operations.definitions.value_reader import Reader
+from operations.formats.nesting import LIMIT, is_call_too_deep
+from operations.formats.stored_call import StoredCall, unpacked
 from sekali.annotations import signature_of
 from sekali.name_templates import StoredArgument
-from sekali.nesting import LIMIT, is_call_too_deep
-from sekali.stored_call import StoredCall, unpacked
 from sekali.type_markers import with_own_types
 
 _JSON_TYPES = {str, int, float, bool, list, dict, type(None)}

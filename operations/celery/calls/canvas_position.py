@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any
 
 from operations.celery.calls import running, signatures
 from operations.celery.calls.message import request_id_of
-from operations.database import fetch_one
-from sekali.celery_kinds import FOLLOW_UP_KEY
-from sekali.stored_call import StoredCall
-from sekali.task_ids import operation_id_of
+from operations.formats.celery_kinds import FOLLOW_UP_KEY
+from operations.formats.stored_call import StoredCall
+from operations.formats.task_ids import operation_id_of
+from operations.store.database import fetch_one
 
 if TYPE_CHECKING:
-    from operations.attempts.claim import Claim
+    from operations.running.attempts.claim import Claim
 
 #: Tells whether a call must not run because its parent was cancelled or its canvas was stopped. The
 #: call's own row is excluded, because a replacement has the task id of its parent. A chord's body

@@ -47,7 +47,7 @@ def _for_json(serializer: str) -> str:
 def packed(data: Any) -> Any:
     """Return the data unchanged, or as JSON text if PostgreSQL would reject or change it.
 
-    Examples are NaN and the NUL character. :func:`sekali.stored_call.unpacked` reverses this.
+    Examples are NaN and the NUL character. ``stored_call.unpacked()`` reverses this.
     """
     return data if is_storable(data) else json.dumps(data)
 

@@ -7,9 +7,9 @@ from functools import partial
 from itertools import product
 from typing import Any, NamedTuple
 
-from operations.broker import BrokerUnavailable
+from operations.calling.broker import BrokerUnavailable
 from operations.celery.calls import addresses, publishing, refusals
-from operations.states import deployments
+from operations.store.accepting import deployments
 from sekali import lazy
 
 #: The default for how many seconds to wait for a response of the broker.

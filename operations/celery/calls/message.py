@@ -1,4 +1,4 @@
-"""Converts a task's message to the payload of a row and back; see ``sekali.stored_call``."""
+"""Converts a task's message to the payload of a row and back; see ``formats.stored_call``."""
 
 import base64
 import json
@@ -15,13 +15,13 @@ from kombu.exceptions import EncodeError
 
 from operations.celery.calls import addresses, codec
 from operations.errors import BadPayload
-from operations.states import map_calls
-from sekali.celery_kinds import CELERY_PREFIX
-from sekali.names import name_of
-from sekali.stored_call import CANVAS, Notes, StoredCall, unpacked
-from sekali.task_ids import operation_id_of as operation_id_of  # noqa: PLC0414
-from sekali.task_ids import request_id_of as request_id_of  # noqa: PLC0414
-from sekali.task_ids import task_id_of as task_id_of  # noqa: PLC0414
+from operations.formats.celery_kinds import CELERY_PREFIX
+from operations.formats.names import name_of
+from operations.formats.stored_call import CANVAS, Notes, StoredCall, unpacked
+from operations.formats.task_ids import operation_id_of as operation_id_of  # noqa: PLC0414
+from operations.formats.task_ids import request_id_of as request_id_of  # noqa: PLC0414
+from operations.formats.task_ids import task_id_of as task_id_of  # noqa: PLC0414
+from operations.store.claiming import map_calls
 
 #: The name of the header that holds the *ticket*, which names the row of the message's call.
 OWN = "sekali"

@@ -19,7 +19,8 @@ from typing import Any
 from operations.celery.calls import addresses, publishing
 from operations.celery.calls.message import OWN, Message
 from operations.celery.calls.publishing import Ticket
-from operations.states import deployments, receipts
+from operations.store.accepting import deployments
+from operations.store.waiting import receipts
 from sekali.conf import conf
 
 

@@ -20,12 +20,12 @@ from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.encoding import ensure_bytes
 
 from operations.celery.calls import refusals
-from operations.database import DatabaseUnavailable
+from operations.formats.stored_call import Payload, StoredCall
 from operations.observability.redaction import redact
 from operations.observability.stored_text import MESSAGE_LIMIT, storable, text_of
+from operations.store.database import DatabaseUnavailable
 from sekali import lazy
 from sekali.error_causes import causes_of
-from sekali.stored_call import Payload, StoredCall
 
 _OUTAGES = OSError, OperationalError, db.OperationalError, db.InterfaceError, DatabaseUnavailable
 _OF_SOCKETS = ConnectionError, TimeoutError, socket.gaierror, ssl.SSLError

@@ -9,7 +9,7 @@ from celery.app import routes
 from kombu.common import Broadcast
 
 from operations.celery.calls import publishing
-from sekali.names import name_of
+from operations.formats.names import name_of
 
 
 class _Names(dict[str, str]):

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from celery import current_app
 
 from operations.celery.calls import addresses
-from operations.dispatch import helper_threads
+from operations.running.dispatch import helper_threads
 
 T = TypeVar("T")
 

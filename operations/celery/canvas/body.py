@@ -11,9 +11,9 @@ from kombu.exceptions import OperationalError
 from operations.celery.calls import signatures
 from operations.celery.calls.canvas_position import Origin
 from operations.celery.canvas import recording
-from operations.database import DatabaseUnavailable
 from operations.observability import logs
-from operations.states import chords
+from operations.store.database import DatabaseUnavailable
+from operations.store.ending import chords
 
 log = logs.get_logger(__name__)
 

@@ -27,9 +27,9 @@ from operations.celery.calls.addresses import deployment_of
 from operations.celery.canvas import recording
 from operations.celery.canvas.body import Body
 from operations.celery.tasks import durability
-from operations.database import Row
-from operations.dispatch import duties
-from operations.states import chords
+from operations.running.dispatch import duties
+from operations.store.database import Row
+from operations.store.ending import chords
 from sekali import lazy
 
 #: The chords whose headers this thread is sending, innermost last. Each pair has the option that

@@ -12,16 +12,16 @@ from typing import Any
 from operations.celery.caller import results
 from operations.celery.calls import signatures
 from operations.celery.calls.message import request_id_of
-from operations.choices import State
-from operations.database import Row, fetch_all, fetch_one
+from operations.formats import celery_kinds
+from operations.formats.celery_kinds import CELERY_PREFIX
+from operations.formats.choices import State
+from operations.formats.stored_call import StoredCall
 from operations.models import Operation
 from operations.observability.durations import duration
-from operations.states import wait_reasons
-from operations.states.chords import IN_CANVAS
-from operations.states.task_results import OF_TASK
-from sekali import celery_kinds
-from sekali.celery_kinds import CELERY_PREFIX
-from sekali.stored_call import StoredCall
+from operations.store.database import Row, fetch_all, fetch_one
+from operations.store.ended.task_results import OF_TASK
+from operations.store.ending import wait_reasons
+from operations.store.ending.chords import IN_CANVAS
 
 #: The most parallel calls that are drawn separately. If more follow the same predecessor, they are
 #: drawn together as one box.

@@ -9,14 +9,14 @@ from typing import Any
 from celery.exceptions import ChordError
 from kombu import serialization
 
+from operations.calling.middleware import chain
 from operations.celery.calls import codec, publishing, running, servers, signatures
 from operations.celery.canvas.body import Body
 from operations.celery.tasks import declaration
-from operations.database import Row
-from operations.dispatch.helper_threads import with_progress
-from operations.middleware import chain
 from operations.observability import logs
-from operations.states import chords
+from operations.running.dispatch.helper_threads import with_progress
+from operations.store.database import Row
+from operations.store.ending import chords
 
 log = logs.get_logger(__name__)
 

@@ -12,9 +12,9 @@ from django.db.models import QuerySet
 from django.template.defaultfilters import pluralize
 
 from operations.celery.canvas.outline import Box, CallRow, Join, Outline
-from operations.choices import OPEN, LetterState, State
-from operations.controls.interrupted_calls import marks_of
+from operations.formats.choices import OPEN, LetterState, State
 from operations.models import Chord, ChordPart, DeadLetter, Operation
+from operations.store.controls.interrupted_calls import marks_of
 
 #: The preview of a replay describes ``PREVIEWED`` canvases, which it looks for among the first
 #: ``SEARCHED`` dead letters.

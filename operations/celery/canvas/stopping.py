@@ -9,8 +9,8 @@ from collections.abc import Callable
 
 from django.db import transaction
 
-from operations.states import chords
-from operations.states.task_results import ids_of
+from operations.store.ended.task_results import ids_of
+from operations.store.ending import chords
 
 
 def stop_some(canvas: str, cancel: Callable[[list[uuid.UUID]], object]) -> int:

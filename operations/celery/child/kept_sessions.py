@@ -26,10 +26,10 @@ import psycopg
 from celery import signals
 from psycopg import generators, pq
 
-from operations.attempts import session, session_changes
 from operations.celery.calls import own_connection
-from operations.database import deadline, is_alive, poolers
-from operations.database.connecting import Connect, intercept
+from operations.running.attempts import session, session_changes
+from operations.store.database import deadline, is_alive, poolers
+from operations.store.database.connecting import Connect, intercept
 
 Raw = psycopg.Connection[Any]
 

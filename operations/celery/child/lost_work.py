@@ -9,9 +9,9 @@ from typing import Any
 from celery.exceptions import Ignore
 
 from locks.transactions import rollback_requests
-from operations.attempts.session import wrapping_queries
 from operations.celery.calls.running import Run
 from operations.celery.tasks import autoretry, broken_transactions
+from operations.running.attempts.session import wrapping_queries
 
 
 def call_and_check(run: Run, function: Callable[[], Any]) -> Any:

@@ -24,10 +24,10 @@ from operations.celery.calls.running import Run
 from operations.celery.canvas import chords, links
 from operations.celery.child import backend_retries
 from operations.celery.tasks import durability, unawaited
-from operations.choices import LinksSent
+from operations.formats.choices import LinksSent
+from operations.formats.stored_call import StoredCall
 from operations.observability import logs
-from operations.states.ending_types import Unreported
-from sekali.stored_call import StoredCall
+from operations.store.ending.ending_types import Unreported
 
 log = logs.get_logger(__name__)
 

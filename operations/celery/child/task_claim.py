@@ -11,14 +11,14 @@ from typing import Any, ParamSpec, TypeVar
 
 from celery import current_task
 
-from operations.attempts.claim import Claim
-from operations.attempts.running_job import RunningJob
+from operations.calling.current_claim import CurrentClaim
 from operations.celery.caller import blocking
 from operations.celery.calls import running
 from operations.celery.tasks import durability
 from operations.errors import ClaimLost
-from operations.python_api.current_claim import CurrentClaim
-from operations.states import steps
+from operations.running.attempts.claim import Claim
+from operations.running.attempts.running_job import RunningJob
+from operations.store.running import steps
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -19,24 +19,25 @@ from celery.app.task import Context
 from celery.utils.nodenames import gethostname
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
-from operations.attempts.claim import Claim
+from operations.calling.middleware import chain
 from operations.celery.caller import results
 from operations.celery.calls import errbacks, publishing, report, running, servers
 from operations.celery.calls.message import Message
 from operations.celery.canvas import chords
 from operations.celery.dispatcher import events
 from operations.celery.tasks import declaration, durability
-from operations.choices import Category, LinksSent, State
-from operations.database import Row, persistently
-from operations.dispatch.helper_threads import with_progress
 from operations.errors import NotReady
-from operations.middleware import chain
+from operations.formats.choices import Category, LinksSent, State
+from operations.formats.stored_call import StoredCall
+from operations.formats.stored_notes import AttemptNote
 from operations.observability import logs
-from operations.states import announcements, rescue, task_payloads
+from operations.running.attempts.claim import Claim
+from operations.running.dispatch.helper_threads import with_progress
+from operations.store.database import Row, persistently
+from operations.store.ending import announcements, rescue
+from operations.store.running import task_payloads
 from sekali import lazy
 from sekali.conf import conf
-from sekali.stored_call import StoredCall
-from sekali.stored_notes import AttemptNote
 
 log = logs.get_logger(__name__)
 

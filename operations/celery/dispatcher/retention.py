@@ -9,13 +9,14 @@ from django.db import transaction
 from operations.celery.calls import message
 from operations.celery.tasks import declaration
 from operations.celery.tasks.durability import options_of
-from operations.controls import audit
-from operations.database import Row
-from operations.kinds import registry
-from operations.kinds.hidden import Filter
+from operations.definitions import registry
+from operations.definitions.hidden import Filter
+from operations.formats.stored_call import StoredCall
 from operations.observability import redaction
-from operations.states import aged_letters, task_payloads
-from sekali.stored_call import StoredCall
+from operations.store.controls import audit
+from operations.store.database import Row
+from operations.store.ended import aged_letters
+from operations.store.running import task_payloads
 
 #: How many payloads are in memory at once.
 BATCH = 200

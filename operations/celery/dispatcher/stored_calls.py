@@ -20,12 +20,13 @@ from operations.celery.calls import (
 from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import declaration, durability
-from operations.database import Row
-from operations.dispatch.helper_threads import with_progress
+from operations.formats.task_ids import task_id_of
 from operations.observability import logs
-from operations.states import delivery, deployments, undeliverable
+from operations.running.dispatch.helper_threads import with_progress
+from operations.store.accepting import deployments
+from operations.store.database import Row
+from operations.store.waiting import delivery, undeliverable
 from sekali.conf import conf
-from sekali.task_ids import task_id_of
 
 log = logs.get_logger(__name__)
 

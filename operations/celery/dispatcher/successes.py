@@ -16,6 +16,7 @@ from typing import Any
 
 from celery._state import pop_current_task, push_current_task
 
+from operations.calling.middleware import chain
 from operations.celery.caller import causes
 from operations.celery.calls import publishing, report, running, servers, signatures
 from operations.celery.calls.canvas_position import Origin
@@ -23,12 +24,11 @@ from operations.celery.calls.message import Message
 from operations.celery.calls.report import Report
 from operations.celery.canvas import chords, links
 from operations.celery.tasks import declaration
-from operations.database import Row, persistently
-from operations.dispatch.helper_threads import with_progress
-from operations.kinds import registry
-from operations.middleware import chain
+from operations.definitions import registry
 from operations.observability import logs
-from operations.states import unreported
+from operations.running.dispatch.helper_threads import with_progress
+from operations.store.database import Row, persistently
+from operations.store.ending import unreported
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)

@@ -16,14 +16,14 @@ from celery.exceptions import Retry
 from django.db import connection
 
 from locks.transactions import open_blocks
-from operations.attempts.caught_errors import CaughtErrors
-from operations.attempts.step_rules import key_of_step, stored_result, used_twice
+from operations.calling.current_claim import CurrentClaim, eager_claim
 from operations.celery.tasks import durability
+from operations.definitions import invocation
 from operations.errors import BadResult
-from operations.kinds import invocation
-from operations.python_api.current_claim import CurrentClaim, eager_claim
-from operations.states import steps, stored_errors
-from operations.states.steps import Checkpoint
+from operations.running.attempts.caught_errors import CaughtErrors
+from operations.running.attempts.step_rules import key_of_step, stored_result, used_twice
+from operations.store.running import steps, stored_errors
+from operations.store.running.steps import Checkpoint
 
 P = ParamSpec("P")
 T = TypeVar("T")

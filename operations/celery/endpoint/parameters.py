@@ -18,9 +18,9 @@ from rest_framework import serializers
 from typing_extensions import is_typeddict
 
 from operations.celery.calls import arguments
-from operations.kinds.own_serializers import for_parameters
-from operations.kinds.serializer_fields import fields_of, shape_of
-from operations.kinds.signature import Annotation, Signature, alternatives
+from operations.definitions.own_serializers import for_parameters
+from operations.definitions.serializer_fields import fields_of, shape_of
+from operations.definitions.signature import Annotation, Signature, alternatives
 from sekali.annotations import type_hints
 from sekali.type_markers import is_marker
 

@@ -8,18 +8,18 @@ from celery import Task
 from django.core.exceptions import ImproperlyConfigured
 from rest_framework.serializers import Serializer
 
+from operations.calling.submission import Submission
 from operations.celery.caller import left_out
 from operations.celery.caller.call import OutgoingCall, before_storing
 from operations.celery.calls import arguments
 from operations.celery.endpoint import parameters
 from operations.celery.tasks import declaration, durability
+from operations.definitions import Kind, Payload, seals
+from operations.definitions.fingerprint import halves
+from operations.definitions.payload import Input
+from operations.definitions.serializer_fields import shape_of
 from operations.errors import KeyReused
-from operations.kinds import Kind, Payload, seals
-from operations.kinds.fingerprint import halves
-from operations.kinds.payload import Input
-from operations.kinds.serializer_fields import shape_of
-from operations.states.acceptance import Accepted
-from operations.submission import Submission
+from operations.store.accepting.acceptance import Accepted
 from sekali.current_test import STORE_IN_TESTS
 
 #: The task's parameter that gets the versions from a request's ``If-Match`` or

@@ -29,9 +29,9 @@ from operations.celery.main import (
 )
 from operations.celery.main.verdicts import Verdict
 from operations.celery.tasks import declaration, durability, missing
+from operations.formats import nesting
 from operations.observability import logs
-from operations.states import delivery, unknown_kinds
-from sekali import nesting
+from operations.store.waiting import delivery, unknown_kinds
 
 log = logs.get_logger(__name__)
 

@@ -1,10 +1,10 @@
-"""Recognizes a message whose arguments are nested too deeply; see ``sekali.nesting``."""
+"""Recognizes a message whose arguments are nested too deeply; see ``formats.nesting``."""
 
 from typing import Any
 
 from kombu.utils.encoding import ensure_bytes
 
-from sekali import nesting
+from operations.formats import nesting
 
 
 def is_too_deep(message: Any) -> bool:

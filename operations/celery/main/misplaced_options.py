@@ -5,8 +5,8 @@ from typing import Any
 
 from django.core import checks
 
+from operations.calling.middleware import chain
 from operations.celery.tasks import durability, mistakes
-from operations.middleware import chain
 
 
 def misplaced_options(app: Any) -> Iterator[checks.CheckMessage]:

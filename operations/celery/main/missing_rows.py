@@ -22,17 +22,19 @@ from operations.celery.calls import addresses, canvas_position, routes
 from operations.celery.calls.message import Message, request_id_of, task_id_of
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import declaration
-from operations.choices import State
-from operations.database import Row
-from operations.kinds import Kind
-from operations.kinds.payload import Input, derived_columns
+from operations.definitions import Kind
+from operations.definitions.payload import Input, derived_columns
+from operations.formats import nesting
+from operations.formats.choices import State
+from operations.formats.stored_call import CANVAS, StoredCall
+from operations.formats.task_ids import timestamp_of
 from operations.observability import logs
-from operations.states import announcements, delivery, deployments, undeliverable
-from operations.states.ending_types import Failure
-from sekali import nesting
+from operations.store.accepting import deployments
+from operations.store.database import Row
+from operations.store.ending import announcements
+from operations.store.ending.ending_types import Failure
+from operations.store.waiting import delivery, undeliverable
 from sekali.conf import conf
-from sekali.stored_call import CANVAS, StoredCall
-from sekali.task_ids import timestamp_of
 
 log = logs.get_logger(__name__)
 

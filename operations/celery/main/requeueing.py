@@ -16,14 +16,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from operations.attempts.release import complete_rescue, publish_woken
 from operations.celery.calls import connections, own_connection, publishing
 from operations.celery.calls.message import OWN, Message
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main import writes
 from operations.celery.main.missing_rows import queue_of
 from operations.observability import logs
-from operations.states import delivery, rescue
+from operations.running.attempts.release import complete_rescue, publish_woken
+from operations.store.ending import rescue
+from operations.store.waiting import delivery
 
 log = logs.get_logger(__name__)
 

@@ -21,7 +21,7 @@ _INTERVAL = 0.1
 
 @cache
 def install() -> None:
-    """Wrap the pool's timers. They need ``sekali.pool_forks``, which keeps the pool's loop."""
+    """Wrap the pool's timers. They need ``pool_forks``, which keeps the pool's loop."""
     for name in ("_on_soft_timeout", "_on_hard_timeout"):
         hooks.wrap(AsynPool, name, _enforce_after_reading)
 

@@ -13,23 +13,25 @@ from typing import Any
 
 from django.db import IntegrityError, transaction
 
+from operations.calling.middleware import chain
+from operations.calling.submission import Submission, owner_id
 from operations.celery.caller import inserting
 from operations.celery.calls import addresses, errbacks, running
 from operations.celery.calls.message import OWN, Message
 from operations.celery.calls.publishing import Unconfirmed, is_redelivered
 from operations.celery.main import deep_messages, missing_rows
 from operations.celery.tasks import declaration, durability
-from operations.database import Row, fetch_one
+from operations.definitions import Kind
 from operations.errors import KeyReused
-from operations.kinds import Kind
-from operations.middleware import chain
+from operations.formats import task_ids
+from operations.formats.celery_kinds import FOLLOW_UP_KEY
+from operations.formats.stored_call import StoredCall
 from operations.observability import logs
-from operations.states import delivery, task_payloads, task_results, undeliverable
-from operations.states.ending_types import Failure
-from operations.submission import Submission, owner_id
-from sekali import task_ids
-from sekali.celery_kinds import FOLLOW_UP_KEY
-from sekali.stored_call import StoredCall
+from operations.store.database import Row, fetch_one
+from operations.store.ended import task_results
+from operations.store.ending.ending_types import Failure
+from operations.store.running import task_payloads
+from operations.store.waiting import delivery, undeliverable
 
 log = logs.get_logger(__name__)
 

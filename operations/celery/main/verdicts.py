@@ -19,8 +19,9 @@ from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket, Unconfirmed
 from operations.celery.main import missing_rows, requeueing, unconfirmed, writes
 from operations.celery.tasks import declaration
-from operations.database import fetch_one
-from operations.states import dead_letters, delivery
+from operations.store.database import fetch_one
+from operations.store.ended import dead_letters
+from operations.store.waiting import delivery
 
 _RETURNED = "The broker has returned its rejected message."
 _LETTERS = """

@@ -9,9 +9,9 @@ import threading
 import time
 import uuid
 
-from operations.broker import after_commit
-from operations.kinds import Kind
-from operations.states.messages import Envelope
+from operations.calling.broker import after_commit
+from operations.definitions import Kind
+from operations.store.waiting.messages import Envelope
 
 #: Alarm times that are less than this many seconds apart count as the same time.
 TOLERANCE = 0.01

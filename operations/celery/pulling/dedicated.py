@@ -19,8 +19,9 @@ from django.core.cache import close_caches
 from django.db import connections
 
 from locks.leases.process_identity import set_process_name
-from operations.broker import selection
-from operations.broker.messages import queue_name
+from operations.calling.broker import selection
+from operations.calling.broker.messages import queue_name
+from operations.celery import celery_hooks
 from operations.celery.calls import addresses
 from operations.celery.main import writes
 from operations.celery.main.tickets import snapshot
@@ -30,8 +31,8 @@ from operations.models import Node
 from operations.observability import traces
 from operations.observability.logs import TextFormatter
 from operations.observability.readiness import tell_ready
-from operations.states import rescue
-from sekali import celery_hooks, fork_gate
+from operations.store.ending import rescue
+from sekali import fork_gate
 from sekali.conf import conf
 from sekali.reporting import logging_kept
 

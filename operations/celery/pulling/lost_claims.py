@@ -2,10 +2,10 @@
 
 from collections.abc import Callable
 
-from operations.attempts import complete_rescue, publish_woken
 from operations.celery.pulling import task_events
-from operations.states.messages import Envelope
-from operations.states.rescue import Rescued
+from operations.running.attempts import complete_rescue, publish_woken
+from operations.store.ending.rescue import Rescued
+from operations.store.waiting.messages import Envelope
 
 #: A function of ``states.rescue``, which takes the name under which the calls were claimed.
 Ending = Callable[[str], tuple[list[Rescued], list[Envelope]]]

@@ -9,7 +9,7 @@ from typing import Any
 from celery import Celery
 
 from operations.celery.application import add_worker_steps
-from sekali import celery_settings
+from operations.celery.pulling import celery_settings
 from sekali.conf import conf
 
 

@@ -9,11 +9,10 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, TypeVar
 
-from operations.broker import Broker, BrokerUnavailable
-from operations.broker.messages import BODY, Outgoing, queue_name
+from operations.calling.broker import Broker, BrokerUnavailable
+from operations.calling.broker.messages import BODY, Outgoing, queue_name
 from operations.celery.calls import addresses, connections, publishing
-from operations.celery.pulling import own_application
-from sekali import celery_settings
+from operations.celery.pulling import celery_settings, own_application
 from sekali.conf import conf
 
 T = TypeVar("T")

@@ -19,16 +19,16 @@ from billiard.pool import SIG_SOFT_TIMEOUT
 from celery.result import allow_join_result
 from django.db import connections
 
-from operations.attempts import session, soft_time_limit, stored_log
-from operations.attempts.executor import Executor
 from operations.celery.child.session import not_closing
 from operations.celery.pulling import processes
 from operations.celery.pulling.threads.pool import Threads
 from operations.celery.pulling.turn import TURN
-from operations.database import forks, left_loop
-from operations.database.swapping import as_default
-from operations.kinds import Kind
+from operations.definitions import Kind
 from operations.observability import traces
+from operations.running.attempts import session, soft_time_limit, stored_log
+from operations.running.attempts.executor import Executor
+from operations.store.database import forks, left_loop
+from operations.store.database.swapping import as_default
 
 #: Set in a worker whose pool runs tasks in the main process.
 threads: Threads | None = None

@@ -16,17 +16,17 @@ from celery.app import trace
 from celery.backends.base import DisabledBackend
 from celery.exceptions import Ignore, Retry
 
-from operations.attempts import Claim, DeliveryOutcome
-from operations.attempts.executor import Executor
-from operations.broker import selection
-from operations.broker.messages import TASK_PREFIX, queue_name, sent_at_of
+from operations.calling.broker import selection
+from operations.calling.broker.messages import TASK_PREFIX, queue_name, sent_at_of
 from operations.celery.pulling import slot, task_events, wake_up
 from operations.celery.pulling.turn import Turn
-from operations.kinds import Kind, registry
-from operations.kinds.kind import NO_LIMIT
+from operations.definitions import Kind, registry
+from operations.definitions.kind import NO_LIMIT
 from operations.observability import logs, traces
 from operations.observability.stored_text import text_of
-from operations.states import deployments
+from operations.running.attempts import Claim, DeliveryOutcome
+from operations.running.attempts.executor import Executor
+from operations.store.accepting import deployments
 
 log = logs.get_logger(__name__)
 

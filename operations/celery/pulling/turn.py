@@ -17,16 +17,17 @@ from datetime import UTC, datetime
 from celery.worker import state
 
 from operations import dependencies
-from operations.attempts import Claim, DeliveryOutcome
-from operations.attempts.executor import Executor, patiently, without_attempt
-from operations.broker import get_broker, wake_ups
+from operations.calling.broker import get_broker, wake_ups
 from operations.celery.pulling.batch_alarm import Alarm
-from operations.database import Pipelined, Row
-from operations.kinds import Kind
-from operations.states import deployments, reading
-from operations.states.batch_candidates import BatchCandidates
-from operations.states.candidates import Candidates
-from operations.states.messages import Envelope
+from operations.definitions import Kind
+from operations.running.attempts import Claim, DeliveryOutcome
+from operations.running.attempts.executor import Executor, patiently, without_attempt
+from operations.store.accepting import deployments
+from operations.store.claiming.batch_candidates import BatchCandidates
+from operations.store.claiming.candidates import Candidates
+from operations.store.database import Pipelined, Row
+from operations.store.ended import reading
+from operations.store.waiting.messages import Envelope
 
 #: For how many seconds one message lets a process or thread go on claiming further calls.
 TURN = 0.25

@@ -18,18 +18,19 @@ from celery.utils.log import get_logger
 from celery.worker import state
 from celery.worker.request import Request, create_request_cls
 
-from operations.attempts import publish_woken
-from operations.broker.messages import SENDER, SENT_AT, TASK_PREFIX
+from operations.calling.broker.messages import SENDER, SENT_AT, TASK_PREFIX
 from operations.celery.calls import addresses, receipts
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main import writes
 from operations.celery.main.tickets import snapshot
 from operations.celery.pulling import processes, slot, task_events
 from operations.celery.pulling.lost_claims import Ending, end_claims
-from operations.kinds import is_kind_name
+from operations.definitions import is_kind_name
 from operations.observability import logs, process_exits
-from operations.states import rescue, unknown_kinds
-from sekali.crashpoints import crash_point
+from operations.observability.crashpoints import crash_point
+from operations.running.attempts import publish_woken
+from operations.store.ending import rescue
+from operations.store.waiting import unknown_kinds
 
 log = logs.get_logger(__name__)
 

@@ -13,9 +13,9 @@ from celery import _state, signals
 from celery.fixups.django import DjangoFixup
 from django.apps import apps
 
-from operations import housekeeping
 from operations.celery.tasks import declaration, durability
 from operations.observability import logs
+from operations.running import housekeeping
 from sekali import discovery
 from sekali.celery_tasks import autodiscover, create_tasks
 

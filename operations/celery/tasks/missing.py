@@ -13,7 +13,7 @@ from celery import Task
 
 from operations.celery.calls import addresses, signatures
 from operations.celery.tasks import declaration, discovery, durability
-from operations.kinds import Kind
+from operations.definitions import Kind
 
 #: The option that marks a signature. Its value is the deployment that stores the task's calls.
 MARK = "sekali_stored_by"

@@ -13,9 +13,9 @@ from kombu.common import Broadcast
 from operations.celery.calls import addresses, routes
 from operations.celery.calls.message import Message
 from operations.celery.tasks import durability
+from operations.formats.stored_call import StoredCall
 from operations.observability import logs
-from operations.states import deployments
-from sekali.stored_call import StoredCall
+from operations.store.accepting import deployments
 
 log = logs.get_logger(__name__)
 

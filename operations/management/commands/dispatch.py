@@ -8,17 +8,17 @@ import threading
 from typing import Any
 
 from locks.management.repeated_flags import FlagCheckingCommand
-from operations.attempts import session
-from operations.broker import get_broker
-from operations.controls.needed_servers import needs_own_broker, uses_broker_url
-from operations.diagnostics.checks import TAGS, exit_without_postgres
-from operations.diagnostics.checks.refused_servers import log_refusals
-from operations.dispatch.presence import Presence, name_for
-from operations.dispatch.turns import take_turns
-from operations.kinds import registry
+from operations.calling.broker import get_broker
+from operations.definitions import registry
 from operations.models import Node
 from operations.observability.liveness import show_life
 from operations.observability.readiness import tell_ready
+from operations.operators.controls.needed_servers import needs_own_broker, uses_broker_url
+from operations.operators.diagnostics.checks import TAGS, exit_without_postgres
+from operations.operators.diagnostics.checks.refused_servers import log_refusals
+from operations.running.attempts import session
+from operations.running.dispatch.presence import Presence, name_for
+from operations.running.dispatch.turns import take_turns
 from sekali import discovery
 
 

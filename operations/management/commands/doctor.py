@@ -16,12 +16,12 @@ from django.utils.text import Truncator
 
 from locks.management.base import ReportCommand
 from operations.celery.tasks.mistakes import own_tasks
-from operations.controls import workers
-from operations.diagnostics import checks
-from operations.diagnostics.doctor import examine
-from operations.diagnostics.doctor.examination import CHECKS, UNMIGRATED
-from operations.diagnostics.doctor.finding import RUNBOOK, Finding, merged
-from operations.diagnostics.notifications.rounds import notify_now
+from operations.operators.diagnostics import checks
+from operations.operators.diagnostics.doctor import examine
+from operations.operators.diagnostics.doctor.examination import CHECKS, UNMIGRATED
+from operations.operators.diagnostics.doctor.finding import RUNBOOK, Finding, merged
+from operations.operators.diagnostics.notifications.rounds import notify_now
+from operations.store.controls import workers
 from sekali.conf import conf
 from sekali.one_line import one_line
 

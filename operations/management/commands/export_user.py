@@ -8,8 +8,8 @@ from django.core.management.base import CommandError
 from django.core.serializers.json import DjangoJSONEncoder
 
 from locks.management.base import ReportCommand
-from operations.controls.users import find_user
-from operations.housekeeping import personal_data
+from operations.operators.controls.users import find_user
+from operations.operators.erasure import personal_data
 
 
 class Command(ReportCommand):

@@ -8,12 +8,12 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from locks.management.base import ReportCommand
-from operations.diagnostics.checks import TAGS
-from operations.diagnostics.exporter import problem_metrics
-from operations.diagnostics.exporter.server import make_exporter
 from operations.observability import traces
 from operations.observability.metrics import METRICS
 from operations.observability.readiness import tell_ready
+from operations.operators.diagnostics.checks import TAGS
+from operations.operators.diagnostics.exporter import problem_metrics
+from operations.operators.diagnostics.exporter.server import make_exporter
 from sekali.conf import conf
 
 

@@ -19,7 +19,7 @@ class Command(FlagCheckingCommand):
         parser.add_argument("--force", action="store_true", help="Replace files that differ.")
 
     def handle(self, *_: Any, directory: Path, force: bool, **__: Any) -> None:
-        shipped = (files("operations.diagnostics") / "monitoring").iterdir()
+        shipped = (files("operations.operators.diagnostics") / "monitoring").iterdir()
         contents = {directory / file.name: file.read_bytes() for file in shipped}
         try:
             for path, content in contents.items():

@@ -14,14 +14,14 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from locks.management.base import ReportCommand
-from operations.bulk_actions import runs
-from operations.bulk_actions.unfinished_runs import OPEN
-from operations.controls import audit, workers
-from operations.controls.operation_conditions import first_id
+from operations.calling.schedules.declared import CHORES
 from operations.management.author import add_author_arguments, author_of
 from operations.models import Node, Operation, ReplayRun
-from operations.schedules.declared import CHORES
-from operations.states import neutralizing
+from operations.operators.bulk_actions import runs
+from operations.operators.bulk_actions.unfinished_runs import OPEN
+from operations.store import neutralizing
+from operations.store.controls import audit, workers
+from operations.store.controls.operation_conditions import first_id
 from sekali.conf import conf
 
 #: If another deployment has stored a call this recently, the database is taken to be in live use,

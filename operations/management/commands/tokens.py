@@ -9,12 +9,12 @@ from django.db import transaction
 from django.utils import timezone
 
 from locks.management.base import ReportCommand
-from operations.controls import audit
-from operations.controls.users import find_user
 from operations.http import tokens
 from operations.management.author import author_of
 from operations.models import ApiToken
 from operations.models.api_token import digest
+from operations.operators.controls.users import find_user
+from operations.store.controls import audit
 from sekali.one_line import one_line
 
 

@@ -8,8 +8,6 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from operations.bulk_actions import runs
-from operations.bulk_actions.runs import WrongState
 from operations.management import rate_option
 from operations.management.author import add_author_arguments, author_of
 from operations.management.run_output import (
@@ -20,6 +18,8 @@ from operations.management.run_output import (
 )
 from operations.management.verb_command import VerbCommand
 from operations.models import ReplayRun
+from operations.operators.bulk_actions import runs
+from operations.operators.bulk_actions.runs import WrongState
 
 #: The columns that this command can change.
 _CONTROLS = "state", "rate", "pause_reason", "succeeded_before", "failed_before"

@@ -12,39 +12,39 @@ from django import forms
 from django.core.management.base import CommandError
 from rest_framework.exceptions import ValidationError
 
-from operations.bulk_actions import letter_filter
-from operations.bulk_actions.call_filter import Limits
-from operations.bulk_actions.filter_fields import CallFields, InvalidFilter
-from operations.bulk_actions.letter_filter import FilterForm, LetterFilter
-from operations.bulk_actions.runs import Pace
 from operations.celery.calls import arguments
-from operations.celery.operators.describing import Call
 from operations.celery.tasks import declaration
-from operations.choices import RunAction
-from operations.controls.users import find_user
-from operations.dead_letters import groups, newer_calls, payload_edit, retried_arguments
-from operations.dead_letters.representation import (
-    GroupRepresentation,
-    LetterDetails,
-    LetterSummary,
-)
-from operations.dead_letters.skip_reasons import CannotReplay
-from operations.kinds import Payload, registry
-from operations.kinds.hidden import Filter
-from operations.kinds.pasted_values import PastedValues
-from operations.kinds.serializer_fields import fields_of, shape_of
-from operations.kinds.value_fields import accepts, read_for, with_type
-from operations.kinds.value_reader import Reader
-from operations.kinds.value_text import loaded, printed
+from operations.definitions import Payload, registry
+from operations.definitions.hidden import Filter
+from operations.definitions.pasted_values import PastedValues
+from operations.definitions.serializer_fields import fields_of, shape_of
+from operations.definitions.value_fields import accepts, read_for, with_type
+from operations.definitions.value_reader import Reader
+from operations.definitions.value_text import loaded, printed
+from operations.formats.choices import RunAction
+from operations.formats.stored_call import MEMBERS, StoredCall
 from operations.management import letter_runs, rate_option, selecting, summaries, typed_values
 from operations.management.author import add_author_arguments
 from operations.management.names import check_name, whole_name
 from operations.management.verb_command import VerbCommand
 from operations.models import DeadLetter, Requests
 from operations.observability.redaction import HIDDEN
-from operations.search.request_search import request_of
+from operations.operators.bulk_actions import letter_filter
+from operations.operators.bulk_actions.call_filter import Limits
+from operations.operators.bulk_actions.filter_fields import CallFields, InvalidFilter
+from operations.operators.bulk_actions.letter_filter import FilterForm, LetterFilter
+from operations.operators.bulk_actions.runs import Pace
+from operations.operators.controls.users import find_user
+from operations.operators.dead_letters import groups, newer_calls, payload_edit, retried_arguments
+from operations.operators.dead_letters.representation import (
+    GroupRepresentation,
+    LetterDetails,
+    LetterSummary,
+)
+from operations.operators.dead_letters.skip_reasons import CannotReplay
+from operations.operators.search.request_search import request_of
+from operations.operators.tasks.describing import Call
 from sekali.one_line import one_line
-from sekali.stored_call import MEMBERS, StoredCall
 
 _PACE = Pace()
 

@@ -9,11 +9,11 @@ from django.core.management.base import CommandError
 from django.db import transaction
 
 from operations.celery.caller import left_out
-from operations.controls import audit, workers
 from operations.management import bulk_actions, finding, handing_back, selecting
 from operations.management.author import add_preview_arguments, author_of
 from operations.management.verb_command import VerbCommand
-from operations.states import deployments
+from operations.store.accepting import deployments
+from operations.store.controls import audit, workers
 
 _COUNTS = "Without --reason, only count them."
 _BULK = ("list", "bulk-cancel", "bulk-run-again")

@@ -12,15 +12,19 @@ from django.core.management.base import CommandError
 from django.utils import timezone
 from rest_framework.exceptions import ParseError
 
-from operations.bulk_actions import interventions, repeated_steps
-from operations.bulk_actions.run_again import run_again
 from operations.celery.canvas import status_text
-from operations.celery.operators import terminating
-from operations.celery.operators.describing import Call
-from operations.celery.operators.finding import in_canvas_with
-from operations.choices import State
-from operations.controls.interrupted_calls import as_field, marks_of
-from operations.diagnostics.figures.history import (
+from operations.definitions.pasted_lists import split_plainly
+from operations.formats.choices import State
+from operations.http import json_parser
+from operations.management import summaries
+from operations.management.author import add_author_arguments, author_of
+from operations.management.selecting import write_remarks
+from operations.management.verb_command import VerbCommand
+from operations.models import Operation, Requests
+from operations.observability.durations import local
+from operations.operators.bulk_actions import interventions, repeated_steps
+from operations.operators.bulk_actions.run_again import run_again
+from operations.operators.diagnostics.figures.history import (
     Event,
     attempts_begun,
     find_exactly,
@@ -30,17 +34,13 @@ from operations.diagnostics.figures.history import (
     local_log,
     stored_logs,
 )
-from operations.diagnostics.figures.known_requests import known_requests, outcome_of
-from operations.diagnostics.figures.request_log import STILL_RUNNING, Entry, entries
-from operations.http import json_parser
-from operations.kinds.pasted_lists import split_plainly
-from operations.management import summaries
-from operations.management.author import add_author_arguments, author_of
-from operations.management.selecting import write_remarks
-from operations.management.verb_command import VerbCommand
-from operations.models import Operation, Requests
-from operations.observability.durations import local
-from operations.search import request_search
+from operations.operators.diagnostics.figures.known_requests import known_requests, outcome_of
+from operations.operators.diagnostics.figures.request_log import STILL_RUNNING, Entry, entries
+from operations.operators.search import request_search
+from operations.operators.tasks import terminating
+from operations.operators.tasks.describing import Call
+from operations.operators.tasks.finding import in_canvas_with
+from operations.store.controls.interrupted_calls import as_field, marks_of
 from sekali.one_line import one_line, quoted
 
 _ONE_CALL = (

@@ -8,10 +8,6 @@ from uuid import UUID
 
 from django.core.management.base import CommandError
 
-from operations.controls import kind_names, unknown_outcomes
-from operations.controls.interrupted_calls import as_field, marks_of
-from operations.controls.unknown_outcomes import CHECK, FREE, NeedsForce, NotSettled
-from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
 from operations.management.author import add_author_arguments, author_of
 from operations.management.finding import mention_losses
 from operations.management.selecting import limit_of, write_remarks
@@ -20,7 +16,12 @@ from operations.models import Operation
 from operations.models.requests import Requests, RequestState
 from operations.observability.durations import local
 from operations.observability.stored_text import storable
-from operations.search import request_search
+from operations.operators.controls import unknown_outcomes
+from operations.operators.controls.unknown_outcomes import CHECK, FREE, NeedsForce, NotSettled
+from operations.operators.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
+from operations.operators.search import request_search
+from operations.store.controls import kind_names
+from operations.store.controls.interrupted_calls import as_field, marks_of
 from sekali.one_line import one_line
 
 LIMIT = 100

@@ -11,13 +11,13 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.template.defaultfilters import pluralize
 
 from operations import dependencies
-from operations.controls import breakers
 from operations.dependencies import DependencyStatus, SharedStateUnavailable
-from operations.diagnostics.doctor.finding import Calls
-from operations.diagnostics.figures import held_values
 from operations.management.author import add_author_arguments, author_of
 from operations.management.verb_command import VerbCommand
 from operations.observability.durations import duration
+from operations.operators.controls import breakers
+from operations.operators.diagnostics.doctor.finding import Calls
+from operations.operators.diagnostics.figures import held_values
 
 
 class Command(VerbCommand):

@@ -14,12 +14,9 @@ from django import forms
 from django.core.management.base import CommandError
 from rest_framework.exceptions import ValidationError
 
-from operations.controls import kind_controls, kind_names, pauses
-from operations.controls.interval_field import IntervalField
-from operations.controls.pause_set import ALL, all_kinds
-from operations.diagnostics.figures import kind_status, pause_notes, queues
-from operations.kinds import registry
-from operations.kinds.fields import IntegerField, NumberField
+from operations.definitions import registry
+from operations.definitions.fields import IntegerField, NumberField
+from operations.formats.celery_kinds import QUEUE_CONTROL
 from operations.management import rate_option
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name, whole_name
@@ -27,7 +24,10 @@ from operations.management.single_value import SingleValue
 from operations.management.verb_command import VerbCommand
 from operations.models import KindControl, Pause
 from operations.observability.durations import duration
-from sekali.celery_kinds import QUEUE_CONTROL
+from operations.operators.controls.interval_field import IntervalField
+from operations.operators.diagnostics.figures import kind_status, pause_notes, queues
+from operations.store.controls import kind_controls, kind_names, pauses
+from operations.store.controls.pause_set import ALL, all_kinds
 from sekali.one_line import one_line
 
 _CHANGES: dict[str, dict[str, Any]] = {

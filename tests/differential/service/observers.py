@@ -76,7 +76,7 @@ class Durable(Plain):
         assert response.status_code == 200, response.content
 
     def samples(self):
-        from operations.diagnostics.exporter.collector import SekaliCollector
+        from operations.operators.diagnostics.exporter.collector import SekaliCollector
 
         return [sample[:3] for family in SekaliCollector().collect() for sample in family.samples]
 

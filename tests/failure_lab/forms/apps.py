@@ -10,7 +10,7 @@ class FormsApp(AppConfig):
 
     def ready(self):
         from inventory.models import Product, Review
-        from operations.idempotency import forms
+        from operations.http.idempotency import forms
         from purchases import storefront
         from tests.failure_lab.forms import gate, views
 

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import psycopg
 from django.db import connection
 
-from operations.idempotency import second_click
+from operations.http.idempotency import second_click
 from tests.lab.waiting import wait_until
 
 _GATE, _ARRIVED = 61, 62

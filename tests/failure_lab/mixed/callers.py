@@ -11,10 +11,11 @@ from itertools import count
 
 from django.db import Error, connection, transaction
 
-from operations import DatabaseUnavailable, UnknownKind, schedules
-from operations.choices import OPEN
-from operations.database import execute
+from operations import DatabaseUnavailable, UnknownKind
+from operations.calling import schedules
+from operations.formats.choices import OPEN
 from operations.models import Operation, StoredSchedule
+from operations.store.database import execute
 from tests.failure_lab.mixed import kinds
 from tests.failure_lab.mixed.kinds import call, of
 

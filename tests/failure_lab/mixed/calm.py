@@ -10,8 +10,8 @@ from collections import Counter, defaultdict
 from django.db.models import Q
 from django.db.models.functions import Now
 
-from operations.database import execute
 from operations.models import Operation
+from operations.store.database import execute
 from tests.failure_lab.mixed import callers, kinds
 from tests.failure_lab.mixed.kinds import of
 from tests.lab.waiting import PATIENCE, poll, wait_until

@@ -5,10 +5,10 @@ import uuid
 from datetime import timedelta
 
 from operations import Handle, Refused, operation
-from operations.database import execute, fetch_all
-from operations.kinds import registry
+from operations.calling.enqueueing import Enqueuer
+from operations.definitions import registry
 from operations.models import Operation
-from operations.python_api.enqueueing import Enqueuer
+from operations.store.database import execute, fetch_all
 from tests.failure_lab.bad_jobs import CULPRIT
 from tests.lab.scripted.models import Effect
 

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass, field
 
-from operations.controls import kind_controls
-from operations.database import execute, fetch_all
+from operations.store.controls import kind_controls
+from operations.store.database import execute, fetch_all
 from tests.failure_lab.mixed import kinds
 from tests.lab.accepting import operator
 

@@ -10,10 +10,10 @@ from io import StringIO
 from django.contrib.auth.models import Group
 from django.core.management import call_command
 
-from operations.diagnostics.exporter import operation_metrics
-from operations.diagnostics.figures.history import history
 from operations.models import Operation
 from operations.observability import metrics
+from operations.operators.diagnostics.exporter import operation_metrics
+from operations.operators.diagnostics.figures.history import history
 from tests.failure_lab.truth.runbook_operator import says_finished
 
 #: The outcomes of an attempt whose worker was ended.

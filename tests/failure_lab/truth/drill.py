@@ -7,11 +7,11 @@ import sys
 import time
 
 from deploy.local import TREE
-from operations.choices import OPEN
-from operations.database import fetch_all
+from operations.formats.choices import OPEN
 from operations.models import Operation
 from operations.models.unreported import UnreportedSuccess
-from operations.states.chords import OWES_BODY
+from operations.store.database import fetch_all
+from operations.store.ending.chords import OWES_BODY
 from tests.failure_lab.truth.journal import Journal
 from tests.host.installation import HostProject
 from tests.lab.waiting import poll, wait_until

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from uuid_utils.compat import uuid7
 
-from operations.states import acceptance
+from operations.store.accepting import acceptance
 from tests.lab.accepting import owner
 
 #: Known only where ``tests.lab.newer_version`` is installed; it has no queue of its own.

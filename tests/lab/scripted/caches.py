@@ -1,7 +1,7 @@
 """A cached counter, for operations that invalidate a cache."""
 
 from locks.cache import CacheEntry
-from operations.database import persistently
+from operations.store.database import persistently
 from tests.lab.scripted.models import Counter
 
 

@@ -43,8 +43,8 @@ from django.db.models import F
 from rest_framework import serializers
 
 from operations import BadPayload, Claim, DependencyError, NotReady, Refused, operation
-from operations.database import persistently
-from operations.kinds.fields import IntegerField
+from operations.definitions.fields import IntegerField
+from operations.store.database import persistently
 from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter, Effect
 

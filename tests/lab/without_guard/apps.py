@@ -24,7 +24,7 @@ class WithoutGuardApp(AppConfig):
 
 def _key() -> None:
     """Accept every key as new. The database must have no unique constraint either."""
-    from operations.states import acceptance
+    from operations.store.accepting import acceptance
 
     for statement in ("ACCEPT", "ACCEPT_NOW_BY_KEY"):
         _cut(acceptance, statement, "ON CONFLICT DO NOTHING")
@@ -38,7 +38,7 @@ _EPOCH = (
 
 def _settle() -> None:
     """End an attempt although another process has the operation now."""
-    from operations.states import settlement
+    from operations.store.ending import settlement
 
     for statement in "SETTLE", "SETTLE_LAST", "SETTLE_DEAD":
         _cut(settlement, statement, _EPOCH)
@@ -47,7 +47,7 @@ def _settle() -> None:
 
 def _fence() -> None:
     """Commit an effect that is not the last one although another process has the operation now."""
-    from operations.states import claims
+    from operations.store.claiming import claims
 
     _cut(claims, "FENCE", _EPOCH)
     _heartbeat()
@@ -56,7 +56,7 @@ def _fence() -> None:
 @cache
 def _heartbeat() -> None:
     """It would notice a lost claim, too."""
-    from operations.states import heartbeats
+    from operations.store.running import heartbeats
 
     _cut(heartbeats, "RENEW", _EPOCH % {"epoch": "token", "claimed_by": "holder"})
     _cut(heartbeats, "RENEW", "SELECT id, claimed_by FROM", "SELECT id, holder AS claimed_by FROM")
@@ -74,8 +74,8 @@ def _step() -> None:
 
 def _resource() -> None:
     """Run two operations on one resource at the same time. The database must allow it too."""
-    from operations.attempts import executor
-    from operations.states import next_up
+    from operations.running.attempts import executor
+    from operations.store.claiming import next_up
 
     _cut(next_up, "CLAIM", "o.resource = '' OR", "true OR")
     _replace(executor.Executor, "lease", lambda *_: None)
@@ -83,8 +83,8 @@ def _resource() -> None:
 
 def _resend() -> None:
     """Believe that every single message arrives."""
-    from operations.states import outbox
-    from operations.states.first_due import Fronts
+    from operations.store.waiting import outbox
+    from operations.store.waiting.first_due import Fronts
 
     _replace(outbox, "unmark_overdue", lambda *_: 0)
     _replace(outbox, "due", dict)
@@ -156,7 +156,7 @@ def _event() -> None:
 
 def _view_key() -> None:
     """Run an ``@idempotent`` view for each request, as if its key were new."""
-    from operations.idempotency import request
+    from operations.http.idempotency import request
 
     identify = request.identify
     _replace(request, "identify", lambda *given: identify(*given)._replace(id=uuid4()))

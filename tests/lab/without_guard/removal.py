@@ -1,6 +1,6 @@
 """Prepares a stack to run without some of its guards."""
 
-from operations.choices import ONE_RUNNING_PER_RESOURCE
+from operations.formats.choices import ONE_RUNNING_PER_RESOURCE
 from operations.models import ONE_OPERATION_PER_KEY
 from tests.lab.services import DATABASE
 

@@ -8,7 +8,7 @@ from django.db import DataError, connection, transaction
 from locks.cache import in_transactions, load_limits
 from locks.cache.invalidation import collecting
 from operations import operation
-from operations.diagnostics.doctor.servers import check_cache
+from operations.operators.diagnostics.doctor.servers import check_cache
 from operations.testing import drain
 from tests.locks.cache.cached_counter import CachedCounter, Failure, let_it_expire
 

@@ -10,7 +10,7 @@ from django.db import transaction
 
 from locks.cache import CacheEntry
 from locks.cache.consistency_audit import audit
-from operations.diagnostics.doctor.servers import check_cache
+from operations.operators.diagnostics.doctor.servers import check_cache
 from tests.locks.cache.cached_counter import CachedCounter, Failure
 from tests.locks.cache.cached_function import events
 

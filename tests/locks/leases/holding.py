@@ -12,7 +12,7 @@ from locks.leases.held_leases import held_leases
 from locks.leases.requests import keyed_request
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE
-from tests.operations.idempotent.site import closing
+from tests.operations.http.idempotency.site import closing
 
 
 def elsewhere(function):

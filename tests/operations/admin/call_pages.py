@@ -2,7 +2,7 @@
 
 import re
 
-from tests.operations.dead_letters.pages import CARE, read
+from tests.operations.operators.dead_letters.pages import CARE, read
 
 ADMIN = "/admin/operations"
 LIST = "/admin/operations/operation/"

@@ -4,7 +4,7 @@ import pytest
 from django.contrib.auth.models import User
 from django.test import Client
 
-from tests.operations.dead_letters.conftest import staff
+from tests.operations.operators.dead_letters.conftest import staff
 
 
 @pytest.fixture

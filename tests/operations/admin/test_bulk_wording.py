@@ -8,7 +8,7 @@ from django.db.models.functions import Now
 from operations import operation
 from operations.models import ReplayRun
 from tests.operations.admin.call_pages import LIST
-from tests.operations.dead_letters.pages import RUNS, read
+from tests.operations.operators.dead_letters.pages import RUNS, read
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks")]
 

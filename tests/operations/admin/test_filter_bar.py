@@ -7,8 +7,8 @@ import pytest
 from django.http import QueryDict
 
 from tests.lab.accepting import accept
-from tests.operations.dead_letters.dead import KIND, die
-from tests.operations.dead_letters.pages import read
+from tests.operations.operators.dead_letters.dead import KIND, die
+from tests.operations.operators.dead_letters.pages import read
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 

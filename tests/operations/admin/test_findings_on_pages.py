@@ -5,12 +5,12 @@ from datetime import timedelta
 import pytest
 from django.db.models.functions import Now
 
-from operations.controls import pauses
 from operations.models import Operation
+from operations.store.controls import pauses
 from tests.lab.accepting import accept, operator
-from tests.operations.dead_letters.dead import KIND, die
-from tests.operations.dead_letters.pages import read
-from tests.operations.states.steps import claim
+from tests.operations.operators.dead_letters.dead import KIND, die
+from tests.operations.operators.dead_letters.pages import read
+from tests.operations.store.steps import claim
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 ADMIN = "/admin/operations/"

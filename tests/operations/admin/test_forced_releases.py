@@ -6,8 +6,8 @@ from django.db import OperationalError
 from locks import Lease
 from locks.management.login_name import login_name
 from operations.admin.audit_text import sentence
-from operations.controls import audit
 from operations.models import AuditEntry
+from operations.store.controls import audit
 from tests.locks.command_output import output_of
 
 pytestmark = pytest.mark.usefixtures("db", "locks")

@@ -11,17 +11,17 @@ from django.utils import translation
 from pydantic import SecretStr
 
 from operations import Refused, operation, testing
-from operations.controls import kind_controls
-from operations.housekeeping import personal_data
-from operations.kinds import registry
+from operations.definitions import registry
 from operations.models import AuditEntry, DeadLetter, Operation, Signal
-from operations.states.expiry import expire
+from operations.operators.erasure import personal_data
+from operations.store.controls import kind_controls
+from operations.store.waiting.expiry import expire
 from tests.lab.accepting import operator, owner
 from tests.lab.commands import command as run
 from tests.lab.commands import read
 from tests.operations.admin.call_pages import LIST, confirmation
-from tests.operations.dead_letters.pages import LETTERS
-from tests.operations.dead_letters.pages import read as page_of
+from tests.operations.operators.dead_letters.pages import LETTERS
+from tests.operations.operators.dead_letters.pages import read as page_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "db", "locks")]
 DAY = timedelta(days=1)

@@ -6,13 +6,13 @@ import pytest
 from django.contrib.auth.models import User
 from django.test import Client
 
-from operations.controls import kind_controls
-from operations.controls.kind_controls import control_of
-from operations.dead_letters import groups
 from operations.models import AuditEntry, KindControl, LetterGroup, OwnerQuota
+from operations.operators.dead_letters import groups
+from operations.store.controls import kind_controls
+from operations.store.controls.kind_controls import control_of
 from tests.lab.accepting import operator, owner
-from tests.operations.dead_letters.dead import dead_letter
-from tests.operations.dead_letters.pages import GROUPS, read
+from tests.operations.operators.dead_letters.dead import dead_letter
+from tests.operations.operators.dead_letters.pages import GROUPS, read
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database")]
 

@@ -10,9 +10,9 @@ from django.db.models.functions import Now
 from operations.admin import call_states
 from operations.models import Operation
 from tests.lab.accepting import accept, backlog
-from tests.operations.dead_letters.dead import KIND, die, succeed
-from tests.operations.dead_letters.pages import read
-from tests.operations.states.steps import claim
+from tests.operations.operators.dead_letters.dead import KIND, die, succeed
+from tests.operations.operators.dead_letters.pages import read
+from tests.operations.store.steps import claim
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 ADMIN = "/admin/operations/"

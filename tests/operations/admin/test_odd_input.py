@@ -13,8 +13,8 @@ from locks import Lease
 from operations.models import ApiToken, AuditEntry, ReplayRun
 from tests.lab.accepting import accept, owner
 from tests.lab.services import ValkeyServer
-from tests.operations.dead_letters.dead import dead_letter, die
-from tests.operations.dead_letters.runs import start
+from tests.operations.operators.dead_letters.dead import dead_letter, die
+from tests.operations.operators.dead_letters.runs import start
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 

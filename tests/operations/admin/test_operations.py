@@ -14,9 +14,9 @@ from operations.admin import read_only, search
 from operations.models import AuditEntry, Operation, Schedule
 from tests.lab.accepting import accept, backlog, owner
 from tests.operations.admin.call_pages import LIST, confirmation, found
-from tests.operations.dead_letters.dead import KIND, advance, die, succeed
-from tests.operations.dead_letters.pages import read
-from tests.operations.dead_letters.runs import notes, start
+from tests.operations.operators.dead_letters.dead import KIND, advance, die, succeed
+from tests.operations.operators.dead_letters.pages import read
+from tests.operations.operators.dead_letters.runs import notes, start
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 SCHEDULES = "/admin/operations/schedule/"

@@ -11,15 +11,15 @@ from django.db import connection, transaction
 from django.db.models.functions import Now
 
 from locks import Lease
-from operations.diagnostics.doctor.kinds import examine_kinds
+from operations.definitions import registry
 from operations.http import tokens
-from operations.kinds import registry
 from operations.models import ApiToken, Operation
+from operations.operators.diagnostics.doctor.kinds import examine_kinds
 from tests.lab.accepting import accept, backlog
 from tests.lab.nodes import add_worker_for
-from tests.operations.dead_letters.dead import KIND, dead_letter, succeed
-from tests.operations.dead_letters.pages import read
-from tests.operations.states.steps import claim
+from tests.operations.operators.dead_letters.dead import KIND, dead_letter, succeed
+from tests.operations.operators.dead_letters.pages import read
+from tests.operations.store.steps import claim
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 ADMIN = "/admin/operations/"
@@ -100,7 +100,7 @@ def test_workers_show_their_queues_and_current_work(chief):
 
 
 def test_a_worker_shows_its_pool(chief, monkeypatch):
-    monkeypatch.setattr("operations.controls.workers.TASKS_SHOWN", 1)
+    monkeypatch.setattr("operations.store.controls.workers.TASKS_SHOWN", 1)
     add_worker_for(["mail"], "forks@host", capacity=4)
     add_worker_for(["mail"], "waits@host", pool="threads", capacity=100)
     for name in ["waits@host"] * 2:
@@ -156,5 +156,5 @@ def test_an_old_lease_needs_attention_unless_finding_it_would_take_long(
         settings.SEKALI_LOCKS_OLD_AFTER = 0
         (link,) = re.findall(r'href="([^"]+)">[^<]*has held account-1', chief.get(overview).text)
         assert "account-1" in chief.get(urljoin(overview, link)).text
-        monkeypatch.setattr("operations.diagnostics.doctor.work.SCANNED_KEYS", 0)
+        monkeypatch.setattr("operations.operators.diagnostics.doctor.work.SCANNED_KEYS", 0)
         assert "account-1" not in chief.get(overview).text

@@ -10,9 +10,9 @@ from django.utils import timezone, translation
 
 from operations import operation, testing
 from operations.admin.schedules import ScheduleAdmin
-from operations.controls.interval_field import IntervalField
-from operations.kinds import registry
+from operations.definitions import registry
 from operations.models import AuditEntry, Operation, Schedule, StoredSchedule
+from operations.operators.controls.interval_field import IntervalField
 from sekali import discovery
 from tests.operations.admin.call_pages import confirmation
 

@@ -5,12 +5,12 @@ from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 
 from operations import operation
-from operations.broker import selection
-from operations.celery.operators import terminating
+from operations.calling.broker import selection
 from operations.models import Operation
+from operations.operators.tasks import terminating
 from tests.lab.accepting import accept
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.operations.worker.threaded.helpers import start
+from tests.operations.celery.pulling.threaded.helpers import start
 
 
 @pytest.mark.slow

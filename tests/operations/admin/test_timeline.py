@@ -20,9 +20,9 @@ from pydantic import BaseModel, SecretStr
 from operations import Refused, operation, testing
 from operations.admin import timeline
 from operations.admin.time_axis import TimeAxis
-from operations.diagnostics.figures.event_text import as_texts
 from operations.models import Attempt, Operation, Step
-from tests.operations.dead_letters.pages import read
+from operations.operators.diagnostics.figures.event_text import as_texts
+from tests.operations.operators.dead_letters.pages import read
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 LIST = "/admin/operations/operation/"
@@ -230,7 +230,7 @@ def test_a_cancelled_wait_ends_with_its_operation(chief):
 
 def test_results_need_a_permission_and_hide_secrets_and_personal_values(chief, staff, monkeypatch):
     # The page shows no part of an encrypted result, but a stored secret may be in plain text.
-    monkeypatch.setattr("operations.kinds.step_secrets.protect", lambda text: text)
+    monkeypatch.setattr("operations.definitions.step_secrets.protect", lambda text: text)
 
     @operation("shop.greet", atomic=False, personal=["name", "number"])
     def greet(claim, name: str, number: int) -> None:

@@ -17,15 +17,17 @@ from operations.celery.calls import running
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main.requests import StoredRequest
 from operations.celery.tasks import declaration
-from operations.diagnostics.doctor.kinds import examine_kinds
-from operations.diagnostics.figures import kind_history
-from operations.housekeeping import ledger_totals
 from operations.models import Attempt, DeadLetter, Operation
-from operations.states import claims, dead_letters, rescue
+from operations.operators.diagnostics.doctor.kinds import examine_kinds
+from operations.operators.diagnostics.figures import kind_history
+from operations.running.housekeeping import ledger_totals
+from operations.store.claiming import claims
+from operations.store.ended import dead_letters
+from operations.store.ending import rescue
 from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
 from tests.contract.jobs import fresh
 from tests.lab.waiting import wait_until
-from tests.operations.dead_letters.pages import read
+from tests.operations.operators.dead_letters.pages import read
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 ADMIN = "/admin/operations/"

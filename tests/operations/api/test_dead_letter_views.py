@@ -5,11 +5,11 @@ from collections.abc import Callable
 import pytest
 from django.contrib.auth.models import Permission, User
 
-from operations.bulk_actions.progress import advance_runs
 from operations.models import AuditEntry, Operation, ReplayRun
+from operations.operators.bulk_actions.progress import advance_runs
 from tests.operations.api.client import Client
 from tests.operations.api.expect import problem
-from tests.operations.dead_letters.dead import KIND, advance, dead_letter, failure
+from tests.operations.operators.dead_letters.dead import KIND, advance, dead_letter, failure
 
 LETTERS = "/api/v1/ops/dead-letters"
 RUNS = "/api/v1/ops/replay-runs"

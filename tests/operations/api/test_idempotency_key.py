@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from operations.calling.submission import MAX_KEY_LENGTH
 from operations.http.idempotency_key import InvalidKey, parse
-from operations.submission import MAX_KEY_LENGTH
 
 pytestmark = pytest.mark.slow
 

@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 from django.db.models.functions import Now
 
-from operations.choices import Category
+from operations.formats.choices import Category
 from operations.models import Operation
-from operations.states import claims, deferral, settlement
-from operations.states.claimed_row import ClaimedRow
-from operations.states.ending_types import Dead, Defer, Done, Failure, Refusal, Retry
+from operations.store.claiming import claims
+from operations.store.claiming.claimed_row import ClaimedRow
+from operations.store.ending import deferral, settlement
+from operations.store.ending.ending_types import Dead, Defer, Done, Failure, Refusal, Retry
 from tests.operations.api.client import Client, new_client
 from tests.operations.api.expect import problem
 

@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 from django.contrib.auth import get_user_model
 
-from operations.choices import Category
+from operations.calling.submission import KeyReused, submit
+from operations.formats.choices import Category
 from operations.models import IdempotencyRecord, Operation
-from operations.states import claims, settlement
-from operations.states.ending_types import Dead, Done, Failure, Refusal
-from operations.submission import KeyReused, submit
+from operations.store.claiming import claims
+from operations.store.ending import settlement
+from operations.store.ending.ending_types import Dead, Done, Failure, Refusal
 from tests.lab.scripted.models import Counter
 from tests.operations.api.client import SCRIPTED, SPLIT, Client, new_client
 from tests.operations.api.expect import count, problem

@@ -4,8 +4,8 @@ import uuid
 
 from django.contrib.auth import get_user_model
 
-from operations.broker import get_broker
-from operations.states.messages import Envelope
+from operations.calling.broker import get_broker
+from operations.store.waiting.messages import Envelope
 from tests.lab.accepting import accept
 
 KIND = "inventory.sync"

@@ -11,10 +11,10 @@ from django.db.models.functions import Now
 
 from inventory.supplier_dependency import SUPPLIER
 from operations import DependencyError
-from operations.attempts import DeliveryOutcome, execute
 from operations.dependencies import calling
 from operations.models import Attempt, DeadLetter, Operation
-from operations.states import cancellation
+from operations.running.attempts import DeliveryOutcome, execute
+from operations.store.ending import cancellation
 from sekali.conf import conf
 from tests.lab.accepting import accept, owner
 from tests.lab.closed_port import CLOSED_PORT

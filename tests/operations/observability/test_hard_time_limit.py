@@ -8,7 +8,8 @@ from celery.worker.request import Request
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main.requests import StoredRequest
 from operations.celery.tasks import declaration
-from operations.states import claims, rescue
+from operations.store.claiming import claims
+from operations.store.ending import rescue
 from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
 from tests.contract.jobs import fresh
 

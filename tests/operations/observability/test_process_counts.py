@@ -11,7 +11,7 @@ from operations.observability.process_counts import send
 from sekali.conf import conf
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
-from tests.operations.exporter.scrape import Scrape, count_apart
+from tests.operations.operators.exporter.scrape import Scrape, count_apart
 
 pytestmark = pytest.mark.slow
 

@@ -3,7 +3,7 @@ import re
 import pytest
 
 from operations import testing
-from operations.kinds import registry
+from operations.definitions import registry
 from operations.models import DeadLetter
 from operations.observability import tracebacks
 from tests.lab.scripted.operations import local

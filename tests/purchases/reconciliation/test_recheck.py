@@ -11,18 +11,18 @@ from django.db.models import F
 from django.test import Client as Browser
 
 from inventory.models import Product
-from operations.controls import kind_controls
-from operations.controls.audit import Author
 from operations.dead_letters import drift
-from operations.dead_letters.system_user import system_user
 from operations.models import AuditEntry, DeadLetter, Operation, ReplayRun
-from operations.states import cancellation
+from operations.operators.dead_letters.system_user import system_user
+from operations.store.controls import kind_controls
+from operations.store.controls.audit import Author
+from operations.store.ending import cancellation
 from purchases import gateway
 from purchases.models import PurchaseState
 from purchases.reconciliation.recheck_operation import RECHECK_KIND
 from purchases.reconciliation.repair_operation import REPAIR_KIND
 from purchases.reconciliation.repairs import MAX_REPAIRS
-from tests.operations.dead_letters.dead import advance
+from tests.operations.operators.dead_letters.dead import advance
 from tests.purchases.market import PRICE, Market
 from tests.purchases.reconciliation.runs import charge, compare_all, open_drifts, run
 

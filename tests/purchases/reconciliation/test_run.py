@@ -11,10 +11,10 @@ from django.db.models.functions import Now
 from inventory.models import Product
 from locks import Lease
 from operations import testing
-from operations.dead_letters.system_user import system_user
+from operations.calling.schedules import Scheduler
 from operations.models import DeadLetter, Operation, Schedule
-from operations.schedules import Scheduler
-from operations.states import cancellation
+from operations.operators.dead_letters.system_user import system_user
+from operations.store.ending import cancellation
 from purchases import gateway
 from purchases.models import Purchase, PurchaseState, ReconciliationMark
 from purchases.reconciliation import charges, reconcile, reserved_pieces

@@ -16,7 +16,7 @@ from mail.models import Mail
 
 from operations import testing
 from operations.models import DeadLetter, Operation
-from operations.states import dead_letters
+from operations.store.ended import dead_letters
 
 TIMEOUTS = {
     "request": httpx.ReadTimeout,

@@ -18,9 +18,9 @@ from django.db import connection, transaction  # noqa: E402
 from store.operations import app, charge, export, send  # noqa: E402
 
 from operations import testing  # noqa: E402
-from operations.bulk_actions import progress  # noqa: E402
 from operations.celery.tasks import declaration  # noqa: E402
 from operations.models import Operation, ReplayRun  # noqa: E402
+from operations.operators.bulk_actions import progress  # noqa: E402
 
 SEED, SCENES = 53, 70
 CUSTOMERS, TENANTS = (1, 2, 100, 101), ("acme", "globex")

@@ -19,6 +19,7 @@ else:
     from operations.attempts import executor
     from operations.controls import kind_controls
     from operations.controls.audit import Author
+
     from operations.dead_letters import review
     from operations.http import tokens
 

@@ -12,17 +12,17 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from operations.attempts import Claim, DeliveryOutcome
-from operations.attempts.endings import AnyEnding
-from operations.attempts.executor import Executor, patiently
 from operations.celery.pulling.threads.connection_pool import NotAdmitted
 from operations.celery.pulling.threads.pooled_session import PooledSession
 from operations.celery.pulling.threads.watchdog import Watchdog
-from operations.database import Pipelined
+from operations.definitions import Kind
 from operations.errors import ClaimLost
-from operations.kinds import Kind
-from operations.states import rescue
-from operations.states.candidates import Candidates
+from operations.running.attempts import Claim, DeliveryOutcome
+from operations.running.attempts.endings import AnyEnding
+from operations.running.attempts.executor import Executor, patiently
+from operations.store.claiming.candidates import Candidates
+from operations.store.database import Pipelined
+from operations.store.ending import rescue
 
 #: Seconds between two checks whether the worker is stopping, while a turn waits at the gate.
 _TICK = 0.25

@@ -21,9 +21,9 @@ from django.db.transaction import TransactionManagementError
 from django.db.utils import load_backend
 
 from locks.transactions import close_at_once
-from operations.attempts import session, session_changes, soft_time_limit, tenants
 from operations.celery.pulling.threads.connection_pool import Checkout, Pool, Use
-from operations.database.dedicated import persistent_settings
+from operations.running.attempts import session, session_changes, soft_time_limit, tenants
+from operations.store.database.dedicated import persistent_settings
 
 #: Matches ``lastval()`` and ``currval()``. On a connection that was just borrowed, they would
 #: return the value of another attempt.

@@ -13,7 +13,6 @@ from celery import signals
 from celery.result import allow_join_result
 from celery.worker import state
 
-from operations.attempts.executor import Executor
 from operations.celery.main.tickets import snapshot
 from operations.celery.pulling import processes
 from operations.celery.pulling.lost_claims import Ending
@@ -23,8 +22,9 @@ from operations.celery.pulling.threads.borrower import new_borrower
 from operations.celery.pulling.threads.connection_pool import Pool
 from operations.celery.pulling.threads.watchdog import Watchdog
 from operations.celery.pulling.turn import TURN
-from operations.database.swapping import as_default
 from operations.observability import logs, process_counts, traces
+from operations.running.attempts.executor import Executor
+from operations.store.database.swapping import as_default
 
 log = logs.get_logger(__name__)
 

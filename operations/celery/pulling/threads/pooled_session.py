@@ -8,11 +8,11 @@ import psycopg
 from django.db import connections
 
 from locks.transactions import close_at_once
-from operations.attempts import soft_time_limit
-from operations.attempts.session import Session
 from operations.celery.pulling.threads.borrower import Borrower
 from operations.celery.pulling.threads.connection_pool import Use
-from operations.database import deadline
+from operations.running.attempts import soft_time_limit
+from operations.running.attempts.session import Session
+from operations.store.database import deadline
 
 
 class PooledSession(Session):

@@ -19,16 +19,16 @@ from functools import partial
 import psutil
 from django.db import Error
 
-from operations.attempts import Claim, soft_time_limit
 from operations.celery.pulling import processes
 from operations.celery.pulling.lost_claims import Ending, end_claims
 from operations.celery.pulling.threads import programs
 from operations.celery.pulling.threads.pooled_session import PooledSession
-from operations.database import DatabaseUnavailable, deadline
-from operations.database.dedicated import dedicated
 from operations.errors import ClaimLost
 from operations.observability import logs, traces
-from operations.states import rescue
+from operations.running.attempts import Claim, soft_time_limit
+from operations.store.database import DatabaseUnavailable, deadline
+from operations.store.database.dedicated import dedicated
+from operations.store.ending import rescue
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)

@@ -16,8 +16,8 @@ def _remove_guards():
     """Remove the guard of each twin with ``is_control``. ``celery.py`` removes ``"declared"``."""
     from locks.cache import pending, running_calls
     from locks.leases import decorator
-    from operations.states import debounced_order
-    from operations.states.wait_reasons import REASONS
+    from operations.store.accepting import debounced_order
+    from operations.store.ending.wait_reasons import REASONS
 
     decorator._helper_wait = lambda _: 0
     debounced_order.applies_to = lambda _: False

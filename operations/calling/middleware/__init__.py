@@ -1,0 +1,1 @@
+"""Middleware carries the caller's context, such as its tenant, to the worker."""

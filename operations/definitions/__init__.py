@@ -1,0 +1,41 @@
+"""The definitions of tasks and operations: their options, payloads and registry.
+
+Each task or operation is a :class:`Kind`.
+
+=====================  ===========================================================
+``registry``           registers a task or operation, and finds it by its name
+``kind``               the class :class:`Kind`
+``task``               what only a Celery task has
+``option_types``       reads the ways to write an option
+``option_checks``      rejects options that cannot work
+``signature``          a function's signature as a schema
+``payload``            stores and loads the validated input
+``fingerprint``        whether a request duplicates an earlier one
+``invocation``         calls the handler and encodes its result
+``encoding``           Python values as JSON
+``records``            instances of classes, across changes of their code
+``step_secrets``       credentials in a step's result
+``encryption``         encrypts such results, and the responses of forms
+``unknown_fields``     fields and keys that only a newer release knows
+``conversion``         values that are slightly off their annotation
+``serializer_fields``  reads the fields of a serializer
+``fields``             strict fields for serializers
+``own_serializers``    serializers for handlers that declare none
+``value_text``         how pages write a value, and how it is read back
+``value_reader``       reads a typed value by its parameter's annotation or default
+``pasted_lists``       splits a pasted list of values
+``pasted_values``      reads a value that was pasted, or asks what it means
+``printed_times``      reads a time as pages print it
+``value_fields``       the form field for a typed value
+``drf``                imports REST framework on first use
+``backoff``            how long to wait before a retry
+``compensation``       the operation that undoes the effects of a call
+``on_failure``         the operation that runs when a call is refused or dead
+=====================  ===========================================================
+"""
+
+from operations.definitions.kind import Kind, Payload, is_kind_name
+from operations.definitions.registry import operation
+from operations.errors import UnknownKind
+
+__all__ = ["Kind", "Payload", "UnknownKind", "is_kind_name", "operation"]

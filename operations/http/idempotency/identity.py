@@ -1,0 +1,89 @@
+"""Combines an idempotency key with its user and scope into the id of a stored response."""
+
+import hashlib
+import json
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import Q, QuerySet
+
+from operations.errors import InvalidKey
+from operations.http import clients, idempotency_key
+from operations.http.clients import Client
+from operations.http.idempotency.caller_columns import CallerColumns, columns_of
+from operations.http.idempotency.options import Options
+from operations.models import StoredResponse
+
+#: The minimum length of an idempotency key from a client without a user. All such clients share one
+#: set of keys, so a key must be too long to guess or to hit by chance.
+SHORTEST_ANONYMOUS_KEY = 32
+#: The minimum length of an anonymous client's idempotency key if the view has ``scope=``. Fewer
+#: clients share the keys then, so the length of a nanoid is enough.
+SHORTEST_SCOPED_KEY = 21
+
+
+class Identity(NamedTuple):
+    """The columns of :class:`~operations.models.StoredResponse` that name a request."""
+
+    id: UUID
+    key: str
+    owner: str
+    scope: str
+    client: Client
+    caller_columns: CallerColumns
+    #: The id that the request has in a row whose ``client`` is NULL, if that id differs.
+    former_id: UUID | None
+
+    @property
+    def lock(self) -> int:
+        """The number of the advisory lock that a request holds while it writes its row."""
+        return int.from_bytes(self.id.bytes[:8], signed=True)
+
+    def rows(self) -> QuerySet[StoredResponse]:
+        """Return the row that an earlier request with this identity has stored, if any."""
+        former = Q(pk=self.former_id, client=None) if self.former_id else Q()
+        return StoredResponse.objects.filter(Q(pk=self.id) | former)
+
+    def check_client(self, first: StoredResponse) -> None:
+        """Raise :class:`ApiProblem` unless this request's client has sent the first request."""
+        sender = first.client
+        if not (
+            self.caller_columns.match(first) if sender is None else self.client.has_sent(sender)
+        ):
+            raise clients.other_client()
+
+
+def identify(request: Any, user: Any, options: Options, key: str, place: list[str]) -> Identity:
+    """Return the identity of a request that has passed authentication.
+
+    Stored rows depend on the ``id``, so a change of its formula lets duplicate requests run again.
+
+    :param place: further strings that go into the id, such as a webhook's view name and path
+    :raises ApiProblem: the key is too short, or the scope is missing or not valid
+    """
+    user_type, pk = clients.type_and_pk(user)
+    shortest = SHORTEST_SCOPED_KEY if options.scope else SHORTEST_ANONYMOUS_KEY
+    if not (pk or options.key) and len(key) < shortest:
+        with idempotency_key.refusing_invalid():
+            raise InvalidKey(
+                f"Without a login, send a random key of at least {shortest} "
+                "characters, such as a UUID."
+            )
+    with idempotency_key.refusing_missing_scope():
+        named = options.scope(request) if options.scope else None
+    scope = clients.scope_of(named)
+    id, former_id = (_id_of(user_type, pk, each, place, key) for each in (scope.name, scope.former))
+    return Identity(
+        id,
+        key,
+        owner="" if clients.user_id_of(request, user) is None else pk,
+        scope=scope.name,
+        # A view's scope tells its clients apart, and an event is the same whoever delivers it.
+        client=Client() if scope.of_view or options.key else clients.client_of(request, user),
+        caller_columns=columns_of(request, user, options),
+        former_id=None if former_id == id else former_id,
+    )
+
+
+def _id_of(*parts: object) -> UUID:
+    return UUID(bytes=hashlib.sha256(json.dumps(parts).encode()).digest()[:16])

@@ -1,0 +1,73 @@
+"""Counts, by cause, the calls or dead letters that a bulk action skipped or that failed in it."""
+
+from typing import NamedTuple
+
+from operations.models import ReplayRun
+from operations.operators.bulk_actions.actions import ACTIONS
+from operations.operators.bulk_actions.shown import shown_note
+from operations.operators.bulk_actions.stored import IS_LATER_LETTER
+from sekali import hidden_text
+from sekali.database import sql_cursor
+
+#: How many of the most frequent causes are reported.
+SHOWN = 10
+
+
+class Result(NamedTuple):
+    """One cause for which calls or dead letters of a bulk action have not succeeded.
+
+    :param state: ``failed`` or ``skipped``
+    :param why: the error of the new dead letters, or the reason for skipping
+    :param example: the id of one of the dead letters, or of one of the calls for an action on calls
+    :param group: the signature of the new dead letters, or empty if there are none
+    """
+
+    state: str
+    why: str
+    number: int
+    example: int | str
+    group: str
+
+
+# Groups the failed and skipped items by cause. A failure's new dead letter may belong to the call
+# itself, or to the compensation that was meant to undo the call.
+_RESULTS = f"""
+SELECT item.state, item.note, letter.error_type, letter.message,
+    item.count, item.example, coalesce(letter.signature, ''), item.operation
+FROM (
+    SELECT item.state, item.note, count(*) AS count,
+        max(coalesce(later.id, item.letter)) AS example, max(item.operation::text) AS operation
+    FROM operations_replayitem AS item
+    LEFT JOIN LATERAL (
+        SELECT id, signature FROM operations_deadletter AS later
+        WHERE {IS_LATER_LETTER} AND item.state = 'failed'
+        ORDER BY id LIMIT 1
+    ) AS later ON true
+    WHERE item.run_id = %(run)s AND item.state IN ('failed', 'skipped')
+    GROUP BY item.state, item.note, later.signature ORDER BY 3 DESC, 4 LIMIT %(shown)s
+) AS item
+LEFT JOIN operations_deadletter AS letter ON letter.id = item.example AND item.state = 'failed'
+ORDER BY item.state, item.count DESC, item.example
+"""
+
+
+def not_succeeded(run: ReplayRun) -> list[Result]:
+    """Return the most frequent causes of a bulk action's failures and skips, with one query."""
+    if not (run.failed or run.skipped):
+        return []
+    of_calls = ACTIONS[run.action].unit == "call"
+    default = "It has ended as failed, without a dead letter." if of_calls else ""
+    with sql_cursor() as cursor:
+        cursor.execute(_RESULTS, {"run": run.pk, "shown": SHOWN})
+        return [
+            Result(state, _why(*why) or default, number, operation if of_calls else letter, group)
+            for state, *why, number, letter, group, operation in cursor.fetchall()
+        ]
+
+
+def _why(note: str, error_type: str | None, message: str | None) -> str:
+    """Return the error of the new dead letter, or else the bulk action's note on the item."""
+    if message is None:
+        return shown_note(note)
+    message = hidden_text.message(message)
+    return f"{error_type}: {message}" if error_type else message

@@ -1,0 +1,255 @@
+"""Groups of dead letters with the same cause: their counters, and the people assigned to them.
+
+A group is identified by a *signature*, a hash of the error. A trigger on the table of dead letters
+records each change of a counter, and :func:`count_changes` adds these changes to the groups. The
+dispatcher calls that function in every round, and so does a page before it shows counters. The dead
+letters themselves never need to be counted.
+"""
+
+import re
+from collections.abc import Iterable
+from datetime import datetime, timedelta
+from typing import Any
+
+from django.db import transaction
+from django.db.models import OuterRef, Subquery
+from django.db.models.functions import Now
+from django.utils import timezone
+
+from operations.definitions import registry
+from operations.definitions.hidden import Filter
+from operations.models import DeadLetter, LetterGroup, LetterGroupHour, Operation
+from operations.store.controls import audit
+from operations.store.controls.audit import Author
+from operations.store.database import agenda, execute, fetch_all
+from operations.store.ending import dependency_names
+from operations.store.shared_sql import last_to_run
+from sekali.database import sql_cursor
+
+#: The most changes that one ``count_changes()`` adds to the counters.
+BATCH = 5_000
+#: Dead letters of one group that :func:`blocked_operations` looks at, at most.
+SAMPLE = 100
+#: Digits of a signature that commands show. ``--cause`` accepts as many, or more.
+SHORT_SIGNATURE = 12
+
+_ANY_CHANGE = """
+SELECT FROM operations_lettergroupchange WHERE current_setting('transaction_read_only') = 'off'
+ORDER BY id LIMIT 1
+"""
+_COUNT_CHANGES = """
+WITH taken AS (
+    DELETE FROM operations_lettergroupchange WHERE id IN (
+        SELECT id FROM operations_lettergroupchange ORDER BY id LIMIT %(limit)s
+        FOR UPDATE SKIP LOCKED
+    ) RETURNING signature, kind, at, arrived, open
+), changes AS MATERIALIZED (
+    SELECT signature, sum(arrived) AS arrived, sum(open) AS open, min(at) AS first, max(at) AS last,
+        array_agg(DISTINCT kind) FILTER (WHERE kind <> '') AS kinds
+    FROM taken GROUP BY signature
+), hours AS (
+    INSERT INTO operations_lettergrouphour AS known (signature, hour, arrived)
+    SELECT signature, date_trunc('hour', at), sum(arrived) FROM taken
+    WHERE at > statement_timestamp() - interval '1 day'
+    GROUP BY 1, 2 ORDER BY 1, 2
+    ON CONFLICT (signature, hour) DO UPDATE SET arrived = known.arrived + excluded.arrived
+)
+INSERT INTO operations_lettergroup AS known
+    (signature, category, error_type, dependency, message, kinds, open, total, first_seen,
+     last_seen)
+SELECT changes.signature, coalesce(newest.category, ''), coalesce(newest.error_type, ''),
+    coalesce(newest.dependency, ''), coalesce(newest.message, ''), coalesce(changes.kinds, '{}'),
+    changes.open, changes.arrived, coalesce(changes.first, statement_timestamp()),
+    coalesce(changes.last, statement_timestamp())
+FROM changes LEFT JOIN LATERAL (
+    SELECT category, error_type, dependency, message FROM operations_deadletter
+    WHERE signature = changes.signature ORDER BY id DESC LIMIT 1
+) AS newest ON true
+ORDER BY changes.signature
+ON CONFLICT (signature) DO UPDATE SET
+    open = known.open + excluded.open,
+    total = known.total + excluded.total,
+    first_seen = LEAST(known.first_seen, excluded.first_seen),
+    last_seen = CASE WHEN excluded.total > 0
+        THEN GREATEST(known.last_seen, excluded.last_seen) ELSE known.last_seen END,
+    message = CASE WHEN excluded.total > 0 THEN excluded.message ELSE known.message END,
+    dependency = CASE WHEN excluded.total > 0 THEN excluded.dependency ELSE known.dependency END,
+    kinds = ARRAY(SELECT DISTINCT unnest(known.kinds || excluded.kinds) ORDER BY 1)
+"""
+
+
+def count_changes() -> None:
+    """Add the latest changes to the counters of their groups, unless the database is read-only."""
+    if not agenda.rules_out(_ANY_CHANGE, {}) and fetch_all(_ANY_CHANGE, {}):
+        execute(_COUNT_CHANGES, {"limit": BATCH})
+
+
+def largest(limit: int) -> list[LetterGroup]:
+    """Update the counters, and return the groups with the most open dead letters."""
+    count_changes()
+    found = LetterGroup.objects.filter(open__gt=0).order_by("-open", "signature")
+    return filtered(list(found.select_related("assignee")[:limit]))
+
+
+def filtered(rows: list[LetterGroup]) -> list[LetterGroup]:
+    """Redact each group's message, by the hidden values of the group's newest dead letter."""
+    newest = DeadLetter.objects.filter(signature=OuterRef("pk")).order_by("-pk")
+    stored = LetterGroup.objects.filter(pk__in=[row.pk for row in rows])
+    ids = dict(stored.values_list("pk", Subquery(newest.values("operation")[:1])))
+    operations = Operation.objects.only("kind", "payload", "validated").in_bulk(
+        [id for id in ids.values() if id]
+    )
+    for row in rows:
+        hidden = Filter.of(operations.get(ids.get(row.pk)))
+        row.message = hidden.text(row.message)
+        row.dependency = dependency_names.shown(row.dependency, hidden.text)
+    return rows
+
+
+def trends(signatures: Iterable[str]) -> dict[str, list[int]]:
+    """Return each group's new dead letters per hour for the last 24 hours, oldest first."""
+    hour = timezone.now().replace(minute=0, second=0, microsecond=0)
+    found = {signature: [0] * 24 for signature in signatures}
+    rows = LetterGroupHour.objects.filter(
+        signature__in=found, hour__gt=hour - timedelta(hours=24), hour__lte=hour
+    )
+    for row in rows:
+        hours_ago = int((hour - row.hour).total_seconds() // 3600)
+        found[row.signature][23 - hours_ago] = row.arrived
+    return found
+
+
+_BLOCKED = f"""
+SELECT signature, (
+    SELECT count(*) FROM (
+        SELECT own.resource, min(own.seq) AS seq FROM (
+            SELECT operation_id FROM operations_deadletter
+            WHERE signature = wanted.signature AND state = 'open'
+              AND kind = COALESCE(%(kind)s, kind) ORDER BY id DESC LIMIT %(sample)s
+        ) AS letter JOIN operations_operation AS own ON own.id = letter.operation_id
+        WHERE own.resource <> '' AND own.seq >= COALESCE({last_to_run("own.resource")}, 0)
+        GROUP BY own.resource
+    ) AS first CROSS JOIN LATERAL (
+        SELECT 1 FROM operations_operation AS o
+        WHERE o.resource = first.resource AND o.state = 'pending' AND o.seq > first.seq
+          AND o.kind = ANY(%(blockable_kinds)s::text[]) LIMIT %(sample)s
+    ) AS blocked
+)
+FROM unnest(%(signatures)s::text[]) AS wanted(signature)
+"""
+
+
+def blocked_operations(signatures: Iterable[str], kind: str | None = None) -> dict[str, int]:
+    """Return a lower bound for the number of calls that each group's dead letters block.
+
+    Only the newest :data:`SAMPLE` dead letters of a group are looked at.
+
+    :param kind: look only at the dead letters of this task or operation
+    """
+    blockable_kinds = registry.blockable()
+    wanted = list(signatures)
+    if not blockable_kinds:
+        return dict.fromkeys(wanted, 0)
+    with sql_cursor() as cursor:
+        cursor.execute(
+            _BLOCKED,
+            {
+                "signatures": wanted,
+                "blockable_kinds": blockable_kinds,
+                "sample": SAMPLE,
+                "kind": kind,
+            },
+        )
+        return dict(cursor.fetchall())
+
+
+def look_after(
+    signature: str,
+    author: Author,
+    *,
+    assignee: int | None,
+    note: str,
+    muted_until: datetime | None,
+) -> None:
+    """Store who looks after a group, and log the change.
+
+    :param assignee: primary key of a user; None: nobody
+    :param muted_until: until then the list of groups hides the group, and ``doctor`` reports
+        none of its present kinds. A different time mutes the kinds that it has gained, too
+    :raises LetterGroup.DoesNotExist: there is no such group
+    """
+    with transaction.atomic():
+        group = LetterGroup.objects.select_for_update().get(pk=signature)
+        before = _care(group)
+        if _to_seconds(muted_until) != _to_seconds(group.muted_until):
+            # The empty kind stands for unreadable messages.
+            group.muted_kinds = (group.kinds or [""]) if muted_until else None
+        group.assignee_id, group.note, group.muted_until = assignee, note, muted_until
+        group.save(update_fields=["assignee", "note", "muted_until", "muted_kinds"])
+        after = _care(group)
+        audit.record(
+            author,
+            "group.change",
+            f"group:{signature}",
+            reason=note or "None was given.",
+            before=before,
+            after=after,
+        )
+
+
+def _to_seconds(moment: datetime | None) -> datetime | None:
+    """Drop the microseconds, which a form loses when it sends an unchanged time back."""
+    return moment and moment.replace(microsecond=0)
+
+
+def muted() -> dict[str, list[str]]:
+    """Return the kinds that are muted now, by the signature of their group.
+
+    One cause, such as a refused connection in a helper, can spread to further tasks. Nobody has
+    muted those. A mute from before 0.13.0 has no kinds, and only hides its group in the list.
+    """
+    found = LetterGroup.objects.filter(muted_until__gt=Now()).values_list("pk", "muted_kinds")
+    return {signature: kinds for signature, kinds in found if kinds}
+
+
+#: A group's ``kinds`` also lists those whose dead letters are all closed, so look for an open one.
+_KINDS_WITH_LETTERS = """
+SELECT name, signature FROM operations_lettergroup AS cause, unnest(kinds) AS name
+WHERE open > 0 AND (cardinality(kinds) = 1 OR (
+    SELECT true FROM operations_deadletter
+    WHERE signature = cause.signature AND kind = name AND state = 'open' LIMIT 1
+))
+"""
+
+
+def open_kinds() -> set[tuple[str, str]]:
+    """Return each pair of a kind and a signature that has an open dead letter."""
+    return {(row["name"], row["signature"]) for row in fetch_all(_KINDS_WITH_LETTERS, {})}
+
+
+def kinds_with_letters() -> tuple[set[str], set[str]]:
+    """Return the kinds that have open dead letters, and those with a cause that is not muted."""
+    pairs = open_kinds()
+    muted_kinds = muted() if pairs else {}
+    not_muted = {kind for kind, signature in pairs if kind not in muted_kinds.get(signature, ())}
+    return {kind for kind, _ in pairs}, not_muted
+
+
+def _care(group: LetterGroup) -> dict[str, Any]:
+    muted = group.muted_until.isoformat() if group.muted_until else None
+    return {"assignee": group.assignee_id, "note": group.note, "muted_until": muted}
+
+
+def described(signature: str) -> str:
+    """Return the error text of the group with this signature, or else the signature itself."""
+    for group in filtered(list(LetterGroup.objects.filter(pk=signature))):
+        return f"{group.error_type or group.category}: {group.message}"
+    return signature
+
+
+def signatures_starting(text: str) -> list[str]:
+    """Return up to two signatures that begin with ``text``. Two mean that it is ambiguous."""
+    if not re.fullmatch(f"[0-9a-f]{{{SHORT_SIGNATURE},64}}", text):
+        return []
+    letters = DeadLetter.objects.filter(signature__startswith=text).order_by()
+    return list(letters.values_list("signature", flat=True).distinct()[:2])

@@ -1,0 +1,116 @@
+"""Warns that a replay may overwrite the work of a newer call on its resource or debounced value.
+
+For example, replaying "set 5 seats" undoes a later "set 50 seats". Only the operator knows whether
+two calls conflict, so such a dead letter is not skipped.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+from django.core.exceptions import EmptyResultSet
+from django.db.models import Min, QuerySet
+from django.db.models.fields.json import KeyTransform
+
+from operations.definitions import Kind, registry
+from operations.definitions.kind import names_in
+from operations.formats import celery_kinds
+from operations.formats.choices import LetterState, Outcome, State
+from operations.models import Attempt, DeadLetter, Operation
+from operations.operators.dead_letters.certain import Certain
+from operations.operators.search import bounded
+from sekali.database import sql_cursor
+
+#: The most dead letters that the warning names.
+NAMED = 10
+#: Milliseconds for the search, which reads every ended call of each resource.
+SEARCH_TIME = 5_000
+
+_NOT_CHECKED = (
+    "The search for newer calls took too long, so a replay may overwrite newer work. "
+    "To check that, select fewer dead letters."
+)
+#: Selects each dead letter with the newest call that has worked on its resource since. The dead
+#: letters are grouped first, so that each resource is searched only once.
+_NEWER = """
+WITH dead (letter, resource, seq) AS ({letters}), found AS (
+    SELECT letter, newest.id, count(*) OVER () AS total FROM (
+        SELECT resource, array_agg(letter) AS letters, array_agg(seq) AS seqs
+        FROM dead GROUP BY resource
+    ) AS same, LATERAL (
+        SELECT id, seq FROM operations_operation WHERE resource = same.resource AND resource <> ''
+            AND finished_at IS NOT NULL AND (state = 'done') IS TRUE
+        UNION ALL
+        SELECT id, seq FROM operations_operation
+        WHERE resource = same.resource AND resource <> '' AND state = 'running'
+        ORDER BY seq DESC LIMIT 1
+    ) AS newest, unnest(letters, seqs) AS own (letter, seq)
+    WHERE newest.seq > own.seq ORDER BY letter LIMIT %s
+)
+SELECT letter, kind, id, total FROM found JOIN operations_operation USING (id) ORDER BY letter
+"""
+
+
+def warnings(letters: QuerySet[DeadLetter]) -> list[str]:
+    """Return warnings that name the newer calls of these dead letters, or an empty list.
+
+    The warnings name no resource or value, because those are made from arguments.
+    """
+    letters, found = letters.filter(state=LetterState.OPEN).order_by(), []
+    with bounded.suppress_timeout(), bounded.within(SEARCH_TIME):
+        if rows := _on_resources(letters):
+            found.append(_warning("on its resource", rows, total=rows[0][-1]))
+        debounced = (kind for kind in registry.kinds() if kind.debounce)
+        if rows := [row for kind in debounced for row in _with_same_value(letters, kind)]:
+            found.append(_warning("with its debounced value", sorted(rows), total=len(rows)))
+        return found
+    return [*found, _NOT_CHECKED]
+
+
+def _warning(which: str, rows: list[Any], total: int) -> str:
+    named = [
+        f"{celery_kinds.task_name(kind)} {id} after dead letter {letter}"
+        for letter, kind, id, *_ in rows[:NAMED]
+    ]
+    if others := total - len(named):
+        named.append(f"and {others:,} more")
+    return Certain(f"A replay may overwrite the work of newer calls {which}: {', '.join(named)}.")
+
+
+def _on_resources(letters: QuerySet[DeadLetter]) -> list[Any]:
+    dead = letters.filter(operation__resource__gt="")
+    columns = dead.values_list("pk", "operation__resource", "operation__seq")
+    try:
+        sql, parameters = columns.query.sql_with_params()
+    except EmptyResultSet:
+        return []
+    with sql_cursor() as cursor:
+        cursor.execute(_NEWER.format(letters=sql), [*parameters, NAMED])
+        return list(cursor.fetchall())
+
+
+def _with_same_value(letters: QuerySet[DeadLetter], kind: Kind) -> Iterator[Any]:
+    """Yield each dead letter of a debounced task with the newest done or running call after it."""
+    calls = Operation.objects.filter(letters__in=letters.filter(kind=kind.name))
+    if not (dead := list(_hashed(calls, kind, "letters"))):
+        return
+    done = Attempt.objects.filter(
+        kind=kind.name,
+        outcome=Outcome.DONE,
+        finished_at__gte=calls.aggregate(first=Min("created_at"))["first"],
+        details__debounced__in=list({value for value, _, _ in dead}),
+    ).values_list("details__debounced", "operation__seq", "operation")
+    running = Operation.objects.filter(kind=kind.name, state=State.RUNNING, due_at__isnull=False)
+    newest = {value: (seq, id) for value, seq, id in sorted([*done, *_hashed(running, kind, "pk")])}
+    for value, own_seq, letter in dead:
+        seq, id = newest.get(value, (0, None))
+        if seq > own_seq:
+            yield letter, kind.name, id
+
+
+def _hashed(calls: QuerySet[Operation], kind: Kind, column: str) -> Iterator[tuple[str, int, Any]]:
+    """Yield each call's hash, ``seq`` and ``column``, without loading its other arguments."""
+    fields = {name: KeyTransform(name, "payload") for name in names_in(kind.unique)}
+    rows = calls.values_list("seq", column, "owner", "scope", *fields.values())
+    for seq, extra, owner, scope, *values in rows:
+        if value := kind.debounced_hash(owner, scope, dict(zip(fields, values, strict=True))):
+            yield value, seq, extra

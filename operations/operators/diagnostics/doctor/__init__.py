@@ -1,0 +1,27 @@
+"""Looks for everything that is wrong with a running platform, and says what to do.
+
+================  ==================================================================
+``examination``   runs all checks
+``for_pages``     runs those that a page can wait for
+``finding``       what a check reports
+``servers``       settings, connections, clocks, permissions, migrations
+``kinds``         the health of each task and operation
+``fleet``         workers, queues, hanging tasks, schedules, deployments
+``causes``        why there are dead letters
+``growth``        how large the tables will get
+``requests``      unknown outcomes, and responses that nobody prunes
+``work``          dispatcher, calls, leases, cache, dependencies
+================  ==================================================================
+"""
+
+from typing import TYPE_CHECKING
+
+from operations.operators.diagnostics.doctor.finding import Finding
+from sekali import lazy
+
+if TYPE_CHECKING:
+    from operations.operators.diagnostics.doctor.examination import examine
+else:
+    __getattr__ = lazy.exports(__name__, "examination")
+
+__all__ = ["Finding", "examine"]

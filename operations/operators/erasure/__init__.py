@@ -1,0 +1,1 @@
+"""Exports or erases the data of a person. Start with ``personal_data``."""

@@ -1,0 +1,6 @@
+"""What happens to a stored call, whichever worker runs it.
+
+- ``attempts`` makes one attempt. Start with ``attempts.executor``.
+- ``dispatch`` sends the calls that are due, and takes calls back from lost workers.
+- ``housekeeping`` deletes old rows.
+"""

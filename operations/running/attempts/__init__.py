@@ -1,0 +1,62 @@
+"""Makes one attempt at a call. Start with ``executor``: claim, lease, run, settle, release.
+
+A *claim* is one worker's right to run a call. The *handler* is the function that an attempt runs.
+To *settle* is to store the attempt's outcome.
+
+1. The attempt holds its claim:
+
+   - ``fence`` has the transactions that commit only while the worker holds the claim.
+   - ``heartbeat`` keeps the claim and the lease alive.
+   - ``batch`` takes several calls through the executor as one attempt.
+   - ``admissions`` asks the declared dependencies whether the handler may start.
+
+2. The handler runs:
+
+   - ``claim`` gives the handler its steps, waits and children. ``progress`` publishes the handler's
+     progress, and ``stored_log`` keeps its log records. ``step_rules`` also serves eager calls.
+   - ``caught_errors`` raises a step's caught error again in later attempts, and ``paths`` lets a
+     test notice a later attempt that enters different steps. ``write_crashes`` also serves tests.
+   - ``event_loop`` runs an ``async def`` handler, and ``awaiting`` lets it await steps.
+   - ``running_job`` shows the attempt to the project's own leases, and ``argument_rows`` finds the
+     model instances among the call's arguments. ``lease_waits`` defers a call for its lease.
+
+3. The handler may be interrupted:
+
+   - ``soft_time_limit`` interrupts only the handler, and ``safe_points`` says where that is safe.
+   - ``cancelled_reads`` keeps the transaction usable after a cancelled SELECT.
+
+4. The attempt ends:
+
+   - ``endings`` turns an exception into a retry, a refusal, a deferral or a dead letter.
+   - ``repeats`` limits how often a call runs again after a deadlock or a lost lease.
+   - ``unseen_commits`` applies ``invalidates=`` after a handler that is not atomic.
+   - ``release`` releases the lease, and wakes a worker for the next call on the resource.
+
+5. The next attempt gets a clean database connection:
+
+   - ``session`` resets the connection, and ``tenants`` resets the schema of django-tenants.
+   - ``session_changes`` tells whether the project's SQL may have changed the connection's state,
+     and ``hidden_changes`` whether a trigger, a policy or a function may have.
+   - ``closing`` deals with a handler that closes its connection.
+"""
+
+from typing import TYPE_CHECKING
+
+from sekali import lazy
+
+if TYPE_CHECKING:
+    from operations.running.attempts.claim import Claim
+    from operations.running.attempts.endings import DeliveryOutcome
+    from operations.running.attempts.executor import defer_unknown_kind, execute
+    from operations.running.attempts.release import complete_rescue, publish_woken
+else:
+    __getattr__ = lazy.exports(__name__, "claim", "endings", "executor", "release")
+
+__all__ = [
+    "Claim",
+    "DeliveryOutcome",
+    "complete_rescue",
+    "defer_unknown_kind",
+    "execute",
+    "publish_woken",
+]

@@ -1,0 +1,18 @@
+from contextlib import ExitStack
+
+import pytest
+
+from tests.operations.admin.conftest import chief, staff
+from tests.operations.admin.hidden_text import markers
+from tests.operations.celery.tasks.conftest import _own_applications, durable_app
+from tests.operations.celery.tasks.console_tasks import task
+
+__all__ = ["_own_applications", "chief", "durable_app", "staff", "task"]
+
+
+@pytest.fixture
+def _planted(task, monkeypatch):
+    monkeypatch.setattr("operations.operators.diagnostics.doctor.work.is_old", lambda _: True)
+    with ExitStack() as stack:
+        markers.plant(task, stack)
+        yield

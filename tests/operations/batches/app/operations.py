@@ -1,3 +1,0 @@
-from tests.operations.batches.app import kinds
-
-kinds.declare()

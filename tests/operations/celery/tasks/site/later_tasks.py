@@ -1,0 +1,8 @@
+"""A task that a worker imports only at ``pool_restart``."""
+
+from tests.operations.celery.tasks.site.worker import app
+
+
+@app.task(name="later", shared=False)
+def later():
+    return "reminded"

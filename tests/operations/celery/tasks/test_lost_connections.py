@@ -1,0 +1,253 @@
+"""An atomic call loses its database connection before its commit."""
+
+from contextlib import suppress
+from functools import partial
+from io import StringIO
+
+import psycopg
+import pytest
+from celery.exceptions import Ignore
+from django.contrib.auth.models import Group
+from django.core.management import call_command
+from django.db import Error, OperationalError, close_old_connections, connection, transaction
+
+from locks import leased
+from operations import NotReady, operation, testing
+from operations.celery import make_durable
+from operations.celery.child import claiming
+from operations.celery.child.handing_over import NotRun
+from operations.celery.child.session import ProjectSession
+from operations.models import Attempt, DeadLetter, Operation
+from operations.running.attempts import executor
+from operations.store.ending import rescue
+from tests.lab.waiting import wait_until
+from tests.operations.celery.tasks.worker_child import (
+    RETRYING,
+    child,
+    lose_session,
+    outcomes,
+    rows,
+    run,
+)
+
+pytestmark = pytest.mark.slow
+
+__all__ = ["child"]
+
+
+@pytest.fixture(autouse=True)
+def _main_process(monkeypatch):
+    """Rescue what the child hands over. The last test has a real main process."""
+    deliver = claiming._deliver
+
+    def deliver_and_rescue(delivery):
+        if (left := deliver(delivery)) is NotRun.CONNECTION_LOST:
+            rescue.rescue_claims_of(delivery.ticket.claimed_by)
+        return left
+
+    monkeypatch.setattr(claiming, "_deliver", deliver_and_rescue)
+
+
+def idle_too_long():
+    pid = connection.connection.info.backend_pid
+    connection.cursor().execute("SET LOCAL idle_in_transaction_session_timeout = 1")
+    with psycopg.connect(**connection.get_connection_params(), autocommit=True) as other:
+        find = partial(other.execute, "SELECT FROM pg_stat_activity WHERE pid = %s", [pid])
+        wait_until(lambda: not find().rowcount)
+
+
+def returns():
+    pass
+
+
+def raises():
+    Group.objects.create(name="more")
+
+
+def swallows():
+    with suppress(Error):
+        raises()
+
+
+def swallows_with_savepoint():
+    with suppress(Error), transaction.atomic():
+        raises()
+
+
+def closes():
+    swallows()
+    connection.close()
+
+
+def ignores():
+    swallows()
+    raise Ignore
+
+
+def raises_another():
+    swallows()
+    raise KeyError
+
+
+every_reaction = pytest.mark.parametrize(
+    "react", [returns, raises, swallows, swallows_with_savepoint, closes, ignores, raises_another]
+)
+
+
+@every_reaction
+def test_the_call_is_never_done_without_its_rows(child, react):
+    run(child, lambda: lose_session() or react())
+    assert (outcomes(), rows()) == (["lost", "done"], 1)
+
+
+@every_reaction
+def test_a_timeout_of_the_server_repeats_nothing(child, react):
+    run(child, lambda: idle_too_long() or react())
+    assert outcomes() == ["dead"]
+
+
+def test_an_error_that_has_not_come_from_the_connection_stays_a_failure(child):
+    run(child, lambda: idle_too_long() or {}["payment"])
+    assert (outcomes(), DeadLetter.objects.get().error_type) == (["dead"], "KeyError")
+
+
+@pytest.mark.quick
+def test_the_losses_are_limited(child):
+    run(child, lambda: lose_session() or swallows(), times=9)
+    assert (outcomes(), DeadLetter.objects.get().category) == (["lost"] * 3, "worker_lost")
+
+
+@pytest.mark.parametrize("react", [raises, swallows])
+def test_the_tasks_own_retry_comes_first(child, react):
+    run(child, lambda: lose_session() or react(), **RETRYING)
+    assert outcomes() == ["retry", "done"]
+
+
+@pytest.mark.parametrize("react", [raises, swallows])
+def test_rerun_lost_forbids_the_rerun(child, react):
+    make_durable(child.app, rerun_lost=False)
+    run(child, lambda: lose_session() or react())
+    assert (outcomes(), DeadLetter.objects.get().error_type) == (["dead"], "OperationalError")
+
+
+@pytest.mark.parametrize("options", [{}, RETRYING, {"autoretry_for": (NotReady,)}])
+def test_a_call_that_cannot_connect_waits_and_shows_the_error(child, monkeypatch, options):
+    def refuse(*_):
+        raise OperationalError("password authentication failed")
+
+    make_durable(child.app, rerun_lost=False)
+    with monkeypatch.context() as rotated:
+        rotated.setattr(ProjectSession, "transaction", refuse)
+        runs = run(child, **options)
+        for _ in range(5):
+            child.skip_wait()
+            child.work()
+    row = Operation.objects.get()
+    assert (runs, row.state, row.attempts, row.losses) == ([], "pending", 0, 0)
+    call_command("sekali", "calls", "show", str(row.pk), stdout=(shown := StringIO()))
+    assert "password authentication failed" in shown.getvalue()
+    child.skip_wait()
+    assert (child.attempt(row).state, rows()) == ("done", 1)
+
+
+@pytest.mark.parametrize("has_hook", [False, True])
+def test_a_commit_in_doubt_neither_repeats_nor_skips_silently(child, monkeypatch, has_hook):
+    commit = psycopg.Connection.commit
+
+    def lose_response(session):
+        commit(session)
+        monkeypatch.setattr(psycopg.Connection, "commit", commit)
+        session.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    def fault():
+        monkeypatch.setattr(psycopg.Connection, "commit", lose_response)
+        if has_hook:
+            transaction.on_commit(print)
+
+    assert len(run(child, fault)) == rows() == 1
+    assert outcomes() == (["dead"] if has_hook else ["lost", "done"])
+
+
+def test_a_swallowed_loss_is_no_success_on_sekali_worker(database):
+    def write():
+        lose_session()
+        swallows()
+
+    operation("t.write")(write).enqueue()
+    call = Operation.objects.get()
+    executor.execute(call.id, call.kind, process="test")
+    assert outcomes() == ["retry"]
+
+
+def raises_ignore():
+    raise Ignore
+
+
+@pytest.mark.parametrize("then", [returns, raises, swallows, raises_ignore, close_old_connections])
+def test_closing_after_a_write_makes_a_dead_letter_with_that_cause(child, then):
+    run(child, lambda: close_old_connections() or then())
+    assert (outcomes(), rows()) == (["dead"], 0)
+    assert "close_old_connections()" in DeadLetter.objects.get().message
+
+
+def test_closing_is_not_retried(child):
+    run(child, close_old_connections, **RETRYING | {"autoretry_for": (Exception,)})
+    assert outcomes() == ["dead"]
+
+
+@pytest.mark.parametrize(
+    ("work", "error_type"),
+    [
+        (returns, ""),
+        (Group.objects.count, ""),
+        (lambda: raises() or transaction.set_rollback(True), ""),
+        (lambda: transaction.on_commit(print), "TransactionManagementError"),
+        (lambda: raises() or {}["payment"], "KeyError"),
+        (lambda: connection.cursor().execute("SELECT 1 / 0"), "DataError"),
+    ],
+)
+def test_closing_fails_only_a_task_that_loses_work(child, locks, work, error_type):
+    @child.declare(atomic=True)
+    @leased("report", ttl=600)
+    def tidy():
+        try:
+            work()
+        finally:
+            connection.close()
+
+    row = child.attempt(child.call(tidy))
+    assert (row.state == "done", Attempt.objects.get().error_type) == (not error_type, error_type)
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_only_the_tasks_own_query_wrapper_stays(child, request, is_drained):
+    def count(execute, *arguments):
+        return execute(*arguments)
+
+    @child.declare(atomic=True)
+    def install():
+        if count not in connection.execute_wrappers:
+            connection.execute_wrappers.append(count)
+
+    request.addfinalizer(connection.execute_wrappers.clear)
+    child.call(install)
+    testing.drain(crash="writes") if is_drained else child.work()
+    assert connection.execute_wrappers == [count]
+
+
+@pytest.mark.new_database
+def test_calls_keep_their_order_through_a_restart_of_postgresql(site, postgres):
+    site.worker("-c 1")
+    with site.app() as app:
+        for number in range(3):
+            app.tasks["post_entry"].delay(number)
+        wait_until(lambda: site.notes.of("ledger"))
+        connection.close()
+        postgres.shut_down()
+        site.notes.add("ledger", "go")
+        wait_until(lambda: "returned" in site.notes.of("ledger"))
+        postgres.start()
+        wait_until(lambda: not Operation.objects.filter(finished_at=None).exists())
+    entries = Group.objects.filter(name__startswith="entry").order_by("pk")
+    assert [entry.name for entry in entries] == ["entry 0", "entry 1", "entry 2"]
+    assert "connection was lost" in Attempt.objects.get(outcome="lost").message

@@ -1,8 +1,0 @@
-"""A task that a worker imports only at ``pool_restart``."""
-
-from tests.operations.celery_tasks.site.worker import app
-
-
-@app.task(name="later", shared=False)
-def later():
-    return "reminded"

@@ -1,2 +1,0 @@
-from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
-from tests.operations.idempotent.conftest import site  # noqa: F401

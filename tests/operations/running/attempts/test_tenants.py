@@ -1,0 +1,69 @@
+"""With django-tenants and no middleware, each attempt starts in the public schema."""
+
+import copy
+from contextlib import nullcontext
+
+import pytest
+from django.db import connection, connections, transaction
+from django_tenants.postgresql_backend.base import DatabaseWrapper
+
+from operations import Refused, operation, testing
+from operations.running.attempts import tenants
+from tests.lab.scripted.models import Counter
+from tests.operations.running.attempts.running import attempt, failures, sql
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
+
+
+@pytest.fixture(autouse=True, params=[False, True], ids=["always set", "set once"])
+def _tenants(as_worker, settings, request):
+    """The same row has another name in each schema."""
+    settings.TENANT_LIMIT_SET_CALLS = request.param
+    Counter.objects.create(pk=1, name="public")
+    sql("CREATE SCHEMA b; CREATE TABLE b.scripted_counter AS TABLE scripted_counter")
+    sql("UPDATE b.scripted_counter SET name = 'b'")
+    plain = connections["default"]
+    connections["default"] = DatabaseWrapper(copy.deepcopy(plain.settings_dict))
+    as_worker()
+    yield
+    connection.close()
+    connections["default"] = plain
+    sql("DROP SCHEMA b CASCADE")
+
+
+def look(counter: Counter):
+    return [counter.name, connection.schema_name]
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_schema_lasts_for_one_attempt_and_its_hooks(atomic):
+    hooks = []
+
+    @operation("t.switch", atomic=atomic)
+    def switch(how: str):
+        connection.set_schema("b", include_public=how != "only b")
+        if how == "refuse":
+            raise Refused("no")
+        if how == "reconnect" and not atomic:
+            connection.close()
+        transaction.on_commit(lambda: hooks.append(Counter.objects.get().name))
+        return Counter.objects.get().name
+
+    next_job, counter = operation("t.look")(look), Counter.objects.get()
+    for how in ("return", "only b", "reconnect", "refuse"):
+        ended = attempt(switch.enqueue(how))
+        expected = ("failed", None) if how == "refuse" else ("done", "b")
+        assert (ended.state, ended.result) == expected, failures()
+        assert attempt(next_job.enqueue(counter)).result == ["public", "public"]
+    assert hooks == ["b"] * 3
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("guarded", "seen"), [(True, "public"), (False, "b")])
+def test_the_next_job_of_a_drain_gets_its_own_row(monkeypatch, guarded, seen):
+    if not guarded:
+        monkeypatch.setattr(tenants, "restored", nullcontext)
+    next_job, counter = operation("t.look")(look), Counter.objects.get()
+    operation("t.switch")(lambda: connection.set_schema("b")).enqueue()
+    testing.drain()
+    assert attempt(next_job.enqueue(counter)).result == [seen, seen]

@@ -1,0 +1,3 @@
+from tests.operations.running.batches.app import kinds
+
+kinds.declare()
