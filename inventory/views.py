@@ -14,6 +14,7 @@ from inventory.product_pages import ProductPagination, load_page
 from inventory.tasks import restock, sync_inventory
 from inventory.user_inventory import inventory_version
 from operations.api import SubmitView
+from operations.definitions.fields import IntegerField, TextField
 from operations.http import schema
 from operations.http.api_view import ApiView
 from operations.http.authentication import owner_of
@@ -104,8 +105,8 @@ class SyncView(SubmitView):
 
 
 class RestockInput(serializers.Serializer[Any]):
-    sku = serializers.CharField(max_length=64)
-    up_to = serializers.IntegerField(
+    sku = TextField(max_length=64)
+    up_to = IntegerField(
         min_value=1, max_value=10**9, help_text="How many pieces should be for sale afterwards."
     )
 

@@ -9,7 +9,8 @@ import schemathesis
 @schemathesis.hook
 def before_call(_context: Any, case: Any, _kwargs: Any) -> None:
     """Give each request a key of its own, where one phase always sends the same."""
-    if case.headers.get("Idempotency-Key") == "0":
+    example = f"{case.operation.definition.raw['operationId']}-1"
+    if case.headers.get("Idempotency-Key") in ("0", example):
         case.headers["Idempotency-Key"] = secrets.token_hex(8)
     body = case.body if isinstance(case.body, dict) else {}
     for values in (case.query, body.get("filter")):
