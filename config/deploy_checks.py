@@ -84,7 +84,7 @@ def check_webhook(**_: Any) -> list[CheckMessage]:
     """Without a secret every event of Stripe is refused."""
     if settings.STRIPE_WEBHOOK_SECRETS:
         return []
-    hint = "Create a webhook at Stripe (docs/example/reference.md), and set its signing secret."
+    hint = "Create a webhook at Stripe (purchases/README.md), and set its signing secret."
     return [_error(11, "STRIPE_WEBHOOK_SECRETS is not set.", hint)]
 
 

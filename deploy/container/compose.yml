@@ -1,4 +1,4 @@
-# The whole platform on one machine: docs/example/deploy.md tells how to start it. The passwords are in .env,
+# The whole platform on one machine: deploy/README.md tells how to start it. The passwords are in .env,
 # all other settings of the platform in settings.env.
 # With RabbitMQ: BROKER_URL=amqp://sekali:PASSWORD@rabbitmq// docker compose --profile rabbitmq up
 name: sekali
@@ -13,15 +13,15 @@ x-platform: &platform
   restart: unless-stopped
   env_file: [{path: settings.env, required: false}]
   environment: &environment
-    SECRET_KEY: ${SECRET_KEY:?see docs/example/deploy.md}
-    DATABASE_URL: postgresql://sekali:${DATABASE_PASSWORD:?see docs/example/deploy.md}@postgres/sekali
-    BROKER_URL: ${BROKER_URL:-redis://:${VALKEY_PASSWORD:?see docs/example/deploy.md}@broker/0}
+    SECRET_KEY: ${SECRET_KEY:?see deploy/README.md}
+    DATABASE_URL: postgresql://sekali:${DATABASE_PASSWORD:?see deploy/README.md}@postgres/sekali
+    BROKER_URL: ${BROKER_URL:-redis://:${VALKEY_PASSWORD:?see deploy/README.md}@broker/0}
     LOCKS_URL: redis://:${VALKEY_PASSWORD}@broker/1
     CACHE_URL: redis://:${VALKEY_PASSWORD}@cache/0
     # The network between these containers does not leave the machine.
     PRIVATE_HOSTS: postgres,broker,cache,rabbitmq
-    METRICS_TOKEN: ${METRICS_TOKEN:?see docs/example/deploy.md}
-    FLOWER_BASIC_AUTH: admin:${FLOWER_PASSWORD:?see docs/example/deploy.md}
+    METRICS_TOKEN: ${METRICS_TOKEN:?see deploy/README.md}
+    FLOWER_BASIC_AUTH: admin:${FLOWER_PASSWORD:?see deploy/README.md}
   depends_on:
     migrate: {condition: service_completed_successfully}
     broker: {condition: service_healthy}
@@ -36,7 +36,7 @@ services:
     restart: "no"
     environment:
       <<: *environment
-      DATABASE_URL: postgresql://postgres:${POSTGRES_PASSWORD:?see docs/example/deploy.md}@postgres/sekali
+      DATABASE_URL: postgresql://postgres:${POSTGRES_PASSWORD:?see deploy/README.md}@postgres/sekali
       RUNTIME_ROLE: sekali
     depends_on:
       postgres: {condition: service_healthy}

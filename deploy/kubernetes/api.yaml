@@ -1,4 +1,4 @@
-# The ingress must buffer requests and responses, as those based on nginx do (docs/example/deploy.md).
+# The ingress must buffer requests and responses, as those based on nginx do (deploy/README.md).
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: api}

@@ -1,4 +1,4 @@
-# kubectl apply --kustomize deploy/kubernetes     (docs/example/deploy.md has the steps before it)
+# kubectl apply --kustomize deploy/kubernetes     (deploy/README.md has the steps before it)
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: sekali

@@ -40,31 +40,35 @@ nav:
       - recipes/data.md
       - recipes/webhooks.md
       - recipes/tokens.md
-  - Concepts:
-      - states.md
+  - Topics:
+      - Overview: topics/README.md
       - guarantees.md
-      - Celery's settings: celery-settings.md
-  - Advanced:
-      - Overview: advanced/README.md
-      - advanced/services.md
-      - advanced/sending.md
-      - advanced/views.md
-      - advanced/keys.md
-      - advanced/webhooks.md
-      - advanced/leases.md
-      - advanced/merging.md
-      - advanced/cache.md
-      - advanced/steps.md
-      - advanced/tenants.md
-      - Operations:
-          - advanced/choosing.md
-          - advanced/declaring.md
-          - advanced/schedules.md
-          - advanced/signals.md
+      - topics/celery.md
+      - topics/views.md
+      - topics/forms.md
+      - topics/keys.md
+      - topics/webhooks.md
+      - topics/submit.md
+      - topics/merging.md
+      - topics/services.md
+      - topics/sending.md
+      - topics/steps.md
+      - topics/leases.md
+      - topics/cache.md
+      - topics/tenants.md
+      - topics/testing.md
+      - topics/console.md
+      - topics/choosing.md
+      - topics/operations.md
+      - topics/schedules.md
+      - topics/signals.md
   - Running it:
       - deploy.md
+      - scaling.md
       - Admin: operators.md
       - monitoring.md
+      - security.md
+      - performance.md
       - Upgrading: upgrading.md
       - Runbook:
           - runbook/README.md
@@ -91,48 +95,15 @@ nav:
           - runbook/unclaimed-calls.md
   - Reference:
       - reference/README.md
-      - Interfaces:
-          - Python: reference/python.md
-          - REST: reference/rest.md
-          - Browser client: reference/client.md
-          - Commands: reference/commands.md
-          - Settings: reference/settings.md
-          - System checks: reference/checks.md
-          - Metrics: reference/metrics.md
-      - Behaviour:
-          - reference/celery.md
-          - reference/views.md
-          - reference/forms.md
-          - reference/features.md
-          - reference/jobs.md
-          - reference/handlers.md
-          - reference/values.md
-          - reference/steps.md
-          - reference/schedules.md
-          - reference/endpoints.md
-          - reference/middleware.md
-          - reference/locks.md
-          - reference/testing.md
-          - reference/faults.md
-          - reference/limits.md
-      - Running Sekali:
-          - reference/installation.md
-          - reference/workers.md
-          - reference/servers.md
-          - reference/scaling.md
-          - performance.md
-          - reference/security.md
-          - reference/admin.md
-          - reference/console.md
-          - reference/logs.md
+      - Python: reference/python.md
+      - REST: reference/rest.md
+      - Browser client: reference/client.md
+      - Commands: reference/commands.md
+      - Settings: reference/settings.md
+      - System checks: reference/checks.md
+      - Metrics: reference/metrics.md
+      - reference/features.md
+      - reference/faults.md
+      - reference/limits.md
       - Glossary: reference/glossary.md
-  - The example shop:
-      - example/README.md
-      - example/payments.md
-      - example/deploy.md
-      - Reference: example/reference.md
-  - For contributors:
-      - architecture.md
-      - decisions.md
-      - reference/hooks.md
-      - reference/benchmark.md
+  - architecture.md

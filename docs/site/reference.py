@@ -233,7 +233,7 @@ def main() -> None:
         "reference/commands.md": [*verbs(), *commands("operations", "locks")],
         "reference/settings.md": [own_settings],
         "reference/metrics.md": [output("exporter", "--list")],
-        "example/reference.md": [shop_settings, *commands("config", "purchases")],
+        "../purchases/README.md": [shop_settings, *commands("config", "purchases")],
     }
     for name, parts in pages.items():
         before, start, _, end, after = re.split("(<!-- /?generated -->)", (DOCS / name).read_text())

@@ -4,7 +4,7 @@ Celery may drop such a name in any release. A worker would then fail with an unr
 silently skip a method that Sekali has overridden. So ``manage.py check`` and each starting worker
 verify that the hooks exist.
 
-A test compares these lists with ``docs/reference/hooks.md``.
+A test compares these lists with ``operations/celery/hooks.md``.
 """
 
 import inspect

@@ -1,6 +1,6 @@
 """A system check for the versions of libraries whose private names Sekali uses.
 
-``docs/reference/hooks.md`` lists those names. The wheel's requirements have no upper bounds, and
+``operations/celery/hooks.md`` lists those names. The wheel's requirements have no upper bounds, and
 pip installs in spite of a conflict. Without this check, an unsuitable version would fail only in a
 worker.
 """

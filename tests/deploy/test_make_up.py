@@ -196,7 +196,7 @@ def test_on_a_fresh_clone_ten_requests_make_one_charge_and_report_to_sentry(tree
 
 def test_the_manuals_review_is_saved_once_when_it_is_resent(tree):
     tree.ensure_up()
-    (example,) = (code for _, _, code in blocks(read("example/README")) if "/reviews" in code)
+    (example,) = (code for _, _, code in blocks(read("../purchases/README")) if "/reviews" in code)
     (head, body), (second_head, second_body) = (
         tree.run("sh", "-c", f". .local/run.env\n{example}").stdout.split("\n\n") for _ in range(2)
     )
@@ -217,7 +217,7 @@ def test_the_manuals_review_is_saved_once_when_it_is_resent(tree):
 def test_a_stock_celery_worker_restocks_as_the_manual_says_and_flower_shows_it(tree):
     tree.ensure_up()
     given = tree.addresses
-    (example,) = (code for _, _, code in blocks(read("example/README")) if "/restock" in code)
+    (example,) = (code for _, _, code in blocks(read("../purchases/README")) if "/restock" in code)
 
     def printed():
         return tree.run("sh", "-c", f". .local/run.env\n{example}").stdout.replace(" ", "")

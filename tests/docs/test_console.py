@@ -81,7 +81,7 @@ def test_the_pages_open_although_has_perm_needs_an_object(lab, postgres, broker,
         project.append("allauth/__init__.py", "")
         project.append("allauth/account/apps.py", ALLAUTH_APP)
         project.append("allauth/account/middleware.py", ALLAUTH_MIDDLEWARE)
-        for _, file, code in blocks(read("reference/console")):
+        for _, file, code in blocks(read("topics/console")):
             if file:
                 project.append(file, code)
         script = commands("makemigrations people -v0", "migrate -v0") + VISITS

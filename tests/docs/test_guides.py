@@ -18,10 +18,13 @@ from tests.lab.waiting import PATIENCE
 pytestmark = pytest.mark.slow
 
 #: These pages have examples that build on another page's app.
-CONTINUED = {"guides/forms": "reference/forms", "guides/habits": "guides/testing"}
-#: The index has no code, and ``test_readme.py`` runs the first operation.
-WITHOUT_APP = {"advanced/README", "advanced/choosing", *CONTINUED.values()}
-PAGES = [page for page in pages_in("guides", "advanced") if page not in WITHOUT_APP]
+CONTINUED = {"guides/forms": "topics/forms", "guides/habits": "guides/testing"}
+#: These pages only show fragments, or another file runs their examples.
+WITHOUT_APP = {
+    *(f"topics/{name}" for name in ("README", "celery", "choosing", "console", "testing", "views")),
+    *CONTINUED.values(),
+}
+PAGES = [page for page in pages_in("guides", "topics") if page not in WITHOUT_APP]
 SETTINGS = """
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "mysite"}}
 DATABASES["default"]["ATOMIC_REQUESTS"] = True
@@ -121,8 +124,8 @@ def test_the_examples_do_what_the_page_says(reader, page):
 
     statuses = {
         "guides/endpoints": ["201"],
-        "advanced/views": ["202"],
-        "advanced/webhooks": ["202"],
+        "topics/submit": ["202"],
+        "topics/webhooks": ["202"],
     }
     assert [first.split()[1] for first, _ in reader.responses] == statuses.get(page, [])
 

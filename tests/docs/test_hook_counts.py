@@ -101,7 +101,7 @@ def methods(lab, migrated_template, tmp_path_factory):
 def test_the_page_says_how_many_methods_are_replaced(methods, process, words):
     found = methods[process]
     print(f"\n{len(found)} in {words} process:", *found, sep="\n  ")  # noqa: T201
-    opening = " ".join(read("reference/hooks").partition("\n## ")[0].split())
+    opening = " ".join(read("../operations/celery/hooks").partition("\n## ")[0].split())
     assert len(found) == int(re.search(rf"(\d+)[a-z *]* in {words} process", opening)[1])
 
 

@@ -39,7 +39,7 @@ def test_the_settings_in_the_readme_are_those_that_the_guides_run_on():
 
 
 def test_the_manual_names_the_worker_before_it_declares_an_operation():
-    assert "`celery worker`" in read("advanced/choosing").partition("\n@operation")[0]
+    assert "`celery worker`" in read("topics/choosing").partition("\n@operation")[0]
 
 
 @isolate_apps("inventory")
@@ -54,7 +54,7 @@ def test_the_first_operation_in_the_manual_works(db, monkeypatch):
         editor.create_model(Customer)
     Customer.objects.create(pk=7)
     monkeypatch.setitem(sys.modules, "shop.models", SimpleNamespace(Customer=Customer))
-    code, call = (code for _, _, code in blocks(read("advanced/choosing")) if "add_points" in code)
+    code, call = (code for _, _, code in blocks(read("topics/choosing")) if "add_points" in code)
     enqueue = call.splitlines(keepends=True)[-1]
     exec(code + enqueue * 10, {"__name__": "shop"})  # noqa: S102
     testing.drain(crash=True)
@@ -65,7 +65,7 @@ def test_the_first_operation_in_the_manual_works(db, monkeypatch):
 def test_a_gift_without_a_note_is_given_once(stack, tmp_path):
     (tmp_path / "gifts").mkdir()
     (tmp_path / "gifts" / "__init__.py").touch()
-    for _, file, code in blocks(read("example/README")):
+    for _, file, code in blocks(read("../purchases/README")):
         if file:
             (tmp_path / file).write_text(code)
     stack.env["PYTHONPATH"] = f"{tmp_path}{os.pathsep}{stack.env.get('PYTHONPATH', '')}"

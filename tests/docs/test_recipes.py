@@ -38,7 +38,7 @@ def encrypting():
 
 def test_encrypted_arguments_are_stored_as_text_unless_they_are_masked(db, durable_app, encrypting):
     task = declare(durable_app, pay, name="pay", serializer=encrypting)
-    masks = dict(re.findall(r'(\w+repr)="(\w+)"', read("reference/security")))
+    masks = dict(re.findall(r'(\w+repr)="(\w+)"', read("security")))
 
     def readable(**options):
         call = task.apply_async(["Jane's account"], {"card": "Jane's card"}, **options)

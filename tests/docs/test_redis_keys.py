@@ -12,7 +12,7 @@ from tests.docs.reader import Reader
 from tests.host.installation import WHEEL
 from tests.lab.waiting import PATIENCE
 
-PAGES = pytest.mark.parametrize("page", ["reference/installation", "runbook/restore"])
+PAGES = pytest.mark.parametrize("page", ["deploy", "runbook/restore"])
 PROJECTS = ["locks:job:1", "locks:leases", "locks:fences:1", "celery", "_kombu.binding.celery"]
 
 
@@ -103,4 +103,4 @@ def test_each_key_of_a_running_project_is_named(lab, postgres, broker, migrated_
             names = {name.decode() for name in client.scan_iter()} - {"_kombu.binding_deadlines"}
     for start in ("sekali:1:", "sekali:dependency:", "sekali.op.shop.", "locks:lease:"):
         assert any(name.startswith(start) for name in names), (start, names)
-    assert spared("reference/installation", names) == spared("runbook/restore", names) == []
+    assert spared("deploy", names) == spared("runbook/restore", names) == []

@@ -45,7 +45,7 @@ def test_only_the_pages_of_the_benchmark_have_milliseconds():
 def test_the_cron_examples_fire_when_the_page_says():
     saturday = datetime(2030, 6, 1, 0, 1, tzinfo=UTC)
     first_ticks = {}
-    for cron in re.findall(r"(?m)^\| `([^`]+)` \|", read("reference/schedules")):
+    for cron in re.findall(r"(?m)^\| `([^`]+)` \|", read("topics/schedules")):
         assert not list(timetable_problems(None, cron, "UTC"))
         tick = Timetable.of(None, cron, "UTC").next_after(saturday)
         first_ticks[cron] = f"{tick:%a %d %H:%M}"
@@ -62,7 +62,7 @@ def test_the_cron_examples_fire_when_the_page_says():
 
 
 def test_the_recipe_for_the_pages_is_the_one_that_the_incidents_run_on():
-    files = {file: code for _, file, code in blocks(read("reference/console")) if file}
+    files = {file: code for _, file, code in blocks(read("topics/console")) if file}
     assert len(files) == 3
     for file, code in files.items():
         assert (TREE / "tests" / "incidents" / "project" / file).read_text().endswith(code)

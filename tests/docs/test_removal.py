@@ -78,7 +78,7 @@ def test_nothing_of_sekali_is_left_but_its_groups(tmp_path):
         "PYTHONPATH": os.pathsep.join([str(tmp_path), str(TREE)]),
         "APPS": "locks operations",
     }
-    section = (TREE / "docs/reference/installation.md").read_text().partition("## Removing")[2]
+    section = (TREE / "docs/deploy.md").read_text().partition("## Removing")[2]
     for line in re.search(r"```sh\n(.*?)```", section, re.DOTALL)[1].splitlines():
         if line.startswith("# Remove both apps"):
             environment["APPS"] = ""

@@ -35,7 +35,7 @@ def test_the_monitoring_page_names_only_metrics_that_exist():
     assert [name for name in named if name not in read("reference/metrics")] == []
 
 
-@pytest.mark.parametrize("section", ["advanced", "reference"])
+@pytest.mark.parametrize("section", ["topics", "reference"])
 def test_the_index_of_a_section_lists_each_of_its_pages(section):
     pages = {path.name for path in TREE.glob(f"docs/{section}/*.md")} - {"README.md"}
     assert set(re.findall(r"\]\((\w.*?)\)", read(f"{section}/README"))) == pages

@@ -223,7 +223,7 @@ def install(lab, directory, tenants, settings=""):
     project = new_project(lab, directory, lab.postgres.create("tenants"))
     project.run("-m", "django", "startproject", "mysite", ".")
     project.append("mysite/settings.py", on_test_servers(SETTINGS + settings, project))
-    section = read("advanced/tenants").split("## Carry the tenant")[1].split("\n## ")[0]
+    section = read("topics/tenants").split("## Carry the tenant")[1].split("\n## ")[0]
     recipe = [(file, code) for _, file, code in blocks(section)]
     for file, code in [*FILES.items(), *recipe]:
         project.append(file, code)

@@ -12,7 +12,7 @@ from tests.lab.rabbitmq import Node, RabbitServer, require_rabbitmq
 from tests.lab.services import Lab
 from tests.lab.waiting import wait_until
 
-#: As docs/reference/scaling.md recommends.
+#: As docs/scaling.md recommends.
 _ALL = """\
 cluster_partition_handling = pause_minority
 net_ticktime = 10

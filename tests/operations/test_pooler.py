@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 StartPooler = Callable[[int], PoolerServer]
 
-#: The settings that docs/reference/scaling.md recommends.
+#: The settings that docs/scaling.md recommends.
 _ROLE = {
     "lock_timeout": "1s",
     "idle_in_transaction_session_timeout": "2s",

@@ -46,7 +46,7 @@ def test_a_decline_whose_answer_was_lost_is_found(market: Market) -> None:
 def test_what_became_of_a_charge_whose_answer_was_lost_decides(
     market: Market, meanwhile: str, code: str
 ) -> None:
-    """The table "States of a payment" in docs/example/reference.md has all cases."""
+    """The table "States of a payment" in purchases/README.md has all cases."""
     market.sandbox.faults(gateway={"mode": "drop_reply", "count": 1})
     cancelled = meanwhile == "cancelled"  # possible only while it waits for the customer
     id = market.order(

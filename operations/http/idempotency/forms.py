@@ -4,7 +4,7 @@ The browser shows only the response to the last click. So a duplicate request, o
 the first click's whole *result*: the response, cookies, messages and changes to the session.
 ``first_click`` stores that result, and ``form_result`` gives it to the repeat.
 
-The numbered comments follow the rows of the table in ``docs/reference/forms.md``. There, a form has
+The numbered comments follow the rows of the table in ``docs/topics/forms.md``. There, a form has
 a *key* if it sends one in the view's ``field``. Otherwise its CSRF token identifies it.
 """
 

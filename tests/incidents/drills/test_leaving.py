@@ -13,7 +13,7 @@ from tests.incidents.drills.site import wait_for_calls
 
 pytestmark = [pytest.mark.release, pytest.mark.new_database]
 
-_RECIPE = read("reference/installation").partition("## Going back to plain Celery")[2]
+_RECIPE = read("deploy").partition("## Going back to plain Celery")[2]
 HAND_BACK = re.search(r"`(manage.py sekali calls hand-back .*?)`", _RECIPE)[1]
 DURABLE = "make_durable(app, keep_arguments=timedelta(days=7))"
 WINDING_DOWN = "make_durable(app, only=[])"

@@ -10,8 +10,9 @@ from inventory.models import Product
 from operations.models import Operation
 
 try:
-    from operations.attempts import execute
     from operations.submission import submit
+
+    from operations.attempts import execute
 except ImportError:
     from operations.executor import execute
     from operations.intake import submit

@@ -193,4 +193,4 @@ def test_each_row(browser, settings, caplog, row):
 
 
 def test_the_guide_has_these_rows():
-    assert re.findall(r"(?m)^\| (\d+) \|", read("reference/forms")) == [*ROWS]
+    assert re.findall(r"(?m)^\| (\d+) \|", read("topics/forms")) == [*ROWS]

@@ -4,11 +4,11 @@ from decimal import Decimal
 from uuid import UUID
 
 from django.contrib.auth.models import User
-from operations.attempts import execute
 from rest_framework.test import APIClient
 
 from depot import MINOR
 from depot.operations import travel
+from operations.attempts import execute
 from operations.models import Operation
 
 PARCEL = UUID(int=7)
