@@ -116,8 +116,8 @@ def test_a_spawned_child_runs_operations_and_reports_them(stack):
     app, seen = selection.application(), []
     with app.connection_for_read() as connection:
         receiver = app.events.Receiver(connection, handlers={"task-succeeded": seen.append})
-        with receiver.consumer_context(wakeup=False):
+        with receiver.consumer_context(wakeup=False) as (listening, _, _):
             start(stack, "-E", SPAWN="1")
             id = accept()
-            wait_until(lambda: connection.drain_events(timeout=PATIENCE) or seen)
+            wait_until(lambda: listening.drain_events(timeout=PATIENCE) or seen)
     assert seen[0]["uuid"] == str(id)

@@ -23,12 +23,12 @@ def test_a_demanding_project(stack):
     assert len({Attempt.objects.get(operation=each).worker.rpartition(".")[0] for each in ran}) == 1
     wait_until(lambda: "attempt_finished" in worker.output())
     # A thread sends each trace after its attempt, and a child that ends does not wait for it.
-    wait_until(lambda: worker.output().count('trace: "guest.talk"') >= 2)
+    wait_until(lambda: worker.output().count('trace: "operation:guest.talk"') >= 2)
     assert worker.terminate() == 0
     output = worker.output()
     assert (output.count("task logger at info"), output.count("plain logger")) == (2, 2)
     traces = re.findall(r'^trace: "(.*)"', output, re.MULTILINE)
-    assert traces.count("guest.talk") == 2
+    assert traces.count("operation:guest.talk") == 2
     assert [name for name in traces if "operations_" in name and " " in name] == []
 
 

@@ -14,6 +14,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 on_both_pools = pytest.mark.parametrize("pool", [[], ["--threads=4"]], ids=["processes", "threads"])
 
 PROJECT = {"DJANGO_SETTINGS_MODULE": "tests.operations.running.batches.app.settings"}
+SHORT_CLAIMS = {
+    "SEKALI_DATABASE_LOCK_TIMEOUT": "1",
+    "SEKALI_DATABASE_IDLE_IN_TRANSACTION_TIMEOUT": "2",
+    "SEKALI_CLAIM_TTL": "3",
+}
 
 
 @pytest.fixture
@@ -42,7 +47,7 @@ def stored():
 @pytest.mark.in_ci("processes")
 @on_both_pools
 def test_no_item_dies_because_of_another(stack, kinds, pool):
-    worker = start(stack, *pool, **PROJECT)
+    worker = start(stack, *pool, **PROJECT, **(SHORT_CLAIMS if pool else {}))
     raises, *others = ended(kinds.prompt.enqueue_many(["raises", "a", "b", "c"]))
     assert (raises.state, raises.attempts) == ("dead", 1)
     assert {(row.state, row.attempts, row.bugs) for row in others} == {("done", 1, 0)}
