@@ -48,7 +48,7 @@ def test_a_map_names_each_module(package):
 
 
 def test_the_readme_of_the_tests_has_a_line_for_each_folder():
-    named = re.findall(r"(?m)^\| `(\w+)` \|", read("../tests/README"))
+    named = re.findall(r"(?m)^\| `(\w+)` \|", read("../tests/README").partition("\n## ")[0])
     assert sorted(named) == [module.name for module in pkgutil.iter_modules([TREE / "tests"])]
 
 
