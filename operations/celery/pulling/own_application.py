@@ -40,6 +40,7 @@ def _for_broker(_url: str) -> Application:
         "event_exchange": f"{prefix}celeryev",
         # A quorum queue stays available while one node of a RabbitMQ cluster is down.
         "task_create_missing_queue_type": "quorum",
+        "worker_consumer": "operations.celery.pulling.own_consumer:Consumer",
         "worker_proc_alive_timeout": 30.0,
     }
     # Leave out Celery's Django fixup, since a management command has already set Django up.

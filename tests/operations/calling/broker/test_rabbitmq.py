@@ -2,9 +2,10 @@
 
 import uuid
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
-from amqp.exceptions import PreconditionFailed
+from amqp.exceptions import NotFound, PreconditionFailed
 from django.conf import LazySettings
 from django.utils import timezone
 
@@ -56,11 +57,25 @@ def test_a_kept_connection_that_the_broker_has_closed_is_replaced(rabbit, broker
 
 def test_sekalis_own_application_has_quorum_queues(rabbit, stack):
     """A classic queue would be unavailable while its node is down."""
-    worker = start(stack, "--queues=guest.long", SEKALI_BROKER_URL=rabbit.url)
+    start(stack, "--queues=guest.long", SEKALI_BROKER_URL=rabbit.url)
     assert run("guest.long").state == "done"
-    assert f"{queue_name('guest.long')} is a direct exchange" not in worker.output()
     with rabbit.connect() as connection, pytest.raises(PreconditionFailed, match="quorum"):
-        connection.channel().queue_declare(queue_name("guest.long"), durable=True)
+        connection.channel().queue_declare(
+            queue_name("guest.long"), durable=True, auto_delete=False
+        )
+
+
+def test_sekalis_own_application_declares_no_queues_for_delays(rabbit, stack):
+    def has_delays():
+        with rabbit.connect() as connection, suppress(NotFound):
+            return connection.channel().queue_declare("celery_delayed_0", passive=True)
+
+    start(stack, "--queues=guest.long", SEKALI_BROKER_URL=rabbit.url, CELERY_BROKER_URL=rabbit.url)
+    assert not has_delays()
+    of_shop = stack.add_celery_worker("--concurrency=1", env={"BROKER_URL": rabbit.url})
+    assert has_delays()
+    assert "Exchange celery is a direct exchange" in of_shop.output()
+    assert f"Exchange {queue_name(KIND)} is a direct exchange" not in of_shop.output()
 
 
 @pytest.mark.django_db(transaction=True)
