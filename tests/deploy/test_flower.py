@@ -25,7 +25,7 @@ _STATES = {
 def test_flower_wants_a_password_and_shows_none(stack: Stack) -> None:
     """Not in the settings of a worker either, where the URLs of all servers are."""
     stack.env |= {"WORKER_EVENTS": "1", "ALLOWED_HOSTS": "api.example.org"}
-    stack.start(apis=0, dispatchers=0, sandbox=False)
+    stack.add_celery_worker(env={"WORKER_REMOTE_CONTROL": "1"})
     url = stack.add_flower()
     for path in ("", "/api/workers", "/broker", "/metrics"):
         assert httpx.get(f"{url}{path}").status_code == 401

@@ -150,10 +150,13 @@ def test_workers_and_the_deployment_check_warn(host, broker):
     host.start("-m celery -A shop worker -c1 --without-mingle", ready="locks.W003")
     tasks = "from parcels.tasks import *; "
     assert host.shell(tasks + "print(reprice.delay('pen', 5).get(timeout=120))").strip() == "5"
+    host.shell(tasks + "set_price.enqueue('pen', 6).wait(timeout=120)")
 
+    # Operations don't use the broker of an eager application.
+    host.append("shop/settings.py", "CELERY_TASK_ALWAYS_EAGER = True")
     ended = host.attempt("manage.py", "sekali_worker", "-c1")
     assert ended.returncode == 1
     assert "No message can reach this worker" in ended.stderr
     host.env["SEKALI_BROKER_URL"] = broker.url
     host.start("manage.py sekali_worker -c1", ready="locks.W003")
-    host.shell(tasks + "set_price.enqueue('pen', 6).wait(timeout=120)")
+    host.shell(tasks + "set_price.enqueue('pen', 7).wait(timeout=120)")
