@@ -1,14 +1,11 @@
-from typing import Any
-
 from celery import signals
 from django.apps import AppConfig
 from django.conf import settings
 from django.contrib.admin.apps import AdminConfig
 from django.core.checks import Tags, register
 
-from config import deploy_checks, telemetry
+from config import deploy_checks, telemetry, worker_signals
 from locks.leases.process_identity import set_process_name
-from operations.observability.readiness import tell_ready
 from operations.running import housekeeping
 from sekali.conf import conf
 
@@ -27,18 +24,10 @@ class ConfigApp(AppConfig):
             register(check, Tags.security, deploy=True)
         # As operators read it in the list of leases; a worker gives its node name instead.
         set_process_name(conf.SEKALI_ROLE)
-        signals.celeryd_init.connect(_name_worker)
-        signals.worker_ready.connect(_tell_systemd)
+        signals.celeryd_init.connect(worker_signals.prepare)
+        signals.worker_ready.connect(worker_signals.tell_systemd)
         housekeeping.further.add("config.pruning.prune")
         if settings.SENTRY_DSN:
             telemetry.start_sentry()
         if settings.OTEL_EXPORTER_OTLP_ENDPOINT:
             telemetry.start_open_telemetry()
-
-
-def _name_worker(sender: str, **_: Any) -> None:
-    set_process_name(sender)
-
-
-def _tell_systemd(**_: Any) -> None:
-    tell_ready()

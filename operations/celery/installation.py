@@ -1,6 +1,7 @@
 """The parts of ``make_durable()`` that need ``django.db``, and so are imported later."""
 
 import inspect
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -46,7 +47,8 @@ def on_worker_init(sender: Any, **_: Any) -> None:
     """Check a starting worker of any application, before Celery creates its bootsteps."""
     app = sender.app
     if hasattr(app, "is_of_sekali"):
-        return  # Sekali's own worker checks itself
+        _log_checks(in_memory.check_servers())  # its command has made the other checks
+        return
     is_durable = app in durability.applications
     is_reached = not left_out.why_without_store(app) and other_applications.shares_broker(app)
     if is_durable or is_reached:
@@ -59,14 +61,18 @@ def on_worker_init(sender: Any, **_: Any) -> None:
 
     def after_setup(**_: Any) -> None:
         """Log the warnings. The worker now has its logging, and has not taken a message yet."""
-        for each in (*warnings, *(_misplaced_options(app) if is_durable else ())):
-            if not each.is_silenced():
-                about = {"check": each.id, "reason": each.msg, "hint": each.hint}
-                log.warning("system_check", extra=about)
+        _log_checks((*warnings, *(_misplaced_options(app) if is_durable else ())))
         if app in durability.applications:
             _check_reuse(app)
 
     signals.celeryd_after_setup.connect(after_setup, sender=sender.hostname, weak=False)
+
+
+def _log_checks(warnings: Iterable[Any]) -> None:
+    for each in warnings:
+        if not each.is_silenced():
+            about = {"check": each.id, "reason": each.msg, "hint": each.hint}
+            log.warning("system_check", extra=about)
 
 
 def _check_reuse(app: Any) -> None:
