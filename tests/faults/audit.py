@@ -1,6 +1,5 @@
 """Runs ``pytest --sekali-faults`` in a project, and reads what it prints."""
 
-import json
 import re
 import shutil
 from dataclasses import dataclass
@@ -13,8 +12,6 @@ from tests.docs.pages import new_project
 class Audit:
     exit_code: int
     output: str
-    #: The test and the text of each recorded warning, if the project's ``conftest.py`` keeps them.
-    warnings: list
 
     @property
     def ids(self):
@@ -39,8 +36,5 @@ def run_pytest(project, *arguments, from_tree=True, **env):
     if from_tree:
         arguments = ("-p", "pytest_django.plugin", "-p", "sekali.pytest_plugin", *arguments)
         env["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
-    recorded = project.path / "warnings.jsonl"
-    recorded.write_text("")
     done = project.attempt("-m", "pytest", "--disable-warnings", *arguments, **env)
-    warnings = list(map(json.loads, recorded.read_text().splitlines()))
-    return Audit(done.returncode, done.stdout + done.stderr, warnings)
+    return Audit(done.returncode, done.stdout + done.stderr)

@@ -63,7 +63,7 @@ def test_each_mistake_is_named_and_no_right_program(project, way):
     audit = audit_of(project, way)
 
     assert audit.ids == EXPECTED, audit.output
-    assert re.search(r"= \d+ passed, \d+ warnings in", audit.output)
+    assert re.search(r"= \d+ passed in", audit.output)
     tried, tasks = re.search(r"Tried (\d+) of (\d+) durable tasks and 8 views", audit.text).groups()
     assert int(tried) == int(tasks) - 1
     assert re.findall(r"(?m)^    \d+: (.*), as in", audit.output) == [
@@ -92,12 +92,6 @@ def test_an_operation_gets_no_advice_that_only_a_task_can_take(audit):
     assert "idempotency key" in fix("post_operation")
 
 
-def test_each_finding_is_a_warning_of_the_test_that_showed_it(audit):
-    assert len(audit.warnings) == len(EXPECTED)
-    for test, text in audit.warnings:
-        assert f".{test.partition('[')[2][:-1]} (shop/" in text
-
-
 def test_the_summary_says_what_was_not_tried(audit):
     assert "Sekali faults: test 1 of " in audit.output
     assert "Tasks that no passing test ran (1): shop.tasks.never_tested\n" in audit.text
@@ -110,7 +104,7 @@ def test_notes_and_accepted_findings_leave_the_exit_code_alone(project):
     tests = [f"check_programs.py::test_program[{name}]" for name in ("credit", "nightly")]
     audit = run_pytest(project, "--sekali-faults", "-o", accepted, *tests)
 
-    assert (audit.exit_code, audit.ids, len(audit.warnings)) == (0, [NIGHTLY], 1)
+    assert (audit.exit_code, audit.ids) == (0, [NIGHTLY])
     assert "0 open findings, 1 note, 1 accepted." in audit.text
     assert "In sekali_accepted, but not found (1): old:lost:mail\n" in audit.text
     assert "In sekali_effects, but never called (2)" in audit.text
@@ -130,13 +124,14 @@ def test_a_project_without_a_durable_task_is_told_so(project, audit):
         project, "--sekali-faults", "--noconftest", "--ds=plain_settings", "plain.py"
     )
 
-    assert plain.exit_code == 0
+    assert plain.exit_code == 1
+    assert "Nothing was audited." in plain.output
+    assert "Nothing was audited." not in audit.output
     assert "This project has no durable task" in plain.output
     assert "This project has no durable task" not in audit.output
 
 
 def test_the_manual_shows_a_finding_as_it_is_printed(audit):
-    for page in "../README", "guides/testing":
-        shown = re.search(r"(?s)```text\n(shop\.tasks\.pay .*?)```", read(page))[1]
-        printed = audit.output.replace("check_programs.py::test_program[pay]", "{test}")
-        assert re.sub("(?<=Test: ).*", "{test}", shown) in printed
+    shown = re.search(r"(?s)```text\n(shop\.tasks\.pay .*?)```", read("reference/faults"))[1]
+    printed = audit.output.replace("check_programs.py::test_program[pay]", "{test}")
+    assert re.sub("(?<=Test: ).*", "{test}", shown) in printed

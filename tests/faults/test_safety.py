@@ -43,7 +43,7 @@ def result(project):
 
 def test_each_test_keeps_its_outcome(result):
     audit, _ = result
-    assert re.search(r"= 18 passed, 1 xfailed, 7 warnings\b[^f]* =", audit.output), audit.output
+    assert re.search(r"= 18 passed, 1 xfailed in [^f]* =", audit.output), audit.output
 
 
 def test_each_kind_of_test_and_mock_shows_its_mistake_once(result):
@@ -78,7 +78,7 @@ def test_the_workers_of_xdist_make_one_report(project, migrated_template):
         project.lab.postgres.drop(name)
 
     assert audit.ids == [EXPECTED[2], EXPECTED[5]], audit.output
-    assert (audit.exit_code, len(audit.warnings)) == (1, 2)
+    assert audit.exit_code == 1
     assert "extra runs of 4 tests." in audit.text
     assert "[gw0] Sekali faults: test 1 of" in audit.output
 

@@ -11,11 +11,10 @@ from typing import Any, Literal
 from urllib.parse import parse_qsl, urlsplit
 from uuid import UUID
 
-#: The names of idempotency keys, strongest first. Case, "-" and "_" don't count.
+#: The names that can only mean an idempotency key, strongest first. Case, "-" and "_" don't count.
 KEYS = (
     *("idempotency_key", "x_idempotency_key", "idempotency_token", "paypal_request_id"),
-    *("webhook_id", "client_token", "dedup_key", "message_deduplication_id"),
-    *("event_id", "external_id", "reference", "key"),
+    *("headers.webhook_id", "client_token", "dedup_key", "message_deduplication_id"),
 )
 _METHODS = ("get", "head", "options", "post", "put", "patch", "delete")
 _MAIL = ("send", "send_mail", "send_mass_mail", "mail_admins", "mail_managers")
@@ -39,8 +38,8 @@ class Request:
 
     @property
     def key(self) -> str | None:
-        found = {_plain(path.rpartition(".")[2]): value for path, value in self.values.items()}
-        return next((found[name] for name in map(_plain, KEYS) if found.get(name)), None)
+        found = [(_plain(path), value) for path, value in self.values.items() if value]
+        return next((v for key in KEYS for at, v in found if at.endswith(_plain(f".{key}"))), None)
 
     @property
     def subject(self) -> str:

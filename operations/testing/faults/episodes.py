@@ -312,10 +312,10 @@ class Episodes:
 
 
 def view_name(path: str) -> str:
-    try:
-        return resolve(path)._func_path
-    except Resolver404:
-        return path
+    with suppress(Resolver404):
+        match = resolve(path)  # all of Ninja's views share one function
+        return f"/{match.route}" if match._func_path.startswith("ninja") else match._func_path
+    return path
 
 
 def _drain() -> None:

@@ -33,16 +33,15 @@ class Guard:
         sys.addaudithook(self._audit)
 
     @contextmanager
-    def watching(self, *, blocks: bool) -> Iterator[list[str]]:
-        """Yield a list that receives the other servers which the block tries to reach."""
-        reached: list[str] = []
+    def watching(self, reached: list[str], *, blocks: bool) -> Iterator[None]:
+        """Add to ``reached`` the other servers which the block tries to reach."""
         self._reached, self._blocks = reached, blocks
         # A client may have kept its connection from an earlier test.
         senders = _Socket, ssl.SSLSocket
         hooks: list[Hook] = [(c, name, self._send) for c in senders for name in ("send", "sendall")]
         try:
             with hooked(hooks):
-                yield reached
+                yield
         finally:
             self._reached = None
 

@@ -4,7 +4,7 @@ import inspect
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -14,21 +14,22 @@ from django.db import connections
 
 from locks import Lease
 from operations.testing.faults import effects
-from operations.testing.faults.hooks import SEKALI, Hook, frames_in_attempt, hooked, sites_of
+from operations.testing.faults.hooks import (
+    SEKALI,
+    Hook,
+    frames_in_attempt,
+    hooked,
+    replaced,
+    sites_of,
+)
 from operations.testing.faults.run import Run
 from operations.testing.faults.stand_ins import StandIn
 
 _CALLS = ("delay", "apply_async", "delay_on_commit", "apply_async_on_commit")
-_NOT_OUTSIDE: tuple[str, ...] = (
-    "logging",
-    "time",
-    "datetime",
-    "random",
-    "uuid",
-    "django.utils",
-    "django.conf",
-)
-_NOT_OUTSIDE += SEKALI
+#: httpx calls this method after a client's ``Auth``, and between its hooks.
+_CLIENTS = ("requests", "Session", "send"), ("httpx", "Client", "_send_single_request")
+_CLOCKS_AND_CHANCE = ("time", "datetime", "random", "uuid")
+_NOT_OUTSIDE = (*_CLOCKS_AND_CHANCE, "logging", "django.utils", "django.conf", *SEKALI)
 
 
 class Outside:
@@ -46,10 +47,10 @@ class Outside:
             (Lease, "__enter__", self._take_lease),
             (time, "sleep", self._sleep),
         ]
-        for library, client in ("requests", "Session"), ("httpx", "Client"):
+        for library, client, method in _CLIENTS:
             cls: Any = getattr(sys.modules.get(library), client, None)
-            if inspect.isfunction(getattr(cls, "send", None)):
-                hooks.append((cls, "send", partial(self._send_http, library)))
+            if inspect.isfunction(getattr(cls, method, None)):
+                hooks.append((cls, method, partial(self._send_http, library)))
         signals.after_task_publish.connect(self._stored, weak=False, dispatch_uid=__name__)
         try:
             with hooked(hooks):
@@ -102,7 +103,13 @@ class Outside:
         call = partial(send, client, request, **options)
         if not self._run.watched():
             return call()
-        return self._request(effects.of_prepared(library, request), call, is_scripted=True)
+        with replaced(request, "hooks", {}):  # those of requests must also get a simulated response
+            response = self._request(effects.of_prepared(library, request), call, is_scripted=True)
+        if library == "httpx":
+            return response
+        options.pop("allow_redirects", None)
+        dispatch = sys.modules["requests.hooks"].dispatch_hook
+        return dispatch("response", request.hooks, response, **options)
 
     def _request(self, request: effects.Request, send: Any, *, is_scripted: bool) -> Any:
         run = self._run
@@ -147,10 +154,8 @@ class Outside:
         return answer
 
     def _stored(self, sender: str, headers: Any = None, **_: Any) -> None:
-        with suppress(AttributeError):
-            if headers.get("retries"):
-                return
-        if self._run.watched() and sites_of(frames_in_attempt()):
+        is_retry = (headers or {}).get("retries")
+        if not is_retry and self._run.watched() and sites_of(frames_in_attempt()):
             self._note_call(sender, is_mocked=False)
 
     def _note_call(self, name: str, *, is_mocked: bool) -> None:

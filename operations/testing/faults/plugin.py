@@ -20,7 +20,7 @@ from django.test import TestCase, TransactionTestCase
 
 from operations.testing.faults.hooks import replaced
 from operations.testing.faults.network import Guard
-from operations.testing.faults.report import FaultWarning, Tally
+from operations.testing.faults.report import Tally
 from operations.testing.faults.stand_ins import StandIns
 
 _Wrapper = Generator[None, Any, None]
@@ -46,7 +46,7 @@ class _Plugin:
         #: The tests to run again, each with the seconds that it took, and the one whose turn it is.
         self._queue: list[tuple[Any, float]] = []
         self._audited: Any = None
-        self._outcomes: list[str] = []
+        self._outcomes, self._reached = list[str](), list[str]()
         self._at_end = ExitStack()
         config.add_cleanup(self._at_end.close)
 
@@ -66,20 +66,19 @@ class _Plugin:
             return
         state = item.session._setupstate
         is_pause = nextitem is None or (_empties_database(nextitem) and not _empties_database(item))
-        tear_down, started, self._outcomes = state.teardown_exact, time.monotonic(), []
-        self._reruns.watch_tasks()
+        tear_down, started = state.teardown_exact, time.monotonic()
+        self._outcomes, self._reached = [], []
         with ExitStack() as stack:
             if is_pause:  # keep the session's fixtures, such as the database
                 stack.enter_context(
                     replaced(state, "teardown_exact", lambda _: tear_down(item.session))
                 )
-            reached = stack.enter_context(self._guard.watching(blocks=False))
             used = stack.enter_context(self._reruns.noticing())
             outcome = yield
         if used and set(self._outcomes) == {"passed"} and hasattr(item, "_initrequest"):
             self._tally.ran |= used & self._reruns.tasks
-            if reached:
-                self._tally.connecting[item.nodeid] = reached[0]
+            if self._reached:
+                self._tally.connecting[item.nodeid] = self._reached[0]
             else:
                 self._queue.append((item, time.monotonic() - started))
         if is_pause and not outcome.excinfo:
@@ -90,10 +89,17 @@ class _Plugin:
                 report = pytest.TestReport.from_item_and_call(item, call)
                 item.ihook.pytest_runtest_logreport(report=report)
 
-    @pytest.hookimpl(tryfirst=True)
-    def pytest_runtest_call(self) -> None:
-        if self._reruns:
-            self._reruns.watch_tasks()  # a fixture may have imported more
+    @pytest.hookimpl(hookwrapper=True)
+    def pytest_runtest_call(self) -> _Wrapper:
+        """Watch one phase of a test. Between the phases, plugins use their own connections."""
+        with ExitStack() as stack:
+            if self._reruns:
+                self._reruns.watch_tasks()  # a fixture may have imported more
+            if self._reruns and not self._audited:
+                stack.enter_context(self._guard.watching(self._reached, blocks=False))
+            yield
+
+    pytest_runtest_setup = pytest_runtest_teardown = pytest_runtest_call
 
     def pytest_runtest_logreport(self, report: Any) -> None:
         self._outcomes.append("xpassed" if hasattr(report, "wasxfail") else report.outcome)
@@ -160,15 +166,9 @@ class _Plugin:
         if hasattr(self._config, "workeroutput"):
             self._config.workeroutput["sekali_faults"] = self._tally.as_data()
             return
-        for finding in self._tally.unaccepted(self._accepted):
-            warning = FaultWarning(f"{finding.title}: {finding.text} {finding.fix}")
-            message = warnings.WarningMessage(warning, FaultWarning, finding.file, finding.line)
-            about = {"when": "runtest", "nodeid": finding.test, "location": None}
-            self._config.hook.pytest_warning_recorded.call_historic(
-                kwargs={"warning_message": message, **about}
-            )
-            if not finding.is_note and session.exitstatus == pytest.ExitCode.OK:
-                session.exitstatus = pytest.ExitCode.TESTS_FAILED
+        is_open = any(not each.is_note for each in self._tally.unaccepted(self._accepted))
+        if not session.exitstatus and (is_open or not (self._tally.tried or self._tally.views)):
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     def pytest_terminal_summary(self, terminalreporter: Any) -> None:
         terminalreporter.section("Sekali faults")

@@ -24,9 +24,7 @@ from operations.testing.faults.run import Killed, Run, Stop
 #: A second call that stays at one instruction for this many looks, 0.1 s apart, waits for a lock.
 _MOST_LOOKS = 20
 _MOST_RACES = 4
-_LOCK_ROW = (
-    "Read the row with select_for_update(), in one transaction with the change (guides/leases.md)."
-)
+_LOCK_ROW = "Read and change the row under select_for_update(no_key=True) (guides/leases.md)."
 _UNIQUE = (
     "Add a unique constraint, or lock a row that both calls need before this read "
     "(guides/leases.md)."

@@ -53,8 +53,10 @@ def last_of(fault: Fault, differences: list[Difference]) -> Difference:
     return max(differences, key=lambda each: order.get(each.subject, -1))
 
 
-def _has_effects(attempt: Attempt) -> bool:
-    return any(event.is_effect for event in attempt.events)
+def _atomic_or(fix: str, attempt: Attempt) -> str:
+    """Never advise ``atomic`` around an effect, or an undeclared mock, which may move money."""
+    requests = [event.request for event in attempt.events if event.request]
+    return fix if any(each.is_effect or each.via == "unknown" for each in requests) else _ATOMIC
 
 
 def _lost(fault: Fault, attempts: list[Attempt], compared: Comparison) -> Harm | None:
@@ -74,7 +76,7 @@ def _lost(fault: Fault, attempts: list[Attempt], compared: Comparison) -> Harm |
         text = f"each later attempt, also a replay, fails with an IntegrityError, and {text}"
     else:
         text = f"the {'replay' if last.is_replay else 'call'} ends as done, but {text}"
-    fix = _RECORD_LAST if _has_effects(fault.attempt) else _ATOMIC
+    fix = _atomic_or(_RECORD_LAST, fault.attempt)
     if fault.event.callbacks:
         fix = TOGETHER
     elif fault.event.type == "cache":
@@ -97,7 +99,7 @@ def _wrong_rows(fault: Fault, last: Attempt, compared: Comparison) -> Harm | Non
         return None
     order = [event.subject for event in fault.attempt.events if event.is_change]
     subject, text = min(wrong, key=lambda each: [*order, each.subject].index(each.subject))
-    return Harm("rows", subject, text, _CONDITIONAL if _has_effects(fault.attempt) else _ATOMIC)
+    return Harm("rows", subject, text, _atomic_or(_CONDITIONAL, fault.attempt))
 
 
 def may_count_attempts(attempt: Attempt) -> bool:
@@ -130,7 +132,8 @@ def _repeated(run: Run, repeat: Repeat, compared: Comparison) -> Harm | None:
     if repeat.surplus > 1 or not (run.victim.is_killed or any(e.has_failed for e in repeat.events)):
         text = f"{name} goes out again, although it had succeeded"
         is_own = any(first in attempt.events for attempt in attempts)
-        return Harm("repeated", first.subject, text, _ONE_EFFECT if is_own else _ATOMIC)
+        fix = _ONE_EFFECT if is_own else _atomic_or(_CONDITIONAL, run.victim)
+        return Harm("repeated", first.subject, text, fix)
     if request.via == "mail":  # no mail server takes a key
         return None
     return Harm("repeated", first.subject, f"{name} goes out twice, without a key", _KEY)

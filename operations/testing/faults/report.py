@@ -12,10 +12,6 @@ _ORDER = ("lost", "rows", "race", "crash", "repeated")
 _SETS = ("tasks", "ran", "tried", "views", "mocks", "used_patterns")
 
 
-class FaultWarning(RuntimeWarning):
-    """A task or view has done harm under a simulated fault."""
-
-
 @dataclass(frozen=True)
 class Finding:
     #: What ``sekali_accepted`` lists. One cause has one id, which contains no line number.
@@ -30,14 +26,10 @@ class Finding:
     test: str
     is_note: bool
 
-    @property
-    def title(self) -> str:
+    def lines(self) -> Iterator[str]:
         place = f"{os.path.relpath(self.file or '.')}:{self.line}"
         place += f", called at {os.path.relpath(self.via)}" if self.via else ""
-        return f"{'Note: ' * self.is_note}{self.name} ({place})"
-
-    def lines(self) -> Iterator[str]:
-        yield self.title
+        yield f"{'Note: ' * self.is_note}{self.name} ({place})"
         for text in (self.text, f"Fix: {self.fix}", f"Test: {self.test}", f"Id: {self.id}"):
             yield from _wrapped(text, "    ")
 
@@ -121,7 +113,8 @@ class Tally:
             yield f"Inconclusive runs ({sum(map(len, self.doubts.values()))}):"
         for cause, tests in sorted(self.doubts.items(), key=lambda each: -len(each[1])):
             yield f"    {len(tests)}: {cause}, as in {tests[0]}"
-        yield "This is no proof: faults strike only on the paths that your tests take."
+        caveat = "This is no proof: faults strike only on the paths that your tests take."
+        yield caveat if self.tried or self.views else "Nothing was audited."
 
 
 def _count(number: int, noun: str) -> str:

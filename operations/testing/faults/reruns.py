@@ -95,7 +95,7 @@ class Reruns:
         with ExitStack() as stack:
             stack.enter_context(warnings.catch_warnings(record=True))
             warnings.simplefilter("ignore")
-            reached = stack.enter_context(self._guard.watching(blocks=True))
+            stack.enter_context(self._guard.watching(reached := list[str](), blocks=True))
             stack.enter_context(episodes.installed())
             stack.enter_context(self._stand_ins.reporting_to(episodes.outside.call_stand_in))
             stack.enter_context(_unreported(item))

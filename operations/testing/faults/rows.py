@@ -28,8 +28,8 @@ class Step(NamedTuple):
 
 @cache
 def models_by_table() -> dict[str, Any]:
-    """Return the models whose rows count. Sessions and the admin's log only record requests."""
-    left_out = (*SEKALI, "sessions", "admin")
+    """Return the models whose rows count. The others only record requests and calls."""
+    left_out = (*SEKALI, "sessions", "admin", "django_celery_results")
     models = apps.get_models(include_auto_created=True)
     concrete = (each for each in models if not each._meta.proxy)
     return {each._meta.db_table: each for each in concrete if each._meta.app_label not in left_out}

@@ -15,6 +15,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from celery.local import Proxy
 
 from operations.testing.faults.hooks import calling, hooked, is_project, replaced
 
@@ -107,6 +108,8 @@ class StandIns:
             self._mark(target, name, original, [each for each in args[:1] if type(each) is str])
 
     def _mark(self, target: Any, attribute: str, original: Any, names: list[str]) -> None:
+        if issubclass(type(target), Proxy):  # Celery's decorators return one for a task
+            target = target._get_current_object()
         new = inspect.getattr_static(target, attribute, None)
         owner = target if inspect.isclass(target) or inspect.ismodule(target) else type(target)
         prefix = f"{owner.__module__}." if inspect.isclass(owner) else ""

@@ -1,6 +1,4 @@
-import json
 import os
-from pathlib import Path
 
 import pytest
 
@@ -14,8 +12,3 @@ def store_calls():
     else:
         with stored_calls():
             yield
-
-
-def pytest_warning_recorded(warning_message, nodeid):
-    with Path("warnings.jsonl").open("a") as file:
-        file.write(json.dumps([nodeid, str(warning_message.message)]) + "\n")

@@ -314,14 +314,14 @@ def post_ok(pk):
 @rerun
 @alone
 def ignore_status(pk):
-    httpx.post(CHARGES, json={"reference": pk})
+    httpx.post(CHARGES, json={"dedup_key": pk})
     new(pk).update(status="paid")
 
 
 @rerun
 @alone
 def ignore_status_ok(pk):
-    httpx.post(CHARGES, json={"reference": pk}).raise_for_status()
+    httpx.post(CHARGES, json={"dedup_key": pk}).raise_for_status()
     new(pk).update(status="paid")
 
 
@@ -329,7 +329,7 @@ def ignore_status_ok(pk):
 @alone
 def give_up(pk):
     try:
-        httpx.post(CHARGES, json={"reference": pk}).raise_for_status()
+        httpx.post(CHARGES, json={"dedup_key": pk}).raise_for_status()
     except httpx.HTTPError:
         return
     new(pk).update(status="paid")
