@@ -24,8 +24,7 @@ EXPECTED = {
     "newsletter": outcome([], "a@newsletter.test: News.", "b@newsletter.test: News."),
     "posts": outcome([[{"text": "due"}], ["published", "scheduled"]]),
     "seats": outcome([[1], [1]], "a@seats.test: You have seat 1."),
-    "prices": outcome([100, 120]),
-    "catalog": outcome([["Ink", "Pen"], [2], [None]]),
+    "catalog": outcome([["Ink", "Pen"], [2], [None], [2]]),
     "stock": outcome([[7], [7]]),
     "exports": outcome(
         [["2030-01-02,100", "2030-01-02,200"]], "a@exports.test: Your file is ready."

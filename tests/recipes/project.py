@@ -14,8 +14,8 @@ from tests.lab import waiting
 PAGES = ["recipes", *(f"recipes/{path.stem}" for path in sorted(TREE.glob("docs/recipes/*.md")))]
 FILES = [
     (file, code)
-    for page in PAGES
-    for language, file, code in blocks(read(page))
+    for text in (*map(read, PAGES), Path(__file__).with_name("token_user.md").read_text())
+    for language, file, code in blocks(text)
     if language == "python"
 ]
 RECIPES = sorted({file.partition("/")[0] for file, _ in FILES} - {"mysite"})
@@ -51,7 +51,7 @@ class RecipeRunner:
         self.project, self._shell = project, shell
 
     def __call__(self, expression):
-        imports = "import json; from drills import deletions, faults, situations, uploads"
+        imports = "import json; from drills import deletions, faults, situations"
         return json.loads(self._shell(f"{imports}; print(json.dumps({expression}))"))
 
 

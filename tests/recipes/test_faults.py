@@ -4,7 +4,6 @@ import pytest
 
 from tests.recipes.outcomes import EXPECTED, outcome, without_copies
 from tests.recipes.project import RECIPES
-from tests.recipes.spreadsheets import ARTICLES, BAD_BEGINNINGS, BAD_ROWS, CLEAN, READABLE
 
 pytestmark = pytest.mark.slow
 each_recipe = pytest.mark.parametrize("recipe", RECIPES)
@@ -118,6 +117,10 @@ def test_deleting_a_tenant_waits_for_a_running_call(site, moment):
     assert site(f"deletions.tenant_with_a_running_call({moment!r})") == [None, 0, 0, []]
 
 
+def test_a_call_that_holds_its_tenant_lets_others_save_rows(site):
+    assert site("deletions.row_saved_while_a_call_holds_its_tenant()") is None
+
+
 def test_only_a_pending_payout_keeps_a_tenant(site):
     kept = ["ProtectedError", 1, ["paid", "pending"]]
     assert site("deletions.tenant_with_payouts('paid', 'pending')") == kept
@@ -152,6 +155,19 @@ def test_only_a_bad_address_is_refused_and_other_mail_goes_on(site):
     assert site("situations.mail_after_reply(250, to='')") == [["b"], 1]
 
 
+def test_a_mail_that_is_not_confirmed_is_sent_only_once_more(site):
+    assert site("situations.unconfirmed_mail(1)") == [2, 0]
+    assert site("situations.unconfirmed_mail(20)") == [2, 1]
+
+
+def test_a_temporary_refusal_does_not_use_up_the_second_try(site):
+    assert site("situations.unconfirmed_mail(1, [451, 451])") == [2, 0]
+
+
+def test_a_database_error_after_sending_repeats_no_mail(site):
+    assert site("situations.mail_whose_task_fails_after_sending()") == [1, True]
+
+
 def test_a_mail_records_when_it_was_sent(site):
     assert site("situations.time_of_a_mail()") == [None, True]
 
@@ -173,69 +189,9 @@ def test_the_last_seat_is_sold_once(site):
     assert site("situations.two_buyers_of_the_last_seat()") == [201, 400, [1]]
 
 
-def test_saving_and_deleting_invalidate_the_price(site):
-    assert site("situations.price_saved_and_deleted()") == [150, None]
-
-
-def test_a_proxy_model_gets_the_receiver_too(site):
-    assert site("situations.price_changed_through_a_proxy(has_receiver=False)") == [100, 100]
-    assert site("situations.price_changed_through_a_proxy(has_receiver=True)") == [150, None]
-
-
-def test_a_file_is_imported_in_pages(site):
-    assert site("situations.file_import()") == [["Blue\nink", "Pen"], [501], [None]]
-
-
-@pytest.mark.parametrize("name", READABLE)
-def test_a_file_as_excel_saves_it_gives_the_clean_result(site, name):
-    seen = site(f"uploads.upload({READABLE[name]!r})")
-    assert seen == {"articles": ARTICLES, "error": "", "unfinished": []}
-
-
-def assert_refused(seen, row, cause):
-    assert (seen["articles"], seen["unfinished"]) == ({}, [])
-    assert seen["error"].startswith(f"Row {row}: ")
-    assert cause in seen["error"]
-
-
-@pytest.mark.parametrize("name", BAD_ROWS)
-def test_a_bad_row_on_the_second_page_ends_the_import_before_it_writes(site, name):
-    """Rows are counted as in a spreadsheet: a cleared row counts, and a line break doesn't."""
-    rows, cause = BAD_ROWS[name]
-    data = (CLEAN + ',\nT-9,"Pot\nwith lid"\n' + "T-8,Lid\n" * 500).encode() + rows
-    assert_refused(site(f"uploads.upload({data!r})"), 507, cause)
-
-
-@pytest.mark.parametrize("name", BAD_BEGINNINGS)
-def test_a_file_must_begin_with_its_header(site, name):
-    assert_refused(site(f"uploads.upload({BAD_BEGINNINGS[name]!r})"), 1, "sku and name")
-
-
-def test_an_unquoted_comma_is_noticed_beside_a_cleared_column(site):
-    assert_refused(site(r"uploads.upload(b'sku,name,\nT-3,Cup, red\n')"), 2, "columns")
-
-
-@pytest.mark.parametrize(
-    "data", [b'sku,name,note\nA,Cup,"red\nB,Tray,14"\n', b'name,sku\n"Cup,A\nTray 14",B\n']
-)
-def test_an_open_quote_swallows_no_row_in_any_column(site, data):
-    assert_refused(site(f"uploads.upload({data!r})"), 2, "quote")
-
-
-def test_a_name_may_have_lines_that_could_not_be_rows(site):
-    data = b'sku;name\r\nA;"Mug\nblue, large"\r\n'
-    assert site(f"uploads.upload({data!r})")["articles"] == {"A": "Mug\nblue, large"}
-
-
-def test_an_upload_survives_crashes(site):
-    good, bad = CLEAN.encode(), CLEAN.encode() + b",Cup\n"
-    assert site(f"uploads.upload({good!r}, crash='writes')")["articles"] == ARTICLES
-    assert_refused(site(f"uploads.upload({bad!r}, crash='writes')"), 5, "short SKU")
-
-
-@pytest.mark.release
-def test_changing_a_file_during_its_import_skips_a_row(site):
-    assert site("situations.import_of_a_file_that_loses_a_row()") == ["Pad", "Pen"]
+def test_a_file_is_imported_in_pages_with_a_total(site):
+    seen = site("situations.file_import('Żółty чай')")
+    assert seen == [[500, 501], [["Pen", "Żółty чай"], [501], [None], [501]]]
 
 
 def test_an_older_import_keeps_a_newer_ones_rows(site):

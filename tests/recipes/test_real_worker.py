@@ -14,7 +14,7 @@ from tests.recipes.project import RECIPES, open_site
 pytestmark = pytest.mark.release
 
 #: A recipe pauses when the provider has acted, or else after its first write or its mail.
-WRITERS = ("invoices", "newsletter", "prices", "exports", "tenants")
+WRITERS = ("invoices", "newsletter", "exports", "tenants")
 MAILERS = ("mail", "seats")
 
 
@@ -92,7 +92,7 @@ def changed_site(lab, migrated_template, tmp_path_factory):
     edits = [
         (
             "mail/tasks.py",
-            '@shared_task(**MAIL_RETRIES, sekali={"rerun_lost": True})',
+            '@shared_task(**MAIL_RETRIES, sekali={"rerun_lost": True, "steps": True})',
             at_most_once,
         ),
         ("hooks/tasks.py", ', "resource": "endpoint:{endpoint_id}"', ""),

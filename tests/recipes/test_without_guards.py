@@ -17,18 +17,18 @@ EDITS = [
     ("trips/tasks.py", 'raise Refused("no_room"', '    raise Refused("no_room"'),
     ("usage/tasks.py", "tenant=tenant, batch=None", "tenant=tenant"),
     ("invoices/tasks.py", ATOMIC + "})\ndef create", NOT_ATOMIC + "})\ndef create"),
-    ("invoices/tasks.py", ".select_for_update()", ""),
+    ("invoices/tasks.py", ".select_for_update(no_key=True)", ""),
     ("mail/tasks.py", ", sent_at=None", ""),
+    ("mail/tasks.py", "if mail.was_handed_over:", "if False:"),
+    ("mail/tasks.py", 'current_claim().call("send", lambda _: hand_over(mail))', "hand_over(mail)"),
     ("newsletter/tasks.py", 'f"issue-{pk}-{subscriber.pk}"', RANDOM),
-    ("posts/tasks.py", ".select_for_update(skip_locked=True)", ""),
-    ("seats/views.py", ".select_for_update()", ""),
-    ("prices/tasks.py", "plan_price.invalidate(pk)", "pass"),
-    ("prices/models.py", "plan_price.invalidate(instance.pk)", "pass"),
+    ("posts/tasks.py", ".select_for_update(no_key=True, skip_locked=True)", ""),
+    ("seats/views.py", ".select_for_update(no_key=True)", ""),
     ("catalog/tasks.py", ", last_import__lte=pk", ""),
     ("catalog/tasks.py", "pk=pk, cursor=cursor", "pk=pk"),
     ("stock/tasks.py", ATOMIC, NOT_ATOMIC),
     ("exports/tasks.py", "with transaction.atomic():", "if True:"),
-    ("tenants/tasks.py", ".select_for_update()", ""),
+    ("tenants/tasks.py", ".select_for_update(no_key=True)", ""),
     ("tenants/models.py", "models.PROTECT", "models.CASCADE"),
     ("rates/tasks.py", '@leased("rates", ttl=30, if_held="skip")\n', ""),
     ("parcels/views.py", "[HasCourierSignature]", "[]"),
@@ -82,6 +82,14 @@ def test_without_its_flag_a_duplicate_call_repeats_the_mail(site):
     assert site("faults.duplicates('mail')")["inbox"] == ["a@mail.test: Hello."] * 2
 
 
+def test_without_the_mark_each_retry_repeats_an_unconfirmed_mail(site):
+    assert site("situations.unconfirmed_mail(20)") == [11, 1]
+
+
+def test_without_a_step_a_database_error_repeats_the_mail(site):
+    assert site("situations.mail_whose_task_fails_after_sending()") == [2, True]
+
+
 def test_without_lasting_names_each_start_repeats_the_newsletter(site):
     assert site("faults.duplicates('newsletter')")["queued"] > 2
 
@@ -92,11 +100,6 @@ def test_without_the_lock_a_moved_post_is_published(site):
 
 def test_without_the_lock_the_last_seat_is_sold_twice(site):
     assert site("situations.two_buyers_of_the_last_seat()") == [201, 201, [1, 1]]
-
-
-def test_without_invalidation_the_old_price_stays(site):
-    assert site("faults.undisturbed('prices')")["result"] == [100, 100]
-    assert site("situations.price_saved_and_deleted()") == [100, 100]
 
 
 def test_without_comparing_the_cursor_duplicate_calls_multiply(site):

@@ -3,5 +3,5 @@
 ``outside`` has the provider and the mail server, and ``stories`` uses each recipe as a customer
 would. ``moments`` interrupts a recipe's code. ``faults`` applies one fault to any story, while
 ``situations`` has those that concern a single recipe. ``deletions`` removes the rows of unfinished
-calls, and ``uploads`` imports files.
+calls.
 """

@@ -12,7 +12,7 @@ from drills.faults import begin, calls, drain, outcome
 from drills.situations import failing, in_thread, meanwhile
 from drills.stories import column
 from tenants.models import Payout, Report, Tenant
-from tenants.tasks import create_report, delete_tenant
+from tenants.tasks import create_report, delete_tenant, lock_tenant
 
 
 @transaction.atomic
@@ -113,6 +113,21 @@ def tenant_with_a_running_call(moment):
     with meanwhile(moment, lambda: delete_tenant(pk)) as error:
         drain()
     return [error(), *_remains()]
+
+
+def row_saved_while_a_call_holds_its_tenant():
+    """Return the error of a request that doesn't wait for locks, if any."""
+    pk = _new_tenant()
+
+    @transaction.atomic
+    def save():
+        with connection.cursor() as cursor:
+            cursor.execute("SET LOCAL lock_timeout = '10ms'")
+        Payout.objects.create(tenant_id=pk)
+
+    with transaction.atomic(), ThreadPoolExecutor() as pool:
+        lock_tenant(pk)
+        return pool.submit(in_thread, save).result()
 
 
 def tenant_with_payouts(*statuses):

@@ -12,8 +12,8 @@ from urllib.parse import parse_qsl, urlsplit
 from django.conf import settings
 
 PAGES = {
-    "": {"rows": [{"sku": "pen", "name": "Pen"}], "next": "b"},
-    "b": {"rows": [{"sku": "ink", "name": "Ink"}], "next": None},
+    "": {"rows": [{"sku": "pen", "name": "Pen"}], "next": "b", "total": 2},
+    "b": {"rows": [{"sku": "ink", "name": "Ink"}], "next": None, "total": 2},
 }
 
 
@@ -22,6 +22,7 @@ class World:
         self.effects = defaultdict(list)
         self.answers = {}
         self.inbox, self.hooks = [], []
+        self.unconfirmed_mails = 0
         self.rejected_paths, self.smtp_replies = set(), []
         self.data = {
             "/stock": {"quantity": 7},
@@ -115,6 +116,9 @@ class Smtp(StreamRequestHandler):
             if command == b"DATA":
                 self.reply(354)
                 self.receive()
+                if world.unconfirmed_mails:
+                    world.unconfirmed_mails -= 1
+                    return
             is_scripted = command == b"RCPT" and world.smtp_replies
             self.reply(world.smtp_replies.pop(0) if is_scripted else 250)
 

@@ -11,15 +11,11 @@ from unittest import mock
 
 import httpx
 from catalog import files
-from catalog.models import Article
+from catalog.models import Article, Import
 from catalog.tasks import start_import
 from crm import client
 from crm.models import Contact, Token
-from django.core.files.base import ContentFile
-from django.core.files.storage import default_storage
-from django.db import connection, connections, transaction
-from django.db.models.signals import post_delete, post_save
-from django.test.utils import isolate_apps
+from django.db import OperationalError, connection, connections, transaction
 from django.utils import timezone
 from drills import moments
 from drills.faults import begin, calls, drain, empty_redis, outcome, replay
@@ -35,7 +31,6 @@ from newsletter.models import Subscriber
 from parcels.models import Event, Parcel
 from posts.models import Post
 from posts.tasks import change_post, publish_now
-from prices.models import Plan, invalidate_price, plan_price
 from rates.tasks import poll_rates
 from seats.models import Concert, Ticket
 from stock.models import Product
@@ -138,6 +133,23 @@ def mail_after_reply(code, to="a@mail.test"):
     return [sorted(mail[0] for mail in world.inbox), len(calls("failed"))]
 
 
+def unconfirmed_mail(times, replies=()):
+    """Return the number of copies and of dead letters. ``replies`` come before the text."""
+    begin("mail")()
+    world.unconfirmed_mails, world.smtp_replies = times, list(replies)
+    drain()
+    return [len(world.inbox), len(calls("dead"))]
+
+
+def mail_whose_task_fails_after_sending():
+    """Return the number of copies, and whether the mail counts as sent."""
+    begin("mail")()
+    with mock.patch("mail.tasks.timezone") as clock:
+        clock.now.side_effect = [OperationalError("from the drill"), timezone.now()]
+        drain()
+    return [len(world.inbox), Mail.objects.get().sent_at is not None]
+
+
 def time_of_a_mail():
     """Return the time after a failed attempt, and whether the later one is that of the success."""
     begin("mail")()
@@ -180,56 +192,26 @@ def two_buyers_of_the_last_seat():
     return [first.status_code, second().status_code, column(Ticket, "number")]
 
 
-def price_saved_and_deleted(model=Plan):
-    begin("prices")
-    plan = model.objects.get()
-    pk, plan.price = plan.pk, 150
-    with transaction.atomic():
-        plan.save()
-    saved = plan_price(pk)
-    plan.delete()
-    return [saved, plan_price(pk)]
+def _import_file(*last_rows, pens=500):
+    rows = [{"sku": "pen", "name": "Pen"}] * pens
+    start_import(files.save_rows(rows + [{"sku": "ink", "name": name} for name in last_rows]))
 
 
-@isolate_apps("prices")
-def price_changed_through_a_proxy(*, has_receiver):
-    class Offer(Plan):
-        class Meta:
-            app_label = "prices"
-            proxy = True
-
-    if not has_receiver:
-        post_save.disconnect(invalidate_price, sender=Offer)
-        post_delete.disconnect(invalidate_price, sender=Offer)
-    return price_saved_and_deleted(Offer)
-
-
-def file_import():
+def file_import(name):
+    """Return the progress after the first page, and the result."""
     begin("catalog")
-    text = "\ufeffsku,name\n" + "pen,Pen\n" * 500 + 'ink,"Blue\nink"\n'
-    start_import(default_storage.save("upload.csv", ContentFile(text.encode())))
+    _import_file(name)
     with mock.patch("catalog.tasks.read_page", files.read_page):
-        testing.drain()
-    return outcome("catalog")["result"]
-
-
-def import_of_a_file_that_loses_a_row():
-    begin("catalog")
-    rows = ["pen,Pen\n"] * 500 + ["ink,Ink\n", "pad,Pad\n"]
-    name = default_storage.save("upload.csv", ContentFile("".join(["sku,name\n", *rows]).encode()))
-    with mock.patch("catalog.tasks.read_page", files.read_page):
-        start_import(name)
         drain(once=True)
-        with default_storage.open(name, "w") as file:
-            file.write("".join(["sku,name\n", *rows[1:]]))
-        drain()
-    return column(Article, "name")
+        progress = Import.objects.values_list("rows_done", "rows_total").get()
+        drain(crash="writes")
+    return [progress, outcome("catalog")["result"]]
 
 
 def correction_overtakes_an_import():
     begin("catalog")
-    for rows in "pen,Pen\n" * 500 + "ink,Old ink\n", "ink,New ink\n":
-        start_import(default_storage.save("upload.csv", ContentFile(f"sku,name\n{rows}".encode())))
+    _import_file("Old ink")
+    _import_file("New ink", pens=0)
     with mock.patch("catalog.tasks.read_page", files.read_page):
         testing.drain()
     return column(Article, "name")

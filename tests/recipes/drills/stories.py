@@ -30,8 +30,6 @@ from newsletter.tasks import send_issue
 from orders.models import Order
 from parcels.models import Parcel
 from posts.models import Post
-from prices.models import Plan, plan_price
-from prices.tasks import set_prices
 from rates.models import Rate
 from refunds.models import Payment, Refund
 from refunds.tasks import request_refund
@@ -147,16 +145,13 @@ def seats():
     )
 
 
-def prices():
-    plan = Plan.objects.create(price=100)
-    before = plan_price(plan.pk)
-    return lambda: set_prices.delay([plan.pk], 120), lambda: [before, plan_price(plan.pk)]
-
-
 def catalog():
     return (
         lambda: start_import("spring"),
-        lambda: [column(Article, "name"), column(Import, "rows_done"), column(Import, "cursor")],
+        lambda: [
+            column(Article, "name"),
+            *(column(Import, name) for name in ("rows_done", "cursor", "rows_total")),
+        ],
     )
 
 
