@@ -20,7 +20,6 @@ from django.test.client import Client, FakePayload
 from django.urls import Resolver404, resolve
 from kombu.messaging import Producer
 
-from operations import testing
 from operations.calling.broker.interface import Broker
 from operations.calling.enqueueing import Enqueuer
 from operations.celery.caller import left_out
@@ -32,6 +31,7 @@ from operations.running.attempts import DeliveryOutcome
 from operations.store import simulation
 from operations.store.ended import dead_letters
 from operations.store.ending import rescue
+from operations.testing import helpers
 from operations.testing.faults.cache import Caches
 from operations.testing.faults.database import Transactions
 from operations.testing.faults.hooks import Hook, hooked, replaced, site_of
@@ -46,7 +46,7 @@ _MOST_ATTEMPTS = 30
 _RESCUE_DELAY, _REPLAY_DELAY = 30, 3600
 
 
-class _Session(testing._TestSession):
+class _Session(helpers._TestSession):
     def _autocommit(self, run: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
         """Save time by giving a plain read no savepoint."""
         if str(sql).startswith('SELECT "'):
@@ -54,7 +54,7 @@ class _Session(testing._TestSession):
         return super()._autocommit(run, sql, *arguments)
 
 
-class _Executor(testing._TestExecutor):
+class _Executor(helpers._TestExecutor):
     watching: Callable[[Any], AbstractContextManager[None]]
 
     def _crashing_at_writes(self, claim: Any) -> AbstractContextManager[None]:
@@ -72,8 +72,8 @@ class Episodes:
     @contextmanager
     def installed(self) -> Iterator[None]:
         hooks: list[Hook] = [
-            (testing, "_attempt", self._drain_one),
-            (testing._Run, "report", self._end_drain),
+            (helpers, "_attempt", self._drain_one),
+            (helpers._Run, "report", self._end_drain),
             (Task, "apply", self._apply),
             (Client, "request", self._post),
         ]
@@ -164,7 +164,7 @@ class Episodes:
         attempt = Attempt(task.name if task else name, id, kind, task, is_replay=is_replay)
         attempt.home = site_of(type(task).run if task else kind.handler)
         self._read_arguments(attempt, Operation.objects.get(pk=id))
-        executor = _Executor(f"test/{id}", drain or testing._Run(None))
+        executor = _Executor(f"test/{id}", drain or helpers._Run(None))
         executor.session = _Session(None)  # without the crashes of the test's own drain()
 
         def watching(claim: Any) -> AbstractContextManager[None]:
@@ -189,7 +189,7 @@ class Episodes:
         """Read the call's arguments now, because its end may erase them."""
         kind = attempt.kind
         with suppress(Exception):  # the attempt itself reports arguments that can't be read
-            given = testing._kinds_and_reader(attempt.task or kind.name)[1](row)
+            given = helpers._kinds_and_reader(attempt.task or kind.name)[1](row)
             if attempt.task:
                 attempt.has_arguments = any(given.values())
                 store = partial(_store, attempt.task, **given)
@@ -253,7 +253,7 @@ class Episodes:
         run, is_eager = self.run, bool(task.app.conf.task_always_eager)
         self._begin()
         attempts = run.attempts
-        with testing.stored_calls():
+        with helpers.stored_calls():
             try:
                 id = _store(task, args, kwargs, **options)
             except Exception:  # noqa: BLE001
@@ -284,7 +284,7 @@ class Episodes:
 
         attempt.repeat = post_again
         self._begin()
-        with testing.stored_calls():
+        with helpers.stored_calls():
             try:
                 response = self._send(attempt, partial(request, client, **environ), body)
             finally:
@@ -319,7 +319,7 @@ def view_name(path: str) -> str:
 
 
 def _drain() -> None:
-    testing.drain(skip_waits=True, raise_errors=False, max_rounds=100)
+    helpers.drain(skip_waits=True, raise_errors=False, max_rounds=100)
 
 
 def _can_store() -> bool:

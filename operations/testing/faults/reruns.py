@@ -14,10 +14,10 @@ import pytest
 from django.test.client import Client
 
 from locks.leases import marks
-from operations import testing
 from operations.celery.tasks import declaration, discovery, durability
 from operations.celery.tasks.wrapping import wrap_run
 from operations.definitions import registry
+from operations.testing import helpers
 from operations.testing.faults.episodes import Episodes
 from operations.testing.faults.hooks import hooked, is_project, replaced, site_of
 from operations.testing.faults.network import Guard
@@ -77,7 +77,7 @@ class Reruns:
             used.update({POST} & {environ.get("REQUEST_METHOD")})
             return original(client, **environ)
 
-        with hooked([(testing, "_attempt", attempt), (Client, "request", request)]):
+        with hooked([(helpers, "_attempt", attempt), (Client, "request", request)]):
             yield used
         self._used = set()
 

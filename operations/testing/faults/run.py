@@ -7,7 +7,7 @@ from typing import Any, NoReturn
 
 import pytest
 
-from operations import testing
+from operations.testing import helpers
 from operations.testing.faults.effects import Request
 from operations.testing.faults.hooks import frames_in_attempt, sites_of
 from operations.testing.faults.records import Attempt, Event, EventType, Outcome
@@ -16,7 +16,7 @@ from operations.testing.faults.rows import Rows
 
 _MOST_EVENTS = 5_000
 #: The simulated death of a process.
-Killed = testing._Crash
+Killed = helpers._Crash
 
 
 class Stop(pytest.fail.Exception):  # type: ignore[name-defined]
