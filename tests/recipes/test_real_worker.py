@@ -75,6 +75,12 @@ def test_each_recipe_survives_a_restart_of_postgresql(site, postgres):
     assert outcomes(site) == EXPECTED
 
 
+def test_a_mail_goes_once_although_its_database_connection_drops(site):
+    with halfway(site, ["mail"]):
+        site("faults.drop_other_connections()")
+    assert site("faults.outcome('mail')") == EXPECTED["mail"]
+
+
 def requests_before_the_healthy_endpoints(site):
     site("situations.send_hooks('hanging', 'hanging', '200')")
     with worker_of(site, 2):

@@ -143,5 +143,13 @@ def start_for_worker(recipes):
     begin(*recipes)()
 
 
+def drop_other_connections():
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND pid <> pg_backend_pid()"
+        )
+
+
 def reconnect():
     connections.close_all()
