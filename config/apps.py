@@ -6,7 +6,7 @@ from django.core.checks import Tags, register
 
 from config import deploy_checks, telemetry, worker_signals
 from locks.leases.process_identity import set_process_name
-from operations.running import housekeeping
+from operations.store import housekeeping
 from sekali.conf import conf
 
 

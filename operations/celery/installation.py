@@ -32,7 +32,7 @@ log = logs.get_logger(__name__)
 #: The options that ``send_task()`` also takes by position.
 _POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
 _misplaced_options = lazy.function("operations.celery.main.misplaced_options:misplaced_options")
-_check_versions = lazy.function("operations.observability.library_versions:check_versions")
+_check_versions = lazy.function("operations.celery.library_versions:check_versions")
 
 
 def complete(app: Any) -> None:

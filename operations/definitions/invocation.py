@@ -1,7 +1,7 @@
-"""The steps of an attempt that load the payload, call the handler and encode the result."""
+"""The steps of an attempt that load the payload, check it and encode the result."""
 
 import json
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from typing import Any
 
 from django.db import Error
@@ -16,10 +16,10 @@ from operations.definitions.signature import result_hint
 from operations.errors import BadPayload, BadResult, NotReady
 from operations.formats.stored_call import unpacked
 from operations.observability import logs
-from operations.store.database import DatabaseUnavailable, left_loop
 from sekali.conf import conf
+from sekali.database import DatabaseUnavailable
 
-__all__ = ["call", "encode_result", "invalidated_keys", "load", "personal_values"]
+__all__ = ["encode_result", "invalidated_keys", "load", "personal_values"]
 
 log = logs.get_logger(__name__)
 
@@ -68,20 +68,6 @@ def _left_to_a_newer_worker(why: str) -> NotReady:
     A call that is deferred for too long becomes a dead letter.
     """
     return NotReady(conf.SEKALI_PARK_DELAY, why)
-
-
-def call(kind: Kind, claim: Any) -> Any:
-    """Call the handler with ``claim.payload``, and return its result."""
-    signature = kind.signature
-    # A task's handler is Sekali's own code, which shows the loop later.
-    with nullcontext() if kind.task else left_loop.shown(claim.session.db):
-        if signature is None:
-            result = kind.handler(claim, claim.payload)
-        else:
-            if not kind.task:  # a task gets only ``args`` and ``kwargs``, whatever else is stored
-                check_arguments(kind, claim.payload)
-            result = kind.handler(*([claim] if signature.takes_claim else []), **claim.payload)
-    return claim.result_of(result)
 
 
 def check_arguments(kind: Kind, arguments: dict[str, Any]) -> None:

@@ -15,7 +15,6 @@ from django.core.exceptions import ImproperlyConfigured
 from locks.leases import jobs
 from operations.definitions.kind import Kind
 from operations.definitions.signature import Annotation, starts_with_claim
-from operations.store.database import fetch_one
 from sekali.annotations import signature_of
 
 ON_FAILURE_SUFFIX = ".on_failure"
@@ -23,11 +22,8 @@ ON_FAILURE_SUFFIX = ".on_failure"
 #: (``operation``) and its ``error``.
 FAILURE = "(failure)"
 
-#: Reads the error of the call's first dead letter, since only that one triggers ``on_failure``.
-_CAUSE = """
-SELECT error_type, message FROM operations_deadletter
-WHERE operation_id = %(id)s ORDER BY id LIMIT 1
-"""
+#: Returns the error of a call's first dead letter. ``operations/apps.py`` sets this.
+first_cause: Callable[[Any], dict[str, Any] | None] = lambda _: None  # noqa: E731
 
 
 def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[str, Any]) -> Kind:
@@ -80,7 +76,7 @@ def _error_of(failure: Mapping[str, Any]) -> dict[str, Any]:
     problem = failure.get("error") or {}
     if "code" in problem:
         return {**problem, "error_type": "Refused", "message": problem["detail"]}
-    cause = fetch_one(_CAUSE, {"id": failure.get("operation")})
+    cause = first_cause(failure.get("operation"))
     return {**problem, "code": "dead_letter", **(cause or {"error_type": "", "message": ""})}
 
 

@@ -1,7 +1,10 @@
-"""Reads the name of a queue, an exchange or a dependency, however a project has written it."""
+"""The names of queues, exchanges and dependencies, as Sekali and as a project write them."""
 
 from enum import Enum
 from typing import Any
+
+#: These prefixes keep operations apart from the project's tasks and queues of the same names.
+TASK_PREFIX, QUEUE_PREFIX = "operation:", "sekali.op."
 
 
 def name_of(value: Any) -> Any:

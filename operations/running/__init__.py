@@ -2,5 +2,4 @@
 
 - ``attempts`` makes one attempt. Start with ``attempts.executor``.
 - ``dispatch`` sends the calls that are due, and takes calls back from lost workers.
-- ``housekeeping`` deletes old rows.
 """

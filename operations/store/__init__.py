@@ -22,6 +22,7 @@ The packages follow the life of a call: ``accepting``, ``waiting``, ``claiming``
 
 - ``database`` runs the statements.
 - ``controls`` has the pauses and quotas, and their audit trail.
+- ``housekeeping`` deletes old rows.
 - ``shared_sql`` has the parts that several statements use.
 - ``bookmarks`` keeps scans short while vacuum is held back.
 - ``cutoff`` lets a search skip the old entries of its index.

@@ -92,7 +92,7 @@ FROM operations_deadletter
 
 
 def load(rows):
-    from operations.running.housekeeping import ledger_totals
+    from operations.store.housekeeping import ledger_totals
 
     with connection.cursor() as cursor:
         cursor.execute("SET statement_timeout = 0")

@@ -14,8 +14,8 @@ from django.db.models import F
 from operations.celery.dispatcher import retention
 from operations.definitions.hidden import Filter
 from operations.models import DeadLetter, IdempotencyRecord, Operation
-from operations.running.housekeeping import prune
 from operations.store.controls import pause_set
+from operations.store.housekeeping import prune
 from tests.contract import feature
 from tests.contract.jobs import fresh
 from tests.lab.scripted.caches import COUNTER

@@ -19,9 +19,9 @@ from locks import LeaseUnavailable
 from operations.formats.choices import RunAction
 from operations.operators.bulk_actions import runs
 from operations.operators.bulk_actions.letter_filter import LetterFilter
-from operations.running.housekeeping.prune import prune
 from operations.store.controls import kind_controls
 from operations.store.database import persistently, was_idle_too_long
+from operations.store.housekeeping.prune import prune
 from tests.lab.accepting import backlog, operator
 from tests.lab.proxy import Proxy
 from tests.lab.rabbitmq import RabbitServer

@@ -80,7 +80,7 @@ from django.core.management import call_command
 from django.db import connections, router
 from operations import testing
 from operations.operators.bulk_actions.progress import advance_runs
-from operations.running.housekeeping.prune import prune
+from operations.store.housekeeping.prune import prune
 from operations.models import DeadLetter, Operation, ReplayRun
 from parcels.operations import send
 from people.models import Person

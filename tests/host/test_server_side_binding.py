@@ -4,8 +4,8 @@ import pytest
 from django.db import ProgrammingError, connection
 
 from operations.running.dispatch import dispatcher
-from operations.running.housekeeping import ledger_totals
-from operations.running.housekeeping.prune import prune
+from operations.store.housekeeping import ledger_totals
+from operations.store.housekeeping.prune import prune
 
 pytestmark = pytest.mark.slow
 

@@ -74,7 +74,7 @@ CODE = {
     "A2": "operations/store/accepting/acceptance.py",
     "A3": "operations/models/idempotency_record.py",
     "A4": "operations/calling/submission.py",
-    "A5": "operations/running/housekeeping",
+    "A5": "operations/store/housekeeping",
     "A6": "operations/definitions/fingerprint.py",
     "A7": "operations/calling/broker/lost_messages.py",
     "A8": "operations/api",

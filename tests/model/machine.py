@@ -9,8 +9,8 @@ from functools import wraps
 from celery import chord
 from django.db import OperationalError
 
-from operations.running.housekeeping.prune import prune
 from operations.store.database import DatabaseUnavailable
+from operations.store.housekeeping.prune import prune
 from sekali.conf import conf
 from tests.model import roles
 from tests.model.roles import Node, Worker, runs, work

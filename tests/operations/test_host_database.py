@@ -11,8 +11,8 @@ from django.db import ProgrammingError, connection, transaction
 from operations import testing
 from operations.models import AuditEntry, DeadLetter, IdempotencyRecord, Operation
 from operations.operators.dead_letters import review
-from operations.running.housekeeping.prune import prune
 from operations.store.controls import audit
+from operations.store.housekeeping.prune import prune
 from sekali.conf import Conf
 from tests.lab.accepting import operator, owner
 from tests.operations.store.strict_kind import SPLIT, accept_one, kill, letter_of
@@ -65,7 +65,7 @@ def test_a_user_with_operations_can_be_deleted_in_the_admin(admin_client):
 
 
 def test_pruning_leaves_the_tables_of_the_project_alone(database, monkeypatch):
-    monkeypatch.setattr("operations.running.housekeeping.prune.conf", Conf(SimpleNamespace()))
+    monkeypatch.setattr("operations.store.housekeeping.prune.conf", Conf(SimpleNamespace()))
     Session.objects.create(session_key="old", expire_date="2020-01-01T00:00:00Z")
     prune()
     assert Session.objects.exists()

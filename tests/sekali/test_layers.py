@@ -3,7 +3,9 @@
 import ast
 import re
 import tomllib
+from graphlib import CycleError, TopologicalSorter
 
+import grimp
 import pytest
 
 from deploy.local import TREE
@@ -16,6 +18,8 @@ CONTRACTS = tomllib.loads((TREE / "pyproject.toml").read_text())["tool"]["import
 ALLOWED = {
     # Pytest loads this module in every run, and it loads the audit only for the flag.
     "sekali.pytest_plugin": "operations.testing.faults.",
+    # The text is compared with the modules of a traceback, and never imported.
+    "operations.observability.sentry": "operations.celery",
 }
 
 
@@ -115,3 +119,14 @@ def test_no_string_evades_the_layers():
 )
 def test_a_string_that_points_up_or_sideways_is_noticed(importer, code, is_evasion):
     assert bool(evasions(importer, code)) == is_evasion
+
+
+def test_the_modules_of_the_store_form_no_circle():
+    graph = grimp.build_graph("operations", cache_dir=None)
+    modules = graph.find_descendants("operations.store")
+    imports = {each: graph.find_modules_directly_imported_by(each) & modules for each in modules}
+    TopologicalSorter(imports).prepare()
+
+    imports["operations.store.shared_sql"].add("operations.store.ending.settlement")
+    with pytest.raises(CycleError):  # the negative control
+        TopologicalSorter(imports).prepare()

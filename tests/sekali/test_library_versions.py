@@ -8,8 +8,8 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 from deploy.local import TREE
-from operations.observability import library_versions
-from operations.observability.library_versions import Library
+from operations.celery import library_versions
+from operations.celery.library_versions import Library
 
 
 def messages(monkeypatch, **installed):

@@ -3,8 +3,8 @@
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-#: These prefixes keep operations apart from the project's tasks and queues of the same names.
-TASK_PREFIX, QUEUE_PREFIX = "operation:", "sekali.op."
+from operations.formats.names import QUEUE_PREFIX, TASK_PREFIX
+
 #: No worker decodes the body, so the project's serializers do not matter.
 BODY = b"[[], {}, {}]"
 #: The header that says when the message was sent, by the database's clock.

@@ -25,7 +25,7 @@ from operations.store.database.dedicated import without_pool
 from sekali import fork_gate, lazy
 from sekali.conf import conf
 
-prune = lazy.function("operations.running.housekeeping.prune:prune")
+prune = lazy.function("operations.store.housekeeping.prune:prune")
 audit = lazy.function("locks.cache.consistency_audit:audit")
 
 log = logs.get_logger(__name__)

@@ -67,7 +67,7 @@ def _redis(conf: Conf, prefix: str) -> dict[str, Any]:
         url = ";".join(start + each.netloc.rpartition("@")[2] + path for each in servers)
     tls: dict[str, Any] = {}
     if uses_tls(full):
-        typed = connection.parse_url(f"rediss://?{urlencode(query)}")  # type: ignore[no-untyped-call]
+        typed = connection.parse_url(f"rediss://?{urlencode(query)}")
         tls = {name: value for name, value in typed.items() if name.startswith("ssl_")}
     options = {
         **{f"{key}_key": prefix + key for key in ("unacked", "unacked_index", "unacked_mutex")},

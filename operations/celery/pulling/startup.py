@@ -16,12 +16,13 @@ from celery.utils.text import str_to_list
 from kombu.entity import Exchange, Queue
 
 from operations.calling.broker import selection
-from operations.calling.broker.messages import QUEUE_PREFIX, TASK_PREFIX, queue_name
+from operations.calling.broker.messages import queue_name
 from operations.celery.caller import left_out
 from operations.celery.calls import addresses
 from operations.celery.pulling import slot, task, task_events, wake_up
 from operations.celery.pulling.threads.pool import Threads
 from operations.definitions import registry
+from operations.formats.names import QUEUE_PREFIX, TASK_PREFIX
 from operations.models import Node
 
 #: Seconds between two readings of the pool's events.

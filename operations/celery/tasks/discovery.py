@@ -15,7 +15,7 @@ from django.apps import apps
 
 from operations.celery.tasks import declaration, durability
 from operations.observability import logs
-from operations.running import housekeeping
+from operations.store import housekeeping
 from sekali import discovery
 from sekali.celery_tasks import autodiscover, create_tasks
 

@@ -27,6 +27,7 @@ from operations.operators.bulk_actions.actions import ACTIONS, Action, unexpecte
 from operations.operators.bulk_actions.followed_operations import SCHEDULED, follow
 from operations.operators.bulk_actions.pause_causes import Cause
 from operations.operators.bulk_actions.query import Item
+from operations.running.dispatch import helper_threads
 from operations.store.controls.audit import Author
 from operations.store.controls.operation_conditions import UNFINISHED
 from operations.store.database import finds_any
@@ -70,6 +71,13 @@ SLOW_START = timedelta(minutes=1)
 
 class _NeedsNewerVersion(Exception):
     """This process doesn't know a task, operation or payload revision in the bulk action."""
+
+
+def advance_due() -> float:
+    """Call :func:`advance_runs` for the dispatcher, which must not wait for other servers."""
+    if not has_active_runs():
+        return math.inf
+    return helper_threads.run("the servers of bulk actions", advance_runs) or math.inf
 
 
 def advance_runs() -> float:

@@ -2,5 +2,5 @@
 
 ``checks`` looks at the settings before a process starts. ``doctor`` tells a person what is wrong
 with the running platform, and ``exporter`` gives its numbers to Prometheus. ``figures`` reads what
-they and the admin's pages show.
+they and the admin's pages show, and ``command_lines`` writes the commands that they advise.
 """

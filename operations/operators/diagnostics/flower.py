@@ -19,11 +19,11 @@ from flower.views.monitor import Healthcheck, Metrics
 from tornado.web import HTTPError
 
 from operations.calling.broker import BrokerUnavailable
-from operations.calling.broker.messages import QUEUE_PREFIX
 from operations.celery.calls import addresses, connections
 from operations.celery.pulling import own_application
 from operations.definitions import registry
 from operations.formats.choices import LetterState
+from operations.formats.names import QUEUE_PREFIX
 from operations.models import DeadLetter
 from operations.operators.controls.needed_servers import needs_own_broker
 from operations.operators.diagnostics import flower_revoke

@@ -9,7 +9,7 @@ import inspect
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
@@ -598,6 +598,21 @@ class Claim(FencedClaim):
     def _interrupt(self, interruption: BaseException) -> NoReturn:
         self._interruption = interruption
         raise interruption
+
+
+def call_handler(claim: Any) -> Any:
+    """Call the handler with ``claim.payload``, and return its result."""
+    kind = claim.kind
+    signature = kind.signature
+    # A task's handler is Sekali's own code, which shows the loop later.
+    with nullcontext() if kind.task else left_loop.shown(claim.session.db):
+        if signature is None:
+            result = kind.handler(claim, claim.payload)
+        else:
+            if not kind.task:  # a task gets only ``args`` and ``kwargs``, whatever else is stored
+                invocation.check_arguments(kind, claim.payload)
+            result = kind.handler(*([claim] if signature.takes_claim else []), **claim.payload)
+    return claim.result_of(result)
 
 
 def _seconds(duration: timedelta | float | datetime) -> float:

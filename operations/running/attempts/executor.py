@@ -34,7 +34,7 @@ from operations.observability.metrics import UNCLAIMED
 from operations.running.attempts import endings, lease_waits, repeats, soft_time_limit
 from operations.running.attempts.admissions import Admissions, warn_if_unlisted
 from operations.running.attempts.batch import BatchClaim, claim_for, split_or
-from operations.running.attempts.claim import Claim
+from operations.running.attempts.claim import Claim, call_handler
 from operations.running.attempts.endings import AnyEnding, DeliveryOutcome
 from operations.running.attempts.heartbeat import Heartbeat
 from operations.running.attempts.release import (
@@ -481,7 +481,7 @@ def _invoke(claim: Claim) -> Any:
             soft_time_limit.recorded(claim.details, claim.kind.soft_time_limit),
             soft_time_limit.enforced(),
         ):
-            return invocation.call(claim.kind, claim)
+            return call_handler(claim)
     finally:
         # Raise a suspension or cancellation again, in case a bare ``except:`` has swallowed it.
         claim.raise_interruption()

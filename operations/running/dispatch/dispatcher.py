@@ -25,15 +25,11 @@ from operations.definitions import registry
 from operations.observability import logs, process_counts
 from operations.observability.crashpoints import crash_point
 from operations.observability.metrics import ROUNDS
-from operations.operators.bulk_actions.progress import advance_runs, has_active_runs
-from operations.operators.dead_letters import groups
 from operations.running.attempts import complete_rescue
 from operations.running.dispatch import duties, helper_threads, stranded_calls
 from operations.running.dispatch.presence import Presence
 from operations.running.dispatch.trials import Trials
 from operations.running.dispatch.wake_ups import OWN_BROKER, Waker
-from operations.running.housekeeping import ledger_totals
-from operations.running.housekeeping.statistics import analyze_outgrown_tables
 from operations.store.accepting import deployments
 from operations.store.claiming import next_up, rates
 from operations.store.controls import backlog
@@ -50,6 +46,8 @@ from operations.store.database import (
 from operations.store.database.agenda import Agenda
 from operations.store.database.dedicated import accepts_connections
 from operations.store.ending import rescue
+from operations.store.housekeeping import ledger_totals
+from operations.store.housekeeping.statistics import analyze_outgrown_tables
 from operations.store.running.steps import deliver_signals, wake_parents
 from operations.store.waiting import dropped_messages, expiry, outbox, unknown_kinds
 from sekali.conf import conf
@@ -171,7 +169,7 @@ class Dispatcher:
         # sends the calls that they have just made pending.
         next_step = math.inf
         with self._errors_logged():
-            next_step = self._advance_runs()
+            next_step = duties.before_round()
         with self._errors_logged():
             full = self.round() >= conf.SEKALI_DISPATCH_BATCH or self._has_more_sleepers
             full = full or self._scheduler.has_more
@@ -182,7 +180,7 @@ class Dispatcher:
         return None
 
     def _after_round(self) -> None:
-        self._every(0, groups.count_changes)
+        self._every(0, duties.after_round)
         self._every(ledger_totals.INTERVAL, ledger_totals.add_newest)
         interval = min(unknown_kinds.INTERVAL, conf.SEKALI_DEFER_LIMIT / 4)
         self._every(interval, unknown_kinds.report_and_expire)
@@ -268,12 +266,6 @@ class Dispatcher:
     def _complete_rescues(self) -> None:
         for _ in helper_threads.with_progress(range(len(self._rescued))):
             complete_rescue([self._rescued.popleft()], [], lambda _: None)
-
-    def _advance_runs(self) -> float:
-        """Advance the active bulk actions, and return the seconds until one needs another step."""
-        if not has_active_runs():
-            return math.inf
-        return helper_threads.run("the servers of bulk actions", advance_runs) or math.inf
 
     def _record_held_kinds(self) -> None:
         # This step reads the dependencies' circuit breakers, which are on the lease server.

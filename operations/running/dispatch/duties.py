@@ -3,6 +3,7 @@
 A duty can be added before Django is set up.
 """
 
+import math
 from collections.abc import Callable, Iterator
 
 from django.utils.module_loading import import_string
@@ -11,6 +12,11 @@ _intervals: dict[str, float] = {}
 #: Functions that send calls which wait for a rate, each with the monotonic time at which its rate
 #: has room. Between its rounds, the dispatcher removes and calls them when any rate has room.
 on_room: dict[Callable[[], object], float] = {}
+#: Advances the bulk actions, and returns the seconds until one needs another step. Unlike a duty,
+#: this and the next function also run when the round fails. ``operations/apps.py`` sets both.
+before_round: Callable[[], float] = lambda: math.inf  # noqa: E731
+#: Brings the counts of the dead letters' groups up to date.
+after_round: Callable[[], object] = lambda: None  # noqa: E731
 
 
 def add(path: str, *, every: float = 0) -> None:

@@ -83,3 +83,14 @@ def has_committed(claim: ClaimedRow, step: str = "") -> bool:
     parameters = {**claim_parameters(claim), "step": step}
     wait_for_commit(claim.id)
     return bool(execute(_HAS_STORED_STEP if step else _HAS_ENDED, parameters))
+
+
+#: Reads the error of the call's first dead letter, since only that one triggers ``on_failure``.
+_CAUSE = """
+SELECT error_type, message FROM operations_deadletter
+WHERE operation_id = %(id)s ORDER BY id LIMIT 1
+"""
+
+
+def first_cause(id: Any) -> dict[str, Any] | None:
+    return fetch_one(_CAUSE, {"id": id})

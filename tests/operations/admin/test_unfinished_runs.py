@@ -20,10 +20,10 @@ from operations.celery.tasks import declaration
 from operations.models import Attempt, DeadLetter, Operation
 from operations.operators.diagnostics.doctor.kinds import examine_kinds
 from operations.operators.diagnostics.figures import kind_history
-from operations.running.housekeeping import ledger_totals
 from operations.store.claiming import claims
 from operations.store.ended import dead_letters
 from operations.store.ending import rescue
+from operations.store.housekeeping import ledger_totals
 from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
 from tests.contract.jobs import fresh
 from tests.lab.waiting import wait_until

@@ -8,7 +8,7 @@ from django.utils import timezone
 from operations import operation
 from operations.models import Attempt, AttemptTotal
 from operations.operators.diagnostics.figures import kind_history
-from operations.running.housekeeping import ledger_totals
+from operations.store.housekeeping import ledger_totals
 from tests.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "own_kinds", "broker")]

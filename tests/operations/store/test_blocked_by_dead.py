@@ -14,12 +14,12 @@ from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.operators.dead_letters.blocked_operations import with_blocked
 from operations.operators.diagnostics.doctor import causes
 from operations.operators.diagnostics.figures import kind_status
-from operations.running.housekeeping import prune
 from operations.store.accepting import acceptance
 from operations.store.claiming import next_up
 from operations.store.controls.load_shedding import LoadShedding
 from operations.store.ending import deferral, rescue, settlement
 from operations.store.ending.ending_types import Done
+from operations.store.housekeeping import prune
 from operations.store.waiting import outbox, unknown_kinds
 from tests.lab.accepting import accept, owner
 from tests.operations.store.steps import FAILURE, RETENTION

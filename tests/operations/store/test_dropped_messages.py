@@ -13,8 +13,8 @@ from operations.models import Operation
 from operations.running.attempts.executor import Executor
 from operations.running.attempts.session import Session
 from operations.running.dispatch.dispatcher import Dispatcher
-from operations.running.housekeeping import prune
 from operations.store.claiming.candidates import Candidates
+from operations.store.housekeeping import prune
 from operations.store.waiting import outbox
 from tests.operations.running.attempts.running import elsewhere, sql
 

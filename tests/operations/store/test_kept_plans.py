@@ -4,12 +4,12 @@ import pytest
 from django.db import connection
 
 from operations.models import Operation
-from operations.running.housekeeping.statistics import analyze_outgrown_tables
 from operations.store.claiming import claims
 from operations.store.database import fetch_all
 from operations.store.ended import reading
 from operations.store.ending import cancellation, deferral, settlement
 from operations.store.ending.ending_types import Defer, Done, Retry
+from operations.store.housekeeping.statistics import analyze_outgrown_tables
 from operations.store.running import heartbeats
 from tests.lab.accepting import accept, backlog, owner
 from tests.operations.store.steps import FAILURE, RETENTION, claim

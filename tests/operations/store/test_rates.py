@@ -25,12 +25,12 @@ from operations.operators.diagnostics.figures import waiting
 from operations.running.dispatch import dispatcher as dispatching
 from operations.running.dispatch import wake_ups
 from operations.running.dispatch.dispatcher import Dispatcher
-from operations.running.housekeeping.statistics import analyze_outgrown_tables
 from operations.store.claiming import candidates, next_up, rates
 from operations.store.controls import kind_controls
 from operations.store.ended import reading
 from operations.store.ending import deferral, settlement
 from operations.store.ending.ending_types import Done, Retry
+from operations.store.housekeeping.statistics import analyze_outgrown_tables
 from operations.store.waiting import outbox, unknown_kinds
 from operations.testing import drain
 from tests.lab.accepting import operator

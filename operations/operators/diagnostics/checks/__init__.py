@@ -252,5 +252,5 @@ ALL = (
     check_retention,
     check_cron,
     check_templates,
-    lazy.function("operations.observability.library_versions:check_versions"),
+    lazy.function("operations.celery.library_versions:check_versions"),
 )

@@ -16,6 +16,7 @@ from operations.celery.tasks import discovery, durability, mistakes
 from operations.definitions import registry
 from operations.formats import celery_kinds
 from operations.observability.durations import duration
+from operations.operators.diagnostics import command_lines
 from operations.operators.diagnostics.doctor.finding import Calls, Finding
 from operations.operators.diagnostics.doctor.kinds import START_TIME
 from operations.operators.diagnostics.figures import hanging, queues
@@ -50,7 +51,7 @@ def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
     usual = {kind.queue for kind in registry.kinds() if kind.task}
     needed = sorted(waiting | usual) if waiting else []
     problem = "No Celery worker is running, or none can reach the database."
-    action = f"Start one: {workers.command_for(Role.CELERY_WORKER, *needed)}"
+    action = f"Start one: {command_lines.command_for(Role.CELERY_WORKER, *needed)}"
     reporting = (each for each in running if each.seen_at and not each.is_lost)
     if listed := [each.name for each in reporting if each.role == Role.CELERY_WORKER]:
         problem = "No Celery worker is running, or none has reached the broker."
@@ -89,7 +90,9 @@ def _check_workers_of_operations(running: list[workers.Worker]) -> Iterator[Find
         missing = "No worker reads the queues of operations."
         yield Finding(
             cause.msg if cause else missing,
-            str(cause.hint) if cause else f"Start one: {workers.command_for(Role.SEKALI_WORKER)}",
+            str(cause.hint)
+            if cause
+            else f"Start one: {command_lines.command_for(Role.SEKALI_WORKER)}",
             "no-worker",
             subject=Role.SEKALI_WORKER,
             page=("worker",),
@@ -101,7 +104,7 @@ def _check_workers_of_operations(running: list[workers.Worker]) -> Iterator[Find
     for queue in sorted(set(registry.queues()) - consumed):
         yield Finding(
             f"No worker consumes the queue {queue}.",
-            f"Start one: {workers.command_for(Role.SEKALI_WORKER, queue)}",
+            f"Start one: {command_lines.command_for(Role.SEKALI_WORKER, queue)}",
             "no-worker",
             subject=f"queue {queue}",
             page=("queue",),
@@ -186,7 +189,7 @@ def check_schedules() -> Iterator[Finding]:
         yield Finding(
             "Celery's beat is down, or cannot reach the database."
             + (f" Overdue entries: {names}." if late else ""),
-            f"Read its log, or start it: {workers.celery_command('beat')}",
+            f"Read its log, or start it: {command_lines.celery_command('beat')}",
             "beat",
             subject="beat",
             tasks=tuple(entry.task for entry in late),

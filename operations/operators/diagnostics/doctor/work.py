@@ -16,16 +16,17 @@ from operations.models import DeadLetter, ReplayRun
 from operations.observability.durations import duration
 from operations.operators.controls import breakers
 from operations.operators.dead_letters import groups
+from operations.operators.diagnostics.command_lines import how_to_start
 from operations.operators.diagnostics.doctor.causes import check_causes as check_causes  # noqa: PLC0414
 from operations.operators.diagnostics.doctor.finding import Finding
 from operations.operators.diagnostics.doctor.fleet import check_workers as check_workers  # noqa: PLC0414
 from operations.operators.diagnostics.doctor.kinds import examine_kinds
 from operations.operators.diagnostics.figures import common_outage, held_values
 from operations.operators.diagnostics.receivers import receivers
-from operations.running.housekeeping import prune
 from operations.store.accepting import deployments
-from operations.store.controls.workers import how_to_start, running
+from operations.store.controls.workers import running
 from operations.store.database import fetch_all
+from operations.store.housekeeping import prune
 from operations.store.shared_sql import CLAIM_IS_ALIVE, RUNNING
 from sekali import hidden_text
 from sekali.conf import conf

@@ -11,10 +11,10 @@ from operations.observability.metrics import Metric
 from operations.operators.bulk_actions import unfinished_runs
 from operations.operators.diagnostics.exporter.sample import Distribution, Sample, Samples
 from operations.operators.diagnostics.figures import held_values, kind_status
-from operations.running.housekeeping import ledger_totals
 from operations.store.controls.backlog import Group, Snapshot
 from operations.store.controls.backlog import count as count_backlog
 from operations.store.ending import dependency_names
+from operations.store.housekeeping import ledger_totals
 from sekali.database import sql_cursor
 
 #: The most batches of attempts that one scrape adds to the totals. Each takes about 0.2 s.

@@ -6,8 +6,8 @@ from contextlib import suppress
 from operations.celery.calls import connections
 from operations.celery.tasks import declaration, durability
 from operations.definitions import registry
+from operations.operators.diagnostics import command_lines
 from operations.store.accepting import deployments
-from operations.store.controls import workers
 from operations.store.database import Row, fetch_all
 
 #: The most cancelled calls that are read. The newest are chosen, because their messages are the
@@ -53,7 +53,7 @@ def by_queue() -> list[Row]:
 
 
 def _purge_command(queue: str) -> str:
-    return workers.celery_command(f"purge --queues {shlex.quote(queue)}")
+    return command_lines.celery_command(f"purge --queues {shlex.quote(queue)}")
 
 
 def _length(queue: str, kind: str) -> int:

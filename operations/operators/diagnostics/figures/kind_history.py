@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from operations.running.housekeeping import ledger_totals
+from operations.store.housekeeping import ledger_totals
 from sekali.database import sql_cursor
 
 

@@ -9,6 +9,7 @@ from operations.formats import celery_kinds
 from operations.formats.celery_kinds import QUEUE_CONTROL
 from operations.formats.stored_call import StoredCall
 from operations.models import KindControl, Node, Operation
+from operations.operators.diagnostics import command_lines
 from operations.store.accepting import deployments
 from operations.store.accepting.deployments import IS_OURS
 from operations.store.controls import backlog, workers
@@ -94,7 +95,7 @@ class Queue:
 
     @property
     def start_command(self) -> str:
-        return workers.command_for(self.role, self.name)
+        return command_lines.command_for(self.role, self.name)
 
 
 def statuses(
@@ -182,7 +183,7 @@ class Delay:
 
     @property
     def start_command(self) -> str:
-        return workers.command_for(self.role, self.name)
+        return command_lines.command_for(self.role, self.name)
 
 
 def delays(running: list[Worker] | None = None) -> list[Delay]:

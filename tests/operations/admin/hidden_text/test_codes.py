@@ -12,7 +12,7 @@ from operations.observability import metrics
 from operations.operators.dead_letters import groups, review
 from operations.operators.diagnostics.exporter import operation_metrics
 from operations.operators.erasure import own_structure, personal_data
-from operations.running.housekeeping import ledger_totals
+from operations.store.housekeeping import ledger_totals
 from tests.lab.waiting import wait_until
 from tests.operations.celery.tasks.bulk_runs import ADA, command
 from tests.operations.operators.dead_letters.pages import read

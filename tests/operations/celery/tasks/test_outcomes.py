@@ -16,8 +16,8 @@ from operations.celery.dispatcher import dispatching, endings
 from operations.celery.tasks import declaration
 from operations.dependencies import BreakerPolicy, dependency
 from operations.models import DeadLetter, Operation
-from operations.running.housekeeping import ledger_totals
 from operations.store.ending import rescue
+from operations.store.housekeeping import ledger_totals
 from operations.store.waiting import outbox
 from tests.operations.celery.tasks import declare
 from tests.operations.celery.tasks.worker_child import attempts, child, claim, replay

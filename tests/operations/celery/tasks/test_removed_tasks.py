@@ -12,7 +12,7 @@ from operations.definitions import registry
 from operations.formats.choices import RunAction
 from operations.models import DeadLetter, IdempotencyRecord, Operation, ReplayRun
 from operations.operators.dead_letters.skip_reasons import find_obstacles
-from operations.running.housekeeping.prune import prune
+from operations.store.housekeeping.prune import prune
 from tests.operations.operators.dead_letters.dead import advance, dead_letter, die
 from tests.operations.operators.dead_letters.runs import counts, start
 

@@ -12,8 +12,8 @@ from operations import testing
 from operations.celery import make_durable
 from operations.formats.stored_call import StoredCall
 from operations.models import Attempt, AuditEntry, DeadLetter, IdempotencyRecord, Operation
-from operations.running.housekeeping.prune import prune
 from operations.store.ended import aged_letters
+from operations.store.housekeeping.prune import prune
 from tests.lab.waiting import wait_until
 from tests.operations.celery.tasks import declare
 

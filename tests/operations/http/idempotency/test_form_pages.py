@@ -29,7 +29,7 @@ from django.views.decorators.clickjacking import xframe_options_exempt
 
 from operations.api import idempotent
 from operations.models import Requests, StoredResponse
-from operations.running.housekeeping.prune import prune
+from operations.store.housekeeping.prune import prune
 from operations.testing import resend_requests
 from tests.lab.waiting import PATIENCE
 from tests.operations.http.idempotency.browser import (

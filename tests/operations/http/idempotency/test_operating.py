@@ -15,7 +15,7 @@ from operations.admin import search
 from operations.models import Operation, StoredResponse
 from operations.observability import logs, process_counts
 from operations.operators.erasure import personal_data
-from operations.running.housekeeping import prune
+from operations.store.housekeeping import prune
 from tests.operations.http.idempotency.site import is_replay
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from django.db.models.functions import Now
 
 from operations.models import Attempt, AttemptTotal
 from operations.operators.diagnostics.figures import kind_history
-from operations.running.housekeeping import ledger_totals
+from operations.store.housekeeping import ledger_totals
 from tests.lab.accepting import accept
 from tests.lab.waiting import wait_until
 from tests.operations.operators.dead_letters.dead import KIND, dead_letter, succeed

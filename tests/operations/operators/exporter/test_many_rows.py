@@ -10,8 +10,8 @@ from operations.models import Operation
 from operations.observability import metrics
 from operations.operators.diagnostics.exporter import cache_metrics, operation_metrics
 from operations.operators.diagnostics.exporter.sample import Samples
-from operations.running.housekeeping import ledger_totals
-from operations.running.housekeeping.ledger_totals import NotCountedYet
+from operations.store.housekeeping import ledger_totals
+from operations.store.housekeeping.ledger_totals import NotCountedYet
 from tests.lab.accepting import accept, backlog
 
 pytestmark = pytest.mark.usefixtures("database")

@@ -20,6 +20,7 @@ from operations.celery.beat import entries
 from operations.celery.beat.process import Diary
 from operations.models import Attempt, Node, Operation, StoredSchedule
 from operations.models.node import BeatEntry
+from operations.operators.diagnostics import command_lines
 from operations.operators.diagnostics.doctor import examine
 from operations.operators.diagnostics.exporter import fleet_metrics, operation_metrics
 from operations.operators.diagnostics.figures import queues
@@ -63,7 +64,7 @@ def test_the_advice_names_no_alias_of_the_main_module(mail_task, monkeypatch):
     script.app = package.app = mail_task.app
     monkeypatch.setitem(sys.modules, "__mp_main__", script)
     monkeypatch.setitem(sys.modules, "mysite.celery", package)
-    assert "celery -A mysite worker" in workers.celery_command("worker")
+    assert "celery -A mysite worker" in command_lines.celery_command("worker")
 
 
 def test_without_a_worker_the_advice_is_celerys_command(mail_task):

@@ -16,9 +16,10 @@ from django.db.models.functions import Now
 
 from operations import operation, testing
 from operations.models import Attempt, BrokerMark, Operation
+from operations.operators.diagnostics import command_lines
 from operations.operators.diagnostics.doctor import examine
 from operations.operators.diagnostics.notifications import wording
-from operations.store.controls import pauses, workers
+from operations.store.controls import pauses
 from operations.store.controls.audit import Author
 from tests.lab.commands import command
 from tests.lab.nodes import add_node
@@ -154,5 +155,5 @@ def test_advice_names_the_application(durable_app, monkeypatch, chief, module, a
     sys.modules["acme"].__path__ = ["acme"]
     setattr(sys.modules[module], attribute, durable_app)
     assert find_app(path) is durable_app
-    assert f"celery -A {path} worker" in workers.how_to_start()
+    assert f"celery -A {path} worker" in command_lines.how_to_start()
     assert f"celery -A {path} beat" in chief.get(f"{ADMIN}overview/runbook/beat.md").text

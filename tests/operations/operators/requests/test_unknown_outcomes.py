@@ -23,7 +23,7 @@ from operations.observability import metrics
 from operations.operators.diagnostics.doctor import examination, examine
 from operations.operators.diagnostics.exporter.fleet_metrics import late_work
 from operations.operators.erasure import personal_data
-from operations.running.housekeeping import prune
+from operations.store.housekeeping import prune
 from tests.docs.runbook import PAGES, code_in, verify_blocks
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.http.idempotency.site import closing, code_of, create, elsewhere

@@ -10,7 +10,7 @@ from operations import operation
 from operations.http import tokens
 from operations.models import Operation, Signal, Step
 from operations.operators.erasure import personal_data
-from operations.running.housekeeping.prune import prune
+from operations.store.housekeeping.prune import prune
 from operations.testing import drain
 from tests.lab.accepting import owner
 from tests.lab.waiting import wait_until

@@ -14,10 +14,10 @@ from operations.models import Attempt, DeadLetter, LedgerPosition, LedgerTotal
 from operations.observability import metrics
 from operations.operators.diagnostics.exporter import operation_metrics
 from operations.running.attempts.claim import Claim
-from operations.running.housekeeping import ledger_totals, prune
 from operations.store.claiming import claims
 from operations.store.ending import settlement
 from operations.store.ending.ending_types import Dead, Done, Failure
+from operations.store.housekeeping import ledger_totals, prune
 from sekali.conf import conf
 from tests.lab.accepting import accept, owner
 from tests.lab.waiting import PATIENCE, wait_until

@@ -32,12 +32,12 @@ from operations.operators.bulk_actions import runs as bulk_runs
 from operations.operators.bulk_actions.letter_filter import LetterFilter
 from operations.operators.dead_letters import groups
 from operations.running.attempts.claim import Claim
-from operations.running.housekeeping import prune
 from operations.store.accepting import acceptance
 from operations.store.claiming import claims
 from operations.store.ended import dead_letters
 from operations.store.ending import settlement
 from operations.store.ending.ending_types import Dead, Done, Failure
+from operations.store.housekeeping import prune
 from operations.store.shared_sql import EXTRA_RETENTION
 from sekali.conf import conf
 from tests.lab.accepting import accept, operator, owner

@@ -14,7 +14,7 @@ from operations import operation
 from operations.definitions import registry
 from operations.models import IdempotencyRecord, Operation
 from operations.operators.diagnostics.doctor.work import check_pruning
-from operations.running.housekeeping import prune
+from operations.store.housekeeping import prune
 from tests.lab.accepting import owner
 from tests.lab.services import DATABASE, Lab
 

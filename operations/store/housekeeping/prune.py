@@ -22,9 +22,9 @@ from django.utils.module_loading import import_string
 from locks.leases.backends import postgres as leases
 from operations.definitions import registry
 from operations.formats.celery_kinds import CELERY_PREFIX, FOLLOW_UP_KEY
-from operations.running.housekeeping import further, ledger_totals
 from operations.store.ended import removal
 from operations.store.ending import unreported
+from operations.store.housekeeping import further, ledger_totals
 from operations.store.shared_sql import last_to_run
 from operations.store.waiting import dropped_messages
 from sekali.conf import conf
