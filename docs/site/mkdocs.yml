@@ -95,6 +95,7 @@ nav:
           - runbook/unclaimed-calls.md
   - Reference:
       - reference/README.md
+      - Options of tasks: reference/options.md
       - Python: reference/python.md
       - REST: reference/rest.md
       - Browser client: reference/client.md

@@ -5,16 +5,20 @@ import dataclasses
 import inspect
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from importlib import import_module
 from io import StringIO
 from pathlib import Path
-from typing import Any
+from types import NoneType, UnionType
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import django
 from django.core.management import BaseCommand, call_command, get_commands, load_command_class
 from django.utils.module_loading import import_string
 
+from docs.site.task_options import OPTIONS
+from operations.celery.tasks.options import TaskOptions
+from operations.definitions.option_types import SharedOptions
 from operations.management.nouns import NOUNS, command_for
 from sekali import env
 from sekali.conf import conf
@@ -39,7 +43,25 @@ INTERNAL = {
     *("is_operation", "load_from_source", "longest_ttl", "never_hides", "post", "refusal"),
     *("drop_tracebacks", "note_raised", "retry_step_of", "steps_skipped_after", "version_key"),
     *("check_throttles", "serializer_of_kind", "task_endpoint"),
+    *("answered", "is_imposed", "timed_out"),
 }
+#: The docstring of each method's plain twin, or of its class, names the method.
+ASYNC_TWINS = {"aenqueue", "amap", "asleep", "astep", "await_for"}
+#: The settings that users need to choose. The others work too, but the manual doesn't promise them.
+SETTINGS = """
+    REDIS_URL RETRY_BACKOFF SOFT_TIME_LIMIT TIME_LIMIT KEY_RETENTION MIDDLEWARE DEPLOYMENT NOTIFY
+    ADMIN_URL HIDE_TEXT BROKER_URL LOCKS_URL CACHE_URL BROKER_CA_CERTS BROKER_SENTINEL_MASTER
+    BROKER_SENTINEL_TLS BEHIND_TLS PROXIES BODY_LIMIT MAX_WAIT MAX_WAITERS PAYLOAD_LIMIT
+    RESULT_LIMIT RATE_LIMIT READ_RATE_LIMIT RATE_WINDOW OWNER_OPEN OWNER_DAILY SHED_DEPTH SHED_AGE
+    LOGS_URL ERRORS_URL STORE_LOGS METRICS_TOKEN CREATE_GROUPS OPERATION_RETENTION AUDIT_RETENTION
+    CLAIM_TTL LEASE_TTL DEFER_LIMIT MAX_LOSSES ALIVE_PATH SHUTDOWN_GRACE DATABASE_LOCK_TIMEOUT
+    DATABASE_IDLE_IN_TRANSACTION_TIMEOUT DATABASE_STATEMENT_TIMEOUT DATABASE_POOLED LOCKS_BACKEND
+    LOCKS_OLD_AFTER CACHE_ALIAS
+"""
+#: The page of commands explains these options once.
+SHARED_OPTIONS = {"--by", "--json", "--reason"}
+#: Options that only write the manual's own tables.
+FOR_THE_MANUAL = {"--list", "--markdown"}
 #: The page of settings explains these types once.
 TYPES = {
     "seconds above 0": "duration",
@@ -48,7 +70,10 @@ TYPES = {
     "a whole number": "count",
 }
 #: Classes that users get from Sekali, and never create.
-NOT_CREATED = {"Claim", "Enqueuer", "Handle", "Schedule", "SubmitView", "Target"}
+NOT_CREATED = {
+    *("Claim", "Enqueuer", "Handle", "KeyReused", "LeaseLost", "LeaseUnavailable", "NotAccepting"),
+    *("OperationFailed", "QuotaUsedUp", "Schedule", "SubmitView", "Target"),
+}
 #: The purpose of each REST route. The manual leaves parameters and fields to the OpenAPI schema.
 ROUTES = {
     "GET operations": "List the user's calls, newest first.",
@@ -74,22 +99,23 @@ def table(head: str, rows: Iterable[Iterable[str]]) -> str:
     return "\n".join(f"| {line} |" for line in [head, rule, *lines]) if lines else ""
 
 
+def bullets(items: Iterable[tuple[str, str]]) -> str:
+    return "\n".join(f"- `{name}`: {' '.join(text.split())}" for name, text in items)
+
+
 def output(*command: str) -> str:
     call_command(*command, stdout=(text := StringIO()))
     return text.getvalue().strip()
 
 
-def prose(docstring: str) -> Iterator[str]:
+def prose(docstring: str, without: Container[str] = ()) -> Iterator[str]:
     """Convert the little reStructuredText that the docstrings use."""
     text = re.sub(r":\w+:`~?", "`", docstring).replace("``", "`").replace("::\n", ":\n")
     text, *fields = re.split(r"^:(?=param|raises|returns)", text, flags=re.MULTILINE)
     pairs = [field.split(":", 1) for field in fields]
     yield text.strip()
-    parameters = [(f"`{key.split()[1]}`", text) for key, text in pairs if key.startswith("param")]
-    if len(parameters) > 3:
-        yield table("Parameter | Meaning", parameters)
-    else:
-        yield "\n".join(f"- {name}: {' '.join(text.split())}" for name, text in parameters)
+    parameters = [(key.split()[1], text) for key, text in pairs if key.startswith("param")]
+    yield bullets((name, text) for name, text in parameters if name not in without)
     yield "\n".join(
         f"- **R{key[1:]}:** {' '.join(text.split())}" for key, text in pairs if key[0] == "r"
     )
@@ -104,8 +130,9 @@ def signature(name: str, value: Any) -> str:
     text = f"`{name}{inspect.Signature(bare)}`" if bare else ""
     for field in dataclasses.fields(value) if dataclasses.is_dataclass(value) else ():
         if inspect.isfunction(field.default_factory):  # it reads a setting when it is called
-            (setting,) = re.findall(r"SEKALI_\w+", inspect.getsource(field.default_factory))
-            text = text.replace(f"{field.name}=<factory>", f"{field.name}={setting}")
+            text = text.replace(
+                f"{field.name}=<factory>", f"{field.name}={field.default_factory()}"
+            )
     return text
 
 
@@ -119,12 +146,13 @@ def members(cls: type) -> Iterator[str]:
     methods = []
     for name in dict.fromkeys(name for base in own for name in vars(base) if name[0] != "_"):
         value = getattr(cls, name)
-        text = "" if name in INTERNAL else inspect.cleandoc(value.__doc__ or "")
+        text = "" if name in INTERNAL | ASYNC_TWINS else inspect.cleandoc(value.__doc__ or "")
         if text and isinstance(value, property):
             attributes[name] = text
         elif text and inspect.isfunction(value):
             methods += [f"#### {cls.__name__}.{name}", signature(name, value), *prose(text)]
-    yield table("Attribute | Meaning", ((f"`{k}`", next(prose(v))) for k, v in attributes.items()))
+    if attributes:
+        yield from ("Attributes:", bullets((k, next(prose(v))) for k, v in attributes.items()))
     yield from methods
 
 
@@ -137,9 +165,17 @@ def python() -> Iterator[str]:
             yield f"### {name}"
             if name not in NOT_CREATED:
                 yield signature(name, value)
-            text, parameters, outcomes = prose(inspect.getdoc(value) or "")
+            shared = (
+                SharedOptions.__annotations__.keys() - {"atomic"} if name == "operation" else ()
+            )
+            text, parameters, outcomes = prose(inspect.getdoc(value) or "", without=shared)
+            if shared:
+                both = ", ".join(f"`{each}`" for each in OPTIONS if each in shared)
+                text += (
+                    f"\n\nThese options are [those of tasks](options.md): {both}. The others are:"
+                )
             if name == "idempotent":  # that table also has their types and defaults
-                parameters = "See [the options](views.md#options)."
+                parameters = "See [the options](../topics/views.md#options)."
             yield from (text, parameters, outcomes)
             if name == "CacheEntry":  # its base class documents the parameters
                 yield from list(prose(inspect.getdoc(value.__base__) or ""))[1:]
@@ -149,40 +185,59 @@ def python() -> Iterator[str]:
                 yield from members(value)
 
 
-def arguments(parser: argparse.ArgumentParser, explained: set[tuple[str, str]]) -> Iterator[str]:
-    """A list of the parser's arguments, and the meaning of those that are not explained above."""
+def type_name(hint: Any) -> str:
+    members = [each for each in get_args(hint) if each is not NoneType]
+    if get_origin(hint) is Literal:
+        return " or ".join(f'`"{each}"`' for each in members)
+    if isinstance(hint, UnionType):
+        return " or ".join(map(type_name, members))
+    return f"`list[{members[0].__name__}]`" if members else f"`{hint.__name__}`"
+
+
+def options() -> Iterator[str]:
+    """The options of ``sekali=``. One that ``OPTIONS`` lacks raises ``ValueError``."""
+    rows = []
+    hints = get_type_hints(TaskOptions)
+    for name in sorted(hints, key=list(OPTIONS).index):
+        default, meaning, page = OPTIONS[name]
+        rows.append((f"[`{name}`](../{page}.md)", type_name(hints[name]), default, meaning))
+    yield table("Option | Type | Default | Meaning", rows)
+
+
+def usage(
+    name: str, purpose: str, parser: argparse.ArgumentParser, explained: set[str]
+) -> Iterator[str]:
+    """A command with its required arguments, and its options that are not ``explained`` above."""
     # argparse has no public way to list a parser's arguments.
     common = {action.dest for action in BaseCommand().create_parser("", "")._actions}
-    rows, known, subcommands = [], [], []
+    words, rows, subcommands = [name], [], []
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             subcommands = [(each, action.choices[each.dest]) for each in action._choices_actions]
         elif action.dest not in common and action.help != argparse.SUPPRESS:
-            name = ", ".join(action.option_strings)
-            value = "" if action.nargs == 0 else action.metavar or action.dest.upper()
-            required = " (required)" if action.required and name else ""
+            value = "" if action.nargs == 0 else str(action.metavar or action.dest.upper())
+            option = action.option_strings[-1] if action.option_strings else ""
+            if action.required or not option:
+                word = option or value
+                words.append(f"[{word}]" if action.nargs in ("?", "*") else word)
             text = action.help or (f"Default: {action.default}." if action.default else "")
-            if text and (name, text) not in explained:
-                explained.add((name, text))
-                rows.append((f"`{f'{name} {value}'.strip()}`{required}", text % vars(action)))
-            else:
-                known.append(f"`{name or value}`{required}")
-    yield table("Argument | Meaning", rows)
-    if known:
-        yield f"It {'also takes' if rows else 'takes'} {', '.join(known)}."
+            if text and option and option not in explained | SHARED_OPTIONS | FOR_THE_MANUAL:
+                explained.add(option)
+                rows.append(
+                    (f"{'/'.join(action.option_strings)} {value}".strip(), text % vars(action))
+                )
+    yield from (f"**`{' '.join(words)}`**: {purpose}", bullets(rows))
     for choice, child in subcommands:
-        yield from (f"### {parser.prog.split()[-1]} {choice.dest}", choice.help or "")
-        yield from arguments(child, explained)
+        yield from usage(f"{name} {choice.dest}", choice.help or "", child, explained)
 
 
 def verbs() -> Iterator[str]:
-    explained: set[tuple[str, str]] = set()
     for noun in NOUNS:
         yield f"## sekali {noun}"
+        explained: set[str] = set()
         for verb in NOUNS[noun]:
             parser = command_for(noun, verb).create_parser("manage.py", noun)
-            yield from (f"### {noun} {verb}", parser.description)
-            yield from arguments(parser, explained)
+            yield from usage(verb, parser.description, parser, explained)
 
 
 def commands(*apps: str) -> Iterator[str]:
@@ -192,11 +247,9 @@ def commands(*apps: str) -> Iterator[str]:
         for name in get_commands()
         if (DOCS.parent / app / "management" / "commands" / f"{name}.py").exists()
     }
-    explained: set[tuple[str, str]] = set()
     for name in sorted(found, key=lambda name: (name != "sekali_worker", name)):
         command = load_command_class(found[name], name)
-        yield from (f"## {name}", command.help)
-        yield from arguments(command.create_parser("manage.py", name), explained)
+        yield from usage(name, command.help, command.create_parser("manage.py", name), set())
 
 
 def settings() -> list[str]:
@@ -208,6 +261,9 @@ def settings() -> list[str]:
     text = output("settings", "--list")
     for spelled_out, name in TYPES.items():
         text = text.replace(f"| {spelled_out}", f"| {name}")
+    for name in own - {f"SEKALI_{each}" for each in SETTINGS.split()}:
+        text = re.sub(rf"(?m)^\| `{name}` .*\n?", "", text)
+    text = re.sub(r"## .*\n\n.*\n\| --- .*\n(?!\|)\n?", "", text)  # topics that are now empty
     return re.split(r"\n+(?=## Settings\n)", text)
 
 
@@ -230,10 +286,11 @@ def main() -> None:
     pages = {
         "reference/python.md": python(),
         "reference/rest.md": rest(),
-        "reference/commands.md": [*verbs(), *commands("operations", "locks")],
+        "reference/commands.md": [*verbs(), "## Other commands", *commands("operations", "locks")],
+        "reference/options.md": options(),
         "reference/settings.md": [own_settings],
         "reference/metrics.md": [output("exporter", "--list")],
-        "../purchases/README.md": [shop_settings, *commands("config", "purchases")],
+        "../purchases/README.md": [shop_settings, "## Commands", *commands("config", "purchases")],
     }
     for name, parts in pages.items():
         before, start, _, end, after = re.split("(<!-- /?generated -->)", (DOCS / name).read_text())
