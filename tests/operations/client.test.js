@@ -208,6 +208,7 @@ test("a 409 keeps the key only if the first request may have an effect", () => {
     [{ type: "payment_outcome_unknown" }, {}, 0, false],
     [{ message: "Try again" }, later, 0, false],
     [{ type: "urn:sekali:problem:outcome_unknown" }, {}, 0, true],
+    [{ type: "urn:sekali:problem:response_not_stored" }, {}, 0, true],
     [{ errors: [{ code: "outcome_unknown" }] }, {}, 0, true],
     [{ type: "urn:sekali:problem:resource_busy" }, later, 0, false],
     [{ message: "Sold out" }, {}, 0, false],

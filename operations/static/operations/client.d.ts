@@ -42,7 +42,7 @@ export interface Options<Result = unknown, End = Operation<Result>> {
    * A dead operation stays stored, because an operator may replay it.
    */
   onEnd?(outcome: End, action: Action): void;
-  /** The request was refused, or has type "expired". After 401, 403 and "outcome_unknown" it stays stored. */
+  /** The request was refused, or has type "expired". After 401, 403, "outcome_unknown" and "response_not_stored" it stays stored. */
   onError?(problem: Problem, action: Action): void;
 }
 
