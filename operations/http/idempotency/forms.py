@@ -4,8 +4,36 @@ The browser shows only the response to the last click. So a duplicate request, o
 the first click's whole *result*: the response, cookies, messages and changes to the session.
 ``first_click`` stores that result, and ``form_result`` gives it to the repeat.
 
-The numbered comments follow the rows of the table in ``docs/topics/forms.md``. There, a form has
-a *key* if it sends one in the view's ``field``. Otherwise its CSRF token identifies it.
+A form has a *key* if it sends one in the view's ``field``. Otherwise its CSRF token identifies it.
+A duplicate is *in time* within ten seconds of the first response. A form with a file gets a minute,
+plus a second for each 20 kB. *JavaScript* includes htmx, Turbo and ``fetch()``. The numbered
+comments follow these rows:
+
+1. The form is new. Each decorated view that the request calls runs. With a key from JavaScript,
+   only the first view runs.
+2. The form arrives while the first request runs. The duplicate waits up to 20 seconds, or the user
+   is told to reload. A reload within an hour is in time.
+3. The form arrives again in time. The duplicate gets the view's response, cookies, messages and
+   session changes, and a new session. Middleware runs again.
+4. The form arrives later, without a key. The view runs again. After a redirect, however, each
+   duplicate restarts the ten seconds.
+5. The form arrives later, with a key. The duplicate gets the stored response without cookies or
+   session changes, so an old checkout can't empty a new cart.
+6. The form has a key, but got a 2xx response, which may list errors. The view runs again after the
+   ten seconds, or at once if the CSRF token is new. For JavaScript and Android apps, row 5 applies
+   unless the response has an ``<input>`` with the key's name and value.
+7. The form was edited, or sent with another named button. The view runs again. JavaScript gets 422
+   instead while a request with that key runs, or if the first response was JSON.
+8. The form got a 4xx, 307 or 308, or was rolled back, as after a 5xx. The view can run again.
+9. The form committed, but then the process died, an ``on_commit`` callback raised, or ASGI dropped
+   its ``TemplateResponse``. The view doesn't run again. A reload gets the session changes, and
+   either the response or a notice to check the result.
+10. The form comes from another anonymous visitor of a cached page. The view runs for each visitor,
+    unless the request's body is JSON.
+11. The form gets a response that streams or exceeds 1 MiB. The view runs again, and is reported.
+    With a key from JavaScript, the view runs once.
+12. The form lacks its own key or CSRF token, is answered by ``dispatch()``, or runs on SQLite. The
+    view runs each time, and is reported.
 """
 
 import time

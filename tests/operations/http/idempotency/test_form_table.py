@@ -1,4 +1,4 @@
-"""Runs each row of the table in the guide to forms. The other files test the rows' details."""
+"""Runs each row of the rules in the docstring of ``forms``. The other files test the details."""
 
 import re
 
@@ -9,8 +9,7 @@ from django.template.response import TemplateResponse
 from django.views.decorators.csrf import csrf_exempt
 
 from operations.api import idempotent
-from operations.http.idempotency import second_click
-from tests.docs.pages import read
+from operations.http.idempotency import forms, second_click
 from tests.lab.connecting import on_sqlite
 from tests.lab.waiting import wait_until
 from tests.operations.http.idempotency.browser import HTMX, NAVIGATION, Browser, add, use_sessions
@@ -192,5 +191,5 @@ def test_each_row(browser, settings, caplog, row):
     assert len(reports(caplog)) == reported
 
 
-def test_the_guide_has_these_rows():
-    assert re.findall(r"(?m)^\| (\d+) \|", read("topics/forms")) == [*ROWS]
+def test_the_docstring_has_these_rows():
+    assert re.findall(r"(?m)^(\d+)\. The form ", forms.__doc__) == [*ROWS]
