@@ -42,8 +42,7 @@ class EntryDefinition(Generic[T]):
         anything that the serializer of the cache preserves (JSON); None means that the value
         does not exist
     :param load_many: loads several values, in order; by default ``load`` is called for each
-    :param ttl: seconds for which a value is fresh. They count from the start of its load, and
-        are shortened at random by up to ``jitter`` (a fraction)
+    :param ttl: seconds for which a value is fresh, less a random fraction of up to ``jitter``
     :param stale: seconds after the TTL for which a value may still be served, while one
         process loads it again or while loading fails
     :param negative: seconds for which a value's absence is cached
@@ -52,8 +51,7 @@ class EntryDefinition(Generic[T]):
         they have no limit
     :param wait: seconds that a reader waits for another reader's load, before loading the value
         itself
-    :param lease: longest time of a load in seconds; the value of a longer one is not stored.
-        The default is 5, and grows after a longer load, so that the next one is stored
+    :param lease: the longest time of a load whose value is stored. By default it adapts
     :param versioned: whether all values can be invalidated together, in one step
     :param revision: increase it when the form of the values changes
     :param source: the source of truth, for the documentation; by default the loader's name

@@ -51,8 +51,8 @@ class SubmitView(ApiView):
         class RefundView(SubmitView):
             kind = "shop.refund"
 
-    URL parameters are part of the input. A duplicate request always gets its call, even when
-    validation, a throttle, :meth:`check` or the precondition would reject it by now.
+    URL parameters are part of the input. A duplicate request gets its call, even if the input is no
+    longer valid.
     """
 
     #: The operation's name, the decorated function, or the Celery task.
@@ -121,9 +121,8 @@ class SubmitView(ApiView):
         The scope narrows the current tenant. A view that checks access needs one for a client
         without a user, unless the view has its own :meth:`get_idempotency_key`.
 
-        This method runs first, so a webhook can verify its signature here. A ``KeyError``, as for a
-        missing header, gives 400. A ``KeyError`` from ``os.environ``, and your own subclass of
-        ``LookupError``, are raised like other errors.
+        This method runs first, so a webhook can verify its signature here. A missing header gives
+        400.
         """
         return ""
 

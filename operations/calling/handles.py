@@ -105,8 +105,6 @@ class Handle(Generic[R]):
     def result(self) -> R | None:
         """The handler's return value, with its types; None until ``done``.
 
-        A value that can no longer be restored, such as a deleted model instance, is JSON data.
-
         :raises BadResult: a task has returned a value that could not be stored
         """
         if self.state != State.DONE:
@@ -154,7 +152,7 @@ class Handle(Generic[R]):
         return cast("R", self.result)
 
     async def await_result(self, timeout: float | timedelta | None = None) -> R:  # noqa: ASYNC109
-        """:meth:`wait` for async code. It holds no thread between its queries."""
+        """:meth:`wait` for async code."""
         pauses = self._pauses(timeout)
         while (pause := await sync_to_async(lambda: next(pauses, None))()) is not None:  # noqa: ASYNC110
             await asyncio.sleep(pause)

@@ -572,8 +572,7 @@ def submit(
 ) -> Accepted:
     """Submit a call by its operation's name, with input as a REST client sends it.
 
-    In a transaction the message is published after the commit. The serializer's
-    ``context["request"]`` is an empty POST by the owner.
+    In a transaction the message is published after the commit.
 
     :param owner: a user or its primary key; each owner has separate idempotency keys
     :param key: the idempotency key, 1 to 255 visible ASCII characters

@@ -70,9 +70,8 @@ def _store_calls_on_commit() -> None:
 def resend_requests(*, review: bool = False) -> Iterator[list[str]]:
     """In this block, requests to ``@idempotent`` views get a key, and each success is sent twice.
 
-    Tests that send no keys would otherwise never exercise idempotency. The test gets the first
-    response. If the duplicate request is rejected, or its response lacks a cookie, you get a
-    ``RuntimeWarning``. A form for one of Django's own views is sent as a browser would send it.
+    The test gets the first response. If the duplicate request is rejected, or its response lacks a
+    cookie, you get a ``RuntimeWarning``.
 
     :param review: also warn, once for each view and process, of a lock in a Django cache, a call
         that is not durable or not transactional, and a call from the view's ``on_commit`` callback
@@ -166,7 +165,7 @@ def drain(
     :param once: run one round only, and leave new calls pending
     :param max_rounds: the most rounds; each runs all calls due at its start
     :param raise_errors: at the end, raise the exception of the first new dead letter, or an
-        operation's unexpected error that awaits a retry. None means True
+        operation's unexpected error that awaits a retry
     :raises AssertionError: with ``crash``, a handler takes another path in a later attempt
     :raises RuntimeError: there is still work after ``max_rounds``
     """

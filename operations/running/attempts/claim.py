@@ -254,7 +254,7 @@ class Claim(FencedClaim):
             self.reporter.report((done, total, str(message)), is_fenced=self.is_fenced)
 
     def check_cancelled(self) -> None:
-        """Stop if the call was asked to cancel. This costs one query. Steps also check.
+        """Stop if the call was asked to cancel. Steps also check.
 
         :raises Cancelled: don't catch this exception, which rolls back the open transaction
         """

@@ -86,8 +86,7 @@ class FencedClaim:
         self.precondition: dict[str, Any] | None = row.precondition
         #: Whether this call may already have had effects, in this attempt or an earlier one.
         self.effects_began: bool = row.effects_began
-        #: An event, set when the claim or lease is lost, so long handlers can stop early. Checking
-        #: is optional, since nothing commits without the claim.
+        #: An event, set when the claim or lease is lost, so long handlers can stop early.
         self.lost = threading.Event()
         #: Other code has taken the lease, while this process still has the claim.
         self.lease_lost = False
