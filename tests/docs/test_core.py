@@ -33,7 +33,7 @@ OPTIONS = {
 KEYWORDS = {
     "apply_async": {"countdown", "eta", "queue", "task_id"},
     "cached": {"ttl"},
-    "idempotent": {"field", "required", "scope"},
+    "idempotent": {"atomic", "field", "required", "scope"},
     "leased": {"ttl", "if_held"},
     "make_durable": {"dead_letter_retention", "keep_arguments", "rerun_lost"},
 }
@@ -81,7 +81,7 @@ def test_a_page_uses_only_the_core(page):
         ("python", "from locks import Lease, leased", "locks.Lease"),
         ("python", "shared_task(sekali={'atomic': True, 'unique': 'all'})", "unique"),
         ("python", "ship.apply_async([7], key='ship-7')", "key"),
-        ("python", "idempotent(atomic=False)", "atomic"),
+        ("python", "idempotent(atomic=True, header='X-Key')", "header"),
         ("sh", "python manage.py leases", "leases"),
     ],
 )
