@@ -79,9 +79,10 @@ def test_every_command_works(stack: Stack) -> None:
 
 
 def test_every_query_works(database: str) -> None:
-    """On the tables of this version."""
-    assert len(blocks("sql")) >= 5
+    """Sekali's tables may change, so the queries read only PostgreSQL's own views."""
+    assert blocks("sql")
     for query in blocks("sql"):
+        assert not re.search(r"(FROM|JOIN) (?!pg_)", query)
         with connection.cursor() as cursor:
             cursor.execute(query.replace("%", "%%"))
             assert cursor.description

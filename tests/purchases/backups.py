@@ -18,7 +18,7 @@ from tests.lab.waiting import wait_until
 _PAGE = (TREE / "docs" / "runbook" / "restore.md").read_text()
 _BLOCKS = re.findall(r"^ *```bash\n(.*?)^ *```", _PAGE, re.DOTALL | re.MULTILINE)
 _DUMP, _BASE_BACKUP, _RESTORE_DUMP, _RESTORE_MOMENT = map(dedent, _BLOCKS)
-_PAYMENTS = (TREE / "docs" / "example" / "payments.md").read_text()
+_PAYMENTS = (TREE / "purchases" / "README.md").read_text()
 (RECOVER,) = re.findall(r"^```bash\n(.*?)^```", _PAYMENTS, re.DOTALL | re.MULTILINE)
 #: Settings of a server that archives its log.
 _ARCHIVING = dict(re.findall(r"^(archive_\w+) = '?(.+?)'?$", _PAGE, re.MULTILINE))

@@ -91,10 +91,3 @@ def age_calls(minutes):
             sent_at = sent_at - interval '{minutes} minutes'
         WHERE state = 'pending'
     """)
-
-
-def age_attempts(minutes):
-    query(f"""
-        UPDATE operations_attempt SET started_at = started_at - interval '{minutes} minutes',
-            finished_at = finished_at - interval '{minutes} minutes'
-    """)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from operations.models import Operation
 from tests.docs.runbook import code_in, section, verify_blocks
 from tests.incidents.drills.site import query, wait_for_calls
 from tests.lab.waiting import wait_until
@@ -43,9 +44,10 @@ def lose_the_lease(site, task):
 def test_only_a_plain_task_overwrites_its_successor_and_repeats_its_write(site, task, body):
     lose_the_lease(site, task)
     assert query("SELECT body FROM shop_report") == [{"body": body}]
-    (sql,) = code_in(section("leases.md", "A lease was lost"), "sql")
-    (call,) = query(sql)
-    assert "report:1" in call["message"]
+    (show,) = code_in(section("leases.md", "A lease was lost"), "sh")
+    history = site.type(show, CALL=str(Operation.objects.get().pk))
+    assert "LeaseLost" in history
+    assert "report:1" in history
 
 
 @pytest.mark.verifies("leases.md")

@@ -9,8 +9,8 @@ import re
 import pytest
 
 from operations.models import DeadLetter, Node, Operation, ReplayRun
-from tests.docs.runbook import code_in, section, verify_blocks
-from tests.incidents.drills.site import age_attempts, age_calls, query, wait_for_calls
+from tests.docs.runbook import section, verify_blocks
+from tests.incidents.drills.site import age_calls, query, wait_for_calls
 from tests.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.release, pytest.mark.new_database]
@@ -43,10 +43,13 @@ def listed(site, page, task):
     return next(each for each in kinds if each["kind"] == f"celery:shop.tasks.{task}")
 
 
-def succeeds_again(task):
-    (sql,) = verify_blocks("bad-deploy.md", "sql")
-    rows = [row for row in query(sql) if row["kind"] == f"celery:shop.tasks.{task}"]
-    return any(row["successes"] and not row["errors"] for row in rows)
+def rows(site, line, task=""):
+    return json.loads(site.type(f"{line} --json", TASK=f"shop.tasks.{task}"))
+
+
+def succeeds_again(site, task):
+    (commands,) = verify_blocks("bad-deploy.md", "sh")
+    return not any(rows(site, line, task) for line in commands.splitlines())
 
 
 @pytest.mark.verifies("backlog.md")
@@ -88,37 +91,34 @@ def test_a_deploy_whose_errors_a_pause_hides(site):
     site.worker()
     call_many(site, "charge", 200)
     wait_for_calls(200, state="dead")
-    assert not succeeds_again("charge")
+    assert not succeeds_again(site, "charge")
     site.type(command("bad-deploy.md", "Act", "sekali tasks pause"), **kind)
     call_many(site, "charge", 200)
-    age_attempts(6)
+    query("UPDATE operations_deadletter SET created_at = created_at - interval '6 minutes'")
     assert DeadLetter.objects.count() == 200
-    assert not succeeds_again("charge")
+    assert not succeeds_again(site, "charge")
 
     site.switch("bad-deploy", on=False)
     site.type(command("bad-deploy.md", "Act", "sekali tasks resume"), **kind)
     wait_for_calls(200, state="done")
-    assert succeeds_again("charge")
+    assert succeeds_again(site, "charge")
 
 
 @pytest.mark.verifies("retry-storm.md")
 def test_a_service_that_is_down_while_the_retries_wait(site):
     assert "(bad-deploy.md#verify)" in section("retry-storm.md", "Verify")
-    (recent_errors,) = code_in(section("retry-storm.md", "What to look at"), "sql")
+    retrying = command("retry-storm.md", "What to look at", "sekali calls list")
     site.switch("courier-down", on=True)
     site.worker()
     call_many(site, "ship", 200)
     wait_for_calls(200, state="pending", attempts=1)
-    assert query(recent_errors)
-    assert not succeeds_again("ship")
-    age_attempts(11)
-    assert not query(recent_errors)
-    assert not succeeds_again("ship")
+    assert rows(site, retrying, "ship")[0]["error"]
+    assert not succeeds_again(site, "ship")
 
     site.switch("courier-down", on=False)
     query("UPDATE operations_operation SET not_before = now(), due_at = now()")
     wait_for_calls(200, state="done")
-    assert succeeds_again("ship")
+    assert succeeds_again(site, "ship")
 
 
 def test_a_resource_may_have_the_name_of_its_lease(site):
@@ -163,10 +163,10 @@ def test_a_replay_before_the_cause_is_gone(site):
 
 @pytest.mark.verifies("drift.md")
 def test_a_drift_that_is_replayed_without_a_correction(site):
-    (open_drifts,) = code_in(section("drift.md", "What to look at"), "sql")
+    open_drifts = command("drift.md", "What to look at", "sekali dead-letters list")
 
     def replay():
-        (letter,) = query(open_drifts)
+        (letter,) = rows(site, open_drifts)
         site.type(f"manage.py sekali dead-letters replay {letter['id']} --reason Corrected")
 
     site.add_operations()
@@ -177,15 +177,15 @@ def test_a_drift_that_is_replayed_without_a_correction(site):
     site.sekali_worker()
     replay()
     wait_for_calls(1, kind="shop.compare", state="running")
-    assert not query(open_drifts)  # which is why the page waits for the recheck
+    assert not rows(site, open_drifts)  # which is why the page waits for the recheck
     site.switch("stall", on=False)
     wait_for_calls(1, kind="shop.compare", state="done")
-    assert query(open_drifts)
+    assert rows(site, open_drifts)
 
     site.switch("label-cancelled", on=False)
     replay()
     wait_for_calls(2, kind="shop.compare", state="done")
-    assert not query(open_drifts)
+    assert not rows(site, open_drifts)
 
 
 @pytest.mark.verifies("outage.md")
