@@ -12,7 +12,7 @@ from operations.models import DeadLetter, Operation
 from operations.models.attempt import INTERRUPTION
 from operations.observability.durations import duration
 from operations.operators.bulk_actions import interventions, run_again
-from operations.operators.diagnostics.figures import hanging, history, waiting
+from operations.operators.diagnostics.figures import blockers, hanging, history, waiting
 from operations.operators.tasks import terminating
 from operations.store.ending.wait_reasons import REASONS, rank
 from sekali import hidden_text
@@ -33,6 +33,9 @@ def situation(operation: Operation) -> dict[str, Any]:
         "waits": waits,
         "blocked_by": next((one["about"] for one in waits if one["code"] == "blocked"), None),
         "hangs": _hangs(operation),
+        "locked_tables": blockers.locked_tables().values()
+        if operation.state in (State.PENDING, State.RUNNING)
+        else (),
         "cannot_terminate": terminating.obstacle(operation),
         "due": relative(operation.not_before),
         "error": _error(operation, letter),

@@ -2,10 +2,10 @@
 
 from typing import ClassVar
 
-from locks.management.base import ReportCommand
+from operations.management.lock_waits import LockLimitedCommand
 
 
-class VerbCommand(ReportCommand):
+class VerbCommand(LockLimitedCommand):
     """The command for one verb.
 
     It adds only that verb's arguments, so no option can turn a verb that reads into one that acts.

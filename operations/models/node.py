@@ -31,6 +31,9 @@ class Node(PinnedModel):
     stopped = models.BooleanField(db_default=False, help_text="It has shut down in order.")
     abilities = models.JSONField(default=list, help_text="What it can dispatch.")
     tasks = models.JSONField(null=True, help_text="Its Celery tasks, once it has dispatched.")
+    entries = models.JSONField(
+        null=True, help_text="A beat's digest of each entry, by application and name."
+    )
     dispatches = models.BooleanField(db_default=False)
     in_line_since = models.DateTimeField(null=True, help_text="The earliest one dispatches.")
     steady_since = models.DateTimeField(

@@ -29,6 +29,12 @@ WHERE deployment = ANY(%(deployments)s::text[])
     IS NOT FALSE
 ORDER BY last_at NULLS FIRST
 """
+_DISPUTED = """
+SELECT DISTINCT entry.key AS name
+FROM operations_node, jsonb_each(entries) AS app, jsonb_each_text(app.value) AS entry
+WHERE NOT stopped AND seen_at > statement_timestamp() - %(ttl)s * interval '1 second'
+GROUP BY deployment, app.key, entry.key HAVING count(DISTINCT entry.value) > 1 ORDER BY name
+"""
 
 
 @dataclass(frozen=True)
@@ -77,6 +83,11 @@ def is_stopped(listed: list[Entry] | None = None) -> bool:
         return False
     beats = [each for each in workers.running() if each.role == workers.Role.BEAT]
     return all(each.is_foreign for each in beats)
+
+
+def disputed() -> list[str]:
+    """Return the names of the entries that two running beats declare differently."""
+    return [row["name"] for row in fetch_all(_DISPUTED, {"ttl": deployments.NODE_EXPIRY})]
 
 
 def describe(schedule: Any) -> str:

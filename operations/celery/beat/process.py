@@ -86,7 +86,8 @@ def start(scheduler: Any) -> None:
     for task in filter(durability.may_have_stored_calls, scheduler.app.tasks.values()):
         declaration.kind_of(task)
     tasks = partial(declaration.kinds_by_name, scheduler.app)
-    diary, presence = Diary(scheduler), Presence(Node.Role.BEAT, name_for("beat"), tasks=tasks)
+    presence = Presence(Node.Role.BEAT, name_for("beat"), tasks=tasks)
+    diary = Diary(scheduler, presence.id)
 
     def run(stopping: Callable[[float], bool]) -> None:
         def between_rounds(pause: float) -> bool:
@@ -105,8 +106,9 @@ def start(scheduler: Any) -> None:
 class Diary:
     """Collects beat's entries and their calls in memory, until another thread stores them."""
 
-    def __init__(self, scheduler: Any) -> None:
-        self._app = scheduler.app
+    def __init__(self, scheduler: Any, node: uuid.UUID | None = None) -> None:
+        self._app, self._node = scheduler.app, node
+        self._digests = {self._app.main or "": ticks.digests(self._app)}
         self._owner = {"deployment": deployments.name(), "app": scheduler.app.main or ""}
         # Celery's built-in schedulers have a fixed list of entries. Other schedulers keep their
         # entries where people can change them at any time.
@@ -143,6 +145,7 @@ class Diary:
                     self._unwritten.setdefault(name, row)
                     raise
             if self._next_pruning is None or time.monotonic() >= self._next_pruning:
+                Node.objects.filter(pk=self._node, entries=None).update(entries=self._digests)
                 self._expect_first_calls()
                 self._prune(is_start=self._next_pruning is None)
                 self._next_pruning = time.monotonic() + PRUNE_INTERVAL

@@ -9,12 +9,13 @@ Celery.
 import uuid
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from pprint import pformat
 from typing import Any
 
 from celery import schedules
 from celery.utils.time import maybe_make_aware
 
-from operations.celery.beat.entries import estimated_run
+from operations.celery.beat.entries import describe, estimated_run
 from operations.celery.calls.canvas_position import Origin
 from operations.observability import logs
 
@@ -69,6 +70,17 @@ def key_of(app: Any, entry: Any, now: datetime, deployment: str) -> str | None:
         return None
     identity = deployment, app.main, entry.name, tick, _row(entry, now), _options(entry)
     return str(uuid.uuid5(_NAMESPACE, repr(identity)))
+
+
+def digests(app: Any) -> dict[str, str]:
+    """Return a digest of each entry in the settings. Beats whose digests differ both make calls."""
+    found = {}
+    for name, entry in app.conf.beat_schedule.items():
+        fields = entry if isinstance(entry, dict) else vars(entry)
+        call = [fields.get(each) or None for each in ("task", "args", "kwargs", "options")]
+        text = pformat([describe(fields.get("schedule")), *call])
+        found[str(name)] = str(uuid.uuid5(_NAMESPACE, text))
+    return found
 
 
 def _row(entry: Any, now: datetime) -> tuple[Any, str | None, int | None]:

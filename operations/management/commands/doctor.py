@@ -14,8 +14,10 @@ from django.core.management.base import CommandError
 from django.db import DatabaseError
 from django.utils.text import Truncator
 
-from locks.management.base import ReportCommand
 from operations.celery.tasks.mistakes import own_tasks
+from operations.diagnostics import checks
+from operations.diagnostics.doctor import examine
+from operations.management.lock_waits import LockLimitedCommand
 from operations.operators.diagnostics import checks
 from operations.operators.diagnostics.doctor import examine
 from operations.operators.diagnostics.doctor.examination import CHECKS, UNMIGRATED
@@ -26,7 +28,7 @@ from sekali.conf import conf
 from sekali.one_line import one_line
 
 
-class Command(ReportCommand):
+class Command(LockLimitedCommand):
     help = "Check servers, workers and calls, and suggest fixes. Exit with 1 on a problem."
     requires_system_checks: Any = []  # doctor reports failed system checks as findings
 

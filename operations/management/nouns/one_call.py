@@ -18,12 +18,14 @@ from operations.formats.choices import State
 from operations.http import json_parser
 from operations.management import summaries
 from operations.management.author import add_author_arguments, author_of
+from operations.management.lock_waits import naming_the_blocker
 from operations.management.selecting import write_remarks
 from operations.management.verb_command import VerbCommand
 from operations.models import Operation, Requests
 from operations.observability.durations import local
 from operations.operators.bulk_actions import interventions, repeated_steps
 from operations.operators.bulk_actions.run_again import run_again
+from operations.operators.diagnostics.figures import blockers
 from operations.operators.diagnostics.figures.history import (
     Event,
     attempts_begun,
@@ -90,7 +92,8 @@ class Command(VerbCommand):
                     f"That id is not of a stored call, but of a part of the canvas of {found[0].pk}"
                     ". Name one call, or act on the whole canvas in the admin."
                 )
-            self._act(found, options)
+            with naming_the_blocker(found[0].pk):
+                self._act(found, options)
         else:
             self._list(found, text, options)
 
@@ -146,6 +149,9 @@ class Command(VerbCommand):
     def _show(self, operation: Operation, request: Entry | None) -> None:
         for line in summaries.of_call(operation, request.request.sent_key if request else ""):
             self.stdout.write(line)
+        if operation.state in (State.PENDING, State.RUNNING):
+            for sentence in blockers.locked_tables().values():
+                self.stdout.write(one_line(sentence))
         if mark := marks_of([operation]).get(operation.pk):
             self.stdout.write(f"It is done {mark}.")
         if request:

@@ -7,6 +7,7 @@
 ``servers``       settings, connections, clocks, permissions, migrations
 ``kinds``         the health of each task and operation
 ``fleet``         workers, queues, hanging tasks, schedules, deployments
+``blocked``       tables and calls that an open transaction has locked
 ``causes``        why there are dead letters
 ``growth``        how large the tables will get
 ``requests``      unknown outcomes, and responses that nobody prunes

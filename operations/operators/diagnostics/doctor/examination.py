@@ -1,5 +1,6 @@
 """Runs all checks."""
 
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
@@ -7,6 +8,7 @@ from typing import NamedTuple
 from psycopg import errors
 
 from operations.operators.diagnostics.doctor import (
+    blocked,
     causes,
     fifo,
     fleet,
@@ -22,6 +24,7 @@ from operations.operators.diagnostics.doctor.finding import BROKER, DATABASE, SE
 from operations.store.controls.backlog import Snapshot
 from operations.store.database import deadline
 from sekali import hidden_text
+from sekali.error_causes import causes_of
 
 
 class Check(NamedTuple):
@@ -47,6 +50,7 @@ class Check(NamedTuple):
 CHECKS = {
     "settings": Check(servers.check_settings, "the lease server"),
     "database": Check(servers.check_database),
+    "table locks": Check(blocked.check_table_locks),
     "migrations": Check(servers.check_migrations),
     "role": Check(servers.check_role),
     "broker": Check(servers.check_broker, "the broker", notify_after=60),
@@ -71,6 +75,7 @@ CHECKS = {
         unreported.check_unreported_results, notify_after=60, admin_list="operation"
     ),
     "operations": Check(work.check_operations),
+    "locked calls": Check(blocked.check_locked_calls),
     "claims": Check(work.check_claims),
     "time limits": Check(
         work.check_time_limits,
@@ -173,7 +178,7 @@ def failure(name: str, error: Exception) -> Finding:
     reason = message or type(error).__name__
     return Finding(
         f"Cannot check {name}: {reason}",
-        "Check that the server is running and that its URL is correct.",
+        _advice_for(error),
         "outage",
         hides_others=True,
         subject=name if name == BROKER else "",
@@ -181,6 +186,15 @@ def failure(name: str, error: Exception) -> Finding:
         facts=(f"failure {reason}", *{name}.intersection(SERVERS)),
         addition=f"The check of {name} failed for the same reason.",
     )
+
+
+def _advice_for(error: Exception) -> str:
+    if any(isinstance(each, errors.LockNotAvailable) for each in causes_of(error)):
+        return "Another session holds a lock. The check of table locks names that session."
+    # An error at the login has no code, so only its text tells the cause.
+    if re.search("too many (clients|connections)|connection slots|max_client_conn", str(error)):
+        return f"PostgreSQL has no connection left. {servers.FEWER_CONNECTIONS}"
+    return "Check that the server is running and that its URL is correct."
 
 
 def needing_only(servers: set[str]) -> list[str]:

@@ -183,6 +183,14 @@ def check_schedules() -> Iterator[Finding]:
         )
     entries = beat.entries()
     yield from _check_task_names(entries)
+    for name in beat.disputed() if entries else ():
+        yield Finding(
+            f"Two running beats declare the entry {name} differently, so both make its calls.",
+            "Stop the beat that has the old code.",
+            "beat",
+            subject=f"beats {name}",
+            page=("worker",),
+        )
     late = [entry for entry in entries if entry.is_overdue]
     if beat.is_stopped(entries):
         names = ", ".join(entry.name for entry in late[:5]) + " and others" * (len(late) > 5)

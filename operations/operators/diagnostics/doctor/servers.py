@@ -8,8 +8,9 @@ from urllib.parse import urlsplit
 from django.apps import apps
 from django.conf import settings
 from django.core import checks
-from django.db import connection
+from django.db import DatabaseError, connection, transaction
 from django.db.migrations.executor import MigrationExecutor
+from psycopg.errors import ConfigurationLimitExceeded, DiskFull
 from redis import ResponseError
 
 from locks.cache.entry import entries
@@ -38,6 +39,10 @@ CLOCK_TOLERANCE = 1.0
 MOST_CONNECTIONS = 0.8
 #: Report a problem once a shared Redis server uses this fraction of its ``maxmemory``.
 MOST_MEMORY = 0.8
+FEWER_CONNECTIONS = (
+    "Raise max_connections, lower the threads of the API or the processes and --connections of "
+    "workers, or use PgBouncer."
+)
 
 
 def check_settings() -> Iterator[Finding]:
@@ -78,9 +83,32 @@ def check_database() -> Iterator[Finding]:
     if used > MOST_CONNECTIONS * most:
         yield Finding(
             f"{used} of {most} connections to PostgreSQL are in use.",
-            "Raise max_connections, lower the threads of the API or the processes and "
-            "--connections of workers, or use PgBouncer.",
+            FEWER_CONNECTIONS,
         )
+    if _is_disk_full():
+        yield Finding(
+            "PostgreSQL responds, but its disk is full. Calls cannot be stored or finished.",
+            "Enlarge the disk, or free space on it. Leave the workers running.",
+            "outage",
+            hides_others=True,
+            facts=(DATABASE,),
+        )
+
+
+#: Makes PostgreSQL write a temporary file of about 100 kB, which needs no privilege.
+_WRITE_A_FILE = "SET LOCAL work_mem = '64kB'; SELECT count(*) FROM generate_series(1, 8000)"
+
+
+def _is_disk_full() -> bool:
+    try:
+        with transaction.atomic(), sql_cursor() as cursor:
+            cursor.execute(_WRITE_A_FILE)
+            transaction.set_rollback(True)  # or an outer transaction would keep the setting
+    except DatabaseError as error:
+        if not isinstance(error.__cause__, DiskFull | ConfigurationLimitExceeded):
+            raise
+        return isinstance(error.__cause__, DiskFull)  # temp_file_limit says nothing of the disk
+    return False
 
 
 def check_worker_connections() -> Iterator[Finding]:

@@ -8,5 +8,6 @@
 ``figures.history``       everything that is stored about one call
 ``figures.request_log``   the users and calls of requests
 ``figures.waiting``       what a pending call waits for
+``figures.blockers``      the sessions whose locks keep calls waiting
 ========================  ==============================================================
 """

@@ -20,7 +20,7 @@ from operations.formats.choices import State
 from operations.models import KindControl, Operation, Service
 from operations.observability.durations import duration
 from operations.observability.redaction import HIDDEN
-from operations.operators.diagnostics.figures import held_values, queues
+from operations.operators.diagnostics.figures import blockers, held_values, queues
 from operations.store.accepting import deployments
 from operations.store.claiming import map_calls
 from operations.store.controls import backlog, kind_names, pauses, worker_tasks
@@ -78,7 +78,8 @@ def reasons(operation: Operation) -> list[Reason]:
     }
     found = wait_reasons.of_call(operation, kind, controls, checks)
     codes = sorted(found, key=lambda code: code in wait_reasons.DUE_LATER)
-    return [reason for code in codes for reason in _describe(operation, kind, code, found[code])]
+    described = [each for code in codes for each in _describe(operation, kind, code, found[code])]
+    return _with_blocker(operation, described)
 
 
 def _describe(operation: Operation, kind: Kind | None, code: str, result: Any) -> Iterator[Reason]:
@@ -117,6 +118,16 @@ def _held(operation: Operation, kind: Kind, code: str, by: Any) -> Iterable[Reas
     if code == "dependency":
         return [Reason(code, f"the circuit breaker of {one} is {by[one]}", Service) for one in by]
     return _limited(operation, kind, code, by)
+
+
+def _with_blocker(operation: Operation, found: list[Reason]) -> list[Reason]:
+    """Name the transaction that holds a due call, instead of the dispatcher or the workers."""
+    is_due = operation.not_before <= timezone.now()
+    if not (is_due and (sessions := blockers.of_calls([operation.pk]).get(operation.pk))):
+        return found
+    holder = blockers.transaction_of(sessions)
+    held = Reason("scheduled", f"{holder} holds it", subject=f"{holder}, which holds it")
+    return [held, *(each for each in found if each.code not in ("scheduled", "worker"))]
 
 
 def _scheduled(operation: Operation, kind: Kind) -> Reason:
