@@ -83,14 +83,15 @@ def test_each_role_may_do_what_it_needs(urls: list[str]) -> None:
         assert denied(reader, statement), statement
 
 
-def test_the_runtime_role_deletes_a_user_but_rewrites_no_audit_entry(urls, admin_client):
+def test_the_runtime_role_deletes_a_user_but_rewrites_no_audit_entry(urls, client):
+    client.force_login(User.objects.create_superuser("chief"))
     ann, bo = User.objects.create_user("ann"), User.objects.create_user("bo")
     AuditEntry.objects.create(author=ann, author_name="ann", action="letter.discard", reason="r")
     assert denied(urls[0], f"UPDATE operations_auditentry SET author_id = {bo.pk}")
     with connection.cursor() as cursor:
         cursor.execute(f"SET ROLE {ROLES[0]}")
         try:
-            page = admin_client.post(f"/admin/auth/user/{ann.pk}/delete/", {"post": "yes"})
+            page = client.post(f"/admin/auth/user/{ann.pk}/delete/", {"post": "yes"})
         finally:
             cursor.execute("RESET ROLE")
     assert (page.status_code, User.objects.filter(username="ann").exists()) == (302, False)

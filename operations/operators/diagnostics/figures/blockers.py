@@ -17,7 +17,7 @@ _LOCKS_HERE = """l.database = (SELECT oid FROM pg_database WHERE datname = curre
     AND l.pid <> pg_backend_pid()"""
 
 #: A row's ``xmax`` names the transaction that has changed or locked it. If that was a savepoint,
-#: PostgreSQL doesn't tell its session. Each older transaction that writes calls may then be the one.
+#: PostgreSQL doesn't tell its session. Each older writer of calls may then be the one.
 _HOLDING_CALLS = f"""
 WITH held AS MATERIALIZED (
     SELECT id, o.xmax AS holder

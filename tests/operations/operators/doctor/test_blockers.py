@@ -19,6 +19,10 @@ from operations.running.dispatch.presence import Presence
 from tests.lab.accepting import accept
 from tests.lab.commands import command
 from tests.lab.waiting import wait_until
+from tests.operations.admin.conftest import chief
+from tests.operations.celery_tasks.conftest import _own_applications, durable_app
+
+__all__ = ["_own_applications", "chief", "durable_app"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 
@@ -46,9 +50,9 @@ def problems(check):
 
 
 @pytest.mark.parametrize("has_savepoint", [False, True])
-def test_a_held_call_names_the_session(call, other, admin_client, has_savepoint):
+def test_a_held_call_names_the_session(call, other, chief, has_savepoint):
     def reports():
-        page = admin_client.get(f"/admin/operations/operation/{call}/change/").text
+        page = chief.get(f"/admin/operations/operation/{call}/change/").text
         return [page, command("sekali", "calls", "show", call), *problems("locked calls")]
 
     session = f"transaction of session {other.info.backend_pid} "
@@ -126,8 +130,6 @@ def test_two_beats_that_disagree_about_an_entry_are_named(durable_app, limit, di
         presence.renew()
         Diary(beat.Scheduler(durable_app), presence.id).write()
     assert entries.disputed() == disputed
-    assert any("entry digest differently" in each for each in problems("schedules")) == bool(
-        disputed
-    )
+    assert ("entry digest differently" in str(problems("schedules"))) == bool(disputed)
     Node.objects.filter(name="old").update(stopped=True)
     assert entries.disputed() == []
