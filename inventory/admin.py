@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 from django import forms
 from django.contrib import admin
 from django.contrib.messages import ERROR
+from django.core.validators import MinValueValidator, RegexValidator
 from django.http import HttpRequest
 from django.utils.decorators import method_decorator
 
@@ -35,6 +36,17 @@ class ProductForm(_ProductForm):
     class Meta:
         model = Product
         fields = ("sku", "name", "price_minor", "currency")
+
+    # Without these two, an error would name the table's constraint.
+    def clean_price_minor(self) -> int:
+        price: int = self.cleaned_data["price_minor"]
+        MinValueValidator(1)(price)
+        return price
+
+    def clean_currency(self) -> str:
+        currency: str = self.cleaned_data["currency"]
+        RegexValidator("^[a-z]{3}$", "Enter three small letters, such as eur.")(currency)
+        return currency
 
 
 @admin.register(Product)

@@ -71,14 +71,14 @@ class ControlForm(LateForm, _ControlForm):
         }
 
     def clean(self) -> dict[str, Any]:
-        """Reject a rate or a limit of running calls that is out of range."""
+        """Reject a limit that is out of range, before the model's constraint would be named."""
         values = super().clean()
-        try:
-            kind_controls.check_limits(
-                rate=values.get("rate"), max_running=values.get("max_running")
-            )
-        except ValueError as error:
-            raise forms.ValidationError(str(error)) from error
+        unlimited = {"rate": None, "max_running": None}
+        for name in unlimited:
+            try:
+                kind_controls.check_limits(**unlimited | {name: values.get(name)})
+            except ValueError as error:
+                self.add_error(name, str(error))
         return values
 
 

@@ -23,7 +23,7 @@ from operations.operators.bulk_actions.filter_fields import Instant
 from operations.operators.controls.interval_field import IntervalField
 from operations.operators.dead_letters import access
 from operations.operators.diagnostics.figures import kind_status, pause_notes, queues
-from operations.store.controls import kind_names, pauses
+from operations.store.controls import kind_controls, kind_names, pauses
 from operations.store.controls.pause_set import ALL, PauseSet
 
 _UNTIL = "until "
@@ -142,12 +142,23 @@ def _act(request: HttpRequest, *, kinds: str, queue: str, reason: str, **ending:
             if not isinstance(value, datetime):
                 raise pauses.Invalid(field, "This belongs to a pause. Leave it empty to resume.")
         notes = pause_notes.before_resume(patterns)
-        _tell_of_resume(request, pauses.resume(author_of(request), reason, **chosen))
+        before = _holds()
+        names = pauses.resume(author_of(request), reason, **chosen)
+        if _holds() != before:
+            _tell_of_resume(request, names)
+        else:
+            messages.info(request, "Nothing was changed.")
+            _tell_of_holders(request, names)
     else:
         notes = pause_notes.before_pause(**chosen)
         _tell(request, "Paused", pauses.pause(author_of(request), reason, **chosen, **ending))
     for note in notes:
         messages.warning(request, note)
+
+
+def _holds() -> object:
+    """Return all that a resume can change."""
+    return kind_controls.held_kinds(), list(Pause.objects.order_by("key").values())
 
 
 def _end(request: HttpRequest) -> None:
@@ -165,10 +176,13 @@ def _end(request: HttpRequest) -> None:
 
 
 def _tell_of_resume(request: HttpRequest, names: list[str]) -> None:
-    statuses = kind_status.list_kinds()
-    held = {kind.kind for kind in statuses if kind.paused_by}
+    held = {kind.kind for kind in kind_status.list_kinds() if kind.paused_by}
     _tell(request, "Resumed", [name for name in names if name not in held])
-    for note in pause_notes.holders(pause_notes.concerned(names, statuses)):
+    _tell_of_holders(request, names)
+
+
+def _tell_of_holders(request: HttpRequest, names: list[str]) -> None:
+    for note in pause_notes.holders(pause_notes.concerned(names, kind_status.list_kinds())):
         messages.warning(request, note)
 
 

@@ -11,16 +11,28 @@ from operations.observability.durations import local
 from operations.operators.bulk_actions.filter_fields import Instant
 
 
-class PeriodEnd(Instant):
+class DayEnd(Instant):
+    """The typed time, or the end of the day if only a date was typed."""
+
+    def clean(self, value: Any) -> datetime | None:
+        start = super().clean(value)
+        if start is None or not _is_date(value):
+            return start
+        try:  # in local time, where a day may have 23 or 25 hours
+            return (local(start) + timedelta(days=1)).astimezone(UTC)
+        except OverflowError:
+            raise forms.ValidationError(self.error_messages["invalid"], "invalid") from None
+
+
+class PeriodEnd(DayEnd):
     """The first instant after the typed time, so that "from 10:02 until 10:02" is one minute."""
 
     def clean(self, value: Any) -> datetime | None:
         start = super().clean(value)
-        if start is None or start.microsecond:  # a relative time such as "5 min ago" is exact
+        # A relative time such as "5 min ago" is exact.
+        if start is None or start.microsecond or _is_date(value):
             return start
         try:
-            if _is_date(value):  # in local time, where a day may have 23 or 25 hours
-                return (local(start) + timedelta(days=1)).astimezone(UTC)
             has_seconds = re.search(r"(?<![-+0-9])[0-9]{1,2}:[0-9]{2}:[0-9]{2}", value)
             return start + timedelta(seconds=1 if has_seconds else 60)
         except OverflowError:

@@ -24,6 +24,10 @@ DELETE = "operations.delete_storedschedule"
 ACTIONS = ("pause", "resume", "run_now")
 
 
+class _HasRun(Exception):
+    """The schedule has run since the page was shown, as in a double click."""
+
+
 def status_of(row: Schedule | StoredSchedule) -> str:
     state = badge(
         "paused" if row.paused else "overdue" if getattr(row, "is_overdue", False) else "active"
@@ -114,7 +118,7 @@ class ScheduleActions:
             return False
         has_run = row.last_at and row.last_at.timestamp() > shown_at.timestamp()
         if action == "run_now" and has_run:
-            return False  # the schedule has run since the page was shown, as in a double click
+            raise _HasRun
         return self.apply(action, name) if model is self.model else _apply(model, action, name)
 
     def control(
@@ -125,7 +129,7 @@ class ScheduleActions:
         tables = self.selected(request, rows, action)
 
         def act(reason: str, shown_at: datetime) -> None:
-            applied, errors = 0, []
+            applied, have_run, errors = 0, 0, []
             chosen = [
                 (one.model, name) for one in tables for name in one.values_list("name", flat=True)
             ]
@@ -136,6 +140,8 @@ class ScheduleActions:
                             subject = f"schedule:{name}"
                             audit.record(author, f"schedule.{action}", subject, reason=reason)
                             applied += 1
+                except _HasRun:
+                    have_run += 1
                 except UnknownKind:
                     errors.append(f"{name}: this version of the code does not define its task.")
                 except (NotAccepting, QuotaUsedUp) as error:
@@ -144,7 +150,14 @@ class ScheduleActions:
                     errors.append(f"{name}: its arguments do not fit this version of the code.")
             for problem in errors[:10]:
                 messages.error(request, f"Schedule {problem}")
-            messages.info(request, f"{title}: applied to {applied}, failed for {len(errors)}.")
+            counts = {
+                "applied to": applied,
+                "already done for": have_run,
+                "nothing to change for": len(chosen) - applied - have_run - len(errors),
+                "failed for": len(errors),
+            }
+            outcome = ", ".join(f"{words} {count}" for words, count in counts.items() if count)
+            messages.info(request, f"{title}: {outcome or 'these schedules no longer exist'}.")
 
         return confirm(request, tables, title, text, act)
 

@@ -86,6 +86,8 @@ class ScheduleForm(LateForm, forms.Form):
     def __init__(self, data: Any, row: StoredSchedule | None) -> None:
         initial = values_of(row) if row else {}
         self.row = row
+        #: The existing schedule whose name a new one asks for.
+        self.namesake: StoredSchedule | None = None
         self.compared = [name for name in initial if name != "name"]  # type: ignore[misc]
         super().__init__(data, initial=initial, use_required_attribute=False)
         self.fields["name"].disabled = row is not None
@@ -103,7 +105,9 @@ class ScheduleForm(LateForm, forms.Form):
         is_new = self.row is None or values["cron"] != self.row.cron
         if is_new and not errors and (doubt := ambiguity(values["cron"])):
             errors.append(("cron", doubt))
-        if self.row is None and StoredSchedule.objects.filter(name=values["name"]).exists():
+        if self.row is None:
+            self.namesake = StoredSchedule.objects.filter(name=values["name"]).first()
+        if self.namesake:
             errors.append(("name", "A schedule with this name already exists."))
         owner = find_user(values["owner"]) if values["owner"] else None
         if values["owner"] and owner is None:
@@ -199,7 +203,8 @@ class ScheduleForm(LateForm, forms.Form):
         return Timetable.of(*options)
 
     def next_runs(self) -> list[str]:
-        if "cron" in self.errors or (timetable := self.timetable()) is None:
+        is_paused = self.row and self.row.paused and not self.is_bound
+        if is_paused or "cron" in self.errors or (timetable := self.timetable()) is None:
             return []
         tick, previous, runs = datetime.now(UTC), None, []
         if self.row and stored.timetable_of(self.row) == timetable:

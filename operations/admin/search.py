@@ -14,6 +14,7 @@ from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.html import format_html
 
+from operations.admin.period_end import DayEnd
 from operations.admin.read_only import SearchForm
 from operations.definitions import registry
 from operations.formats import celery_kinds
@@ -54,7 +55,7 @@ class OperationSearchForm(CallFields, SearchForm):
         choices=[("", "Any time"), *((name, f"Last {name}") for name in PERIODS)],
     )
     since = Instant(required=False)
-    until = Instant(required=False)
+    until = DayEnd(required=False)
     state = forms.ChoiceField(
         required=False, choices=[(name, name) for name in STATES], widget=forms.HiddenInput
     )

@@ -1,10 +1,12 @@
 """The page that adds or changes a stored schedule. ``schedules`` has the common list."""
 
+from datetime import timedelta
 from typing import Any, ClassVar
 
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
+from django.db.models.functions import Now
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
@@ -19,9 +21,9 @@ from operations.admin.schedule_actions import (
     ScheduleActions,
     ScheduleColumns,
 )
-from operations.admin.schedule_form import ScheduleForm
+from operations.admin.schedule_form import ScheduleForm, values_of
 from operations.calling.schedules import stored
-from operations.models import Schedule, StoredSchedule
+from operations.models import AuditEntry, Schedule, StoredSchedule
 from operations.operators.dead_letters import access
 from operations.store.controls import audit
 
@@ -78,6 +80,9 @@ class StoredScheduleAdmin(ScheduleColumns, ScheduleActions, ListAdmin):
             if form.is_valid() and "preview" not in request.POST:
                 _save(request, form, action)
                 return redirect(back)
+            if row is None and _is_second_click(request, form):
+                messages.success(request, f"Saved: {form.data['name']}")
+                return redirect(back)
         return show(
             request,
             self.admin_site,
@@ -98,6 +103,27 @@ class StoredScheduleAdmin(ScheduleColumns, ScheduleActions, ListAdmin):
         if row is None:
             raise Http404
         return row  # type: ignore[no-any-return]
+
+
+def _is_second_click(request: HttpRequest, form: ScheduleForm) -> bool:
+    """Return whether this user has just added a schedule with all the values of the form."""
+    if list(form.errors) != ["name"] or "preview" in request.POST or not form.namesake:
+        return False
+    typed = form.cleaned_data
+    added = AuditEntry.objects.filter(
+        action="schedule.add",
+        subject=f"schedule:{form.namesake.name}",
+        author=request.user.pk,
+        reason=typed["reason"],
+        at__gt=Now() - timedelta(minutes=1),
+    )
+    saved = values_of(form.namesake)
+    del saved["name"], saved["timezone"]  # the timetable has the zone, with its default
+    return (
+        form.timetable() == stored.timetable_of(form.namesake)
+        and all((typed[name] or None) == (value or None) for name, value in saved.items())
+        and added.exists()
+    )
 
 
 def _audited(row: StoredSchedule) -> dict[str, Any]:

@@ -32,10 +32,10 @@ from operations.operators.dead_letters import (
     payload_edit,
     retried_arguments,
 )
-from operations.operators.dead_letters.skip_reasons import CannotReplay
+from operations.operators.dead_letters.skip_reasons import CannotReplay, find_outdated
 
 #: The names of the form's own fields. The hyphen keeps them from clashing with an argument's name.
-REASON, SHOWN = "decision-reason", "decision-shown"
+REASON, SHOWN, FORCE = "decision-reason", "decision-shown", "decision-force"
 
 
 def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
@@ -62,6 +62,7 @@ def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
                 one_letter(letter),
                 author,
                 form.cleaned_data[REASON],
+                force=form.cleaned_data.get(FORCE, False),
                 payload=payload,
             )
             return redirect_to_run(request, run, is_new=is_new)
@@ -116,6 +117,8 @@ def _form(letter: DeadLetter, request: HttpRequest, editor: ArgumentFields) -> f
         fields = {
             "done_by_hand": forms.CharField(label="Reference", max_length=500, help_text=text)
         }
+    elif why := find_outdated([letter]).get(letter.pk):
+        fields[FORCE] = forms.BooleanField(label="Replay it even if it is outdated", help_text=why)
     fields[REASON] = forms.CharField(
         label="Reason", max_length=1_000, help_text="Recorded in the audit log."
     )

@@ -34,6 +34,7 @@ summary_rows = lazy.function("operations.operators.dead_letters.representation:L
 
 #: The number of dead letters that the page of a cause lists.
 SAMPLES = 5
+_MUTED = "sekali.muted_causes"
 _BARS = "▁▂▃▄▅▆▇█"
 
 
@@ -112,12 +113,21 @@ class LetterGroupAdmin(ReadOnlyAdmin):
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
         muted = Q(muted_until__gt=timezone.now())
-        return rows.filter(
-            muted if values["muted"] else ~muted,
+        rows = rows.filter(
             Q(assignee=request.user.pk) if values["mine"] else Q(),
             Q(kinds__contains=[values["kind"]]) if values["kind"] else Q(),
             open__gt=0,
         )
+        request.META[_MUTED] = rows.none() if values["muted"] else rows.filter(muted)
+        return rows.filter(muted if values["muted"] else ~muted)
+
+    def get_changelist_instance(self, request: HttpRequest) -> Any:
+        changelist: Any = super().get_changelist_instance(request)
+        if not changelist.result_count and (count := request.META[_MUTED].count()):
+            hint = 'Muted causes that match: {}. <a href="{}">Show them</a>'
+            address = changelist.get_query_string({"muted": "on"})
+            changelist.remarks = [format_html(hint, count, address)]
+        return changelist
 
     def annotate_page(self, rows: list[Any]) -> None:
         signatures = [group.signature for group in rows]

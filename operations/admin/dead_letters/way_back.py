@@ -22,4 +22,7 @@ def address(request: HttpRequest) -> str:
 
 
 def _query(request: HttpRequest) -> str:
-    return request.GET.get("list") or request.GET.get("_changelist_filters", "")
+    # Django passes the filters of any list to the pages of its rows.
+    page = getattr(request.resolver_match, "url_name", None) or ""
+    own = request.GET.get("_changelist_filters", "") if "_deadletter_" in page else ""
+    return request.GET.get("list") or own

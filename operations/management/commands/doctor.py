@@ -15,8 +15,6 @@ from django.db import DatabaseError
 from django.utils.text import Truncator
 
 from operations.celery.tasks.mistakes import own_tasks
-from operations.diagnostics import checks
-from operations.diagnostics.doctor import examine
 from operations.management.lock_waits import LockLimitedCommand
 from operations.operators.diagnostics import checks
 from operations.operators.diagnostics.doctor import examine

@@ -43,6 +43,7 @@ from operations.operators.dead_letters import drift, review
 from operations.operators.dead_letters.skip_reasons import (
     CannotReplay,
     find_obstacles,
+    find_outdated,
     of_unknown_own_tasks,
 )
 from operations.operators.search import bounded
@@ -289,6 +290,9 @@ class _OnLetters(Action):
                 open_letters.append(item.letter)
         if self.selection.payload is None:
             reasons |= find_obstacles(open_letters, self.name, force=self.selection.force)
+        elif not self.selection.force:  # settling a compensation by hand is never too late
+            edited = [one for one in open_letters if not one.kind.endswith(COMPENSATION_SUFFIX)]
+            reasons |= find_outdated(edited)
         return reasons
 
     def started_kinds(self, items: Sequence[Item]) -> list[str]:

@@ -4,6 +4,7 @@ from typing import Any, NamedTuple
 
 from django.db.models import Q
 
+from operations.formats import celery_kinds
 from operations.formats.choices import RunState
 from operations.models import ReplayRun
 
@@ -11,7 +12,7 @@ PERSON, KIND, DEPENDENCY = "person", "kind", "dependency"
 
 _SENTENCES = {
     PERSON: "By {}.",
-    KIND: "The kind {} is paused. Resume it first.",
+    KIND: "The task {} is paused. Resume it first.",
     DEPENDENCY: "The circuit breaker of {} is open.",
 }
 #: Selects the bulk actions that were paused for a task, an operation or a dependency.
@@ -28,7 +29,8 @@ class Cause(NamedTuple):
 
 
 def cause(code: str, subject: str) -> Cause:
-    return Cause(_SENTENCES[code].format(subject), code, subject)
+    name = celery_kinds.task_name(subject) if code == KIND else subject
+    return Cause(_SENTENCES[code].format(name), code, subject)
 
 
 def subject_of(run: ReplayRun, code: str) -> str | None:

@@ -191,6 +191,7 @@ def preview(
         found.dead = count_dead(calls, limits) if calls.state in ("", State.FAILED) else 0
     else:
         found.open_in_chords = in_chords
+        found.dead = count_dead(calls, limits)
     return found
 
 
@@ -249,7 +250,7 @@ def running_left_out(calls: CallFilter, limits: Limits) -> set[UUID]:
 def count_dead(calls: CallFilter, limits: Limits) -> int:
     """Count the dead calls that match the filter apart from its state.
 
-    A Celery user who selects ``failed`` calls probably expects these too.
+    Somebody who selects ``failed`` calls, or cancels a customer's, probably expects these too.
     """
     found = call_filter.find(replace(calls, state=State.DEAD).rows(), calls, limits)
     return len(found.ids) + len(found.mixed)

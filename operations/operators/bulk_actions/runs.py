@@ -366,5 +366,5 @@ def _record(
     after: dict[str, Any],
     before: dict[str, Any] | None = None,
 ) -> None:
-    reason = reason.strip() or "None was given."
+    reason = reason.strip() or "No reason was given."
     audit.record(author, action, f"run:{run.pk}", reason=reason, before=before, after=after)

@@ -38,3 +38,13 @@ def with_blocked(letters: QuerySet[DeadLetter]) -> QuerySet[Any]:
             output_field=IntegerField(),
         )
     )
+
+
+def count_blocked(letters: QuerySet[DeadLetter]) -> int:
+    """Return how many calls these dead letters block, counting each call once."""
+    if not registry.blockable():
+        return 0
+    blocking = with_blocked(letters.exclude(operation__resource="")).filter(blocked__gt=0)
+    # The earliest dead call of a resource blocks the most calls, so the dictionary keeps that one.
+    by_resource = dict(blocking.order_by("blocked").values_list("operation__resource", "blocked"))
+    return sum(by_resource.values())

@@ -10,6 +10,7 @@ from django.template.defaultfilters import pluralize
 
 from operations.formats.choices import Category, LetterState, LinksSent
 from operations.models import DeadLetter
+from operations.operators.dead_letters.blocked_operations import count_blocked
 from operations.operators.dead_letters.certain import Certain
 from sekali import lazy
 
@@ -98,6 +99,9 @@ def before_discard(letters: QuerySet[DeadLetter]) -> list[str]:
         found = letters.filter(condition, state=LetterState.OPEN)
         if count := found.count():
             warnings.append(text.format(_named(found, count)))
+    if count := count_blocked(letters.filter(state=LetterState.OPEN)):
+        calls = pluralize(count, "later call waits,later calls wait")
+        warnings.append(f"{count:,} {calls} for this decision, and can start after the discard.")
     return warnings
 
 

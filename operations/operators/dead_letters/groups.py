@@ -191,7 +191,7 @@ def look_after(
             author,
             "group.change",
             f"group:{signature}",
-            reason=note or "None was given.",
+            reason=note or "No reason was given.",
             before=before,
             after=after,
         )

@@ -57,7 +57,7 @@ def replay(
             _renew(letter.operation, payload)
         if done:
             action = "letter.replay" if payload is None else "letter.edit"
-            _record(action, letter, LetterState.REPLAYED, by, reason or "None was given.")
+            _record(action, letter, LetterState.REPLAYED, by, reason or "No reason was given.")
     return done
 
 

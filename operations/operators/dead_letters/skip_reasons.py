@@ -60,16 +60,23 @@ def find_obstacles(
     kinds = {letter.kind for letter in letters if letter.operation_id}
     of_workers = set(filter(worker_tasks.is_only_on_workers, kinds))
     elsewhere = {letter.pk: _ONLY_ON_WORKERS for letter in letters if letter.kind in of_workers}
-    outdated = set() if force else _outdated(letters)
+    outdated = {} if force else find_outdated(letters)
+    found = ((each.pk, outdated.get(each.pk) or _replay_obstacle(each)) for each in letters)
+    return _known(found) | elsewhere
 
-    def obstacle(letter: DeadLetter) -> str:
-        if letter.operation_id in outdated:
+
+def find_outdated(letters: Sequence[DeadLetter]) -> dict[int, str]:
+    """Return why a replay would come too late, for each dead letter that is outdated."""
+    overtaken = _outdated(letters)
+
+    def reason(letter: DeadLetter) -> str:
+        if letter.operation_id in overtaken:
             return "The same user has a newer operation on the same resource."
-        if not force and _key_has_expired(letter):
+        if _key_has_expired(letter):
             return "The idempotency key has expired, so the client does not expect the effect."
-        return _replay_obstacle(letter)
+        return ""
 
-    return _known((letter.pk, obstacle(letter)) for letter in letters) | elsewhere
+    return _known((letter.pk, reason(letter)) for letter in letters)
 
 
 def of_unknown_own_tasks(kinds: Mapping[int, str]) -> set[int]:

@@ -5,10 +5,14 @@ from datetime import timedelta
 
 from operations.store.claiming.next_up import wake_on_commit
 from operations.store.database import fetch_all
+from operations.store.ending import operation_errors
 from operations.store.shared_sql import KEEP_KEYS
 
 #: The most dead letters that one statement discards.
 BATCH = 1_000
+_DISCARDED = operation_errors.after_discard(
+    "The operation could not be completed, and nobody has reviewed it in time."
+)
 
 #: Discards a batch of old dead letters, and cancels their calls. A dead letter that waits in a bulk
 #: action is skipped, because an operator has decided about it.
@@ -31,7 +35,8 @@ WITH letter AS (
     RETURNING id, operation_id
 ), freed AS (
     UPDATE operations_operation AS o
-    SET state = 'cancelled', version = version + 1, finished_at = statement_timestamp()
+    SET state = 'cancelled', version = version + 1, finished_at = statement_timestamp(),
+        error = {_DISCARDED}
     FROM letter WHERE o.id = letter.operation_id AND o.state IS NOT DISTINCT FROM 'dead'
     RETURNING o.id, o.state, o.created_at, o.kind, o.resource, letter.id AS letter
 ), kept_key AS (

@@ -15,6 +15,7 @@ from operations.store.accepting import new_rows
 from operations.store.claiming.next_up import wake_on_commit
 from operations.store.database import execute, fetch_one
 from operations.store.ended import last_arguments
+from operations.store.ending import operation_errors
 from operations.store.shared_sql import KEEP_KEYS
 
 REPLAY = """
@@ -163,6 +164,9 @@ _INSERT_COMPENSATION = new_rows.insert(
 )
 #: Discards a dead letter, and cancels its call. If effects must be undone, this inserts a
 #: compensation instead, and the call stays dead until :func:`finish_discard`.
+_DISCARDED = operation_errors.after_discard(
+    "The operation could not be completed, and an operator has discarded it."
+)
 DISCARD = f"""
 WITH letter AS (
     UPDATE operations_deadletter AS letter
@@ -175,7 +179,8 @@ WITH letter AS (
     RETURNING letter.operation_id, letter.state, o.resource
 ), freed AS (
     UPDATE operations_operation AS o
-    SET state = 'cancelled', version = version + 1, finished_at = statement_timestamp()
+    SET state = 'cancelled', version = version + 1, finished_at = statement_timestamp(),
+        error = {_DISCARDED}
     FROM letter
     WHERE o.id = letter.operation_id AND o.state = 'dead' AND letter.state = 'discarded'
     RETURNING o.id, o.state, o.created_at
@@ -236,7 +241,8 @@ WITH letter AS (
     RETURNING operation_id
 ), freed AS (
     UPDATE operations_operation AS o
-    SET state = 'cancelled', version = version + 1, finished_at = statement_timestamp()
+    SET state = 'cancelled', version = version + 1, finished_at = statement_timestamp(),
+        error = {_DISCARDED}
     FROM letter WHERE o.id = letter.operation_id AND o.state = 'dead'
     RETURNING o.id, o.state, o.created_at
 ), kept_key AS (

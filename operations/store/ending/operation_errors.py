@@ -3,6 +3,7 @@
 Programs compare ``type``, which is a stable name and not a URL. People read ``detail``.
 """
 
+import json
 from typing import Any
 
 from operations.store.ending.ending_types import Failure
@@ -34,6 +35,12 @@ def of_failure(failure: Failure) -> Problem:
         "detail": "The operation could not be completed. An operator will look at it.",
         "category": str(failure.category.value),
     }
+
+
+def after_discard(detail: str) -> str:
+    """Return SQL for the ``error`` of a dead call ``o`` that is discarded. Its category stays."""
+    problem = {"type": type_of("discarded"), "title": "Discarded", "detail": detail}
+    return f"o.error || '{json.dumps(problem)}'::jsonb"
 
 
 def of_expiry() -> Problem:

@@ -8,11 +8,12 @@ import pytest
 from django.forms import ValidationError
 from django.utils import timezone, translation
 
-from operations import operation, testing
+from operations import operation
 from operations.admin.schedules import ScheduleAdmin
 from operations.definitions import registry
 from operations.models import AuditEntry, Operation, Schedule, StoredSchedule
 from operations.operators.controls.interval_field import IntervalField
+from operations.testing.helpers import testing
 from sekali import discovery
 from tests.operations.admin.call_pages import confirmation
 
@@ -49,6 +50,8 @@ def test_a_schedule_is_previewed_and_added(chief, report):
     assert len(set(re.findall(r"Mon \S+ 09:00:00 WIB", page))) == 5
     assert not StoredSchedule.objects.exists()
     assert chief.post(f"{STORED}add/", FORM | {"owner": "chief"}).status_code == 302
+    double_click = chief.post(f"{STORED}add/", FORM | {"owner": "chief"}, follow=True)
+    assert ("Saved: weekly" in double_click.text, "exists" in double_click.text) == (True, False)
     assert "exists" in chief.post(f"{STORED}add/", FORM).text
     handle = testing.tick("weekly")
     assert testing.enqueued(report) == [{"to": "Lovelace"}]
@@ -122,7 +125,7 @@ def test_actions_and_a_broken_schedule(chief, report):
     assert "state-paused" in confirmation(chief, "pause", id, url=LIST)()
     assert "state-active" in confirmation(chief, "resume", id, url=LIST)()
     submit = confirmation(chief, "run_now", id, url=LIST)
-    assert ["applied to 1" in submit(), "applied to 0" in submit()] == [True, True]
+    assert ["applied to 1" in submit(), "already done for 1." in submit()] == [True, True]
     del registry._kinds["t.report"]
     page = confirmation(chief, "run_now", id, url=LIST)()
     assert ("state-broken" in page, "failed for 1" in page) == (True, True)

@@ -11,9 +11,12 @@ from locks.leases.held_leases import held_leases, is_old
 from operations import dependencies
 from operations.definitions import dependency_limits, registry
 from operations.definitions.kind import NO_LIMIT
+from operations.diagnostics.doctor.causes import check_causes as check_causes  # noqa: PLC0414
+from operations.diagnostics.doctor.fleet import check_workers as check_workers  # noqa: PLC0414
 from operations.formats.choices import LetterState, RunState
 from operations.models import DeadLetter, ReplayRun
 from operations.observability.durations import duration
+from operations.operators.bulk_actions import holds
 from operations.operators.controls import breakers
 from operations.operators.dead_letters import groups
 from operations.operators.diagnostics.command_lines import how_to_start
@@ -182,6 +185,15 @@ def check_notifications() -> Iterator[Finding]:
 def check_runs() -> Iterator[Finding]:
     """Report paused bulk actions."""
     for run in ReplayRun.objects.filter(state=RunState.PAUSED)[:10]:
+        if holds.goes_on_by_itself(run):
+            yield Finding(
+                f"Bulk action {run.pk} waits. {run.pause_reason}",
+                "The bulk action goes on by itself once that has changed.",
+                "dead-letters",
+                advice=True,
+                page=("replayrun", str(run.pk)),
+            )
+            continue
         yield Finding(
             f"Run {run.pk} is paused. {run.pause_reason}",
             f"Resume or cancel it: manage.py sekali bulk-actions resume {run.pk}",

@@ -218,7 +218,7 @@ def test_a_run_keeps_its_letters_while_their_kind_is_paused(canary: int) -> None
     kind_controls.change(KIND, operator(), "a test", paused=True)
     paused = advance(run)
     assert (paused.state, counts(run)) == ("paused", before)
-    assert paused.pause_reason == f"The kind {KIND} is paused. Resume it first."
+    assert paused.pause_reason == f"The task {KIND} is paused. Resume it first."
     kind_controls.change(KIND, operator(), "a test", paused=False)
     runs.resume(run.pk, operator())
     while advance(run).state != "done":

@@ -19,7 +19,7 @@ from tests.operations.operators.dead_letters.pages import LETTERS, read
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 COUNTED = 1_000
-PAUSED = f"The kind {KIND} is paused. Resume it first."
+PAUSED = f"The task {KIND} is paused. Resume it first."
 
 
 @pytest.fixture(autouse=True)
@@ -69,7 +69,7 @@ def test_the_preview_says_what_would_pause_the_run(admin: Client) -> None:
     many_dead_letters(3, owner())
     kind_controls.change(KIND, operator(), "a test", paused=True)
     page = read(admin, f"{LETTERS}decide/?action=replay")
-    assert f"<strong>3 would pause the bulk action:</strong> The kind {KIND} is paused." in page
+    assert f"<strong>3 would pause the bulk action:</strong> The task {KIND} is paused." in page
     assert f"3 would pause the run: {PAUSED}\n" in dry_run()
     answer = answer_of_the_api()
     assert (answer["held"], answer["skipped"]) == ({PAUSED: 3}, {})
