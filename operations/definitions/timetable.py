@@ -54,10 +54,9 @@ def timetable_problems(every: object, cron: str, timezone: str) -> Iterator[tupl
     if every is not None:
         if cron:
             yield "every", "use either cron or every."
-        if not isinstance(every, timedelta):
-            yield "every", "every must be a timedelta of at least one second."
-        elif every < timedelta(seconds=1):
-            yield "every", "every must be at least one second."
+        if not isinstance(every, timedelta) or every < timedelta(seconds=1):
+            of_type = "" if isinstance(every, timedelta) else "a timedelta of "
+            yield "every", f"every must be {of_type}at least one second."
         elif every.days > 365_000:
             yield "every", "every must be within 1,000 years."
     elif len(cron) > MAX_CRON_LENGTH:

@@ -17,7 +17,7 @@ from psycopg.rows import dict_row
 from operations.models import AuditEntry
 from operations.operators.diagnostics.doctor import servers, work
 from sekali.migration import PostgresMigration
-from tests.lab.services import PostgresServer
+from tests.lab.services import ROLE, PostgresServer
 
 pytestmark = pytest.mark.slow
 
@@ -83,7 +83,9 @@ def test_each_role_may_do_what_it_needs(urls: list[str]) -> None:
         assert denied(reader, statement), statement
 
 
-def test_the_runtime_role_deletes_a_user_but_rewrites_no_audit_entry(urls, client):
+def test_the_runtime_role_deletes_a_user_but_rewrites_no_audit_entry(urls, postgres, client):
+    with postgres.connect() as session:
+        session.execute(f"GRANT {ROLES[0]} TO {ROLE}")
     client.force_login(User.objects.create_superuser("chief"))
     ann, bo = User.objects.create_user("ann"), User.objects.create_user("bo")
     AuditEntry.objects.create(author=ann, author_name="ann", action="letter.discard", reason="r")

@@ -80,7 +80,7 @@ def test_a_command_gives_up_with_the_cause(call, other, settings, capsys, statem
     settings.SEKALI_DATABASE_LOCK_TIMEOUT = 0.1
     other.execute(statement)
     with pytest.raises(SystemExit):
-        Command("cancel").run_from_argv(["manage.py", "sekali", str(call), "--reason=r"])
+        Command("cancel").run_from_argv(["manage.py", "sekali", str(call), "--reason=r", "--skip-checks"])
     said = capsys.readouterr().err
     assert f"{cause} the transaction of session {other.info.backend_pid} " in said
     other.rollback()
