@@ -11,8 +11,6 @@ from locks.leases.held_leases import held_leases, is_old
 from operations import dependencies
 from operations.definitions import dependency_limits, registry
 from operations.definitions.kind import NO_LIMIT
-from operations.diagnostics.doctor.causes import check_causes as check_causes  # noqa: PLC0414
-from operations.diagnostics.doctor.fleet import check_workers as check_workers  # noqa: PLC0414
 from operations.formats.choices import LetterState, RunState
 from operations.models import DeadLetter, ReplayRun
 from operations.observability.durations import duration

@@ -20,7 +20,7 @@ from tests.lab.accepting import accept
 from tests.lab.commands import command
 from tests.lab.waiting import wait_until
 from tests.operations.admin.conftest import chief
-from tests.operations.celery_tasks.conftest import _own_applications, durable_app
+from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 
 __all__ = ["_own_applications", "chief", "durable_app"]
 
@@ -80,7 +80,9 @@ def test_a_command_gives_up_with_the_cause(call, other, settings, capsys, statem
     settings.SEKALI_DATABASE_LOCK_TIMEOUT = 0.1
     other.execute(statement)
     with pytest.raises(SystemExit):
-        Command("cancel").run_from_argv(["manage.py", "sekali", str(call), "--reason=r", "--skip-checks"])
+        Command("cancel").run_from_argv(
+            ["manage.py", "sekali", str(call), "--reason=r", "--skip-checks"]
+        )
     said = capsys.readouterr().err
     assert f"{cause} the transaction of session {other.info.backend_pid} " in said
     other.rollback()
