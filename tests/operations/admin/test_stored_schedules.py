@@ -8,12 +8,11 @@ import pytest
 from django.forms import ValidationError
 from django.utils import timezone, translation
 
-from operations import operation
+from operations import operation, testing
 from operations.admin.schedules import ScheduleAdmin
 from operations.definitions import registry
 from operations.models import AuditEntry, Operation, Schedule, StoredSchedule
 from operations.operators.controls.interval_field import IntervalField
-from operations.testing.helpers import testing
 from sekali import discovery
 from tests.operations.admin.call_pages import confirmation
 
