@@ -145,8 +145,9 @@ class Diary:
                     self._unwritten.setdefault(name, row)
                     raise
             if self._next_pruning is None or time.monotonic() >= self._next_pruning:
-                unset = Node.objects.filter(pk=self._node, entries__isnull=True)
-                unset.update(entries=self._digests)
+                if self._node:
+                    unset = Node.objects.filter(pk=self._node, entries__isnull=True)
+                    unset.update(entries=self._digests)
                 self._expect_first_calls()
                 self._prune(is_start=self._next_pruning is None)
                 self._next_pruning = time.monotonic() + PRUNE_INTERVAL
