@@ -21,7 +21,18 @@ pytestmark = pytest.mark.slow
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of
 #: ``CHANGELOG.md``. What differs is written as "step: path", and matched as a pattern.
-DIFFERENCES = []
+DIFFERENCES = [
+    ("", r"json\.behind_dead$", "read `blocked` instead of `behind_dead`"),
+    ("", r"^ROWS: operation\.deployment$", "A new operation records its deployment"),
+    ("sekali calls bulk-cancel", '--reason "" .*: exit$', "An empty `--reason` exits with 2"),
+    ("sekali tasks list", r"^doctor .*json\.queues$", "`doctor`'s check `queues`"),
+    (
+        "sekali tasks list",
+        r"^doctor .*json\.(dispatcher\.action|unserved queues|workers)$",
+        "Your `celery worker` runs operations too",
+    ),
+    ("sekali tasks list", r"json\.rerun_lost(_reason)?$", '`rerun_lost="declared"` is the default'),
+]
 
 
 def test_a_changed_or_missing_member_is_a_difference_and_a_new_one_is_not():
