@@ -43,8 +43,10 @@ INTERNAL = {
     *("is_operation", "load_from_source", "longest_ttl", "never_hides", "post", "refusal"),
     *("drop_tracebacks", "note_raised", "retry_step_of", "steps_skipped_after", "version_key"),
     *("check_throttles", "serializer_of_kind", "task_endpoint"),
-    *("answered", "is_imposed", "timed_out"),
+    *("answered", "get_kind", "is_imposed", "timed_out"),
 }
+#: Parameters that users needn't pass, by function or class.
+UNLISTED = {"CacheEntry": {"fallback", "source"}, "submit": {"has_quota", "id"}}
 #: The docstring of each method's plain twin, or of its class, names the method.
 ASYNC_TWINS = {"aenqueue", "amap", "asleep", "astep", "await_for"}
 #: The settings that users need to choose. The others work too, but the manual doesn't promise them.
@@ -126,7 +128,11 @@ def signature(name: str, value: Any) -> str:
     if not inspect.isfunction(function):
         return ""
     parameters = inspect.signature(function).parameters.values()
-    bare = [each.replace(annotation=each.empty) for each in parameters if each.name != "self"]
+    bare = [
+        each.replace(annotation=each.empty)
+        for each in parameters
+        if each.name not in {"self", *UNLISTED.get(name, ())}
+    ]
     text = f"`{name}{inspect.Signature(bare)}`" if bare else ""
     for field in dataclasses.fields(value) if dataclasses.is_dataclass(value) else ():
         if inspect.isfunction(field.default_factory):  # it reads a setting when it is called
@@ -168,7 +174,9 @@ def python() -> Iterator[str]:
             shared = (
                 SharedOptions.__annotations__.keys() - {"atomic"} if name == "operation" else ()
             )
-            text, parameters, outcomes = prose(inspect.getdoc(value) or "", without=shared)
+            text, parameters, outcomes = prose(
+                inspect.getdoc(value) or "", without=shared or UNLISTED.get(name, ())
+            )
             if shared:
                 both = ", ".join(f"`{each}`" for each in OPTIONS if each in shared)
                 text += (
@@ -178,7 +186,7 @@ def python() -> Iterator[str]:
                 parameters = "See [the options](../topics/views.md#options)."
             yield from (text, parameters, outcomes)
             if name == "CacheEntry":  # its base class documents the parameters
-                yield from list(prose(inspect.getdoc(value.__base__) or ""))[1:]
+                yield from list(prose(inspect.getdoc(value.__base__) or "", UNLISTED[name]))[1:]
             if name == "Schedule":
                 yield f"Its attributes are `{'`, `'.join(value.__annotations__)}`."
             if inspect.isclass(value) and name not in ("Locale", "Target"):  # users only name them

@@ -35,20 +35,17 @@ class Serializer(Protocol):
 class EntryDefinition(Generic[T]):
     """What is cached, where it comes from, and how long it may be used.
 
-    :param name: lower-case letters, digits, dashes and underscores; part of cache keys and metrics
+    :param name: lower-case letters, digits, dashes and underscores
     :param key: everything that the value depends on, as ``{owner}:{id}``: exactly the
         parameters of ``load``, which must be annotated with ``int``, ``str`` or ``UUID``
-    :param load: reads the value from its source, if possible in one statement. A value is
-        anything that the serializer of the cache preserves (JSON); None means that the value
-        does not exist
+    :param load: reads the value from its source, as JSON data. None means that the value does not
+        exist
     :param load_many: loads several values, in order; by default ``load`` is called for each
     :param ttl: seconds for which a value is fresh, less a random fraction of up to ``jitter``
-    :param stale: seconds after the TTL for which a value may still be served, while one
-        process loads it again or while loading fails
+    :param stale: seconds after the TTL for which a value may still be served, while it is reloaded
     :param negative: seconds for which a value's absence is cached
     :param tolerates: the longest time in seconds for which a reader may get an old value after
-        a change without an invalidation. ``ttl`` and ``stale`` must not exceed it. By default
-        they have no limit
+        a change without an invalidation, which limits ``ttl`` and ``stale``
     :param wait: seconds that a reader waits for another reader's load, before loading the value
         itself
     :param lease: the longest time of a load whose value is stored. By default it adapts
@@ -56,8 +53,8 @@ class EntryDefinition(Generic[T]):
     :param revision: increase it when the form of the values changes
     :param source: the source of truth, for the documentation; by default the loader's name
     :param fallback: what happens without the cache, for the documentation
-    :param invalidated_by: events that invalidate it, for the documentation. Tasks and operations
-        declaring it are added. The periodic audit skips an entry that nothing invalidates
+    :param invalidated_by: the events that invalidate the entry. The periodic audit skips an entry
+        that nothing invalidates
     :param hot: dimensions of the values that ``manage.py warm_cache`` loads
     :param in_transactions: use the cache inside a transaction too, as views under
         ``ATOMIC_REQUESTS`` need. A cached value may then predate the reader's own write or row

@@ -12,7 +12,7 @@ def fenced_update(
 ) -> int:
     """``queryset.update(**values)``, but only for rows that have not seen a newer fence.
 
-    The rows remember the fence, so a former holder of the lease cannot write any more.
+    A former holder of the lease then cannot write.
 
     :param column: the name of a ``BigIntegerField(default=0)``, not null
     :returns: the number of changed rows. Fewer than expected: the lease was lost and its next

@@ -161,7 +161,7 @@ class SubmitView(ApiView):
     def current_version(self, request: Request, data: dict[str, Any]) -> int | None:
         """Return the current version of the object to change, or None if it's missing.
 
-        Called only for requests with ``If-Match`` or ``expected_version``.
+        This method needs ``has_version``.
         """
         raise NotImplementedError
 

@@ -142,13 +142,12 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
         the handler
     :param time_limit: seconds until the worker kills the process. If you set one limit, the
         other is derived
-    :param queue: by default the operation's name. A member of an enumeration stands for its value,
-        and a ``kombu.Queue`` for its name
+    :param queue: by default the operation's name
     :param key_retention: how long an idempotency key is kept after its call has ended
     :param retention: how long an ended call is kept with its history; at least
         ``key_retention``. By default ``SEKALI_OPERATION_RETENTION``
-    :param payload_revision: raise it when the schema changes incompatibly. Older workers then
-        defer new calls, and older payloads are validated against the new schema
+    :param payload_revision: raise it when the schema changes incompatibly. Older workers then defer
+        new calls
     :param incidental: fields in which a duplicate request may differ
     :param personal: fields whose values are hidden in logs, history and dead letters
     :param critical: load shedding never rejects this operation
@@ -157,11 +156,11 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
         called in the transaction of the first effect
     :param invalidates: the cache entries a call changes, as ``ENTRY.on(owner="{owner}")``
     :param compensate: undoes the effects of a discarded or cancelled call. It takes a claim
-        and a dictionary with ``operation``, the id, and ``done_by_hand``: if that is not empty, a
-        person has undone the outside effects, and only the database is left
-    :param on_failure: runs as a separate call, created once when the original call is refused or
-        dead. It takes the same arguments, and ``error``: the problem object with ``code``, and the
-        cause as ``error_type`` and ``message``
+        and a dictionary with ``operation``, the id, and ``done_by_hand``, which is set if a person
+        has undone the outside effects
+    :param on_failure: runs once, as a separate call, when a call is refused or dead. It takes the
+        same arguments, and ``error``: the problem object with ``code``, ``error_type`` and
+        ``message``
     :raises ImproperlyConfigured: an option cannot work
     """
     bare, name = (name, None) if callable(name) else (None, name)

@@ -155,10 +155,10 @@ def drain(
 ) -> None:
     """Run every due call, and the calls that those enqueue, through the worker's own code.
 
-    Rates and ``batch_wait`` do not apply; ``expires`` does, and includes skipped time.
+    Rates and ``batch_wait`` do not apply.
 
     :param skip_waits: when nothing is due, skip backoff, deferrals, ``run_after``, ``debounce`` and
-        ``sleep``. A ``wait_for`` polls once more, and goes on waiting for its signal
+        ``sleep``
     :param time_out: when nothing else is left, let each ``wait_for`` reach its timeout
     :param crash: lose each attempt once just before each commit, as a killed worker would.
         ``"writes"`` adds the call's own transactions. No limit or ``rerun_lost`` applies

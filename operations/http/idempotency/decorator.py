@@ -34,8 +34,7 @@ def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
     """Make a view of DRF, Django or Django Ninja safe to resend.
 
     A request with an ``Idempotency-Key`` runs once, and duplicate requests get the stored response.
-    Outside DRF, a form that a browser submits needs no key. Subclasses inherit the decorator, and
-    can override options by using it again.
+    Outside DRF, a form that a browser submits needs no key.
 
     :param atomic: with True, the key, the view's rows, its durable calls and the response commit in
         one transaction. With False, no transaction is opened, and the view runs at most once unless

@@ -55,9 +55,8 @@ class Claim(FencedClaim):
         label = claim.call("label", lambda key: courier.create(order_id, idempotency_key=key).id)
         claim.sleep("cool-off", timedelta(hours=1))
 
-    After a wait, retry or crash, the handler runs again from its first line. A finished step then
-    returns its stored result. A step whose error the handler caught raises that error again. Code
-    between steps is repeated, so keep effects inside steps.
+    After a wait, retry or crash, the handler runs again from its first line, and a finished step
+    returns its stored result. So keep effects inside steps.
 
     An ``async def`` handler awaits ``astep``, ``acall``, ``asleep``, ``await_for`` and ``amap``.
     """
@@ -160,8 +159,8 @@ class Claim(FencedClaim):
     ) -> list[Handle[Any]]:
         """Enqueue a child per mapping of arguments, wait, and return their handles in order.
 
-        Children inherit the owner, scope and priority. A refused or cancelled child has ended. A
-        dead child keeps this call waiting until an operator replays or discards it.
+        Children inherit the owner, scope and priority. A dead child keeps this call waiting until
+        an operator replays or discards it.
         """
         is_finished = self._enter(name, "children")
         if name not in self._steps:
@@ -243,7 +242,7 @@ class Claim(FencedClaim):
             return await self._awaiting.on_thread(self.map, name, operation, arguments)
 
     def progress(self, done: float, total: float | None = None, message: str = "") -> None:
-        """Show progress in the status resource. This is cheap enough for a tight loop."""
+        """Show progress in the status resource. This is cheap."""
         for number in (done, 0 if total is None else total):
             if not isinstance(number, int | float) or not math.isfinite(number):  # type: ignore[redundant-expr]
                 raise ValueError(f"Progress needs finite numbers, not {number!r}.")
