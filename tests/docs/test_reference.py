@@ -66,3 +66,15 @@ def test_the_recipe_for_the_pages_is_the_one_that_the_incidents_run_on():
     assert len(files) == 3
     for file, code in files.items():
         assert (TREE / "tests" / "incidents" / "project" / file).read_text().endswith(code)
+
+
+def test_the_page_of_settings_has_the_chosen_settings_and_no_others():
+    listed = re.findall(r"(?m)^\| `SEKALI_(\w+)` \|", read("reference/settings"))
+    assert sorted(listed) == sorted(reference.SETTINGS.split())
+    assert len(listed) <= 50
+
+
+def test_the_page_of_options_has_each_option_of_tasks():
+    (table,) = reference.options()
+    assert table in read("reference/options")
+    assert re.findall(r"(?m)^\| \[`(\w+)`", table) == list(reference.OPTIONS)
