@@ -152,9 +152,7 @@ def run_the_guides_tests(project):
 
 
 def test_the_example_tests_pass(project):
-    assert "Found 3 test(s)" in project.manage(
-        "test", "--noinput", "--keepdb", "topics_operations"
-    )
+    assert "Found 3 test(s)" in project.manage("test", "--noinput", "--keepdb", "topics_operations")
     assert "5 passed" in run_the_guides_tests(project)
 
 
