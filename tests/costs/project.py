@@ -15,10 +15,11 @@ import django
 django.setup()
 
 from celery import Celery, signals
+from celery.worker.request import Request
 from django.core.handlers.wsgi import WSGIHandler
 from django.db import connection, transaction
 from django.urls import include, path
-from redis import Connection
+from redis import Connection, Redis
 from rest_framework.decorators import api_view
 from rest_framework.response import Response
 
@@ -31,6 +32,17 @@ from operations.running.attempts import heartbeat
 
 app = Celery("costs", broker=os.environ["REDIS_URL"], task_acks_late=True)
 make_durable(app)
+
+
+class CountedRequest(Request):
+    def acknowledge(self):
+        """Tell the test, from the main process, that the child has returned."""
+        super().acknowledge()
+        with Redis.from_url(os.environ["REDIS_URL"]) as client:
+            client.incr("returned")
+
+
+app.Task.Request = CountedRequest
 
 
 @signals.worker_process_init.connect

@@ -53,7 +53,8 @@ class Installation(ExitStack):
         self.client.post(url, json={"sku": "pen"}, headers=headers).raise_for_status()
         unfinished = "SELECT state FROM operations_operation WHERE state <> 'done'"
         wait_until(lambda: not self.db.execute(unfinished).fetchall())
-        wait_until(lambda: not self.broker.exists("unacked"))  # the child has returned
+        done = self.db.execute("SELECT FROM operations_operation").rowcount
+        wait_until(lambda: int(self.broker.get("returned") or 0) == done)
         return self.web.take(), self.child.take()
 
     def loop(self, method, calls):

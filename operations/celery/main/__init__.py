@@ -4,6 +4,7 @@ Start with ``consuming``, which every message passes before Celery handles it.
 
 1. A message arrives:
 
+   - ``message_copies`` keeps kombu from copying a stored call's message in Redis.
    - ``verdicts`` decides whether the message goes on to Celery, or is a duplicate.
    - ``missing_rows`` stores the message's call if the row that it names is missing.
    - ``unconfirmed`` stores the call of a message that names no row.
