@@ -6,6 +6,7 @@ from django.core.exceptions import ImproperlyConfigured
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from config import readers
 from config.variables import environment
 from sekali import env
 from sekali.in_memory import is_in_memory
@@ -13,9 +14,9 @@ from sekali.redis_urls import completed
 
 env.topic("Transactions")
 
-_isolation = env.choice(
+_isolation = readers.choice(
     "SEKALI_DATABASE_ISOLATION"
-    if env.is_set("SEKALI_DATABASE_ISOLATION")
+    if readers.is_set("SEKALI_DATABASE_ISOLATION")
     else "DATABASE_ISOLATION",
     "read committed",
     ("read committed", "repeatable read", "serializable"),

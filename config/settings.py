@@ -7,7 +7,7 @@ import sys
 from datetime import timedelta
 from pathlib import Path
 
-from config import server_settings
+from config import readers, server_settings
 from config.variables import UNPREFIXED, environment
 from sekali import env
 
@@ -40,7 +40,7 @@ ADMIN_SECOND_FACTOR = env.flag(
     "The admin's login also needs an authenticator app.",
 )
 LOG_LEVEL = env.text("LOG_LEVEL", "INFO", "DEBUG, INFO, WARNING or ERROR.")
-LOG_FORMAT = env.choice(
+LOG_FORMAT = readers.choice(
     "LOG_FORMAT",
     "auto",
     ("auto", "json", "text", "colour"),
@@ -49,7 +49,7 @@ LOG_FORMAT = env.choice(
 if LOG_FORMAT == "auto":
     LOG_FORMAT = "colour" if sys.stderr.isatty() else "json"
 SENTRY_DSN = env.secret("SENTRY_DSN", "The project in Sentry that gets errors.")
-SENTRY_TRACES_SAMPLE_RATE = env.fraction(
+SENTRY_TRACES_SAMPLE_RATE = readers.fraction(
     "SENTRY_TRACES_SAMPLE_RATE",
     0.01,
     "The fraction of requests and attempts that Sentry traces. Errors are always sent.",
@@ -160,7 +160,7 @@ STORAGES = {
 
 env.topic("PostgreSQL")
 
-_database = env.database(
+_database = readers.database(
     "DATABASE_URL",
     "postgresql://postgres@localhost:5432/sekali",
     "The database. Options such as sslmode follow a question mark. HOST:PORT,HOST:PORT names a "
@@ -253,7 +253,7 @@ SPECTACULAR_SETTINGS = {
     "ENFORCE_NON_BLANK_FIELDS": True,
     "POSTPROCESSING_HOOKS": [
         "drf_spectacular.hooks.postprocess_schema_enums",
-        "operations.http.schema.describe_strictness",
+        "config.openapi_strictness.describe_strictness",
         "config.openapi_links.add_links",
         "config.openapi_examples.add_examples",
     ],
@@ -347,7 +347,7 @@ SECURE_CONTENT_TYPE_NOSNIFF = True
 #: Addresses contain ids of operations and users: other sites get none of them.
 SECURE_REFERRER_POLICY = "same-origin"
 X_FRAME_OPTIONS = "DENY"
-DEFAULT_EXCEPTION_REPORTER_FILTER = "operations.http.debug_pages.RedactingFilter"
+DEFAULT_EXCEPTION_REPORTER_FILTER = "config.debug_pages.RedactingFilter"
 
 # --- Logs ----------------------------------------------------------------------------
 

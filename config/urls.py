@@ -9,8 +9,7 @@ from django.urls import include, path, re_path
 from django.views.decorators.csrf import csrf_exempt
 from django.views.generic import RedirectView
 
-from operations.api import openapi_views
-from operations.http import error_handlers
+from config import error_handlers, openapi_views
 
 _v1 = [
     "operations.api.urls",
@@ -37,7 +36,7 @@ urlpatterns = [
     re_path("", csrf_exempt(error_handlers.handler404)),
 ]
 
-handler400 = "operations.http.error_handlers.handler400"
-handler403 = "operations.http.error_handlers.handler403"
-handler404 = "operations.http.error_handlers.handler404"
-handler500 = "operations.http.error_handlers.handler500"
+handler400 = "config.error_handlers.handler400"
+handler403 = "config.error_handlers.handler403"
+handler404 = "config.error_handlers.handler404"
+handler500 = "config.error_handlers.handler500"

@@ -1,5 +1,8 @@
 """The API of inventories and products."""
 
+import hashlib
+import json
+from collections.abc import Mapping
 from typing import Any
 
 from drf_spectacular.utils import OpenApiParameter, extend_schema
@@ -18,7 +21,7 @@ from operations.definitions.fields import IntegerField, TextField
 from operations.http import schema
 from operations.http.api_view import ApiView
 from operations.http.authentication import owner_of
-from operations.http.etags import respond, respond_by_content
+from operations.http.etags import respond, respond_with_etag
 from operations.http.problem import ApiProblem
 from operations.store.database import persistently
 
@@ -150,7 +153,7 @@ class ProductList(ApiView):
         page = load_page(**arguments) if arguments["position"] else PRODUCT_PAGE.get(**arguments)
         assert page is not None, "load_page() always returns a page."
         products = PRODUCT.get_many({"sku": sku} for sku in page["skus"])
-        return respond_by_content(
+        return _respond_by_content(
             request,
             pagination.response_body(
                 page, [product for product in products if product is not None]
@@ -184,3 +187,11 @@ class ProductDetail(ApiView):
         if product is None:
             raise ApiProblem(404, "not_found", f"There is no product {sku[:64]!a}.")
         return respond(request, product, product["version"])
+
+
+def _respond_by_content(request: Request, data: Mapping[str, Any]) -> Response:
+    """Answer with 200 and the data, or with 304 when the client has the same data."""
+    content = json.dumps(data, sort_keys=True, default=str)
+    return respond_with_etag(
+        request, data, f'"{hashlib.sha256(content.encode()).hexdigest()[:32]}"', {}
+    )

@@ -8,7 +8,6 @@ For an invalid value, a reader raises :class:`django.core.exceptions.ImproperlyC
 variable's name and the expected form. So a typo stops the process when it starts.
 """
 
-import codecs
 import os
 import re
 from collections.abc import Callable
@@ -16,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import urlsplit
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -28,7 +27,6 @@ ADDRESSES = "a list of mail addresses and URLs"
 
 _BOOLEANS = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 _FILE = "_FILE"
-_UTF_16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 #: Matches the underscore after a Service's name in the variables that Kubernetes gives to pods,
 #: such as ``REDIS_SERVICE_HOST``.
 _SERVICE_LINK = re.compile(
@@ -67,12 +65,8 @@ def current_topic() -> str:
     return _topics[-1]
 
 
-def is_set(name: str) -> bool:
-    return bool(os.environ.get(name) or os.environ.get(name + _FILE))
-
-
 @dataclass(frozen=True)
-class _Reader(Generic[T]):
+class Reader(Generic[T]):
     parse: Callable[[str], T]
     #: The type, as the documentation names it.
     form: str
@@ -100,34 +94,33 @@ def _is_positive(value: float) -> bool:
     return 0 < value < float("inf")
 
 
-flag = _Reader(lambda raw: _BOOLEANS[raw.lower()], "one of 1, 0, true, false")
-seconds = _Reader(float, "seconds above 0", _is_positive)
-number = _Reader(float, "a number above 0", _is_positive)
-fraction = _Reader(float, "a number from 0 to 1", lambda value: 0 <= value <= 1)
-seconds_list: _Reader[tuple[float, ...]] = _Reader(
+flag = Reader(lambda raw: _BOOLEANS[raw.lower()], "one of 1, 0, true, false")
+seconds = Reader(float, "seconds above 0", _is_positive)
+number = Reader(float, "a number above 0", _is_positive)
+seconds_list: Reader[tuple[float, ...]] = Reader(
     lambda raw: tuple(map(float, raw.split(","))),
     "seconds separated by commas",
     lambda values: all(map(_is_positive, values)),
 )
-words = _Reader(
+words = Reader(
     lambda raw: [part.strip() for part in raw.split(",") if part.strip()],
     "words separated by commas",
 )
 #: Reads a list of mail addresses and URLs. A comma inside a URL is part of that URL, unless another
 #: URL follows.
-addresses = _Reader(
+addresses = Reader(
     lambda raw: re.findall(r"\w+://(?:(?!,(?:\s|$|\w+://))\S)+|[^\s,]+", raw), ADDRESSES
 )
 
 
 def text(name: str, default: str = "", help: str = "") -> str:
     """Read a variable as plain text. An empty variable counts as not set."""
-    return _Reader(str, "text")(name, default, help)
+    return Reader(str, "text")(name, default, help)
 
 
 def secret(name: str, help: str = "", *, default: str = "") -> str:
     """Read a variable whose value must be hidden in logs and on admin pages."""
-    return _Reader(str, SECRET)(name, default, help)
+    return Reader(str, SECRET)(name, default, help)
 
 
 def url(name: str, default: str, help: str = "", *, schemes: tuple[str, ...] = ()) -> str:
@@ -149,28 +142,13 @@ def url(name: str, default: str, help: str = "", *, schemes: tuple[str, ...] = (
     beginning = " or ".join(f"{scheme}://" for scheme in schemes) or "its scheme, such as redis://"
     hint = "Encode special characters of its password, such as / as %2F"
     expected = f"a URL that begins with {beginning}. {hint}"
-    return _Reader(parse, URL, expected=expected)(name, default, help)
-
-
-def choice(name: str, default: str, values: tuple[str, ...], help: str = "") -> str:
-    """Read a variable that must be one of ``values``."""
-    form = " or ".join(values)
-    return _Reader(str, form, lambda word: word in values)(name, default, help)
+    return Reader(parse, URL, expected=expected)(name, default, help)
 
 
 def whole(name: str, default: int, help: str = "", *, least: int = 0) -> int:
     """Read an integer that must be at least ``least``."""
     form = f"a whole number >= {least}"
-    return _Reader(int, form, lambda value: value >= least)(name, default, help)
-
-
-def database(name: str, default: str, help: str = "") -> dict[str, Any]:
-    """Read ``postgresql://user:password@host:port/name?option=value`` as a ``DATABASES`` entry.
-
-    The ``host`` option may name a socket directory, as libpq allows. Several servers may be given,
-    as ``host:port,host:port``. Then the one that accepts writes is used.
-    """
-    return _database(_Reader(str, DATABASE, accepts=_database)(name, default, help))
+    return Reader(int, form, lambda value: value >= least)(name, default, help)
 
 
 def is_service_link(name: str) -> bool:
@@ -190,29 +168,6 @@ def unknown(prefix: str) -> list[str]:
     ]
 
 
-def _database(url: str) -> dict[str, Any]:
-    # Escape the brackets, since urlsplit() in current Pythons rejects an IPv6 address in a list of
-    # hosts.
-    parts = urlsplit(url.replace("[", "%5B").replace("]", "%5D"))
-    if parts.scheme not in {"postgresql", "postgres"} or not parts.path.strip("/"):
-        raise ValueError(url)
-    options = dict(parse_qsl(parts.query, strict_parsing=bool(parts.query)))
-    servers = parts.netloc.rpartition("@")[2].replace("%5B", "[").replace("%5D", "]")
-    places = [urlsplit(f"//{place}") for place in servers.split(",")]
-    hosts, ports = [place.hostname or "" for place in places], [place.port for place in places]
-    if len(hosts) > 1:
-        options.setdefault("target_session_attrs", "read-write")
-    return {
-        "ENGINE": "django.db.backends.postgresql",
-        "NAME": unquote(parts.path.lstrip("/")),
-        "USER": unquote(parts.username or "") or options.pop("user", ""),
-        "PASSWORD": unquote(parts.password or "") or options.pop("password", ""),
-        "HOST": options.pop("host", "") or unquote(",".join(hosts)),
-        "PORT": options.pop("port", "") or ",".join(str(port or "") for port in ports),
-        "OPTIONS": options,
-    }
-
-
 def _raw(name: str) -> str:
     raw, path = os.environ.get(name, ""), os.environ.get(name + _FILE, "")
     if not path:
@@ -220,9 +175,8 @@ def _raw(name: str) -> str:
     if raw:
         raise ImproperlyConfigured(f"Set only one of {name} and {name}{_FILE}.")
     try:
-        data = Path(path).read_bytes()
-        # Editors and shells add a byte order mark, blanks and newlines; PowerShell writes UTF-16.
-        raw = data.decode("utf-16" if data[:2] in _UTF_16 else "utf-8-sig").strip()
+        # Editors and shells add a byte order mark, blanks and newlines.
+        raw = Path(path).read_bytes().decode("utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is not UTF-8"
         raise ImproperlyConfigured(f"{name}{_FILE}: cannot read {path}: {reason}.") from error

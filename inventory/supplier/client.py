@@ -22,7 +22,7 @@ from inventory.supplier.errors import (
 from inventory.supplier.page import MAX_PAGE_BYTES, Page, read_delivery, read_page
 from operations.dependencies.deadline import within
 from operations.dependencies.http_client import BoundedClient
-from operations.dependencies.retry_after import seconds_of
+from operations.formats.retry_after import seconds_of
 
 #: Seconds to wait for a connection.
 CONNECT_TIMEOUT = 2.0

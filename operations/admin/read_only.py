@@ -1,26 +1,31 @@
 """Django's change list for large tables: strict filters, bounded counts and bounded queries."""
 
+import html
+import re
 from contextlib import AbstractContextManager
 from typing import Any, ClassVar
 
 from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.options import IncorrectLookupParameters
+from django.contrib.admin.utils import lookup_field
 from django.contrib.admin.views.main import ChangeList
+from django.core.exceptions import ObjectDoesNotExist
 from django.core.paginator import Paginator
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.utils.functional import cached_property
+from django.utils.html import conditional_escape, strip_tags
 from django.utils.text import capfirst
 
 from locks.admin import read_only
-from operations.admin import cell_search
 from operations.admin.filter_bar import FilterBar
 from operations.admin.pages import capped, finish, refuse
 from operations.operators.bulk_actions.filter_fields import InvalidFilter, single_values
 from operations.operators.dead_letters import access
 from operations.operators.search import bounded
+from operations.operators.search.copied_text import CUT, comparable
 
 #: The maximum number of rows that a list counts and pages through.
 COUNTED = 10_000
@@ -107,10 +112,10 @@ class ListAdmin(read_only.GuardedAdmin):
             return found
         ids, is_cut = [], False
         for part in self.listed_apart(rows.order_by(*self.get_ordering(request), "-pk")):
-            ids += cell_search.printing(self, request, part, text)
-            is_cut |= part[cell_search.PRINTED :].exists()
+            ids += _rows_printing(self, request, part, text)
+            is_cut |= part[PRINTED:].exists()
         if ids and is_cut:
-            only = f"Only the first {cell_search.PRINTED} rows were searched for this text."
+            only = f"Only the first {PRINTED} rows were searched for this text."
             messages.info(request, only)
         return rows.filter(pk__in=ids)
 
@@ -179,3 +184,35 @@ class ReadOnlyAdmin(ListAdmin, read_only.ReadOnlyAdmin):
     def changeform_view(self, request: HttpRequest, *args: Any, **options: Any) -> Any:
         response = super().changeform_view(request, *args, **options)
         return finish(request, response) if isinstance(response, TemplateResponse) else response
+
+
+#: The maximum number of rows that one search renders.
+PRINTED = 500
+
+
+def _rows_printing(
+    model_admin: Any, request: HttpRequest, rows: QuerySet[Any], text: str
+) -> list[Any]:
+    """Return the primary keys of those among the first rows whose cells have this text.
+
+    A cell may contain a sentence or a timetable that no database column holds.
+    """
+    first = list(rows[:PRINTED])
+    model_admin.annotate_page(first)
+    columns, wanted = model_admin.get_list_display(request), comparable(text).lower()
+    # Whole words only, so that the number 7 doesn't find each row with a 7 in its time.
+    words = re.compile(rf" \(?{re.escape(wanted)}[).,;]* ")
+
+    def has_text(row: Any) -> bool:
+        cells = (_cell(model_admin, row, name) for name in columns)
+        line = comparable(html.unescape(strip_tags(" ".join(cells).replace("<div", " <div"))))
+        return bool(words.search(f" {line.lower().replace(CUT + ' ', ' ')} "))
+
+    return [row.pk for row in first if has_text(row)]
+
+
+def _cell(model_admin: Any, row: Any, column: Any) -> str:
+    try:
+        return conditional_escape(lookup_field(column, row, model_admin)[2] or "")
+    except ObjectDoesNotExist:  # a related row is missing, so the cell shows only a dash
+        return ""

@@ -11,13 +11,12 @@ Each task or operation is a :class:`Kind`.
 ``signature``          a function's signature as a schema
 ``payload``            stores and loads the validated input
 ``fingerprint``        whether a request duplicates an earlier one
-``invocation``         calls the handler and encodes its result
+``invocation``         loads the handler's input, and encodes its result
 ``encoding``           Python values as JSON
 ``records``            instances of classes, across changes of their code
 ``step_secrets``       credentials in a step's result
 ``encryption``         encrypts such results, and the responses of forms
 ``unknown_fields``     fields and keys that only a newer release knows
-``conversion``         values that are slightly off their annotation
 ``serializer_fields``  reads the fields of a serializer
 ``fields``             strict fields for serializers
 ``own_serializers``    serializers for handlers that declare none

@@ -5,10 +5,12 @@ import inspect
 import json
 import sys
 import typing
+from collections import abc, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, timedelta
 from decimal import Decimal
+from enum import Enum
 from functools import cached_property, lru_cache, partial
 from types import NoneType, UnionType
 from typing import Any
@@ -17,9 +19,11 @@ from uuid import UUID
 import typing_extensions
 from django.core import exceptions
 from django.db import router
-from django.db.models import Model
+from django.db.models import Model, QuerySet
+from django.utils.functional import Promise
 
-from operations.definitions import conversion, drf, encoding, records
+from operations.definitions import drf, encoding, records
+from operations.definitions.records import is_pydantic
 from operations.observability import logs
 from sekali.annotations import resolve, signature_of, type_hints
 
@@ -132,7 +136,7 @@ class Annotation:
         if self.hint is Any or (cls is self.hint and (cls in _SIMPLE or records.is_record(cls))):
             return value
         validated = _validate(self._own_adapter.validate_python, (value,), strict=True)
-        return conversion.with_models(value, validated)
+        return _with_models(value, validated)
 
     def fit(self, value: Any) -> Any:
         """Return the value if it has this type, or else convert it, as from a tuple to a list.
@@ -142,7 +146,7 @@ class Annotation:
         try:
             return self.check(value)
         except ValueError:
-            for reading in conversion.readings(self.hint, value):
+            for reading in _readings(self.hint, value):
                 with suppress(ValueError):
                     return self.check(reading)
             raise
@@ -326,3 +330,85 @@ class Signature:
         from operations.definitions import own_serializers  # noqa: PLC0415  (see ``drf``)
 
         return own_serializers.for_parameters(name, self.annotations, self.defaults)
+
+
+_ORDERED = (list, tuple, deque, range, abc.MappingView, QuerySet)
+#: Maps each collection annotation to the concrete type to which values are converted.
+_COLLECTIONS: dict[Any, type] = {
+    **{cls: cls for cls in (list, tuple, deque, set, frozenset)},
+    **dict.fromkeys((abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
+    **dict.fromkeys((abc.Set, abc.MutableSet), set),
+}
+
+
+def _readings(hint: Any, value: Any) -> abc.Iterator[Any]:
+    """Yield the conversions of a value to ``hint``. A union may give one for each member."""
+    origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
+    if origin in (typing.Annotated, typing.Required, typing.NotRequired):
+        yield from _readings(arguments[0], value)
+    elif origin in (typing.Union, UnionType):
+        for member in arguments:
+            yield from _readings(member, value)
+    elif inner := getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None):
+        yield from _readings(inner, value)  # NewType, or a type statement
+    elif isinstance(origin, type):
+        yield from _as_class(origin, arguments, value)
+
+
+def _with_models(value: Any, validated: Any) -> Any:
+    """Return ``value`` with its dicts replaced by the pydantic models in ``validated``.
+
+    Pydantic's other conversions are ignored. Without such models, ``value`` itself is returned.
+    """
+    cls = type(value)
+    if cls is dict and is_pydantic(type(validated)):
+        return validated
+    if cls not in (list, tuple, dict) or type(validated) is not cls or len(value) != len(validated):
+        return value
+    old, new = value, validated
+    if cls is dict:  # pair by key, because pydantic reorders a TypedDict's keys
+        old, new = value.values(), [validated.get(key, item) for key, item in value.items()]
+    items = [a if a is b else _with_models(a, b) for a, b in zip(old, new, strict=True)]
+    if all(a is b for a, b in zip(old, items, strict=True)):
+        return value
+    return dict(zip(value, items, strict=True)) if cls is dict else cls(items)
+
+
+def _as_class(cls: Any, arguments: tuple[Any, ...], value: Any) -> abc.Iterator[Any]:
+    if cls is str and isinstance(value, Promise):
+        yield str(value)
+    elif cls is Decimal and type(value) is int:
+        yield Decimal(value)
+    elif cls is bytes and isinstance(value, bytearray):
+        yield bytes(value)
+    elif issubclass(cls, Enum):  # a model field with choices holds the bare value
+        yield from (m for m in cls if type(m.value) is type(value) and m.value == value)
+    elif cls in _COLLECTIONS and isinstance(value, (*_ORDERED, abc.Set)):
+        yield from _as_collection(cls, arguments, value)
+    elif isinstance(value, abc.Mapping) and cls in (dict, abc.Mapping, abc.MutableMapping):
+        key, item = arguments or (Any, Any)
+        yield {_part(key, k): _part(item, v) for k, v in value.items()}
+    elif isinstance(value, abc.Mapping) and hasattr(cls, "__required_keys__"):
+        hints = type_hints(cls)
+        yield {name: _part(hints.get(name, Any), item) for name, item in value.items()}
+
+
+def _as_collection(cls: Any, arguments: tuple[Any, ...], value: Any) -> abc.Iterator[Any]:
+    items = list(value)
+    hints = list(arguments[:1] or [Any]) * len(items)
+    if cls is tuple and arguments and arguments[-1] is not ...:
+        if len(arguments) != len(items) or not isinstance(value, _ORDERED):
+            return
+        hints = list(arguments)
+    try:
+        made = _COLLECTIONS[cls](map(_part, hints, items))
+    except TypeError:  # the items of a set must be hashable
+        return
+    yield made
+
+
+def _part(hint: Any, value: Any) -> Any:
+    members = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, UnionType) else ()
+    if type(value) is hint or type(value) in members:
+        return value
+    return next(_readings(hint, value), value)

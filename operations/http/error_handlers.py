@@ -1,41 +1,34 @@
-"""Turns exceptions into problem responses (RFC 9457), for DRF's and Django's error handlers."""
+"""Turns exceptions into problem responses (RFC 9457) in DRF's views."""
 
 import math
-import sys
 from collections.abc import Mapping
 from typing import Any
 
 from django.core.exceptions import PermissionDenied, SuspiciousOperation
 from django.db import InterfaceError, InternalError, OperationalError, connection
-from django.http import Http404, HttpRequest
-from django.http.response import HttpResponseBase
-from django.views import defaults
+from django.http import Http404
 from rest_framework import exceptions
 from rest_framework.response import Response
 
 from locks.cache import Overloaded
 from locks.transactions import is_in_own_block
 from operations.http import busy_responses
-from operations.http.addresses import is_admin
 from operations.http.busy_responses import RETRY_AFTER_OUTAGE, RETRY_AFTER_OVERLOAD
-from operations.http.problem import MEDIA_TYPE, ApiProblem, describe, response
+from operations.http.problem import MEDIA_TYPE, ApiProblem, describe
 from operations.observability import logs
 from operations.store.database import DatabaseUnavailable, is_read_only
 from operations.store.ending.operation_errors import Problem
 
 log = logs.get_logger(__name__)
 
-_MALFORMED = (400, "malformed_request", "Check the URL and the headers, such as Host.")
-_FORBIDDEN = (403, "forbidden", "Your account does not have permission for this request.")
-_NOT_FOUND = (404, "not_found", "There is nothing at this URL.")
-_BUG = (
+MALFORMED = (400, "malformed_request", "Check the URL and the headers, such as Host.")
+FORBIDDEN = (403, "forbidden", "Your account does not have permission for this request.")
+NOT_FOUND = (404, "not_found", "There is nothing at this URL.")
+BUG = (
     500,
     "internal_error",
     "The error has been logged. Include the request_id when you report it.",
 )
-
-
-# --- in the views of Django REST framework ---------------------------------------------
 
 
 def exception_handler(error: Exception, context: Mapping[str, Any]) -> Response:
@@ -57,20 +50,20 @@ def _problem_of(error: Exception) -> tuple[Problem, dict[str, str]]:
         case exceptions.APIException():
             return _of_framework(error)
         case Http404():
-            return describe(*_NOT_FOUND), {}
+            return describe(*NOT_FOUND), {}
         case PermissionDenied():
-            return describe(*_FORBIDDEN), {}
+            return describe(*FORBIDDEN), {}
         case SuspiciousOperation():
-            return describe(*_MALFORMED), {}
+            return describe(*MALFORMED), {}
         case OperationalError() | InterfaceError() | DatabaseUnavailable():
-            return _of_outage(error)
+            return of_outage(error)
         case InternalError() if is_read_only(error):
-            return _of_outage(error)
+            return of_outage(error)
         case Overloaded():
             return _unavailable("The server is busy.", RETRY_AFTER_OVERLOAD)
         case _:
             log.error("view_failed", exc_info=error, extra={"error_type": type(error).__name__})
-            return describe(*_BUG), {}
+            return describe(*BUG), {}
 
 
 def _of_framework(error: exceptions.APIException) -> tuple[Problem, dict[str, str]]:
@@ -114,7 +107,7 @@ def _field_errors(detail: Any) -> Any:
     return detail if isinstance(detail, dict) else {"non_field_errors": detail}
 
 
-def _of_outage(error: Exception) -> tuple[Problem, dict[str, str]]:
+def of_outage(error: Exception) -> tuple[Problem, dict[str, str]]:
     log.warning("database_unavailable", extra={"reason": str(error)})
     if not connection.in_atomic_block:
         # Close the connection, so that this thread's next request gets a new one.
@@ -125,34 +118,3 @@ def _of_outage(error: Exception) -> tuple[Problem, dict[str, str]]:
 def _unavailable(why: str, wait: int) -> tuple[Problem, dict[str, str]]:
     detail = f"{why} Send the same request again in {wait} s."
     return describe(503, "unavailable", detail), {"Retry-After": str(wait)}
-
-
-# --- outside DRF's views: Django's error handlers, which config.urls names -------------
-
-
-def handler400(request: HttpRequest, exception: Exception) -> HttpResponseBase:
-    if is_admin(request):
-        return defaults.bad_request(request, exception)
-    return response(describe(*_MALFORMED))
-
-
-def handler403(request: HttpRequest, exception: Exception) -> HttpResponseBase:
-    if is_admin(request):
-        return defaults.permission_denied(request, exception)
-    return response(describe(*_FORBIDDEN))
-
-
-def handler404(request: HttpRequest, exception: Exception | None = None) -> HttpResponseBase:
-    if exception is not None and is_admin(request):
-        return defaults.page_not_found(request, exception)
-    return response(describe(*_NOT_FOUND))
-
-
-def handler500(request: HttpRequest) -> HttpResponseBase:
-    """Respond to an uncaught exception with 500, or with 503 if the database is unavailable."""
-    error = sys.exc_info()[1]
-    if isinstance(error, DatabaseUnavailable | InterfaceError | OperationalError):
-        return response(*_of_outage(error))
-    if is_admin(request):
-        return defaults.server_error(request)
-    return response(describe(*_BUG))

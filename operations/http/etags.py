@@ -1,14 +1,12 @@
 """ETags, and conditional responses for ``If-None-Match``.
 
 A version is a whole number that grows with every change that a client can see. Its ETag is the
-number in quotes. A resource without a version gets an ETag made from its content.
+number in quotes.
 
 The ETag of a call also has the state, as in ``"2-running"``. That is because a crash of PostgreSQL
 may undo the latest claims, and a different change then gets the same version.
 """
 
-import hashlib
-import json
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -51,16 +49,10 @@ def respond(
     state: str = "",
 ) -> Response:
     """Answer with 200 and the data, or with 304 when the client has this version."""
-    return _respond(request, data, etag(version, state), headers or {})
+    return respond_with_etag(request, data, etag(version, state), headers or {})
 
 
-def respond_by_content(request: Request, data: Mapping[str, Any]) -> Response:
-    """Answer with 200 and the data, or with 304 when the client has the same data."""
-    content = json.dumps(data, sort_keys=True, default=str)
-    return _respond(request, data, f'"{hashlib.sha256(content.encode()).hexdigest()[:32]}"', {})
-
-
-def _respond(
+def respond_with_etag(
     request: Request, data: Mapping[str, Any], tag: str, headers: Mapping[str, str]
 ) -> Response:
     all_headers = {"ETag": tag, "Cache-Control": CACHE_CONTROL, **headers}

@@ -73,33 +73,12 @@ def page_parameters(size: int, most: int) -> list[OpenApiParameter]:
     ]
 
 
-def describe_strictness(result: dict[str, Any], **_: object) -> dict[str, Any]:
-    """Add the API's strict rules to each request's schema, as a hook of drf-spectacular.
-
-    The API rejects unknown members, the character NUL, and blank text where text is required.
-    """
-    for name, component in result["components"]["schemas"].items():
-        if name.endswith("Request") and component["type"] == "object":
-            component["additionalProperties"] = False
-            for member in component.get("properties", {}).values():
-                _describe_text(member)
-                _describe_text(member.get("items", {}))
-    return result
-
-
-def _describe_text(member: dict[str, Any]) -> None:
-    if member.get("type") == "string" and not {"enum", "format", "pattern"} & member.keys():
-        is_required = member.get("minLength", 0) > 0
-        member["pattern"] = _SOME_TEXT if is_required else _ANY_TEXT
-
-
 def text(longest: int | None) -> dict[str, Any]:
     """Return the schema of a non-blank string with at most ``longest`` characters."""
-    return {"type": "string", "minLength": 1, "maxLength": longest, "pattern": _SOME_TEXT}
+    return {"type": "string", "minLength": 1, "maxLength": longest, "pattern": SOME_TEXT}
 
 
-_ANY_TEXT = r"^[^\u0000]*$"
-_SOME_TEXT = r"^[^\u0000]*[^\s\u0000][^\u0000]*$"
+SOME_TEXT = r"^[^\u0000]*[^\s\u0000][^\u0000]*$"
 
 
 def key_header(name: str = "Idempotency-Key", *, required: bool) -> OpenApiParameter:

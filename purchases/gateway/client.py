@@ -16,7 +16,7 @@ from django.conf import settings
 
 from operations.dependencies.deadline import within
 from operations.dependencies.http_client import BoundedClient
-from operations.dependencies.retry_after import seconds_of
+from operations.formats.retry_after import seconds_of
 from purchases.gateway.errors import GatewayUnavailable
 
 CONNECT_TIMEOUT = 3.05

@@ -22,7 +22,7 @@ from typing import Any
 import httpx
 import stripe
 
-from operations.dependencies.retry_after import seconds_of
+from operations.formats.retry_after import seconds_of
 
 
 class GatewayError(Exception):

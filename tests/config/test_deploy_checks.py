@@ -10,7 +10,7 @@ import pytest
 from django.conf import settings as django_settings
 from pytest_django import Settings
 
-from config import deploy_checks
+from config import deploy_checks, readers
 from deploy.local import TREE
 from deploy.local.django_checks import PRODUCTION
 from sekali import env
@@ -65,7 +65,7 @@ def safe(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> Settings:
 
 
 def use_database(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
-    monkeypatch.setitem(django_settings.DATABASES, "default", env.database("NOT_SET", url))
+    monkeypatch.setitem(django_settings.DATABASES, "default", readers.database("NOT_SET", url))
     del env.VARIABLES["NOT_SET"]
 
 

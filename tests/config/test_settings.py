@@ -13,6 +13,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 
+from config import readers
 from deploy.local.command import Command
 from sekali import env
 from sekali.conf import conf
@@ -64,15 +65,35 @@ def test_an_address_of_another_service_is_refused(monkeypatch: pytest.MonkeyPatc
 
 def test_a_password_may_be_an_option_of_the_database() -> None:
     """It is a secret there, too."""
-    found = env.database("NOT_SET", "postgresql://db-1/sekali?user=me&password=a%40b")
+    found = readers.database("NOT_SET", "postgresql://db-1/sekali?user=me&password=a%40b")
     assert (found["USER"], found["PASSWORD"], found["OPTIONS"]) == ("me", "a@b", {})
 
 
+@pytest.mark.parametrize(
+    "url",
+    [
+        "postgresql://me:a@secret@db-1/sekali",
+        "postgresql://me:secret/word@db-1/sekali",
+        "postgresql://me:secret%word@db-1/sekali",
+        "postgresql://me:secret@db-1/sekali?unknown=1",
+        "postgresql://me:secret@db-1",
+        "dbname=sekali password=secret",
+    ],
+)
+def test_a_malformed_database_is_refused_and_not_shown(monkeypatch, url):
+    monkeypatch.setenv("A_URL", url)
+    with pytest.raises(ImproperlyConfigured, match="A_URL must be postgresql://") as error:
+        readers.database("A_URL", "")
+    assert "secret" not in "".join(traceback.format_exception(error.value))
+
+
 def test_a_database_may_have_a_standby() -> None:
-    found = env.database("NOT_SET", "postgresql://me:a%40b@db-1,[::1]:5433/sekali?sslmode=require")
+    found = readers.database(
+        "NOT_SET", "postgresql://me:a%40b@db-1,[::1]:5433/sekali?sslmode=require"
+    )
     assert (found["HOST"], found["PORT"], found["PASSWORD"]) == ("db-1,::1", ",5433", "a@b")
     assert found["OPTIONS"] == {"sslmode": "require", "target_session_attrs": "read-write"}
-    alone = env.database("NOT_SET", "postgresql://me@db-1:5433/sekali")
+    alone = readers.database("NOT_SET", "postgresql://me@db-1:5433/sekali")
     assert (alone["HOST"], alone["PORT"], alone["OPTIONS"]) == ("db-1", "5433", {})
 
 

@@ -8,6 +8,7 @@ import pytest
 from django.conf import LazySettings
 from django.db import connection
 
+from config import readers
 from deploy.local.ports import HOST
 from sekali import env
 from tests.failover.load import QUICK_RESCUE, Load
@@ -87,7 +88,7 @@ def platform(lab: Lab, pair: Pair) -> Iterator[Stack]:
     known = connection.settings_dict
     before = known.copy()
     connection.close()
-    found = env.database("NOT_SET", pair.url)
+    found = readers.database("NOT_SET", pair.url)
     del env.VARIABLES["NOT_SET"]
     known |= {**found, "OPTIONS": {**known["OPTIONS"], **found["OPTIONS"]}}
     try:

@@ -17,6 +17,7 @@
 ``time_limit``         interrupts the test's own code after some seconds
 ``scripts``            runs Python code in a process of its own
 ``commands``           runs a management command in the test's own process
+``database_settings``  reads ``DATABASE_URL`` in a project without ``config``
 ``certificates``       self-signed TLS certificates
 ``admin_in_browser``   logs in to the admin in Chromium
 ``requirements``       writes the page that shows which test proves which requirement

@@ -52,7 +52,7 @@ def test_a_duration_is_seconds_or_a_timedelta(environ):
         project(SEKALI_TIME_LIMIT="2m").variables()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_file_is_read_as_editors_save_it(environ, tmp_path, encoding):
     file = tmp_path / "url"
     environ["SEKALI_REDIS_URL_FILE"] = str(file)
@@ -60,6 +60,9 @@ def test_a_file_is_read_as_editors_save_it(environ, tmp_path, encoding):
     assert project().SEKALI_REDIS_URL == "redis://a"
     file.write_text(" \n", encoding=encoding)
     with pytest.raises(ImproperlyConfigured, match="is empty"):
+        project().variables()
+    file.write_text("redis://a", encoding="utf-16")
+    with pytest.raises(ImproperlyConfigured, match="it is not UTF-8"):
         project().variables()
 
 

@@ -37,15 +37,8 @@ def module_at(text):
 
 
 def modules_named_in(source):
-    nodes = list(ast.walk(ast.parse(source)))
-    # Loggers keep the names that they had before their modules moved.
-    loggers = [
-        argument
-        for node in nodes
-        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("get_logger")
-        for argument in node.args
-    ]
-    texts = (node.value for node in nodes if isinstance(node, ast.Constant) and node not in loggers)
+    nodes = ast.walk(ast.parse(source))
+    texts = (node.value for node in nodes if isinstance(node, ast.Constant))
     return {module_at(text) for text in texts if isinstance(text, str)} - {None}
 
 
@@ -114,7 +107,6 @@ def test_no_string_evades_the_layers():
             "PATH = 'operations.operators.diagnostics.flower:prepare'",
             False,
         ),
-        ("operations.http.schema", "logs.get_logger('operations.api.schema')", False),
     ],
 )
 def test_a_string_that_points_up_or_sideways_is_noticed(importer, code, is_evasion):

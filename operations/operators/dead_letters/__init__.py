@@ -3,7 +3,6 @@
 ======================  ======================================================================
 ``drift``               records that our data and those of another service disagree
 ``groups``              counts the dead letters of each cause, and stores who looks after them
-``blocked_operations``  finds what waits for a decision about a dead call
 ``access``              tells who may see and decide what
 ``skip_reasons``        tells why a bulk action skips a dead letter
 ``certain``             marks the warnings about finished work

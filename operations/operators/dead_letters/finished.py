@@ -10,8 +10,8 @@ from django.template.defaultfilters import pluralize
 
 from operations.formats.choices import Category, LetterState, LinksSent
 from operations.models import DeadLetter
-from operations.operators.dead_letters.blocked_operations import count_blocked
 from operations.operators.dead_letters.certain import Certain
+from operations.operators.dead_letters.groups import count_blocked
 from sekali import lazy
 
 of_newer_calls = lazy.function("operations.operators.dead_letters.newer_calls:warnings")

@@ -11,7 +11,7 @@ import time
 
 from django.conf import settings
 
-from sekali import env
+from tests.lab.database_settings import from_environment
 
 #: Seconds. Short, so that the lease of a paused process ends soon.
 TTL = 1
@@ -21,7 +21,7 @@ def main(locks_url: str, backend: str, *, fenced: bool) -> None:
     settings.configure(
         SEKALI_LOCKS_URL=locks_url,
         SEKALI_LOCKS_BACKEND=backend,
-        DATABASES={"default": env.database("DATABASE_URL", "postgresql://localhost/counter")},
+        DATABASES={"default": from_environment()},
     )
     from django.apps import apps
 

@@ -19,7 +19,7 @@ from pydantic import BaseModel, SecretStr
 
 from operations import Refused, operation, testing
 from operations.admin import timeline
-from operations.admin.time_axis import TimeAxis
+from operations.admin.timeline import TimeAxis
 from operations.models import Attempt, Operation, Step
 from operations.operators.diagnostics.figures.event_text import as_texts
 from tests.operations.operators.dead_letters.pages import read

@@ -2,7 +2,7 @@
 
 import pytest
 
-from operations.dependencies.retry_after import seconds_of
+from operations.formats.retry_after import seconds_of
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from operations.definitions import registry
 from operations.models import DeadLetter, IdempotencyRecord, Operation
-from operations.operators.dead_letters.blocked_operations import with_blocked
+from operations.operators.dead_letters.groups import with_blocked
 from operations.operators.diagnostics.doctor import causes
 from operations.operators.diagnostics.figures import kind_status
 from operations.store.accepting import acceptance

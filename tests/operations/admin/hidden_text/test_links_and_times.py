@@ -93,7 +93,7 @@ def test_a_viewer_who_enters_the_address_of_an_action_is_refused(staff):
 
 @pytest.mark.release
 def test_without_the_guard_there_are_such_links(staff, monkeypatch):
-    monkeypatch.setattr("locks.admin.forbidden_links.remove", lambda *_: None)
+    monkeypatch.setattr("locks.admin.read_only._remove_forbidden_links", lambda *_: None)
     assert forbidden(staff("view_deadletter"))
 
 

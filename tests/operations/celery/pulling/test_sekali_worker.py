@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -176,6 +177,13 @@ def test_no_child_outlives_the_worker(stack, sent, code):
     os.kill(worker.pid, signal.Signals[sent])
     wait_until(lambda: not worker.is_running and all(is_gone(child.pid) for child in children))
     assert worker.returncode == code
+
+
+def test_reload_names_the_package_that_it_lacks(monkeypatch, settings):
+    settings.SEKALI_BROKER_URL = "redis://localhost:1"
+    monkeypatch.setitem(sys.modules, "watchfiles", None)
+    with pytest.raises(CommandError, match="pip install watchfiles"):
+        call_command("sekali_worker", "--reload")
 
 
 @pytest.mark.release

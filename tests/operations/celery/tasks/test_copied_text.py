@@ -13,7 +13,7 @@ import pytest
 from django.utils.html import strip_tags
 
 from operations import operation, testing
-from operations.admin import cell_search, column_search
+from operations.admin import column_search, read_only
 from operations.models import Attempt, AuditEntry, DeadLetter, Operation, ReplayRun
 from operations.operators.search import argument_search
 from operations.operators.tasks.describing import arguments_line
@@ -135,7 +135,7 @@ def test_each_condition_of_a_run_is_found_in_the_audit_log(chief, send, monkeypa
     assert_that_each_line_is_found(chief, AUDIT)
     first = AuditEntry.objects.filter(action="run.start").earliest("pk").pk
     assert rows_of(chief, AUDIT, q="where: user_id=101") == [first]
-    monkeypatch.setattr(cell_search, "PRINTED", 0)  # however old the entry is
+    monkeypatch.setattr(read_only, "PRINTED", 0)  # however old the entry is
     assert rows_of(chief, AUDIT, q="user_id=101") == [first]
 
 

@@ -1,11 +1,11 @@
 import os
 
-from sekali import env
+from tests.lab.database_settings import from_environment
 
 SECRET_KEY = "of this test"
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", __package__]
 INSTALLED_APPS += ["operations", "locks"]
-DATABASES = {"default": env.database("DATABASE_URL", "")}
+DATABASES = {"default": from_environment()}
 SEKALI_REDIS_URL = os.environ["GUEST_REDIS_URL"]
 
 CELERY_ACCEPT_CONTENT = ["yaml"]
