@@ -78,6 +78,7 @@ def forget_clients():
 
 @pytest.mark.quick
 @pytest.mark.usefixtures("_tenants")
+@pytest.mark.req("K2")
 def test_a_user_cannot_list_read_or_cancel_a_call_of_another_tenant(site, restock):
     other, own = start(site, "acme"), start(site, "globex")
     assert (reached(site, other), reached(site, own)) == ({False}, {True})

@@ -66,6 +66,12 @@ REQUIREMENTS = {
     "H6": ("admin, Flower, REST", "operators.md"),
     "I1": ("failures, automated", "guarantees.md"),
     "I2": ("negative controls", "guarantees.md"),
+    "J1": ("with `make_durable()`, a call is stored or refused", "guides/tasks.md"),
+    "J2": ("a call rolls back with its transaction", "guides/tasks.md"),
+    "J3": ("a task's call outlasts its worker and the broker", "topics/celery.md"),
+    "K1": ("with `@idempotent`, a key has one effect", "guides/endpoints.md"),
+    "K2": ("no client or tenant gets another's response", "topics/views.md"),
+    "K3": ("a double click runs a form once", "guides/forms.md"),
 }
 
 #: Where to begin reading the code of each requirement.
@@ -123,6 +129,12 @@ CODE = {
     "H6": "operations/admin",
     "I1": "tests/failure_lab",
     "I2": "tests/failure_lab",
+    "J1": "operations/celery/caller",
+    "J2": "operations/celery/caller",
+    "J3": "operations/celery/dispatcher",
+    "K1": "operations/http/idempotency/request.py",
+    "K2": "operations/http/clients.py",
+    "K3": "operations/http/idempotency/forms.py",
 }
 
 

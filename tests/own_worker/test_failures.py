@@ -20,6 +20,7 @@ TICKS = "record", "record_once", "record_in_order"
 
 
 @in_ci_on("redis", "new_drill")
+@pytest.mark.req("J3")
 def test_killed_tasks_run_again_and_what_follows_them_runs_once(new_drill):
     drill = new_drill(**SHORT_CLAIMS)
     worker = drill.shop.worker("-c 2")
@@ -43,6 +44,7 @@ def test_killed_tasks_run_again_and_what_follows_them_runs_once(new_drill):
 
 
 @in_ci_on("redis", "new_drill")
+@pytest.mark.req("J3")
 def test_a_wiped_broker_loses_nothing(new_drill):
     drill = new_drill()
     drill.send("held_canvas('wiped') + mixed('without-worker')")
@@ -89,6 +91,7 @@ def test_a_database_restart_loses_and_repeats_nothing(new_drill, postgres):
 
 
 @in_ci_on("redis", "new_drill")
+@pytest.mark.req("J1")
 def test_an_outage_loses_no_link_body_errback_or_tick(new_drill, postgres):
     """Each of them writes a row, and so would fail if it ran during the outage."""
     drill = new_drill(DJANGO_SETTINGS_MODULE="mysite.chord_settings", TASKS="shop.outage_canvases")

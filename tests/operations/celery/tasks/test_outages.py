@@ -80,6 +80,7 @@ def locked_table():
 # The caller
 
 
+@pytest.mark.req("J1")
 def test_a_call_that_is_not_stored_is_refused(app, echo):
     with outage(), pytest.raises(DatabaseUnavailable):
         echo.delay(1)

@@ -65,6 +65,7 @@ def test_a_revocation_that_it_undoes_is_not_broadcast(app, echo, monkeypatch):
     assert told == ["revoke"]
 
 
+@pytest.mark.req("J2")
 def test_savepoints_can_be_nested_released_and_used_again(app, echo, caplog):
     with transaction.atomic():
         echo.delay(1)
@@ -135,6 +136,7 @@ def test_calls_after_a_hidden_error_are_logged_however_the_block_ends(echo, capl
 
 
 @pytest.mark.parametrize("has_savepoint", [False, True])
+@pytest.mark.req("J2")
 def test_the_commit_of_a_failed_transaction_drops_its_calls_and_callbacks(app, echo, has_savepoint):
     ran = []
     with transaction.atomic():

@@ -36,6 +36,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     ("decorator", "rows"), [(idempotent(atomic=True), 1), (lambda view: view, 2)]
 )
+@pytest.mark.req("K3")
 def test_a_form_that_is_sent_twice_counts_once(browser, either_mode, decorator, rows):
     browser.serve(decorator(add))
     first, second = browser.dropping_responses().submit(name="a"), browser.submit(name="a")

@@ -93,6 +93,7 @@ def test_keys_have_the_syntax_of_submit_view(site):
 
 
 @pytest.mark.quick
+@pytest.mark.req("K1")
 def test_the_key_of_another_request_is_refused(site):
     site.serve()
     same = {"path": f"/{'x' * 300}%00?a=1&b=2"}
@@ -110,6 +111,7 @@ def test_the_key_of_another_request_is_refused(site):
 
 
 @pytest.mark.quick
+@pytest.mark.req("K2")
 def test_keys_belong_to_one_caller(site):
     site.serve()
     callers = [
@@ -233,6 +235,7 @@ def test_a_repeat_does_not_wait_for_the_first_request(site, base):
 @pytest.mark.parametrize(
     ("atomic", "key", "rows"), [(True, "1", 1), (False, "1", 1), (True, None, 8)]
 )
+@pytest.mark.req("K1")
 def test_simultaneous_requests_have_one_effect_if_they_have_a_key(site, atomic, key, rows):
     start = threading.Barrier(8, timeout=PATIENCE)
     site.serve(atomic=atomic, attributes={"check_throttles": lambda *_: start.wait()})
