@@ -5,7 +5,7 @@ the TTL still believes for a moment that it holds the lease. So a write that mus
 from such a process carries the fence of the lease (``fenced_update``), or the row itself
 guards against it.
 
-The cache is in ``locks.cache``.
+Start with ``locks.leases``. The cache is in ``locks.cache``.
 
 PYTEST_DONT_REWRITE: pytest would otherwise warn if a project imports this package before it starts.
 """

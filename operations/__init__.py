@@ -4,6 +4,8 @@
 follows that call. A handler may take a :class:`Claim`, and :class:`Dependency` guards the handler's
 requests to other services.
 
+This module only exports. ``docs/architecture.md`` has a map of the packages.
+
 PYTEST_DONT_REWRITE: pytest would otherwise warn if a project imports this package before it starts.
 """
 

@@ -1,4 +1,4 @@
-"""The pages of this app in Django admin."""
+"""The admin pages of leases and of pending invalidations. ``read_only`` has their base class."""
 
 from sekali.admin_site import registering
 

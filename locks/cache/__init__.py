@@ -4,6 +4,8 @@ Values are declared with :func:`cached` or :class:`CacheEntry`, and invalidated 
 commit that changes their source. A value that was read before an invalidation cannot be
 stored after it. An invalidation that got lost is repeated within seconds. Without the cache
 server all answers are still right, only slower.
+
+Start with ``read_through`` for a read, and with ``invalidation`` for a change.
 """
 
 from typing import TYPE_CHECKING

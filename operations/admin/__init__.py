@@ -1,4 +1,9 @@
-"""Sekali's pages in the Django admin. Each module of this package registers its own pages."""
+"""Sekali's pages in the Django admin. They show what ``operators`` reads, and call what it does.
+
+Start with ``overview``, the first page, or with ``operations``, the list and the page of calls.
+``pages`` and ``read_only`` have the base classes, and ``navigation`` the menu. The HTML is in
+``operations/templates``.
+"""
 
 from operations.admin.navigation import name_models
 from sekali.admin_site import registering

@@ -3,7 +3,9 @@
 import html
 import re
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from typing import Any, ClassVar
+from urllib.parse import urlencode
 
 from django import forms
 from django.contrib import admin, messages
@@ -20,12 +22,12 @@ from django.utils.html import conditional_escape, strip_tags
 from django.utils.text import capfirst
 
 from locks.admin import read_only
-from operations.admin.filter_bar import FilterBar
 from operations.admin.pages import capped, finish, refuse
 from operations.operators.bulk_actions.filter_fields import InvalidFilter, single_values
-from operations.operators.dead_letters import access
+from operations.operators.dead_letters import access, groups
 from operations.operators.search import bounded
 from operations.operators.search.copied_text import CUT, comparable
+from operations.store.controls import kind_names
 
 #: The maximum number of rows that a list counts and pages through.
 COUNTED = 10_000
@@ -216,3 +218,71 @@ def _cell(model_admin: Any, row: Any, column: Any) -> str:
         return conditional_escape(lookup_field(column, row, model_admin)[2] or "")
     except ObjectDoesNotExist:  # a related row is missing, so the cell shows only a dash
         return ""
+
+
+#: A form with more visible fields than this shows only the main ones, and folds the others away.
+MOST_UNFOLDED = 4
+_MAIN = ("q", "kind", "state")
+#: The query parameters of pagination. They are dropped when a filter changes.
+_POSITION = ("p", "before")
+_LABELS = {"kind": "Task", "group": "Cause"}
+_HINTS = {
+    "where": "As name=value",
+    **dict.fromkeys(("since", "until"), "As YYYY-MM-DD HH:MM"),
+}
+
+
+@dataclass
+class FilterBar:
+    form: forms.Form
+
+    @property
+    def shown(self) -> list[tuple[forms.BoundField, str, str]]:
+        """Return each field that is not folded away, with its label and its hint."""
+        return [_labelled(each) for each in self.form.visible_fields() if not self._folds(each)]
+
+    @property
+    def folded(self) -> list[tuple[forms.BoundField, str, str]]:
+        return [_labelled(each) for each in self.form.visible_fields() if self._folds(each)]
+
+    @property
+    def hidden(self) -> list[forms.BoundField]:
+        return [each for each in self._active() if each.is_hidden and not each.errors]
+
+    @property
+    def chips(self) -> list[dict[str, Any]]:
+        """Return each active filter except the state, with the query string that removes it.
+
+        Return an empty list if no field of the form is folded away.
+        """
+        return [
+            {"label": _label(field), "text": self._text(field), "without": self._without(field)}
+            for field in self._active()
+            if field.name != "state" and self.folded
+        ]
+
+    def _folds(self, field: forms.BoundField) -> bool:
+        return field.name not in _MAIN and len(self.form.visible_fields()) > MOST_UNFOLDED
+
+    def _active(self) -> list[forms.BoundField]:
+        return [field for field in self.form if field.value() and field.name not in _POSITION]
+
+    def _text(self, field: forms.BoundField) -> Any:
+        value = field.value()
+        if field.name == "group":
+            return groups.described(value)
+        if field.name == "kind":
+            return kind_names.label(value)
+        return dict(getattr(field.field, "choices", ())).get(value, value)
+
+    def _without(self, field: forms.BoundField) -> str:
+        dropped, given = (field.name, *_POSITION), self.form.data.items()
+        return urlencode({name: value for name, value in given if value and name not in dropped})
+
+
+def _label(field: forms.BoundField) -> str:
+    return _LABELS.get(field.name, str(field.label))
+
+
+def _labelled(field: forms.BoundField) -> tuple[forms.BoundField, str, str]:
+    return field, _label(field), _HINTS.get(field.name, "")

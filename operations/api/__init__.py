@@ -1,4 +1,8 @@
-"""The REST endpoints, ``@idempotent`` for a project's views, and ``SubmitView``."""
+"""The REST endpoints, ``@idempotent`` for a project's views, and ``SubmitView``.
+
+Start with ``urls`` for the endpoints, or with ``submit`` for ``SubmitView``. ``@idempotent`` is
+only exported here, from ``operations.http.idempotency``.
+"""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any

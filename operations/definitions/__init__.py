@@ -1,6 +1,8 @@
 """The definitions of tasks and operations: their options, payloads and registry.
 
-Each task or operation is a :class:`Kind`.
+Each task or operation is a :class:`Kind`, so start with ``kind``. ``Kind.task`` is None for an
+operation. For a stored row, ask ``formats.celery_kinds.is_task(row.kind)`` instead, because this
+process may not define that task.
 
 =====================  ===========================================================
 ``registry``           registers a task or operation, and finds it by its name
@@ -31,6 +33,15 @@ Each task or operation is a :class:`Kind`.
 ``compensation``       the operation that undoes the effects of a call
 ``on_failure``         the operation that runs when a call is refused or dead
 =====================  ===========================================================
+
+To add an option to ``@operation``:
+
+1. Add a field to ``Kind``, and one to ``registry.Options``. If Celery tasks may use the option, put
+   the latter in ``SharedOptions`` instead.
+2. Give its type in ``option_types`` and its range in ``option_checks``.
+3. Describe it in the docstring in ``calling.decorator``, from which the reference is made.
+4. If the option needs no row, add it to ``_HARMLESS`` in ``sekali.task_options``. Otherwise a
+   worker stores each plain message for such a task before it runs the task.
 """
 
 from operations.definitions.kind import Kind, Payload, is_kind_name

@@ -1,6 +1,6 @@
 """Running totals of attempts and dead letters, which remain after those rows are pruned.
 
-A *ledger* is a table whose rows are added up. ``running.housekeeping.ledger_totals`` writes the
+A *ledger* is a table whose rows are added up. ``store.housekeeping.ledger_totals`` writes the
 totals.
 """
 

@@ -1,1 +1,5 @@
-"""What processes report about their work: logs, traces and metrics, without secrets."""
+"""What processes report about their work: logs, traces and metrics, without secrets.
+
+Start with ``logs``. ``traces`` reports to ``sentry`` and ``open_telemetry``, ``metrics`` names the
+metrics, and ``redaction`` hides secrets in any text.
+"""

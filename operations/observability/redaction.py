@@ -82,7 +82,7 @@ _personal: ContextVar[list[Values]] = ContextVar("sekali_personal")
 def hiding(values: Iterable[Any]) -> Iterator[None]:
     """Make :func:`redact` also hide these values inside the block.
 
-    :param values: the values that ``kinds.hidden.Filter`` has found. Lists and objects are searched
+    :param values: the values that ``hidden.Filter`` has found. Lists and objects are searched
         for texts
     """
     token = _personal.set([])

@@ -18,7 +18,7 @@ that it leaves and, for a worker, the epoch of the claim. If it changes no row, 
 faster, and the caller must stop.
 
 The packages follow the life of a call: ``accepting``, ``waiting``, ``claiming``, ``running``,
-``ending`` and ``ended``. These serve every stage:
+``ending`` and ``ended``. Start with the stage that you need. These serve every stage:
 
 - ``database`` runs the statements.
 - ``controls`` has the pauses and quotas, and their audit trail.

@@ -1,4 +1,7 @@
-"""Where leases are stored: keys on a Valkey or Redis server, or rows in Postgres."""
+"""Where leases are stored: keys on a Valkey or Redis server, or rows in Postgres.
+
+Start with ``interface``, which each backend implements. ``selection`` chooses the backend.
+"""
 
 from typing import TYPE_CHECKING
 

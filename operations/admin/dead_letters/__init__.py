@@ -1,4 +1,7 @@
-"""Admin pages for dead letters, their causes, and the bulk actions that replay or discard them."""
+"""Admin pages for dead letters, their causes, and the bulk actions that replay or discard them.
+
+Start with ``letters``. ``groups`` shows the causes, and ``runs`` the bulk actions.
+"""
 
 from operations.admin.dead_letters.groups import LetterGroupAdmin
 from operations.admin.dead_letters.letters import DeadLetterAdmin

@@ -104,7 +104,7 @@ def place_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str
         place["size"] = mark["size"]
     if (parent or sender) and place["id"] in map(request_id_of, signatures.last_ids(options)):
         # Mark the call as part of a chain or chord that replaces the canvas's first task. After
-        # ``replace()``, the last step has that task's id; see ``states.replacements``.
+        # ``replace()``, the last step has that task's id; see ``store.ended.replacements``.
         place["replaces_root"] = True
     return place
 

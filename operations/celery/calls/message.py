@@ -51,7 +51,7 @@ class Message:
     #: Which of the headers ``argsrepr`` and ``kwargsrepr`` still have Celery's default value.
     default_reprs: tuple[str, ...] = ()
     #: The task that ``map()``, ``starmap()`` or ``chunks()`` calls for each item; see
-    #: ``states.map_calls``.
+    #: ``store.claiming.map_calls``.
     loops_over: str = ""
 
     @classmethod

@@ -2,7 +2,7 @@
 
 Such a call has expired, was cancelled while it waited, or has lost its last worker. The result
 backend, the call's chord and its ``link_error`` learn of that from the dispatcher, once; see
-``states.announcements``. A call that middleware refuses is reported by its worker.
+``store.ending.announcements``. A call that middleware refuses is reported by its worker.
 """
 
 import uuid

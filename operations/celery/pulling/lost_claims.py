@@ -7,7 +7,7 @@ from operations.running.attempts import complete_rescue, publish_woken
 from operations.store.ending.rescue import Rescued
 from operations.store.waiting.messages import Envelope
 
-#: A function of ``states.rescue``, which takes the name under which the calls were claimed.
+#: A function of ``store.ending.rescue``, which takes the name under which the calls were claimed.
 Ending = Callable[[str], tuple[list[Rescued], list[Envelope]]]
 
 

@@ -1,4 +1,7 @@
-"""The commands ``manage.py sekali NOUN VERB``. The nouns are the names of the admin's pages."""
+"""The commands ``manage.py sekali NOUN VERB``. The nouns are the names of the admin's pages.
+
+To add a command, list its verb and its module in ``NOUNS``.
+"""
 
 from importlib import import_module
 

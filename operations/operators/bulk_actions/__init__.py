@@ -30,4 +30,7 @@ The other modules serve that path:
 ``unfinished_runs``      counts the bulk actions that have not ended
 ``representation``       serializes bulk actions as JSON
 =======================  =====================================================================
+
+To change an action, start with its class in ``actions``. Put a reason to skip an item in its
+``why_not()``, which both the preview and the run ask.
 """

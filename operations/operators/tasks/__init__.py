@@ -1,4 +1,5 @@
-"""What operators do with calls, in the admin and in commands: find, read, make and terminate them.
+"""What operators do with the calls of Celery tasks, in the admin and in commands.
 
-Neither a caller nor a worker needs this package.
+Start with ``describing``, which shows a call in Celery's terms. ``finding`` searches for calls,
+``by_hand`` makes one, ``terminating`` stops one, and ``backend_states`` reads the result backend.
 """

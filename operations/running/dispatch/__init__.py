@@ -10,4 +10,6 @@
 ``dependency_pacing``  limits wake-ups while a dependency is down or recovering
 ``trials``             sends the call that tries whether a dependency is back
 =====================  ==============================================================
+
+Start with ``dispatcher``. To give the dispatcher more work, call ``duties.add()``.
 """

@@ -6,4 +6,13 @@
 - ``plain_calls`` stores Celery calls that have neither a key nor a rule.
 - ``new_rows`` has the columns from which every INSERT is built.
 - ``deployments`` says which deployment a Celery call belongs to.
+
+To store a new value with each call:
+
+1. Add a nullable field to ``models.operation``, and a migration.
+2. Give ``Submission`` an attribute of the same name, and list it in ``new_rows.COPIED``.
+3. Give a value to the two inserts that have no submission: the one in ``waiting.delivery``, and the
+   trigger of ``on_failure``, which needs a migration.
+4. If the latest of several debounced calls should decide, add it to ``acceptance.DEBOUNCE``.
+5. For a handler to see it, add it to ``claiming.claimed_row`` and ``running.attempts.claim``.
 """

@@ -13,4 +13,8 @@
 - ``announcements`` tells Celery of a dead or cancelled call that no worker has reported.
 - ``unreported`` keeps a success until Celery's result backend or broker is back.
 - ``taking_back`` gives a call back to a worker that was only silent.
+
+To add a reason why a call waits, add a row to ``wait_reasons.REASONS``. For a deferral, raise a
+``NotReady`` whose ``deferred_for`` is ``Wait(code, subject)``. Any other reason needs a
+``condition``, and a sentence in ``operators.diagnostics.figures.waiting``.
 """

@@ -29,7 +29,7 @@ class Failure:
 
 @dataclass(frozen=True)
 class Unreported:
-    """A success that couldn't reach the result backend or broker; see ``states.unreported``."""
+    """A success that couldn't reach the result backend or broker; see ``unreported``."""
 
     report: str
     is_pickled: bool

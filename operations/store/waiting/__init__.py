@@ -1,8 +1,7 @@
 """How a call waits, and is sent to a worker. Start with ``outbox``.
 
 - ``outbox`` gets due calls to workers, for the dispatcher.
-- ``trial_calls`` finds the call for a circuit breaker's trial.
-- ``trial_order`` gives the order in which calls make those trials.
+- ``trial_order`` gives the order in which calls make a circuit breaker's trials.
 - ``first_due`` finds the first due call of each operation.
 - ``messages`` says which messages the caller of a statement must publish.
 - ``delivery`` follows the next message of a Celery call.

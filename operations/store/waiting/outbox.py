@@ -6,7 +6,7 @@ such a call. At its ``due_at``, the message may have been lost.
 """
 
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime
 from functools import partial
 from typing import NamedTuple
@@ -14,8 +14,8 @@ from typing import NamedTuple
 from operations.definitions import Kind, registry
 from operations.store.accepting import deployments
 from operations.store.accepting.deployments import IS_OURS
-from operations.store.claiming import claims, next_up
-from operations.store.claiming.next_up import TENANT
+from operations.store.claiming import claims, next_up, rates
+from operations.store.claiming.next_up import IS_WANTED, TENANT, SearchResult
 from operations.store.database import Row, array, execute, fetch_all, finds, search
 from operations.store.shared_sql import (
     DEPLOYMENT,
@@ -25,7 +25,7 @@ from operations.store.shared_sql import (
     RUN_NOW_MARK,
     SET_ASIDE_AS,
 )
-from operations.store.waiting import trial_calls
+from operations.store.waiting import trial_order
 from operations.store.waiting.messages import Envelope, messages
 from sekali.conf import conf
 
@@ -228,7 +228,7 @@ def enqueue_trial(
     kind: str, newest_first: bool, paused_queues: Sequence[str] = ()
 ) -> list[Envelope]:
     """Like :func:`enqueue_due`, for the one call that is to make a circuit breaker's trial."""
-    choice = partial(trial_calls.choose, newest_first=newest_first)
+    choice = partial(_choose_trial_calls, newest_first=newest_first)
     return enqueue_due([kind], 1, paused_queues=paused_queues, choice=choice)
 
 
@@ -307,3 +307,64 @@ def requeue(kind: str, limit: int) -> int:
     :returns: how many calls were changed
     """
     return execute(REQUEUE, {"kind": kind, "limit": limit})
+
+
+#: How many calls are read from each end of a backlog, in the search for a trial.
+WINDOW = 500
+#: For how many of those calls the resources and rates are checked.
+CHECKED = 50
+
+#: Selects both ends of the backlog. The index has a ``part`` for each priority and tenant, so the
+#: window is divided among those.
+_ENDS = f"""
+WITH RECURSIVE due AS NOT MATERIALIZED (
+    SELECT id, resource, seq, started_at, priority * -1 AS rank, {TENANT} AS tenant
+    FROM operations_operation AS o
+    WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {IS_WANTED}
+), walk AS (
+    (SELECT rank, tenant FROM due ORDER BY rank, tenant LIMIT 1)
+    UNION ALL
+    SELECT next.* FROM walk, LATERAL (
+        SELECT rank, tenant FROM due WHERE (rank, tenant) > (walk.rank, walk.tenant)
+        ORDER BY rank, tenant LIMIT 1
+    ) AS next
+), part AS MATERIALIZED (
+    SELECT * FROM walk LIMIT {WINDOW}
+)
+SELECT ends.* FROM part, LATERAL (
+    (SELECT * FROM due WHERE rank = part.rank AND tenant = part.tenant
+     ORDER BY seq LIMIT (SELECT {WINDOW} / count(*) FROM part))
+    UNION
+    (SELECT * FROM due WHERE rank = part.rank AND tenant = part.tenant
+     ORDER BY seq DESC LIMIT (SELECT {WINDOW} / count(*) FROM part))
+) AS ends
+"""
+_BY_ID = f"""
+SELECT id, seq, started_at, {TENANT} AS tenant FROM operations_operation
+WHERE id = ANY(%(ids)s::uuid[])
+"""
+
+
+def _choose_trial_calls(
+    kind: Kind,
+    size: int,
+    *,
+    newest_first: bool,
+    deployments: Collection[str] | None,
+    paused_queues: Collection[str],
+) -> SearchResult:
+    """Like ``next_up.choose()``, but for the trial requests of a circuit breaker.
+
+    A trial overtakes older calls and higher priorities, but obeys pauses, rates and a resource's
+    order.
+    """
+    if rates.held([kind]):
+        return SearchResult([], True)
+    if kind.task:
+        paused_queues = [*paused_queues, *rates.paused_queues()]
+    parameters = next_up.wanted_parameters(kind, (), None, deployments, paused_queues)
+    ends = trial_order.ordered(fetch_all(_ENDS, parameters, indexed=True), newest_first)
+    # Read the calls again, since a resource puts its first call in the place of a later one.
+    ready, _ = next_up.startable(ends[:CHECKED], kind)
+    rows = fetch_all(_BY_ID, {"ids": list(ready)}, indexed=True)
+    return SearchResult(trial_order.ordered(rows, newest_first)[:size], False)

@@ -4,7 +4,7 @@ const test = require("node:test");
 const vm = require("node:vm");
 const acorn = require("internal/deps/acorn/acorn/dist/acorn"); // Node's own parser
 
-const source = fs.readFileSync(`${__dirname}/../../operations/static/operations/client.js`, "utf8");
+const source = fs.readFileSync(`${__dirname}/../../../operations/static/operations/client.js`, "utf8");
 const PENDING = { id: "1", state: "pending" };
 const ACCEPTED = [202, PENDING, { Location: "/operations/1", ETag: '"1"', "Retry-After": "2" }];
 

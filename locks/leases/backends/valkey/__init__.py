@@ -1,1 +1,4 @@
-"""Leases on a Valkey or Redis server: one server, or a primary with replicas, but no cluster."""
+"""Leases on a Valkey or Redis server: one server, or a primary with replicas, but no cluster.
+
+Start with ``backend``.
+"""

@@ -1,8 +1,8 @@
 """The executor for an attempt on a thread.
 
 When a process with many attempts dies, nobody can tell which attempt killed it. So that loss makes
-no call a dead letter (``states.rescue``). Instead, each call's last attempt runs while no other
-does.
+no call a dead letter (``store.ending.rescue``). Instead, each call's last attempt runs while no
+other does.
 """
 
 import threading

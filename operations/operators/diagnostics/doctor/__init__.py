@@ -1,5 +1,7 @@
 """Looks for everything that is wrong with a running platform, and says what to do.
 
+Start with ``examination``.
+
 ================  ==================================================================
 ``examination``   runs all checks
 ``for_pages``     runs those that a page can wait for

@@ -1,4 +1,4 @@
-"""The exporter of metrics: one process, which Prometheus scrapes.
+"""The exporter of metrics: one process, which Prometheus scrapes. Start with ``collector``.
 
 =======================  =============================================================
 ``server``               answers ``/metrics``
